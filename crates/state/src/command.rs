@@ -10,12 +10,13 @@ use crate::auth::credentials::Holder;
 use crate::auth::tokens::Token;
 use crate::event::NewEvent;
 use crate::flows::assign::Assignment;
-use crate::flows::options::{InstanceSpec, UpgradeOptions, UpgradeTarget};
+use crate::flows::options::{InstanceSpec, RolloutGates, UpgradeOptions, UpgradeTarget};
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::rollout::{Update, WaveResult};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::responses::ResponseCommand;
 use crate::secrets::SecretCommand;
+use crate::secrets::reseal::KeyRotationCommand;
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
 use longshore_wire::app::Manifest;
@@ -207,7 +208,19 @@ pub enum Command {
         desired: DesiredInstanceState,
     },
     /// Starts a rollout of an instance to another version.
-    Upgrade { instance: String, to: UpgradeTarget, options: UpgradeOptions },
+    Upgrade {
+        instance: String,
+        to: UpgradeTarget,
+        options: UpgradeOptions,
+        #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+        gates: RolloutGates,
+    },
+    /// Continues a rollout that is held after its canaries.
+    Promote {
+        instance: String,
+        /// Whether to continue even if a canary is failing.
+        force: bool,
+    },
     /// Starts a rollout of an instance to another specification.
     Update(Box<Update>),
     /// Records the leader's evaluation of a wave, then starts the next wave or finishes the rollout.
@@ -346,6 +359,8 @@ pub enum Command {
     ReleaseInstance(String),
     /// Changes the secrets of apps.
     Secret(SecretCommand),
+    /// Rotates the key that seals secrets and webhooks.
+    KeyRotation(KeyRotationCommand),
     /// Changes the webhooks.
     Webhook(WebhookCommand),
     /// Creates a token. Rejected if the name is in use.

@@ -3,6 +3,7 @@
 pub(crate) mod apps;
 pub(crate) mod assign;
 pub(crate) mod data;
+pub(crate) mod deployments;
 pub(crate) mod exclusive;
 pub(crate) mod instances;
 pub(crate) mod numbered_specs;
@@ -12,7 +13,7 @@ pub(crate) mod reports;
 pub(crate) mod restore;
 pub(crate) mod rollout;
 mod schedules;
-mod secrets;
+pub(crate) mod secrets;
 pub(crate) mod tasks;
 mod topics;
 pub(crate) mod view;

@@ -28,6 +28,7 @@ mod nodes;
 mod outcome;
 pub mod placement;
 mod proposals;
+pub mod reconcile;
 mod responses;
 mod secrets;
 pub mod snapshot;
@@ -48,16 +49,18 @@ pub use flows::Flows;
 pub use flows::assign::{Assignment, Move};
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{
-    Batch, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, UpgradeOptions, UpgradeTarget, WhenLost,
+    Batch, Canary, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults, RolloutGates,
+    UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
 };
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 pub use flows::rollout::{Rollout, RolloutState, Update, VersionWarning, WaveResult};
+pub use flows::secrets::{OutdatedSecret, SecretRollout, SecretRolloutKind};
 pub use flows::tasks::Task;
 pub use flows::view::TaskView;
 pub use history::{History, HistoryItem};
 pub use kv::{DEFAULT_KV_QUOTA_BYTES, KvGap, KvRecord, Lease, MAX_TTL_MS, MIN_TTL_MS, check_txn};
 pub use longshore_wire::level::CURRENT as LEVEL;
-pub use machine::{Counts, State};
+pub use machine::{Counts, InstancePlan, SecretPlan, State};
 pub use nodes::cluster::{AppRemoval, Cluster, LostHistory};
 pub use nodes::level::BinaryTooOldError;
 pub use nodes::record::{CloneAlarm, Closing, ConnectionInfo, ControlNode, Node, StoredSecret, WorkerNode};
@@ -71,6 +74,7 @@ pub use outcome::{Outcome, Reply};
 pub use placement::coverage::{Shortages, SkipReason};
 pub use proposals::{EntryError, decode_proposals, pack_proposals};
 pub use responses::{ResponseCommand, StoredResponse};
+pub use secrets::reseal::{KeyRotationCommand, SealedItem};
 pub use secrets::{Sealed, SecretCommand, SecretName, SecretVersion, Secrets};
 pub use topics::{DEFAULT_TOPIC_QUOTA_BYTES, RecordRef, Topic, TopicCommand, Topics, check_append, check_commit};
 pub use webhooks::{Delivery, StoredTarget, Webhook, WebhookCommand, WebhookTarget, Webhooks};

@@ -5,15 +5,18 @@ mod checksum;
 mod compare;
 mod consumers;
 mod events;
+mod key_rotation;
 mod kv;
 mod level;
 mod membership;
+mod plan;
 mod platform;
 mod reports;
 mod restore;
 mod site;
 mod topics;
 
+pub use plan::{InstancePlan, SecretPlan};
 pub use restore::Counts;
 
 use crate::command::{Command, Proposal};
@@ -117,6 +120,7 @@ impl State {
             let message = "the cluster is not bootstrapped yet; bootstrap its first control node";
             return Err(Failure::new(Code::Conflict, message));
         }
+        self.check_sealing_key(command)?;
         match command {
             Command::InitCluster { cluster_id, name, verifiers } => self.init(ctx, *cluster_id, name, verifiers),
             Command::SetVoters { desired } => self.set_voters(*desired),
@@ -173,7 +177,8 @@ impl State {
             Command::StartInstance(spec) => self.start_flow(ctx, spec),
             Command::DropVersions(app) => self.drop_versions(ctx, app),
             Command::SetInstance { instance, desired } => self.set_instance(ctx, instance, *desired),
-            Command::Upgrade { instance, to, options } => self.upgrade(ctx, instance, *to, *options),
+            Command::Upgrade { instance, to, options, gates } => self.upgrade(ctx, instance, *to, (*options, gates)),
+            Command::Promote { instance, force } => self.promote(ctx, instance, *force),
             Command::Update(update) => self.update(ctx, update),
             Command::EndWave(result) => self.end_wave(ctx, result),
             Command::RestartTask(task) => self.restart_task(ctx, task),
@@ -186,9 +191,11 @@ impl State {
             Command::ReleaseLeases { workers, up_to } => self.release_leases(workers, *up_to),
             Command::SetStartError { task, revision, error } => self.set_start_error(task, *revision, error),
             Command::Fenced { task, fence, write } => self.execute_fenced(ctx, task, *fence, write),
-            Command::ReportTasks { node, epoch, tasks, ended } => self.report_tasks(*node, *epoch, tasks, None, ended),
+            Command::ReportTasks { node, epoch, tasks, ended } => {
+                self.report_tasks(ctx, (*node, *epoch), tasks, None, ended)
+            }
             Command::ReportChanges { node, epoch, tasks, gone, ended } => {
-                self.report_tasks(*node, *epoch, tasks, Some(gone), ended)
+                self.report_tasks(ctx, (*node, *epoch), tasks, Some(gone), ended)
             }
             Command::CreateCredential { verifier, holder } => self.create_credential(ctx, verifier, holder.as_ref()),
             Command::AddSecret { verifier } => self.add_secret(ctx, verifier),
@@ -205,6 +212,7 @@ impl State {
             }
             Command::EndLeaseWait => self.end_lease_wait(),
             Command::ReleaseInstance(instance) => self.release_instance(ctx, instance),
+            Command::KeyRotation(command) => self.apply_key_rotation(command),
             Command::Secret(command) => self.apply_secret_command(ctx, command),
             Command::Webhook(command) => self.webhooks.apply(ctx, command, self.topics.last_event_id()),
             Command::CreateToken(token) => self.create_token(ctx, token),

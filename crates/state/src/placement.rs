@@ -209,6 +209,7 @@ impl InstanceTracker {
                 Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
                 Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((node.id, Move::Drop)),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
+                Some(task) if state.must_catch_up_secrets(instance, task, node) => moves.push((node.id, Move::CatchUp)),
                 _ => (),
             }
         }

@@ -3,11 +3,14 @@
 //! A secret has one entry for the whole app and one for each selector, and each entry has versions. A **pin** is a
 //! revision in that history: it resolves each entry to its newest version at or below the pin.
 
+pub(crate) mod reseal;
+
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Limit on the total size of all versions, which every control node holds in memory.
@@ -65,6 +68,8 @@ pub enum SecretCommand {
     },
     /// Stores a value and rolls it out. Putting the newest ciphertext again creates no new version.
     Put { secret: SecretName, value: Sealed },
+    /// Like `Put`, but erases the entry's earlier values, and its rollout stops for no failure.
+    Revoke { secret: SecretName, value: Sealed },
     /// Removes an entry, and rolls out the values that apply instead.
     Remove(SecretName),
 }
@@ -136,6 +141,40 @@ impl Secrets {
     /// app-wide value. If there is none at that revision, returns the first later value, so that a task waiting for it
     /// needs no rollout.
     pub(crate) fn resolve(&self, app: &str, name: &str, node: &Node, pin: u64) -> Option<&SecretVersion> {
+        let (sites, whole_app) = self.entries_for(app, name, node);
+        let site_value = sites.iter().filter_map(|entry| entry.value_at(pin)).max_by_key(|candidate| candidate.version);
+        site_value.or_else(|| whole_app?.value_at(pin)).or_else(|| {
+            let later = sites.iter().copied().chain(whole_app).filter_map(|entry| entry.first_after(pin));
+            later.min_by_key(|candidate| candidate.version)
+        })
+    }
+
+    /// Resolves a secret for a worker: the newest value whose selector matches, or else the app-wide value. A withdrawn
+    /// version is returned only if there is no other.
+    pub(crate) fn resolve_newest(
+        &self,
+        app: &str,
+        name: &str,
+        node: &Node,
+        withdrawn: &BTreeSet<u64>,
+    ) -> Option<&SecretVersion> {
+        let (sites, whole_app) = self.entries_for(app, name, node);
+        let resolve = |withdrawn: &BTreeSet<u64>| {
+            let site_values = sites.iter().filter_map(|entry| entry.newest_except(withdrawn));
+            site_values.max_by_key(|candidate| candidate.version).or_else(|| whole_app?.newest_except(withdrawn))
+        };
+        resolve(withdrawn).or_else(|| resolve(&BTreeSet::new()))
+    }
+
+    /// Looks up a version of a secret among the entries that apply to a worker.
+    pub(crate) fn find_version(&self, app: &str, name: &str, node: &Node, version: u64) -> Option<&SecretVersion> {
+        let (sites, whole_app) = self.entries_for(app, name, node);
+        let mut versions = sites.into_iter().chain(whole_app).flat_map(|entry| &entry.versions);
+        versions.find(|secret| secret.version == version).map(Arc::as_ref)
+    }
+
+    /// The entries of a secret whose selectors match a worker, and the app-wide entry.
+    fn entries_for(&self, app: &str, name: &str, node: &Node) -> (Vec<&Entry>, Option<&Entry>) {
         let entry = |scope| self.entries.get(&(app.to_owned(), name.to_owned(), scope)).map(Arc::as_ref);
         let labels = &node.set_labels;
         let by_label = labels.items().filter_map(|label| {
@@ -144,12 +183,33 @@ impl Secrets {
         let by_expression = self.expressions(app, name).map(|(_, entry)| entry);
         let sites: Vec<&Entry> =
             by_label.chain(by_expression.filter(|entry| node.matches_trusted(&entry.selector))).collect();
-        let whole_app = entry(Scope::App);
-        let site_value = sites.iter().filter_map(|entry| entry.value_at(pin)).max_by_key(|candidate| candidate.version);
-        site_value.or_else(|| whole_app?.value_at(pin)).or_else(|| {
-            let later = sites.iter().copied().chain(whole_app).filter_map(|entry| entry.first_after(pin));
-            later.min_by_key(|candidate| candidate.version)
-        })
+        (sites, entry(Scope::App))
+    }
+
+    /// Erases the versions of an entry that are older than `version`.
+    pub(crate) fn erase_below(&mut self, secret: &SecretName, version: u64) -> Result<(), Failure> {
+        let (key, _) = self.locate(secret)?;
+        let versions = self.entries.get(&key).into_iter().flat_map(|entry| &entry.versions);
+        let retained = versions.filter(|secret| secret.version >= version).cloned().collect();
+        self.replace(&key, retained);
+        Ok(())
+    }
+
+    /// Whether any entry has more than one version.
+    pub(crate) fn has_history(&self) -> bool {
+        !self.with_history.is_empty()
+    }
+
+    /// Removes old versions, except those `in_use` and those that replace the versions in one of the `withdrawals`.
+    pub(crate) fn prune_unused(&mut self, in_use: &BTreeSet<u64>, withdrawals: &[BTreeSet<u64>]) {
+        for key in &self.with_history.clone() {
+            let Some(entry) = self.entries.get(key) else { continue };
+            let fallbacks = withdrawals.iter().filter_map(|withdrawn| entry.newest_except(withdrawn));
+            let mut needed: Vec<u64> = fallbacks.chain(entry.value_at(u64::MAX)).map(|secret| secret.version).collect();
+            needed
+                .extend(entry.versions.iter().map(|secret| secret.version).filter(|version| in_use.contains(version)));
+            self.retain_versions(key, &needed);
+        }
     }
 
     /// Makes `key` the encryption key for new values, if the current key is still `replaces`.
@@ -202,23 +262,30 @@ impl Secrets {
                 needed.extend(resolved.map(|secret| secret.version));
             }
             needed.extend(entry.value_at(u64::MAX).map(|secret| secret.version));
-            let mut retained: Vec<Arc<SecretVersion>> = Vec::new();
-            for secret in &entry.versions {
-                // A removal is needed only while it hides an earlier value.
-                let hides_value = secret.value.is_none() && retained.last().is_some_and(|last| last.value.is_some());
-                if hides_value || needed.contains(&secret.version) {
-                    retained.push(Arc::clone(secret));
-                }
-            }
-            if retained.len() < entry.versions.len() {
-                self.replace(key, retained);
-            }
+            self.retain_versions(key, &needed);
         }
     }
 
-    /// Removes all versions of an app's secrets.
-    pub(crate) fn purge(&mut self, app: &str) {
-        let keys: Vec<Key> = self.entries.keys().filter(|key| key.0 == app).cloned().collect();
+    /// Removes the versions of an entry that are not `needed`.
+    fn retain_versions(&mut self, key: &Key, needed: &[u64]) {
+        let Some(entry) = self.entries.get(key) else { return };
+        let mut retained: Vec<Arc<SecretVersion>> = Vec::new();
+        for secret in &entry.versions {
+            // A removal is needed only while it hides an earlier value.
+            let hides_value = secret.value.is_none() && retained.last().is_some_and(|last| last.value.is_some());
+            if hides_value || needed.contains(&secret.version) {
+                retained.push(Arc::clone(secret));
+            }
+        }
+        if retained.len() < entry.versions.len() {
+            self.replace(key, retained);
+        }
+    }
+
+    /// Removes all versions of an app's secrets, except the secrets with a name in `shared`.
+    pub(crate) fn purge(&mut self, app: &str, shared: &BTreeSet<String>) {
+        let keys: Vec<Key> =
+            self.entries.keys().filter(|key| key.0 == app && !shared.contains(&key.1)).cloned().collect();
         for key in &keys {
             self.replace(key, Vec::new());
         }
@@ -281,6 +348,12 @@ impl Entry {
             .rfind(|secret| secret.version <= pin)
             .filter(|secret| secret.value.is_some())
             .map(Arc::as_ref)
+    }
+
+    /// The newest version that is not `withdrawn`; `None` if there is none or it is a removal.
+    fn newest_except(&self, withdrawn: &BTreeSet<u64>) -> Option<&SecretVersion> {
+        let newest = self.versions.iter().rfind(|secret| !withdrawn.contains(&secret.version))?;
+        newest.value.is_some().then_some(newest.as_ref())
     }
 
     /// The first value after both the revision `pin` and the last removal. A task that starts after a removal must not

@@ -8,8 +8,11 @@ use crate::flows::options::{InstanceSpec, UpgradeOptions};
 use crate::flows::rollout::WaveResult;
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
+use crate::secrets::SecretCommand;
+use longshore_wire::data::is_default;
 use longshore_wire::level::{
-    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, SHORT_LEASES, SITE_TOKENS, TASK_CONFIG, TOPICS, WORKER_LEVELS,
+    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, SAFE_CHANGES, SHORT_LEASES, SITE_TOKENS, TASK_CONFIG, TOPICS,
+    WORKER_LEVELS,
 };
 
 impl Command {
@@ -18,7 +21,11 @@ impl Command {
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn level(&self) -> u32 {
         match self {
+            Self::Promote { instance: _, force: _ } | Self::Secret(SecretCommand::Revoke { secret: _, value: _ }) => {
+                SAFE_CHANGES
+            }
             Self::Secret(_) => TASK_CONFIG,
+            Self::KeyRotation(_) => longshore_wire::level::SAFE_CHANGES,
             Self::Webhook(command) if command.is_sealed() => TASK_CONFIG,
             Self::Append(_) | Self::Topic(_) | Self::Webhook(_) | Self::Response(_) => TOPICS,
             Self::Txn(txn) if txn.operations().any(|op| op.topic().is_some()) => TOPICS,
@@ -72,8 +79,12 @@ impl Command {
                 paused: _,
                 topic,
                 managed_by: owner,
+                rollout_defaults,
+                window,
             }) => {
-                if lease.is_some() {
+                if window.is_some() || !is_default(rollout_defaults) {
+                    SAFE_CHANGES
+                } else if lease.is_some() {
                     SHORT_LEASES
                 } else if owner.is_some() {
                     TASK_CONFIG
@@ -85,14 +96,34 @@ impl Command {
                     FIRST
                 }
             }
+            Self::Update(update) if update.changes_settings() || !is_default(&update.gates) => SAFE_CHANGES,
             Self::Update(_) => TASK_CONFIG,
             Self::Upgrade {
                 instance: _,
                 to: _,
                 options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _, auto_rollback },
+                gates,
             } => {
-                if *auto_rollback {
+                if !is_default(gates) {
+                    SAFE_CHANGES
+                } else if *auto_rollback {
                     TASK_CONFIG
+                } else {
+                    FIRST
+                }
+            }
+            Self::EndWave(WaveResult {
+                instance: _,
+                wave_revision: _,
+                succeeded: _,
+                failures: _,
+                reason: _,
+                excused,
+                failed_staged,
+                failed_task,
+            }) => {
+                if *excused > 0 || !failed_staged.is_empty() || failed_task.is_some() {
+                    SAFE_CHANGES
                 } else {
                     FIRST
                 }
@@ -137,7 +168,6 @@ impl Command {
             | Self::RemoveApp { app: _ }
             | Self::DropVersions(_)
             | Self::SetInstance { instance: _, desired: _ }
-            | Self::EndWave(WaveResult { instance: _, wave_revision: _, succeeded: _, failures: _, reason: _ })
             | Self::RestartTask(_)
             | Self::StopTask(_)
             | Self::Assign(Assignment { instance: _, revision: _, moves: _ })

@@ -11,6 +11,7 @@ use crate::flows::Flows;
 use crate::flows::options::UpgradeTarget;
 use crate::flows::record::DesiredInstanceState;
 use crate::outcome::Reply;
+use crate::secrets::reseal::KeyRotationCommand;
 use crate::secrets::{SecretCommand, SecretName};
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
@@ -106,6 +107,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             .with("on", &update.on)
             .with("where", &update.selector)
             .with("arg_names", Vec::from_iter(update.args.keys().chain(&update.unset_args))),
+        Command::Promote { instance: name, .. } => instance_event("flow.promote", "promoted", name),
         Command::ReleaseInstance(name) => instance_event("flow.released", "released", name),
         Command::RunNow { instance: name, node } => {
             instance_event("flow.run", "requested a run of", name).with("worker", node.map(|node| flows.node_name(node)))
@@ -118,6 +120,9 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         Command::RetireSecret { credential, .. } => object_event("credential.retired", "retired a secret of", "credential", credential),
         Command::RevokeCredential { credential } => object_event("credential.revoked", "revoked", "credential", credential),
         Command::Secret(SecretCommand::Put { secret: name, .. }) => secret_event("secret.put", "put", name),
+        Command::Secret(SecretCommand::Revoke { secret: name, .. }) => {
+            secret_event("secret.put", "revoked and replaced", name).with("revoked", true)
+        }
         Command::Secret(SecretCommand::Remove(name)) => secret_event("secret.removed", "removed", name),
         Command::Secret(SecretCommand::UseKey { key, replaces }) => {
             if flows.secrets().key() != *replaces {
@@ -125,6 +130,10 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             }
             object_event("secret.key_created", "created secret", "key", &format!("{key:016x}"))
         }
+        Command::KeyRotation(KeyRotationCommand::Start { key, .. }) => {
+            object_event("secret.key_rotated", "rotated to secret", "key", &format!("{key:016x}"))
+        }
+        Command::KeyRotation(KeyRotationCommand::Reseal(_)) => return None,
         Command::Webhook(WebhookCommand::Add(webhook)) => {
             object_event("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds)
         }

@@ -6,6 +6,7 @@ use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, RolloutState};
+use crate::flows::secrets::SecretRolloutKind;
 use crate::nodes::diff_key;
 use crate::nodes::record::Node;
 use imbl::OrdMap;
@@ -74,25 +75,38 @@ fn reported_state(node: &Node) -> NodeState {
 
 /// Returns the rollout events for a change of one instance.
 fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<NewEvent> {
-    let Some((before, Instance { rollout: Some(rollout), .. })) = before.zip(now) else { return Vec::new() };
+    let Some((before, now)) = before.zip(now) else { return Vec::new() };
     let mut events = Vec::new();
-    // One command both fails a rollout and starts its automatic rollback.
-    if let Some(failed) = &rollout.undoes
-        && before.spec_revision() != rollout.revision
-    {
-        events.extend(rollout_events(before, failed));
+    if let Some(rollout) = &now.rollout {
+        // One command both fails a rollout and starts its automatic rollback.
+        if let Some(failed) = &rollout.undoes
+            && before.spec_revision() != rollout.revision
+        {
+            events.extend(rollout_events(before, failed, &spec_target(before, failed)));
+        }
+        events.extend(rollout_events(before, rollout, &spec_target(before, rollout)));
     }
-    events.extend(rollout_events(before, rollout));
+    if let Some(current) = &now.secret_rollout {
+        let age = if current.kind == SecretRolloutKind::Rollback { "previous" } else { "new" };
+        let target = format!("the {age} value of {}", Vec::from_iter(current.secrets.clone()).join(", "));
+        let secret_events = rollout_events(before, &current.rollout, &target).into_iter();
+        events.extend(secret_events.map(|event| event.with("secrets", &current.secrets)));
+    }
     events
 }
 
-/// Returns the start, completion and failure events of a rollout, given the instance before the change.
-fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
-    let Instance { name, app, .. } = before;
-    let target = match rollout.spec {
+/// Names the target of a specification's rollout, given the instance before the change.
+fn spec_target(before: &Instance, rollout: &Rollout) -> String {
+    match rollout.spec {
         Some(spec) if rollout.to == before.version => format!("specification {spec}"),
         _ => format!("version {}", rollout.to),
-    };
+    }
+}
+
+/// Returns the start, completion and failure events of a rollout, given the instance before the change.
+fn rollout_events(before: &Instance, rollout: &Rollout, target: &str) -> Vec<NewEvent> {
+    let Instance { name, app, .. } = before;
+
     let event = |kind, description: &str| {
         let event = NewEvent::new(Category::Cluster, kind, format!("the rollout of {name} to {target} {description}"));
         let event = event.with("instance", name).with("app", app).with("version", rollout.to);
@@ -101,10 +115,19 @@ fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
             None => event,
         }
     };
-    let old_state = before.rollout.as_ref().filter(|old| old.revision == rollout.revision).map(|old| old.state);
+    let mut earlier = before.rollout.iter().chain(before.secret_rollout.iter().map(|last| &last.rollout));
+    let old = earlier.find(|old| old.revision == rollout.revision);
+    let old_state = old.map(|old| old.state);
     let mut events = Vec::new();
     if old_state.is_none() {
         events.push(event("rollout.started", "started").with("from", before.version));
+    }
+    match (old.is_some_and(Rollout::is_held), rollout.is_held()) {
+        (false, true) => {
+            events.push(event("rollout.held", "is held after its canaries, until `longshore flow promote`"))
+        }
+        (true, false) => events.push(event("rollout.promoted", "was promoted")),
+        _ => (),
     }
     let ended = match rollout.state {
         state if old_state == Some(state) => None,

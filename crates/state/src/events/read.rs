@@ -19,11 +19,12 @@ pub const EVENT_KINDS: &str = "\
     audit.dropped cluster.configured cluster.leave cluster.level cluster.level_held cluster.level_released cluster.restored \
     credential.created credential.retired credential.revoked credential.rotated \
     data.remove data.restore exec file.fetch file.send file.uploaded \
-    flow.paused flow.released flow.resumed flow.rollback flow.run flow.started flow.stopped flow.update flow.upgrade forward \
+    flow.paused flow.promote flow.released flow.resumed flow.rollback flow.run flow.started flow.stopped flow.update flow.upgrade forward \
     kv.delete kv.put kv.txn leader.changed lease.granted lease.revoked \
     node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.restarted \
-    node.standby node.state node.upgrade request rollout.failed rollout.finished rollout.started snapshot.download \
-    secret.key_created secret.key_loaded secret.key_saved secret.put secret.removed \
+    node.standby node.state node.upgrade request \
+    rollout.failed rollout.finished rollout.held rollout.promoted rollout.started rollout.task_failed snapshot.download \
+    secret.key_created secret.key_loaded secret.key_rotated secret.key_saved secret.put secret.removed \
     task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop task.unhealthy \
     token.created token.revoked token.used \
     topic.append topic.commit topic.created topic.deleted topic.group_deleted topic.updated \

@@ -4,6 +4,7 @@
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
+use longshore_wire::deployment::Phase;
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
@@ -61,7 +62,7 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     };
     let describe = |transition| match transition {
         Transition::Started => event("task.started", "started")
-            .with("version", task.current_status().map(|_| task.version))
+            .with("version", task.current_status().map(|_| task.running_version()))
             .with("restarts", new.map(|new| new.restarts)),
         Transition::Ready => event("task.ready", "is ready"),
         Transition::Paused => event("task.paused", "is paused"),
@@ -82,7 +83,15 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
         }
         Transition::Healthy => event("task.healthy", "is healthy again"),
     };
-    transitions.into_iter().map(describe).collect()
+    let mut events: Vec<_> = transitions.into_iter().map(describe).collect();
+    let failure_kind = |task: &Task| task.recorded_change_failure().map(|_| (task.attempt(), task.phase()));
+    if let Some(reason) = now.and_then(Task::recorded_change_failure)
+        && before.and_then(failure_kind) != failure_kind(task)
+    {
+        let failed = event("rollout.task_failed", &reason).with("reason", reason).with("version", task.version);
+        events.push(failed.with("rolled_back", task.phase() == Some(Phase::RolledBack)));
+    }
+    events
 }
 
 /// Derives a task's lifecycle and health transitions from two successive status reports.
@@ -92,7 +101,8 @@ fn transitions_with_health(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Tr
         None => process_transitions(old, new),
     };
     let Some(health) = &new.health else { return transitions };
-    let old_health = old.filter(|old| old.revision == new.revision).and_then(|old| old.health.as_ref());
+    let old_health =
+        old.filter(|old| started_revision(old) == started_revision(new)).and_then(|old| old.health.as_ref());
     let has_failed = health.failures > old_health.map_or(0, |before| before.failures);
     if has_failed {
         let reason = health.reason.as_ref().map_or_else(|| "it has recovered since".to_owned(), ToString::to_string);
@@ -109,6 +119,11 @@ fn is_stopping(status: &TaskStatus) -> bool {
     status.state == Stopping && !is_unhealthy(status)
 }
 
+/// The revision at which the status's restart count begins. A deployment that restarts nothing leaves it unchanged.
+fn started_revision(status: &TaskStatus) -> u64 {
+    status.deployment.as_ref().map_or(status.revision, |reported| reported.started_revision)
+}
+
 fn is_unhealthy(status: &TaskStatus) -> bool {
     status.health.as_ref().is_some_and(|health| health.reason.is_some())
 }
@@ -116,10 +131,10 @@ fn is_unhealthy(status: &TaskStatus) -> bool {
 /// Derives the lifecycle transitions of an unscheduled task from two successive status reports.
 fn process_transitions(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
     let mut transitions = Vec::new();
-    if old.is_some_and(|old| old.revision != new.revision && is_live(old.state)) {
+    if old.is_some_and(|old| started_revision(old) != started_revision(new) && is_live(old.state)) {
         transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
     }
-    let old = old.filter(|old| old.revision == new.revision);
+    let old = old.filter(|old| started_revision(old) == started_revision(new));
     let old_is_stopping = old.is_some_and(is_stopping);
     let exit_is_failure = new.exit_code != Some(0) || is_unhealthy(new) || old.is_some_and(is_unhealthy);
     // An earlier run exited between the two reports. `exit_code` belongs to the most recent run that exited.
@@ -189,6 +204,7 @@ mod tests {
                 health: None,
                 schedule: None,
                 partitions: vec![],
+                deployment: None,
             };
             words.extend(process_transitions(old.as_ref(), &new).into_iter().map(|transition| match transition {
                 Transition::Ended { reason, failed, .. } => {

@@ -63,7 +63,7 @@ impl Flows {
     pub fn prunable_versions(&self, app: &App, now_ms: u64) -> Vec<u32> {
         let mut needed = BTreeSet::new();
         for instance in self.instances().filter(|instance| instance.app == app.name) {
-            needed.extend(self.tasks_of_instance(&instance.name).map(|task| task.version));
+            needed.extend(self.tasks_of_instance(&instance.name).flat_map(Task::versions));
             if instance.desired_state != DesiredInstanceState::Stopped {
                 let next = instance.rollout.as_ref().map(|rollout| rollout.to);
                 needed.extend([Some(instance.version), instance.previous, next].into_iter().flatten());

@@ -29,7 +29,7 @@ pub enum Move {
     Add,
     /// Unassigns the task, which must then stop.
     Drop,
-    /// Updates the task to the instance's current specification.
+    /// Updates the task to the instance's current specification and secret values.
     CatchUp,
     /// Assigns these free partitions to the task.
     #[serde(rename = "give")]
@@ -68,11 +68,13 @@ impl Flows {
             };
             match change {
                 Move::Drop if !task.is_done() => task.assigned = false,
-                Move::CatchUp if instance.must_catch_up(&task, node) => {
-                    if self.needs_restart(&instance, &task, &instance.specification(instance.spec())) {
-                        task.restart(new_revision);
+                Move::CatchUp => {
+                    if self.must_catch_up_secrets(&instance, &task, node) {
+                        self.release_secrets(&mut task, new_revision);
                     }
-                    task.set_spec(&instance, instance.spec());
+                    if instance.must_catch_up(&task, node) {
+                        self.catch_up(&instance, &mut task, new_revision);
+                    }
                 }
                 Move::AssignPartitions(partitions) => self.assign_partitions(&mut task, partitions, new_revision),
                 Move::RevokePartitions(partitions) if !task.is_done() => {

@@ -3,13 +3,14 @@
 use crate::flows::Flows;
 use crate::flows::apps::app_not_found;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Distribution, InstanceSpec, WhenLost};
+use crate::flows::options::{Canary, Distribution, InstanceSpec, RolloutDefaults, WhenLost};
 use crate::flows::record::{AppVersion, DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{Flow, check_name};
 use longshore_wire::data::DataSpec;
+use longshore_wire::deployment::Window;
 use longshore_wire::level::{DURABLE_WORKERS, TASK_CONFIG};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
@@ -48,6 +49,7 @@ impl Flows {
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
         let when_lost = resolve_when_lost(spec, flow)?;
         let lease = super::exclusive::lease_length(spec, when_lost)?;
+        check_settings(spec.window.as_ref(), &spec.rollout_defaults, when_lost)?;
         let version = app.version;
         let revision = self.next_revision(ctx);
         // Adoption carries over, because the stop did not reach workers that a restored snapshot does not know.
@@ -77,6 +79,10 @@ impl Flows {
             spec: None,
             previous_spec: None,
             managed_by: spec.managed_by.clone(),
+            rollout_defaults: spec.rollout_defaults.clone(),
+            window: spec.window.clone(),
+            secret_rollout: None,
+            withdrawn_secrets: BTreeSet::new(),
         };
         if self.level() >= TASK_CONFIG {
             let first = Specification { secrets: revision, ..instance.specification(version).into_owned() };
@@ -117,6 +123,7 @@ impl Flows {
             instance.desired_state = desired_state;
             if desired_state == DesiredInstanceState::Stopped {
                 instance.rollout = None;
+                instance.secret_rollout = None;
             }
         });
         let new_revision = self.next_revision(ctx);
@@ -199,8 +206,9 @@ impl Flows {
 
     /// The longest stop timeout among a worker's tasks, in milliseconds.
     pub fn longest_stop_timeout(&self, worker: longshore_wire::NodeId) -> Option<u64> {
-        let timeout =
-            |task: &Task| self.flow_of(self.instance(&task.instance)?, task.version)?.1.settings.stop_timeout_ms;
+        let timeout = |task: &Task| {
+            self.flow_of(self.instance(&task.instance)?, task.running_version())?.1.settings.stop_timeout_ms
+        };
         self.desired_tasks_on(worker).filter_map(timeout).max()
     }
 }
@@ -216,6 +224,19 @@ pub(crate) fn resolve_when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<When
         (Distribution::All, _) => Ok(WhenLost::Wait),
         (_, provided) => Ok(provided.unwrap_or(WhenLost::Replace)),
     }
+}
+
+/// Checks an instance's window and stored rollout options.
+pub(crate) fn check_settings(
+    window: Option<&Window>,
+    defaults: &RolloutDefaults,
+    when_lost: WhenLost,
+) -> Result<(), Failure> {
+    if window.is_some() && when_lost == WhenLost::Replace {
+        let message = "a window cannot be used with leased tasks, which may move and restart at any time; use `--when-lost wait`, or no window";
+        return Err(Failure::new(Code::Invalid, message));
+    }
+    defaults.canary.as_ref().map_or(Ok(()), Canary::check)
 }
 
 fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failure {

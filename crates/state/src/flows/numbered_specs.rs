@@ -9,6 +9,7 @@ use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
+use longshore_wire::data::is_default;
 use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::task::TaskState;
 use serde::{Deserialize, Serialize};
@@ -32,13 +33,19 @@ pub struct Specification {
     pub selector: String,
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
-    /// The revision at which the instance's secrets are pinned: tasks get the newest version of each secret at or below
-    /// it. It is not a log index, because one log entry may hold several puts.
+    /// The revision at which secrets are pinned below feature level 9: tasks get the newest version of each secret at
+    /// or below it. It is not a log index, because one log entry may hold several puts.
     pub secrets: u64,
     /// Later pinned revisions, by secret name, for secrets that a new app version has declared since, and that have no
     /// earlier value to preserve.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub added_secrets: BTreeMap<String, u64>,
+    /// Whether the rollout to this specification had auto-rollback. A worker that missed it then rolls back locally.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) auto_rollback: bool,
+    /// Whether the rollout to this specification ignored the window. A worker that missed it then does so too.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) ignores_window: bool,
 }
 
 impl Specification {
@@ -94,6 +101,8 @@ impl Instance {
             when_lost: self.when_lost,
             secrets: 0,
             added_secrets: BTreeMap::new(),
+            auto_rollback: false,
+            ignores_window: false,
         };
         self.specs.get(&number).map_or_else(|| Cow::Owned(implied()), Cow::Borrowed)
     }
@@ -118,8 +127,7 @@ impl Instance {
 
     /// Makes a specification the current one.
     pub(crate) fn set_spec(&mut self, number: u32) {
-        let Specification { version, args, on, selector, when_lost, secrets: _, added_secrets: _ } =
-            self.specification(number).into_owned();
+        let Specification { version, args, on, selector, when_lost, .. } = self.specification(number).into_owned();
         self.version = version;
         self.args = args;
         self.on = on;
@@ -146,7 +154,19 @@ impl Flows {
         // restart, and would fail every wave.
         let is_withheld = || task.current_status().is_none() && self.secret_error(task).is_some();
         self.work_differs(instance, &from, to)
-            || (task.state() != TaskState::Complete && self.secrets_differ(task, &from, to) && !is_withheld())
+            || (task.state() != TaskState::Complete && self.pinned_secrets_differ(task, &from, to) && !is_withheld())
+    }
+
+    /// Whether a process of specification `from` must be replaced to run `to`. A version that changes only files which
+    /// the flow does not watch keeps the process.
+    pub(crate) fn process_differs(&self, instance: &Instance, from: u32, to: u32) -> bool {
+        let workload = |number: u32| {
+            let spec = instance.specification(number);
+            let (app, flow) = self.flow_of(instance, spec.version)?;
+            let files = flow.settings.watch_digest.is_none().then_some(app.version);
+            Some((files, &app.manifest.runtime, &flow.settings, &flow.secrets, fill_args(&spec.args, flow)))
+        };
+        workload(from) != workload(to)
     }
 
     /// Whether the specifications differ in version, or in an argument after defaults are filled in.
@@ -180,7 +200,8 @@ impl Flows {
 
     /// The numbers of the specifications needed by the instance, its assigned tasks, its rollout or a rollback.
     pub(super) fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
-        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned).map(Task::spec);
+        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned);
+        let tasks = tasks.flat_map(|task| [task.spec(), task.running_spec()]);
         let target = instance.unfinished_rollout().map(Rollout::spec);
         tasks.chain([instance.spec()]).chain(instance.previous_spec()).chain(target).collect()
     }

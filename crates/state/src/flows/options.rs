@@ -1,5 +1,7 @@
 //! The options with which an operator starts or upgrades an instance.
 
+use longshore_wire::data::is_default;
+use longshore_wire::deployment::Window;
 use longshore_wire::lease::LeaseLength;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use serde_json::Value;
@@ -41,6 +43,12 @@ pub struct InstanceSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
+    /// The options for later rollouts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rollout_defaults: RolloutDefaults,
+    /// The maintenance window in which tasks switch to a new specification.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub window: Option<Window>,
 }
 
 impl InstanceSpec {
@@ -292,4 +300,88 @@ mod tests {
             assert!(text.parse::<PlacementSpec>().is_err(), "{text}");
         }
     }
+}
+
+/// The rollout options that are stored with an instance. A request's own options take precedence.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RolloutDefaults {
+    /// See [`UpgradeOptions::batch`].
+    pub batch: Option<Batch>,
+    /// See [`UpgradeOptions::max_failures`].
+    pub max_failures: Option<usize>,
+    /// See [`UpgradeOptions::deadline_ms`].
+    pub deadline_ms: Option<u64>,
+    /// See [`UpgradeOptions::auto_rollback`].
+    pub auto_rollback: Option<bool>,
+    /// The tasks that try each new specification first.
+    pub canary: Option<Canary>,
+}
+
+impl RolloutDefaults {
+    /// The stored options, with the built-in default for each one that is unset.
+    pub fn options(&self) -> UpgradeOptions {
+        let built_in = UpgradeOptions::default();
+        UpgradeOptions {
+            batch: self.batch.unwrap_or(built_in.batch),
+            max_failures: self.max_failures.unwrap_or(built_in.max_failures),
+            deadline_ms: self.deadline_ms.unwrap_or(built_in.deadline_ms),
+            auto_rollback: self.auto_rollback.unwrap_or(built_in.auto_rollback),
+        }
+    }
+}
+
+/// Overrides what a rollout waits for: a promotion after its canaries, and the instance's window.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RolloutGates {
+    /// `None` uses the canary of an unpromoted rollout, or else the stored one.
+    pub canary: Option<Canary>,
+    /// Whether to ignore the window.
+    pub now: bool,
+}
+
+/// The tasks that form the first wave of a rollout, which is then held. The text form is a number or a selector.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Canary {
+    /// The rollout has no canary, even if the instance stores one. The text form is empty.
+    Off,
+    /// This number of tasks.
+    Count(usize),
+    /// The tasks on the workers that this selector matches.
+    Selector(String),
+}
+
+impl FromStr for Canary {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        let is_number = text.trim_end_matches('%').bytes().all(|byte| byte.is_ascii_digit());
+        match text.parse::<NonZeroU32>() {
+            _ if text.is_empty() => Ok(Self::Off),
+            Ok(count) => Ok(Self::Count(count.get() as usize)),
+            Err(_) if is_number => Err(format!(
+                "invalid canary '{text:.80}': expected a number of tasks from 1, or a selector such as site=berlin"
+            )),
+            Err(_) => Ok(Self::Selector(text.to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for Canary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => Ok(()),
+            Self::Count(count) => count.fmt(f),
+            Self::Selector(selector) => f.pad(selector),
+        }
+    }
+}
+
+/// A change to an instance's maintenance window.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WindowChange {
+    Set(Window),
+    Remove,
 }

@@ -1,11 +1,14 @@
 //! The records of apps and instances.
 
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Distribution, WhenLost};
+use crate::flows::options::{Distribution, RolloutDefaults, WhenLost};
 use crate::flows::rollout::{Rollout, VersionWarning};
 use crate::flows::schedules::TickClaims;
+use crate::flows::secrets::SecretRollout;
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
+use longshore_wire::data::is_default;
+use longshore_wire::deployment::Window;
 use longshore_wire::lease::LeaseLength;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -77,7 +80,7 @@ pub struct Instance {
     pub version: u32,
     /// The app version of the previous specification.
     pub previous: Option<u32>,
-    /// The most recent rollout.
+    /// The most recent rollout of a specification.
     pub rollout: Option<Rollout>,
     pub flow: String,
     /// The explicitly provided arguments, without defaults.
@@ -85,7 +88,7 @@ pub struct Instance {
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
     /// The length of the tasks' leases, if they use leases.
-    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub lease: LeaseLength,
     /// The number of tasks that had completed when their workers were removed. They are not run again.
     pub completed: usize,
@@ -103,7 +106,7 @@ pub struct Instance {
     /// Start time in Unix milliseconds.
     pub started_ms: u64,
     /// The newest scheduled run that has been claimed, and the workers that have claimed it.
-    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) claims: TickClaims,
     /// The last revision in the restored snapshot. Set after a restore, while the instance's tasks may be running on
     /// workers that have not reported yet.
@@ -122,4 +125,16 @@ pub struct Instance {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
+    /// The options for rollouts that do not set their own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rollout_defaults: RolloutDefaults,
+    /// The maintenance window in which tasks switch to a new specification.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub window: Option<Window>,
+    /// The most recent rollout of secret values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_rollout: Option<SecretRollout>,
+    /// The secret versions that a rollback has withdrawn. The instance's tasks get the values before them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) withdrawn_secrets: BTreeSet<u64>,
 }

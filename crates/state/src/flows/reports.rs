@@ -5,7 +5,9 @@ use crate::flows::options::MAX_PARTITIONS;
 use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
 use crate::nodes::registry::stale_epoch_error;
-use crate::outcome::{Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::deployment::Phase;
+use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Report;
 use longshore_wire::{Epoch, NodeId, StatusMessage, TaskId};
@@ -15,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const MAX_UNKNOWN_ITEMS: usize = 16;
 /// Length limit for the id of an unknown task: an instance name, a dash and a short id.
 const MAX_TASK_ID_BYTES: usize = 64 + 1 + 10;
+/// Length limit for the name of a secret in a report: an app name, a slash and a secret name.
+const MAX_DECLARED_SECRET_BYTES: usize = 64 + 1 + 64;
 
 /// The effect of a report on one task.
 enum TaskChange {
@@ -30,8 +34,8 @@ impl Flows {
     /// Applies a report. If `gone` is set, the report lists only changes, and tasks in neither list are unchanged.
     pub(crate) fn report_tasks(
         &mut self,
-        worker: NodeId,
-        epoch: Epoch,
+        ctx: ApplyContext,
+        (worker, epoch): (NodeId, Epoch),
         reported: &[TaskStatus],
         gone: Option<&[TaskId]>,
         ended: &[(TaskId, u64)],
@@ -48,7 +52,10 @@ impl Flows {
             .map(|(task, change)| (task.instance.clone(), change));
         for (instance, change) in changes.collect::<Vec<_>>() {
             match change {
-                TaskChange::Status(status) => self.modify_task(&instance, worker, |task| task.apply_status(status)),
+                TaskChange::Status(status) => self.modify_task(&instance, worker, |task| {
+                    task.apply_status(status);
+                    task.track_deployment(ctx.now_ms);
+                }),
                 TaskChange::Ended => self.mark_task_exited(&instance, worker),
                 TaskChange::Ahead => {
                     self.last_revision += 1;
@@ -60,9 +67,10 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Records why a task could not be started. Ignored if the revision is stale or already has a status.
+    /// Records why a task could not be started. Ignored if the revision is stale, or its worker has the archive.
     pub(crate) fn set_start_error(&mut self, id: &TaskId, revision: u64, error: &StatusMessage) -> Outcome {
-        if let Some(task) = self.task(id).filter(|task| task.revision == revision && task.current_status().is_none()) {
+        let is_undelivered = |task: &Task| task.current_status().is_none() || task.phase() == Some(Phase::Downloading);
+        if let Some(task) = self.task(id).filter(|task| task.revision == revision && is_undelivered(task)) {
             self.insert_task(Task { start_error: Some(error.clone()), ..task.clone() });
         }
         Ok(Reply::Done)
@@ -83,10 +91,12 @@ impl Flows {
                 status.partitions.sort_unstable();
                 status.partitions.dedup();
                 status.partitions.shrink_to_fit();
+                self.trim_deployment_status(status);
                 return true;
             }
             unknown += 1;
             status.message = None;
+            status.deployment = None;
             status.partitions = Vec::new();
             unknown <= MAX_UNKNOWN_ITEMS && has_valid_id
         });
@@ -101,6 +111,19 @@ impl Flows {
         report.tasks.shrink_to_fit();
         report.archives.shrink_to_fit();
         report
+    }
+
+    /// Bounds the secrets in a deployment's status. Drops the whole status below feature level 9, which a worker
+    /// reports after the cluster was restored from an older snapshot.
+    fn trim_deployment_status(&self, status: &mut TaskStatus) {
+        if !self.has_deployments() {
+            status.deployment = None;
+        }
+        if let Some(reported) = &mut status.deployment {
+            let secrets = std::mem::take(&mut reported.secrets).into_iter();
+            let valid = secrets.filter(|(declared, _)| declared.len() <= MAX_DECLARED_SECRET_BYTES);
+            reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect();
+        }
     }
 
     /// Compares a full report with the state. Returns the statuses that changed, and the tasks that have disappeared.
@@ -182,6 +205,7 @@ mod tests {
             schedule: None,
             update: 0,
             partitions: vec![],
+            deployment: None,
         };
         let unknown = (0..1000).map(|number| TaskId(format!("unknown-{number}")));
         let tasks = [TaskId("x".repeat(1000))].into_iter().chain(unknown).chain([known.clone(), known.clone()]);

@@ -4,8 +4,10 @@
 //! The instance retains its old specification until the last wave succeeds, so new tasks and reconnecting workers get
 //! one that is known to work.
 
+mod canary;
 mod checks;
 mod moves;
+mod next_wave;
 mod outcomes;
 mod start;
 mod waves;
@@ -14,10 +16,13 @@ pub use outcomes::VersionWarning;
 pub use start::Update;
 
 use crate::flows::Flows;
-use crate::flows::options::UpgradeOptions;
+use crate::flows::options::{Canary, UpgradeOptions};
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
+use canary::CanaryPhase;
+use longshore_wire::data::is_default;
+use longshore_wire::{NodeId, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// An upgrade, an update or a rollback.
@@ -64,6 +69,20 @@ pub struct Rollout {
     /// For an automatic rollback, the rollout that failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undoes: Option<Box<Rollout>>,
+    /// The tasks that try the target first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<Canary>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) canary_phase: Option<CanaryPhase>,
+    /// Whether the operator has asked to ignore the window.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) now: bool,
+    /// The number of tasks that were failing before the rollout and still are. They do not count as failures.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub excused: usize,
+    /// The task that `reason` is about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_task: Option<TaskId>,
 }
 
 /// The progress of a rollout.
@@ -91,6 +110,15 @@ pub struct WaveResult {
     pub(crate) failures: usize,
     /// A description of one of the failures.
     pub(crate) reason: Option<String>,
+    /// The number of the wave's tasks that failed, but had been failing before.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) excused: usize,
+    /// The workers of the staged tasks that are counted in `failures` or `excused`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) failed_staged: Vec<NodeId>,
+    /// The task that `reason` is about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) failed_task: Option<TaskId>,
 }
 
 impl Rollout {
@@ -99,10 +127,60 @@ impl Rollout {
         self.spec.unwrap_or(self.to)
     }
 
+    /// Whether the canaries have succeeded, and the rollout waits for `flow promote`. Its state is then `Running`.
+    pub fn is_held(&self) -> bool {
+        self.state == RolloutState::Running && self.canary_phase == Some(CanaryPhase::Held)
+    }
+
+    /// The rollout's canary, until the rollout is promoted.
+    pub fn pending_canary(&self) -> Option<&Canary> {
+        if self.canary_phase == Some(CanaryPhase::Promoted) { None } else { self.canary.as_ref() }
+    }
+
+    /// Whether the rollout returns to an earlier specification or secret value.
+    pub const fn is_rollback(&self) -> bool {
+        self.is_rollback
+    }
+
+    /// Whether tasks switch without waiting for the instance's window.
+    pub const fn ignores_window(&self) -> bool {
+        self.now || self.is_rollback
+    }
+
+    /// The number of failures that the rollout tolerates at this point. Every canary must succeed.
+    pub(crate) fn max_failures(&self) -> usize {
+        if self.canary_phase == Some(CanaryPhase::Testing) { 0 } else { self.options.max_failures }
+    }
+
+    /// Adds the result of a wave, and identifies the next wave by `next_revision`.
+    pub(crate) fn record_result(&mut self, result: &WaveResult, next_revision: u64) {
+        // The reason of an excused task never replaces that of a failure.
+        if result.reason.is_some() && (result.failures > 0 || self.failures == 0) {
+            self.reason.clone_from(&result.reason);
+            self.failed_task.clone_from(&result.failed_task);
+        }
+        self.succeeded += result.succeeded;
+        self.failures += result.failures;
+        self.excused += result.excused;
+        self.wave_revision = next_revision;
+        self.wave_spec = None;
+    }
+
+    /// Whether this rollout has staged its target on a task, which now waits for its wave.
+    pub(crate) fn has_staged(&self, task: &Task) -> bool {
+        let has_failed = task.deployment.as_ref().is_some_and(|record| record.failure_counted);
+        task.should_run()
+            && task.is_staged()
+            && task.spec() == self.spec()
+            && task.attempt() >= self.revision
+            && !has_failed
+    }
+
     /// Whether a task belongs to the current wave.
     pub(crate) fn is_in_wave(&self, task: &Task) -> bool {
         task.should_run()
-            && task.revision >= self.wave_revision
+            && !task.is_on_hold()
+            && task.attempt() >= self.wave_revision
             && (task.spec() == self.spec() || Some(task.spec()) == self.wave_spec)
     }
 }
@@ -123,6 +201,12 @@ impl Instance {
         self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
     }
 
+    /// Whether the next waves of this rollout wait for the instance's window. Canaries do not.
+    pub(crate) fn uses_window(&self, rollout: &Rollout) -> bool {
+        let is_past_canaries = matches!(rollout.canary_phase, None | Some(CanaryPhase::Promoted));
+        self.window.is_some() && !rollout.ignores_window() && is_past_canaries
+    }
+
     /// Whether a task must be updated to the instance's specification outside of a wave.
     pub(crate) fn must_catch_up(&self, task: &Task, node: &Node) -> bool {
         if !task.should_run() || task.spec() == self.spec() {
@@ -130,11 +214,16 @@ impl Instance {
         }
         match self.unfinished_rollout() {
             // The worker disconnected before it received its wave's specification, which may be faulty.
-            _ if node.is_disconnected() => task.current_status().is_none(),
+            // With a trial, the worker may have switched alone, and rolls back by itself if it must.
+            _ if node.is_disconnected() => {
+                let has_trial = task.deployment.as_ref().is_some_and(|record| record.trial.is_some());
+                let is_rolling_out = self.running_rollout().is_some_and(|rollout| rollout.spec() == task.spec());
+                task.status_since_attempt().is_none() && !(has_trial && is_rolling_out)
+            }
             _ if self.desired_state == DesiredInstanceState::Paused => false,
             Some(rollout) => {
-                rollout.state == RolloutState::Failed
-                    && task.revision < rollout.first_revision
+                (rollout.state == RolloutState::Failed || rollout.is_held())
+                    && task.attempt() < rollout.first_revision
                     && ![task.spec(), self.spec()].contains(&rollout.spec())
             }
             None => true,
@@ -143,28 +232,34 @@ impl Instance {
 }
 
 impl Flows {
-    /// The reason why a running rollout cannot proceed at the moment, if any.
+    /// The reason why a running rollout of either kind cannot proceed at the moment, if any.
     pub fn rollout_wait_reason(&self, instance: &Instance, rollout: &Rollout) -> Option<&'static str> {
+        if let Some(current) = instance.secret_rollout.as_ref().filter(|last| last.rollout.revision == rollout.revision)
+        {
+            return self.secret_wait_reason(instance, current);
+        }
+        if rollout.state != RolloutState::Running {
+            return None;
+        }
+        if rollout.is_held() {
+            return Some("it is held after its canaries");
+        }
         let is_untried = rollout.succeeded == 0 && rollout.spec() != instance.spec();
+        self.instance_wait_reason(instance, is_untried && !self.can_move(instance, rollout))
+    }
+
+    /// The reason why no wave of this instance can be evaluated. If `needs_worker` is set, the target has not worked
+    /// anywhere yet, so the rollout must not complete while all workers are disconnected.
+    pub(crate) fn instance_wait_reason(&self, instance: &Instance, needs_worker: bool) -> Option<&'static str> {
         let mut placed = self.placed_tasks(instance).peekable();
-        match rollout.state {
-            RolloutState::Running
-                if self.placed_tasks(instance).any(|(task, _)| self.restore_wait_reason(task).is_some()) =>
-            {
-                Some("its tasks are waiting for their workers to report after a restore")
-            }
-            RolloutState::Running if instance.desired_state == DesiredInstanceState::Paused => {
-                Some("the instance is paused")
-            }
-            RolloutState::Running
-                if is_untried
-                    && placed.peek().is_some()
-                    && placed.all(|(_, node)| node.is_disconnected())
-                    && !self.can_move(instance, rollout) =>
-            {
-                Some("no worker of the instance is connected")
-            }
-            _ => None,
+        if self.placed_tasks(instance).any(|(task, _)| self.restore_wait_reason(task).is_some()) {
+            Some("its tasks are waiting after a restore")
+        } else if instance.desired_state == DesiredInstanceState::Paused {
+            Some("the instance is paused")
+        } else if needs_worker && placed.peek().is_some() && placed.all(|(_, node)| node.is_disconnected()) {
+            Some("no worker of the instance is connected")
+        } else {
+            None
         }
     }
 

@@ -4,10 +4,12 @@
 //! to have exited.
 
 use crate::flows::Flows;
+use crate::flows::deployments::DeploymentRecord;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::deployment::{Hold, Phase};
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{DesiredNodeState, TaskState, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, StatusMessage, TaskId};
@@ -29,7 +31,8 @@ pub struct Task {
     pub(crate) spec: Option<u32>,
     /// The worker that the task is placed on.
     pub node: NodeId,
-    /// The revision of the assignment. It increases when the process must be replaced.
+    /// The revision of the assignment. It increases when the task gets another specification or other secret
+    /// values, or must restart.
     pub revision: u64,
     /// The oldest revision whose process may still be running.
     #[serde(rename = "oldest")]
@@ -68,6 +71,11 @@ pub struct Task {
     /// A note for the operator, set if the task was placed on a worker that lacks its instance's newest data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_note: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) deployment: Option<Box<DeploymentRecord>>,
+    /// The version of each changed secret that the task keeps until its wave, by declared name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) previous_secrets: BTreeMap<String, u64>,
 }
 
 /// The progress of an operator's request to stop a task.
@@ -115,6 +123,8 @@ impl Task {
             status: None,
             start_error: None,
             data_note: None,
+            deployment: None,
+            previous_secrets: BTreeMap::new(),
         }
     }
 
@@ -169,6 +179,9 @@ impl Task {
         }
         self.revision = revision;
         self.start_error = None;
+        if let Some(record) = &mut self.deployment {
+            record.restart_revision = revision;
+        }
     }
 
     /// Restarts the task, and immediately invalidates the leases and fencing numbers of all earlier revisions.
@@ -184,7 +197,14 @@ impl Task {
     /// Stores a reported status, and updates the partitions, run request and oldest revision that depend on it.
     pub(crate) fn apply_status(&mut self, status: Option<TaskStatus>) {
         if let Some(status) = status.as_ref().filter(|status| status.revision == self.revision) {
-            self.start_error = None;
+            // A delivery error stands for as long as the download makes no progress.
+            let received = |status: &TaskStatus| {
+                let change = status.deployment.as_ref()?.change.as_ref()?;
+                (change.phase == Phase::Downloading).then(|| change.download.map_or(0, |download| download.bytes))
+            };
+            if received(status).is_none() || received(status) != self.status.as_ref().and_then(received) {
+                self.start_error = None;
+            }
             self.revoked.retain(|number, revoked| status.update < revoked.update || status.partitions.contains(number));
             if status.state == TaskState::Complete {
                 // The task completed before it received its newer partitions, so their work is still outstanding.
@@ -195,7 +215,9 @@ impl Task {
                 self.run_request = 0;
             }
             if matches!(status.state, TaskState::Running | TaskState::Scheduled) || status.state.is_final() {
-                self.oldest_revision = self.revision;
+                // A process that outlives a deployment still writes under the revision that it was started for.
+                let started = status.deployment.as_ref().map_or(self.revision, |reported| reported.started_revision);
+                self.oldest_revision = started.min(self.revision).max(self.oldest_revision);
             }
         }
         self.status = status;
@@ -226,8 +248,18 @@ impl Flows {
         // Rollouts skip stopped tasks, so this one may have an outdated specification.
         if task.stop.is_some() {
             task.set_spec(instance, instance.spec());
+            task.deployment = None;
         }
-        task.restart(self.next_revision(ctx));
+        let revision = self.next_revision(ctx);
+        if task.phase() == Some(Phase::RolledBack) {
+            // The switch to the desired specification is the restart.
+            let record = task.reissue(revision);
+            record.attempt = revision;
+            record.hold = Hold::Released;
+            record.uses_window = false;
+        } else {
+            task.restart(revision);
+        }
         self.insert_task(task.clone());
         if task.unconfirmed {
             self.confirm_task(&task.instance, task.node, task.revision);
@@ -255,6 +287,7 @@ impl Flows {
             task.status = None;
             task.run_request = 0;
             task.partitions.clear();
+            task.previous_secrets.clear();
             task.revoked.clear();
         });
     }

@@ -15,13 +15,15 @@ impl Flows {
     pub fn check_topic_access(&self, task: &Task, topic: &str) -> Result<(), Failure> {
         // A process that is being replaced must be able to finish its work. Its version is not recorded, and neither is
         // its flow once the instance's name has been reused. So until it exits, any of the app's declarations counts.
-        let is_replaced = task.oldest_revision < task.revision;
+        // A deployment does record the versions that its worker may run.
+        let has_known_versions = task.deployment.is_some() && task.deployment_status().is_some();
+        let is_replaced = task.oldest_revision < task.revision && !has_known_versions;
         let instance = self.instance(&task.instance).filter(|instance| instance.revision <= task.oldest_revision);
         let mut flows = self
             .app(&task.app)
             .into_iter()
             .flat_map(|app| app.versions.values())
-            .filter(|app| is_replaced || app.version == task.version)
+            .filter(|app| is_replaced || task.versions().any(|version| version == app.version))
             .flat_map(|app| &app.manifest.flows)
             .filter(|(name, _)| instance.is_none_or(|instance| instance.flow == **name));
         if flows.any(|(_, flow)| flow.topics.contains(topic)) {

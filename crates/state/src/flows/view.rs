@@ -2,8 +2,9 @@
 
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
+use longshore_wire::deployment::Phase;
 use longshore_wire::lease::LeaseLength;
-use longshore_wire::task::{NodeState, TaskState};
+use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 
 /// A task is displayed as lost once its worker has been disconnected for this long.
 const LOST_AFTER_MS: u64 = 60_000;
@@ -21,13 +22,16 @@ pub struct TaskView {
 impl Flows {
     /// The displayed state of a task at `now_ms`. `worker` is the displayed state of its worker, if known.
     pub fn task_view(&self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> TaskView {
-        let status = task.current_status();
-        let last_state = task.state();
+        let status = task.current_status().or_else(|| unaffected_status(task));
+        let last_state = match status {
+            Some(status) if task.stop.is_none() => status.state,
+            _ => task.state(),
+        };
         let is_final = last_state.is_final();
         let reported = TaskView {
             state: if task.should_run() || is_final { last_state } else { TaskState::Stopping },
             since_ms: status.map(|status| status.since_ms),
-            reason: not_running_reason(task),
+            reason: self.status_reason(task, status),
         };
         let name = self.node_name(task.node);
         let never_started = task.status.is_none() && task.assigned;
@@ -53,6 +57,13 @@ impl Flows {
         let reported = match task.failed_run().and_then(|run| run.failure.as_ref()) {
             Some(error) if reported.state == TaskState::Scheduled => {
                 TaskView { state: TaskState::Failed, reason: Some(format!("its last run failed: {error}")), ..reported }
+            }
+            // A job that cannot be prepared has no process that could fail.
+            _ if reported.state == TaskState::Pending
+                && task.phase() == Some(Phase::PrepareFailed)
+                && self.schedule_of(task).is_some() =>
+            {
+                TaskView { state: TaskState::Failed, ..reported }
             }
             _ => reported,
         };
@@ -84,6 +95,27 @@ impl Flows {
         }
     }
 
+    /// Explains a task's status: an unfinished change, and why the task is not running.
+    fn status_reason(&self, task: &Task, status: Option<&TaskStatus>) -> Option<String> {
+        let mut reason = match status {
+            Some(status) if task.stop.is_none() => status.message.as_ref().map(ToString::to_string),
+            _ => not_running_reason(task),
+        };
+        if !task.should_run() || status.is_none() {
+            return reason;
+        }
+        let secrets = self.secret_error(task).or_else(|| self.withheld_secret_reason(task));
+        let notes = [change_reason(task), secrets.or_else(|| secrets_change_reason(task))];
+        let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("; ");
+        // The worker may have put the reason of a failed change into its message too.
+        reason.take_if(|reason| notes.contains(reason.as_str()));
+        match reason {
+            _ if notes.is_empty() => reason,
+            Some(reason) => Some(format!("{notes}; {reason}")),
+            None => Some(notes),
+        }
+    }
+
     /// The reason why a task is not sent to its worker, if the worker's binary is too old for it.
     pub(crate) fn worker_too_old_reason(&self, task: &Task) -> Option<String> {
         let node = self.node(task.node).filter(|node| node.supported_level() < self.level())?;
@@ -96,6 +128,43 @@ impl Flows {
         let feature = if needed == task.lease.level() { "`--lease`" } else { "the app" };
         let name = &node.name;
         Some(format!("upgrade this worker: {feature} needs feature level {needed}, and '{name}' has level {supported}"))
+    }
+}
+
+/// The last status, if the worker has not received the latest revision and that revision forces no restart.
+fn unaffected_status(task: &Task) -> Option<&TaskStatus> {
+    let status = task.status.as_ref().filter(|status| status.deployment.is_some() && !status.state.is_final())?;
+    (status.revision >= task.deployment.as_ref()?.restart_revision).then_some(status)
+}
+
+/// Describes the progress of a task's change to its desired specification.
+fn change_reason(task: &Task) -> Option<String> {
+    let change = task.change()?;
+    let version = task.version;
+    let detail = match (&task.start_error, change.download, &change.reason) {
+        (Some(error), ..) => format!(": {error}"),
+        (None, Some(download), _) => format!(": {download}"),
+        (None, None, Some(step)) => format!(": {step}"),
+        (None, None, None) => String::new(),
+    };
+    Some(match change.phase {
+        Phase::Downloading => format!("downloading version {version}{detail}"),
+        Phase::Preparing => format!("preparing version {version}{detail}"),
+        Phase::PrepareFailed | Phase::RolledBack => task.recorded_change_failure()?,
+        Phase::Staged => format!("version {version} is staged, and waits for the window"),
+        Phase::Due => format!("version {version} is staged, and waits for its rollout wave"),
+        Phase::AfterRun => format!("version {version} takes effect after the current run"),
+        Phase::Switching => return None,
+    })
+}
+
+/// Explains why a task's process still has older secret values than its worker.
+fn secrets_change_reason(task: &Task) -> Option<String> {
+    let change = task.deployment_status()?.secrets_change.as_ref()?;
+    match (change.phase, &change.reason) {
+        (Phase::AfterRun, _) => Some("new secret values take effect after the current run".to_owned()),
+        (Phase::PrepareFailed, Some(reason)) => Some(format!("cannot restart with the new secret values: {reason}")),
+        _ => None,
     }
 }
 

@@ -5,6 +5,7 @@ use crate::command::Command;
 use crate::event::CLUSTER_ACTOR;
 use crate::events::read::Event;
 use crate::events::{actions, changes};
+use crate::nodes::record::WorkerNode;
 use crate::outcome::{ApplyContext, Outcome};
 use crate::topics::TopicCommand;
 use longshore_wire::level::TOPICS;
@@ -29,8 +30,18 @@ impl State {
         if self.level() < TOPICS {
             return outcome;
         }
-        if let Command::SetLabels { nodes, .. } = command {
-            self.refresh_secrets(ctx, &before, nodes);
+        match command {
+            Command::SetLabels { nodes, .. } => self.refresh_secrets(ctx, &before, nodes),
+            // A worker may receive its site's values only while it has a credential of its own.
+            Command::RegisterWorker(WorkerNode { node, .. }) | Command::BindCredential { node, .. }
+                if self.has_deployments() =>
+            {
+                self.refresh_secrets(ctx, &before, &[*node]);
+            }
+            Command::SetLevel { .. } if self.has_deployments() && !before.has_deployments() => {
+                self.unpin_secrets(ctx, &before)
+            }
+            _ => (),
         }
         // These commands may remove the last task that uses an old specification.
         let moves_tasks = matches!(command, Command::Assign(_) | Command::RestartTask(_) | Command::RemoveNode { .. });

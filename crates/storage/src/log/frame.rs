@@ -71,8 +71,12 @@ struct Header {
 /// Parses the frame header at the start of `bytes`. Returns `None` unless it is intact and has the given salt.
 fn parse_header(bytes: &[u8], salt: u64) -> Option<Header> {
     let header = bytes.get(..HEADER_BYTES)?;
-    let u32_at = |offset: usize| u32::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
-    let u64_at = |offset: usize| u64::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
+    let u32_at = |offset: usize| {
+        u32::from_le_bytes(*header[offset..].first_chunk().expect("the field lies within the fixed-size header"))
+    };
+    let u64_at = |offset: usize| {
+        u64::from_le_bytes(*header[offset..].first_chunk().expect("the field lies within the fixed-size header"))
+    };
     let intact = u64_at(16) == salt && header[24..28] == MAGIC && u32_at(28) == crc32fast::hash(&header[..28]);
     if !intact {
         return None;

@@ -171,8 +171,12 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Segment, 
         return Err(corrupt(format!("the segment file is truncated: it has only {file_size} bytes")));
     }
     file.read_at(0, &mut header).map_err(|error| io_error(&path, "reading", &error))?;
-    let u64_at = |offset: usize| u64::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
-    let u32_at = |offset: usize| u32::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
+    let u64_at = |offset: usize| {
+        u64::from_le_bytes(*header[offset..].first_chunk().expect("the field lies within the fixed-size header"))
+    };
+    let u32_at = |offset: usize| {
+        u32::from_le_bytes(*header[offset..].first_chunk().expect("the field lies within the fixed-size header"))
+    };
     if header[..8] != MAGIC || u32_at(40) != crc32fast::hash(&header[..40]) {
         return Err(corrupt("wrong magic number or checksum in the segment file".to_owned()));
     }

@@ -75,7 +75,7 @@ impl Flows {
         if self.app(app).is_some() || self.removals(app, ctx.now_ms).is_empty() {
             self.remove_app(app)?;
         }
-        self.secrets.purge(app);
+        self.purge_secrets(app);
         self.record_removal(ctx, app, Deletion::Purge);
         Ok(Reply::Done)
     }

@@ -1,14 +1,17 @@
-//! Starts rollouts: for an upgrade, an update, a rollback, or a newer secrets pin.
+//! Starts rollouts: for an upgrade, an update or a rollback.
 //!
 //! A change is based on the target of the running rollout, if there is one. After a failed rollout, it is based on the
 //! instance's current specification instead.
 
+use super::canary::CanaryPhase;
 use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
+use crate::flows::instances::check_settings;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{UpgradeOptions, UpgradeTarget, WhenLost};
+use crate::flows::options::{RolloutDefaults, RolloutGates, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange};
 use crate::flows::record::{App, Instance};
 use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::data::is_default;
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -36,6 +39,37 @@ pub struct Update {
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
     pub options: UpgradeOptions,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gates: RolloutGates,
+    /// Replaces the instance's stored rollout options.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout_defaults: Option<RolloutDefaults>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub window: Option<WindowChange>,
+}
+
+impl Update {
+    /// Whether the update sets the window or the stored rollout options, which are not part of a specification.
+    pub(crate) const fn changes_settings(&self) -> bool {
+        self.rollout_defaults.is_some() || self.window.is_some()
+    }
+
+    /// Whether the update sets any field of the specification.
+    fn changes_spec(&self) -> bool {
+        let changes_placement = self.on.is_some() || self.selector.is_some() || self.when_lost.is_some();
+        changes_placement || self.version.is_some() || !self.args.is_empty() || !self.unset_args.is_empty()
+    }
+}
+
+/// The parameters of a rollout that an operator has requested.
+struct Request<'a> {
+    /// The number of the target specification.
+    to: u32,
+    options: UpgradeOptions,
+    gates: &'a RolloutGates,
+    is_rollback: bool,
+    /// Whether to start a rollout even to the current specification, for tasks that could not switch to it.
+    retries_tasks: bool,
 }
 
 impl Instance {
@@ -45,7 +79,7 @@ impl Instance {
     }
 
     /// The number of the specification that a rollback returns to.
-    fn rollback_spec(&self) -> Option<u32> {
+    pub fn rollback_spec(&self) -> Option<u32> {
         let target = |last: &Rollout| if last.is_rollback { last.spec() } else { self.spec() };
         self.unfinished_rollout().map(target).or(self.previous_spec())
     }
@@ -78,6 +112,7 @@ impl Flows {
         match target {
             UpgradeTarget::Version(version) => Some(version),
             UpgradeTarget::Newest => self.app(&instance.app).and_then(App::newest).map(|newest| newest.version),
+            UpgradeTarget::Previous if instance.rolls_back_secrets() => Some(instance.version),
             UpgradeTarget::Previous => instance.rollback_spec().map(|number| instance.specification(number).version),
         }
     }
@@ -88,9 +123,15 @@ impl Flows {
         ctx: ApplyContext,
         name: &str,
         target: UpgradeTarget,
-        options: UpgradeOptions,
+        (options, gates): (UpgradeOptions, &RolloutGates),
     ) -> Outcome {
         let mut instance = self.with_stored_specs(self.active_instance(name)?);
+        let is_rollback = target == UpgradeTarget::Previous;
+        if is_rollback && instance.rolls_back_secrets() {
+            let options = UpgradeOptions { auto_rollback: false, ..options };
+            let rollout = Rollout { options, ..self.new_secret_rollout(ctx, &instance) };
+            return self.roll_back_secrets(ctx, instance, rollout);
+        }
         let to = match target {
             UpgradeTarget::Previous => instance.rollback_spec(),
             _ => self.resolve_version(&instance, target).map(|version| {
@@ -102,7 +143,7 @@ impl Flows {
             let message = format!("the instance '{name}' has no previous version; choose one with `longshore flow upgrade {name} --to VERSION`");
             Failure::new(Code::Conflict, message)
         })?;
-        self.roll_out(ctx, instance, to, options, target == UpgradeTarget::Previous)
+        self.roll_out(ctx, instance, &Request { to, options, gates, is_rollback, retries_tasks: !is_rollback })
     }
 
     /// Validates a change to an instance's specification, and starts its rollout.
@@ -114,77 +155,77 @@ impl Flows {
             return Err(Failure::new(Code::Conflict, message));
         }
         let desired = self.updated_spec(&instance, update)?;
-        let added = self.added_secrets(&instance, desired.version);
-        let to = instance.find_or_add_spec(added, desired);
         instance.managed_by = update.managed_by.clone().or(instance.managed_by);
-        self.roll_out(ctx, instance, to, update.options, false)
-    }
-
-    /// Rolls out the current values of an instance's secrets. Only tasks whose values change are restarted.
-    ///
-    /// - A running rollout continues with the new pin in its target. It is restarted if the new value affects a task of
-    ///   the current wave, which may be about to fail because of the old value.
-    /// - A failed rollout is replaced by a rollout to the current specification with the new pin.
-    /// - Otherwise, if no task's values change, the pin advances without a rollout.
-    pub(crate) fn roll_out_instance_secrets(
-        &mut self,
-        ctx: ApplyContext,
-        name: &str,
-        options: UpgradeOptions,
-    ) -> Outcome {
-        let mut instance = self.with_stored_specs(self.active_instance(name)?);
-        let desired =
-            Specification { secrets: self.last_revision, added_secrets: BTreeMap::new(), ..instance.base_spec() };
-        let current = instance.spec();
-        let is_affected = self
-            .tasks_of_instance(name)
-            .any(|task| task.should_run() && task.spec() == current && self.needs_restart(&instance, task, &desired));
-        if instance.unfinished_rollout().is_none() && !is_affected {
-            instance.specs.insert(current, desired);
-        } else {
-            let to_restart = instance.running_rollout().cloned().filter(|rollout| {
-                self.tasks_of_instance(name)
-                    .any(|task| rollout.is_in_wave(task) && self.needs_restart(&instance, task, &desired))
-            });
-            let to = instance.add_spec(desired);
-            if let Some(Rollout { options, is_rollback, undoes, .. }) = to_restart {
-                let rollout = Rollout { is_rollback, undoes, ..self.new_rollout(ctx, &instance, to, options) };
-                return self.start_rollout(ctx, instance, rollout);
-            }
-            let Some(rollout) = instance.rollout.as_mut().filter(|rollout| rollout.state == RolloutState::Running)
-            else {
-                let rollout = self.new_rollout(ctx, &instance, to, options);
-                return self.start_rollout(ctx, instance, rollout);
-            };
-            rollout.wave_spec = rollout.wave_spec.or(Some(rollout.spec()));
-            rollout.spec = Some(to);
-            self.prune_specs(&mut instance);
+        if let Some(defaults) = &update.rollout_defaults {
+            instance.rollout_defaults = defaults.clone();
         }
-        self.modify_instance(name, |stored| *stored = instance);
+        match &update.window {
+            Some(WindowChange::Set(window)) => instance.window = Some(window.clone()),
+            Some(WindowChange::Remove) => instance.window = None,
+            None => (),
+        }
+        check_settings(instance.window.as_ref(), &instance.rollout_defaults, desired.when_lost)?;
+        let gates = &update.gates;
+        if update.changes_settings() && !update.changes_spec() && !gates.now {
+            self.modify_instance(name, |stored| *stored = instance);
+        } else {
+            let added = self.added_secrets(&instance, desired.version);
+            let to = instance.find_or_add_spec(added, desired);
+            let request = Request { to, options: update.options, gates, is_rollback: false, retries_tasks: gates.now };
+            self.roll_out(ctx, instance, &request)?;
+        }
+        if update.window.is_some() {
+            self.resend_window(ctx, name);
+        }
         Ok(Reply::Done)
     }
 
+    /// Sends an instance's changed window to the tasks that wait for it.
+    fn resend_window(&mut self, ctx: ApplyContext, name: &str) {
+        let update = self.next_revision(ctx);
+        let waiting = self.tasks_of_instance(name).filter(|task| task.is_before_switch());
+        for node in waiting.map(|task| task.node).collect::<Vec<_>>() {
+            self.modify_task(name, node, |task| task.update = update);
+        }
+    }
+
     /// Starts a rollout, unless the instance already has that specification or is being rolled out to it.
-    fn roll_out(
-        &mut self,
-        ctx: ApplyContext,
-        mut instance: Instance,
-        to: u32,
-        options: UpgradeOptions,
-        is_rollback: bool,
-    ) -> Outcome {
+    fn roll_out(&mut self, ctx: ApplyContext, mut instance: Instance, request: &Request) -> Outcome {
+        let Request { to, options, gates, is_rollback, retries_tasks } = *request;
+        let has_tasks_to_retry =
+            retries_tasks && self.placed_tasks(&instance).any(|(task, _)| task.is_behind(gates.now));
         if let Some(rollout) = &mut instance.rollout
             && rollout.state == RolloutState::Running
             && rollout.spec() == to
         {
             rollout.options = options;
-        } else if instance.unfinished_rollout().is_some() || to != instance.spec() {
+            rollout.now |= gates.now;
+            let rollout = rollout.clone();
+            self.record_protection(&mut instance, &rollout);
+        } else if instance.unfinished_rollout().is_some() || to != instance.spec() || has_tasks_to_retry {
             self.check_target(&instance, to)?;
-            let rollout = Rollout { is_rollback, ..self.new_rollout(ctx, &instance, to, options) };
+            let canary = if is_rollback { None } else { self.choose_canary(&instance, to, gates.canary.as_ref())? };
+            let canary_phase = canary.as_ref().map(|_| CanaryPhase::Testing);
+            let rollout = self.new_rollout(ctx, &instance, to, options);
+            let rollout = Rollout { is_rollback, canary, canary_phase, now: gates.now, ..rollout };
+            self.record_protection(&mut instance, &rollout);
             return self.start_rollout(ctx, instance, rollout);
         }
         self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
         Ok(Reply::Done)
+    }
+
+    /// Stores in a rollout's target specification how workers that miss the rollout must switch to it.
+    fn record_protection(&self, instance: &mut Instance, rollout: &Rollout) {
+        let is_new = rollout.spec() != instance.spec();
+        if self.has_deployments()
+            && !rollout.is_rollback
+            && let Some(target) = instance.specs.get_mut(&rollout.spec())
+        {
+            // A retry must not take the local rollback away from a worker that has needed it.
+            target.auto_rollback = rollout.options.auto_rollback || (!is_new && target.auto_rollback);
+            target.ignores_window = rollout.now;
+        }
     }
 
     /// Returns to the current specification after a rollout has failed.
@@ -196,7 +237,13 @@ impl Flows {
     }
 
     /// Builds a rollout to specification `to` under a new revision, without starting it.
-    fn new_rollout(&mut self, ctx: ApplyContext, instance: &Instance, to: u32, options: UpgradeOptions) -> Rollout {
+    pub(crate) fn new_rollout(
+        &mut self,
+        ctx: ApplyContext,
+        instance: &Instance,
+        to: u32,
+        options: UpgradeOptions,
+    ) -> Rollout {
         let revision = self.next_revision(ctx);
         Rollout {
             revision,
@@ -215,11 +262,16 @@ impl Flows {
             wave_spec: None,
             limit: self.moves_tasks(instance, to).then_some(0),
             undoes: None,
+            canary: None,
+            canary_phase: None,
+            now: false,
+            excused: 0,
+            failed_task: None,
         }
     }
 
     /// Stores a rollout in its instance, and starts the first wave.
-    fn start_rollout(&mut self, ctx: ApplyContext, mut instance: Instance, rollout: Rollout) -> Outcome {
+    pub(crate) fn start_rollout(&mut self, ctx: ApplyContext, mut instance: Instance, rollout: Rollout) -> Outcome {
         self.mark_rolled_back(&instance, rollout.to);
         let start =
             WaveResult { instance: instance.name.clone(), wave_revision: rollout.revision, ..WaveResult::default() };

@@ -1,59 +1,39 @@
-//! Finishes a wave, then chooses and starts the next one.
+//! Finishes a wave, then starts the next one.
 
-use super::moves::TargetPlacement;
+use super::canary::CanaryPhase;
+use super::next_wave::Wave;
 use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
+use crate::flows::deployments::{CatchUp, Switch};
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::task::TaskState;
+use longshore_wire::deployment::Hold;
 use longshore_wire::{Code, Failure, NodeId};
-use std::collections::BTreeSet;
-
-/// The workers that a wave affects.
-#[derive(Debug, Default)]
-struct Wave {
-    /// The tasks on these workers get the target specification without a restart.
-    unchanged: Vec<NodeId>,
-    /// The workers whose tasks are restarted with the target specification.
-    replaced: Vec<NodeId>,
-    /// The workers that get a new task. For exclusive tasks only their number matters, because placement chooses the
-    /// workers later.
-    added: Vec<NodeId>,
-    /// The workers whose tasks are unassigned.
-    removed: Vec<NodeId>,
-}
-
-impl Wave {
-    /// The number of tasks that the wave replaces, adds or removes.
-    const fn len(&self) -> usize {
-        self.replaced.len() + self.added.len() + self.removed.len()
-    }
-}
 
 impl Flows {
     /// Records the result of a rollout wave, then starts the next wave, or completes or fails the rollout.
     pub(crate) fn end_wave(&mut self, ctx: ApplyContext, result: &WaveResult) -> Outcome {
         let name = &result.instance;
         let mut instance = self.find_instance(name)?.clone();
-        let Some(mut rollout) =
-            instance.running_rollout().filter(|running| running.wave_revision == result.wave_revision).cloned()
-        else {
+        let is_evaluated = |rollout: &&Rollout| rollout.wave_revision == result.wave_revision;
+        if instance.running_secret_rollout().map(|secrets| &secrets.rollout).filter(is_evaluated).is_some() {
+            self.end_secret_wave(ctx, instance, result);
+            return Ok(Reply::Done);
+        }
+        let Some(mut rollout) = instance.running_rollout().filter(is_evaluated).cloned() else {
             return Err(Failure::new(Code::Conflict, format!("this rollout wave of '{name}' has already finished")));
         };
-        rollout.succeeded += result.succeeded;
-        rollout.failures += result.failures;
-        rollout.reason = result.reason.clone().or(rollout.reason);
-        rollout.wave_revision = self.next_revision(ctx);
-        rollout.wave_spec = None;
-        let wave = self.next_wave(&instance, &rollout);
-        let all_failed = wave.len() == 0 && rollout.succeeded == 0 && rollout.failures > 0;
-        if rollout.failures > rollout.options.max_failures || all_failed {
-            rollout.state = RolloutState::Failed;
-        } else if self.rollout_wait_reason(&instance, &rollout).is_none() {
-            self.start_wave(&instance, &mut rollout, wave);
+        rollout.record_result(result, self.next_revision(ctx));
+        for node in &result.failed_staged {
+            self.modify_task(name, *node, |task| {
+                if let Some(record) = &mut task.deployment {
+                    record.failure_counted = true;
+                }
+            });
         }
+        self.advance_rollout(&instance, &mut rollout);
         self.update_version_warning(&instance, &rollout);
         let from = instance.spec();
         let to = rollout.spec();
@@ -67,6 +47,7 @@ impl Flows {
             instance.set_spec(to);
         }
         instance.rollout = Some(rollout.clone());
+        self.settle_pending_changes(&instance, &rollout);
         if rollout.state == RolloutState::Failed && rollout.options.auto_rollback && to != from {
             return self.roll_back(ctx, instance, rollout);
         }
@@ -74,23 +55,46 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Applies a wave to the tasks. An empty wave completes the rollout.
+    /// Fails the rollout, holds it, starts its next wave, or completes it.
+    fn advance_rollout(&mut self, instance: &Instance, rollout: &mut Rollout) {
+        let wave = self.next_wave(instance, rollout);
+        let is_testing = rollout.canary_phase == Some(CanaryPhase::Testing);
+        let is_over = wave.len() == 0 && !wave.is_waiting;
+        // Tasks that were failing before do not stop a rollout, but they cannot show that its target works either.
+        let has_failures = rollout.failures > 0 || (rollout.excused > 0 && !rollout.is_rollback);
+        let all_failed = (is_over || is_testing) && rollout.succeeded == 0 && has_failures;
+        if rollout.failures > rollout.max_failures() || all_failed {
+            rollout.state = RolloutState::Failed;
+        } else if self.rollout_wait_reason(instance, rollout).is_none() {
+            self.start_wave(instance, rollout, wave);
+            if is_over && is_testing {
+                rollout.canary_phase = Some(CanaryPhase::Held);
+            } else if is_over {
+                rollout.state = RolloutState::Complete;
+            }
+        }
+    }
+
+    /// Applies a wave to the tasks.
     fn start_wave(&mut self, instance: &Instance, rollout: &mut Rollout, wave: Wave) {
         let name = &instance.name;
         let to = rollout.spec();
         let revision = rollout.wave_revision;
-        match wave.len() {
-            0 => rollout.state = RolloutState::Complete,
-            _ => rollout.wave += 1,
+        if wave.len() > 0 {
+            rollout.wave += 1;
         }
         if let Some(limit) = &mut rollout.limit {
             *limit = self.assigned_tasks(instance).count() + wave.added.len();
         }
-        for node in wave.unchanged.iter().chain(&wave.replaced) {
-            self.modify_task(name, *node, |task| task.set_spec(instance, to));
+        for node in wave.unchanged {
+            self.modify_task(name, node, |task| task.set_spec(instance, to));
         }
-        for node in wave.replaced {
-            self.modify_task(name, node, |task| task.restart(revision));
+        let switch = if instance.uses_window(rollout) { Switch::InWindow } else { Switch::Now };
+        for node in wave.replaced.into_iter().chain(wave.withdrawn) {
+            self.send_target(instance, rollout, node, switch);
+        }
+        for node in wave.staged {
+            self.send_target(instance, rollout, node, Switch::InLaterWave);
         }
         for node in wave.removed {
             self.modify_task(name, node, |task| task.assigned = false);
@@ -104,48 +108,58 @@ impl Flows {
         }
     }
 
-    /// Chooses the next wave. Unhealthy tasks are replaced first. Healthy tasks are removed last, after the target has
-    /// been tried wherever possible.
-    fn next_wave(&self, instance: &Instance, rollout: &Rollout) -> Wave {
+    /// Gives the task on `node` the rollout's target specification.
+    fn send_target(&mut self, instance: &Instance, rollout: &Rollout, node: NodeId, switch: Switch) {
+        let Some(mut task) = self.task_at(&instance.name, node).cloned() else { return };
         let to = rollout.spec();
-        let mut wave = Wave::default();
-        if rollout.limit.is_some()
-            && let Some(placement) = TargetPlacement::for_spec(self, instance, to)
-        {
-            wave.added = self.workers_to_add(instance, &placement);
-            wave.removed = self.workers_to_remove(instance, to, &placement);
-        }
-        let may_complete = !(rollout.long_running && self.must_keep_running(instance, rollout));
-        let is_healthy = |task: &Task| {
-            task.state() == TaskState::Running
-                || task.is_on_schedule()
-                || (may_complete && task.state() == TaskState::Complete)
-        };
-        // If an earlier rollout of the same inputs failed on this task, it must be retried rather than count as a
-        // success.
-        let failed_before = |task: &Task| {
-            let has_succeeded = is_healthy(task) && task.current_status().is_some_and(|status| status.restarts == 0);
-            (rollout.first_revision..rollout.revision).contains(&task.revision) && !has_succeeded
-        };
-        let target = instance.specification(to);
-        let leaving = BTreeSet::from_iter(&wave.removed);
-        let mut to_replace = Vec::new();
-        for (task, node) in self.placed_tasks(instance).filter(|(_, node)| !leaving.contains(&node.id)) {
-            if failed_before(task) || (task.spec() != to && self.needs_restart(instance, task, &target)) {
-                if !node.is_disconnected() {
-                    to_replace.push((task, node));
-                }
-            } else if task.spec() != to {
-                wave.unchanged.push(node.id);
+        let revision = rollout.wave_revision;
+        if self.has_deployments() {
+            // A failure that this series of rollouts has caused excuses nothing.
+            let was_failing = if task.attempt() >= rollout.first_revision {
+                task.deployment.as_ref().is_some_and(|record| record.was_failing)
+            } else {
+                task.is_failing()
+            };
+            let is_retry =
+                task.runs_desired_spec() && !self.needs_restart(instance, &task, &instance.specification(to));
+            let record = self.deploy(instance, &mut task, (to, revision), switch);
+            record.was_failing = was_failing;
+            if is_retry {
+                record.restart_revision = revision;
             }
+        } else {
+            task.set_spec(instance, to);
+            task.restart(revision);
         }
-        to_replace.sort_by_key(|(task, node)| (is_healthy(task), task.spec() == instance.spec(), node.short_id));
-        wave.replaced = to_replace.into_iter().map(|(_, node)| node.id).collect();
-        let mut remaining = rollout.options.batch.size_for(self.placed_tasks(instance).count() + wave.added.len());
-        for part in [&mut wave.replaced, &mut wave.added, &mut wave.removed] {
-            part.truncate(remaining);
-            remaining -= part.len();
+        self.insert_task(task);
+    }
+
+    /// Decides about the tasks that have not switched yet. Those that have the instance's specification no longer wait
+    /// for a wave once the rollout is complete. Those that have an abandoned or failed one must not switch to it.
+    fn settle_pending_changes(&mut self, instance: &Instance, rollout: &Rollout) {
+        let pending =
+            self.tasks_of_instance(&instance.name).filter(|task| task.should_run() && task.is_before_switch());
+        for mut task in pending.cloned().collect::<Vec<_>>() {
+            let is_current = task.spec() == instance.spec();
+            let is_target = task.spec() == rollout.spec() && rollout.state == RolloutState::Running;
+            let hold = task.deployment.as_ref().map(|record| record.hold);
+            if is_current && rollout.state == RolloutState::Complete && task.is_on_hold() {
+                task.amend_deployment(rollout.wave_revision, |record| {
+                    record.hold = Hold::Released;
+                    record.uses_window &= !instance.specification(instance.spec()).ignores_window;
+                    record.catch_up = Some(CatchUp::default());
+                });
+            } else if !is_current
+                && !is_target
+                && task.attempt() >= rollout.first_revision
+                && hold != Some(Hold::Always)
+                && self.can_stage(task.node)
+            {
+                task.amend_deployment(rollout.wave_revision, |record| record.hold = Hold::Always);
+            } else {
+                continue;
+            }
+            self.insert_task(task);
         }
-        wave
     }
 }

@@ -6,7 +6,8 @@ use crate::nodes::record::Node;
 use longshore_wire::{Code, Failure, Labels};
 
 impl Selector {
-    /// Parses a typed or stored selector for [`Node::matches_trusted`]. Its `Display` form is the text to store.
+    /// Parses a selector that grants access, and so may depend only on labels that a worker cannot choose itself. It is
+    /// evaluated by [`Node::matches_trusted`]. Its `Display` form is the text to store.
     ///
     /// # Errors
     /// If it is invalid, uses a field such as `name`, or matches a worker without labels, as `!site` does.

@@ -1,0 +1,337 @@
+//! Decides whether the tasks of a rollout wave have succeeded or failed.
+
+use super::{Deadlines, Timer};
+use crate::flows::deployments::ready_deadline_ms;
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Rollout, WaveResult};
+use crate::flows::secrets::SecretRollout;
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use crate::nodes::record::Node;
+use longshore_wire::deployment::{Change, MIN_READY_TIME_MS, PROGRESS_INTERVAL_MS, Phase};
+use longshore_wire::task::{NodeState, TaskState};
+
+/// A download is not judged as stalled before this time, however short the deadline, because progress is reported only
+/// at intervals.
+const MIN_STALL_TIME_MS: u64 = 3 * PROGRESS_INTERVAL_MS;
+/// The rollout failure reason for a long-running task whose new version exits immediately with code 0.
+const UNEXPECTED_EXIT_REASON: &str = "exited with code 0, but the previous version kept running; a long-running task must stay in the foreground, and a job can declare restart.policy = \"never\"";
+
+/// The evaluation of one task in a wave.
+enum Verdict {
+    Undecided,
+    Succeeded,
+    /// The task did not try the target, and counts neither way.
+    Skipped,
+    /// The worker disconnected after it had started the target.
+    Lost {
+        is_overdue: bool,
+    },
+    /// The reason continues a sentence that starts with the task's name.
+    Failed(String),
+}
+
+/// The inputs that all tasks of a wave share.
+struct Criteria<'a> {
+    state: &'a State,
+    /// How long a prepared task may take to become ready.
+    ready_deadline_ms: u64,
+    /// How long a download may make no progress.
+    stall_deadline_ms: u64,
+    /// Whether an immediate exit with code 0 is a failure.
+    must_keep_running: bool,
+    /// The bytes that the instance's workers have received of their current downloads.
+    downloaded_bytes: u64,
+}
+
+impl<'a> Criteria<'a> {
+    fn new(state: &'a State, instance: &Instance, rollout: &Rollout, version: u32) -> Option<Self> {
+        let downloads = state.tasks_of_instance(&instance.name).filter_map(|task| task.change()?.download);
+        Some(Self {
+            state,
+            ready_deadline_ms: ready_deadline_ms(state.flow_of(instance, version)?.1, &rollout.options),
+            stall_deadline_ms: rollout.options.deadline_ms.max(MIN_STALL_TIME_MS),
+            must_keep_running: false,
+            downloaded_bytes: downloads.fold(0, |sum: u64, download| sum.wrapping_add(download.bytes)),
+        })
+    }
+}
+
+impl WaveResult {
+    fn for_wave(instance: &Instance, rollout: &Rollout) -> Self {
+        Self { instance: instance.name.clone(), wave_revision: rollout.wave_revision, ..Self::default() }
+    }
+
+    /// Counts a task's failure. It is excused if the task was failing before, and then does not replace another reason.
+    fn add_failure(&mut self, state: &State, task: &Task, reason: &str, was_failing: bool) {
+        if was_failing {
+            self.excused += 1;
+        } else {
+            self.failures += 1;
+        }
+        if !was_failing || self.failures == 0 {
+            self.reason = Some(format!("task {} on '{}' {reason}", task.id, state.node_name(task.node)));
+            self.failed_task = state.has_deployments().then(|| task.id.clone());
+        }
+    }
+}
+
+impl Deadlines {
+    /// Returns the result of the current wave, or `None` while it is undecided. Disconnected workers are ignored,
+    /// unless the new version may have caused the disconnect.
+    pub(super) fn evaluate_wave(
+        &mut self,
+        state: &State,
+        instance: &Instance,
+        rollout: &Rollout,
+    ) -> Option<WaveResult> {
+        if state.rollout_wait_reason(instance, rollout).is_some() {
+            return None;
+        }
+        let must_keep_running = state.must_keep_running(instance, rollout);
+        let criteria = Criteria { must_keep_running, ..Criteria::new(state, instance, rollout, rollout.to)? };
+        let mut result = WaveResult::for_wave(instance, rollout);
+        let mut is_undecided = false;
+        let mut lost_worker = None;
+        for task in state.tasks_of_instance(&instance.name) {
+            let Some(node) = state.node(task.node) else { continue };
+            let was_failing = task.deployment.as_ref().is_some_and(|record| record.was_failing);
+            // A staged task delays no wave, but its failure is known long before its window opens.
+            if rollout.has_staged(task)
+                && let Some(change) = task.change()
+                && let Some(Verdict::Failed(reason)) = self.judge_change(&criteria, task, node, change)
+            {
+                result.add_failure(state, task, &reason, was_failing);
+                result.failed_staged.push(node.id);
+            }
+            if !rollout.is_in_wave(task) {
+                continue;
+            }
+            match self.judge_wave_task(&criteria, task, node) {
+                Verdict::Undecided => is_undecided = true,
+                Verdict::Succeeded => result.succeeded += 1,
+                Verdict::Skipped => (),
+                Verdict::Lost { is_overdue } => lost_worker = Some((node, is_overdue)),
+                Verdict::Failed(reason) => result.add_failure(state, task, &reason, was_failing),
+            }
+        }
+        if let Some((node, is_overdue)) = lost_worker
+            && rollout.succeeded + result.succeeded == 0
+            && rollout.spec() != instance.spec()
+        {
+            is_undecided |= !is_overdue;
+            if is_overdue {
+                result.failures += 1;
+                result.reason = Some(format!("worker '{}' was lost after it had started this version", node.name));
+            }
+        }
+        is_undecided |= self.poll_moves(state, instance, criteria.ready_deadline_ms, &mut result);
+        if rollout.failures + result.failures > rollout.max_failures() {
+            return Some(result);
+        }
+        let is_empty = result == WaveResult::for_wave(instance, rollout)
+            && !state.tasks_of_instance(&instance.name).any(|task| rollout.is_in_wave(task));
+        let must_wait = is_undecided || (is_empty && state.is_rollout_idle(instance, rollout));
+        (!must_wait).then_some(result)
+    }
+
+    /// Returns the result of the current wave of a secret rollout, or `None` while it is undecided.
+    pub(super) fn evaluate_secret_wave(
+        &mut self,
+        state: &State,
+        instance: &Instance,
+        current: &SecretRollout,
+    ) -> Option<WaveResult> {
+        if state.secret_wait_reason(instance, current).is_some() {
+            return None;
+        }
+        let rollout = &current.rollout;
+        let criteria = Criteria::new(state, instance, rollout, instance.version)?;
+        let mut result = WaveResult::for_wave(instance, rollout);
+        let mut is_undecided = false;
+        for task in state.tasks_of_instance(&instance.name) {
+            let (Some(delivery), Some(node)) = (task.delivery_in_wave(rollout), state.node(task.node)) else {
+                continue;
+            };
+            // A task that is changing its version at the same time says nothing about the new value.
+            let is_changing = task.attempt() > delivery.revision
+                || instance.unfinished_rollout().is_some_and(|other| other.is_in_wave(task));
+            match self.judge_secret_task(&criteria, task, node, delivery.revision) {
+                Verdict::Undecided => is_undecided = true,
+                Verdict::Succeeded => result.succeeded += 1,
+                Verdict::Failed(reason) if !is_changing => {
+                    result.add_failure(state, task, &reason, delivery.was_failing)
+                }
+                Verdict::Failed(_) | Verdict::Skipped | Verdict::Lost { .. } => (),
+            }
+        }
+        let has_failed = !current.kind.erases() && rollout.failures + result.failures > rollout.options.max_failures;
+        (!is_undecided || has_failed).then_some(result)
+    }
+
+    /// Evaluates a task in the wave of a specification's rollout.
+    fn judge_wave_task(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Verdict {
+        if node.is_disconnected() && task.status_since_attempt().is_none() {
+            return Verdict::Skipped;
+        }
+        if let Some(change) = task.change() {
+            let verdict = self.judge_change(criteria, task, node, change);
+            return verdict.unwrap_or_else(|| self.await_switch(criteria, task, node));
+        }
+        if task.runs_desired_spec() && task.was_not_restarted_since(task.attempt()) && !is_restarting(task) {
+            return Verdict::Succeeded;
+        }
+        self.judge_process(criteria, task, node)
+    }
+
+    /// Evaluates a task that was sent new secret values under `revision`.
+    fn judge_secret_task(&mut self, criteria: &Criteria, task: &Task, node: &Node, revision: u64) -> Verdict {
+        if node.is_disconnected() {
+            return Verdict::Skipped;
+        }
+        if task.current_status().is_none() {
+            return self.judge_process(criteria, task, node);
+        }
+        match task.deployment_status().and_then(|reported| reported.secrets_change.as_ref()) {
+            Some(Change { phase: Phase::AfterRun, .. }) => Verdict::Succeeded,
+            Some(Change { phase: Phase::PrepareFailed, reason, .. }) => {
+                let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+                Verdict::Failed(format!("cannot use the new value{reason}"))
+            }
+            Some(_) => self.await_switch(criteria, task, node),
+            None if task.was_not_restarted_since(revision) || task.state() == TaskState::Paused => Verdict::Succeeded,
+            None => self.judge_process(criteria, task, node),
+        }
+    }
+
+    /// Evaluates a change that has not taken effect. Returns `None` while the previous process is stopping.
+    fn judge_change(&mut self, criteria: &Criteria, task: &Task, node: &Node, change: &Change) -> Option<Verdict> {
+        Some(match change.phase {
+            Phase::PrepareFailed | Phase::RolledBack => Verdict::Failed(task.recorded_change_failure()?),
+            Phase::AfterRun => Verdict::Succeeded,
+            Phase::Staged | Phase::Due => Verdict::Skipped,
+            Phase::Downloading | Phase::Preparing if node.is_disconnected() => Verdict::Skipped,
+            Phase::Downloading => self.judge_download(criteria, task, change),
+            Phase::Preparing => Verdict::Undecided,
+            Phase::Switching => return None,
+        })
+    }
+
+    /// Fails a download that has made no progress for the deadline. One that has not started may be queued behind the
+    /// others at its control node, so their progress counts for it.
+    fn judge_download(&mut self, criteria: &Criteria, task: &Task, change: &Change) -> Verdict {
+        let download = change.download.filter(|download| download.bytes > 0);
+        let progress = download.map_or(criteria.downloaded_bytes, |download| download.bytes);
+        if self.poll_timer(Timer::Download(task.attempt(), task.node, progress)) < criteria.stall_deadline_ms {
+            return Verdict::Undecided;
+        }
+        let detail = match (&task.start_error, download) {
+            (Some(error), _) => format!(": {error}"),
+            (None, Some(download)) => format!(", after {download}"),
+            (None, None) => String::new(),
+        };
+        let seconds = criteria.stall_deadline_ms / 1000;
+        Verdict::Failed(format!("made no progress downloading version {} for {seconds} s{detail}", task.version))
+    }
+
+    /// Waits for the previous process to exit. Its health says nothing about the new one.
+    fn await_switch(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Verdict {
+        let is_overdue = self.poll_timer(Timer::InWave(task.revision, node.id)) >= criteria.ready_deadline_ms;
+        if node.is_disconnected() {
+            Verdict::Lost { is_overdue }
+        } else if is_overdue {
+            let seconds = criteria.ready_deadline_ms / 1000;
+            Verdict::Failed(format!("was not ready within {seconds} s: its previous process is still stopping"))
+        } else {
+            Verdict::Undecided
+        }
+    }
+
+    /// Evaluates the process that a wave has started.
+    fn judge_process(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Verdict {
+        let state = criteria.state;
+        let is_overdue = self.poll_timer(Timer::InWave(task.revision, node.id)) >= criteria.ready_deadline_ms;
+        let is_ready = task.state() == TaskState::Running && state.node_state(node) != NodeState::Connecting;
+        let is_stable = self.is_stable(task, is_ready && !node.is_disconnected());
+        let missed_deadline_ms = (is_overdue && !node.is_disconnected()).then_some(criteria.ready_deadline_ms);
+        let mut reason = failure_reason(task, missed_deadline_ms);
+        if reason.is_none() && criteria.must_keep_running && !is_stable && task.state() == TaskState::Complete {
+            reason = Some(UNEXPECTED_EXIT_REASON.to_owned());
+        }
+        if let Some(reason) = reason {
+            let detail = state.secret_error(task).map(|error| format!(": {error}")).unwrap_or_default();
+            Verdict::Failed(format!("{reason}{detail}"))
+        } else if node.is_disconnected() && !task.is_done() {
+            Verdict::Lost { is_overdue }
+        } else if task.is_done() || is_stable || task.is_on_schedule() {
+            Verdict::Succeeded
+        } else {
+            Verdict::Undecided
+        }
+    }
+
+    /// Whether a task has been ready for [`MIN_READY_TIME_MS`], or had been by the time it completed.
+    fn is_stable(&mut self, task: &Task, is_ready: bool) -> bool {
+        let stable_timer = Timer::Stable(task.revision, task.node);
+        let is_stable = match task.state() {
+            TaskState::Complete => self.previous_timers.contains_key(&stable_timer),
+            _ => is_ready && self.poll_timer(Timer::Ready(task.revision, task.node)) >= MIN_READY_TIME_MS,
+        };
+        if is_stable {
+            self.poll_timer(stable_timer);
+        }
+        is_stable
+    }
+
+    /// Whether the wave is still waiting for a task to stop or to be placed. Past the deadline, this adds a failure to
+    /// `result` instead.
+    fn poll_moves(&mut self, state: &State, instance: &Instance, deadline_ms: u64, result: &mut WaveResult) -> bool {
+        let is_overdue = self.poll_timer(Timer::Wave(result.wave_revision)) >= deadline_ms;
+        let delay = match state.stopping_task_in_wave(instance) {
+            // The task's lease will expire, so the wait is bounded.
+            Some((_, node)) if node.is_disconnected() => return true,
+            Some((task, node)) => format!("task {} on '{}' did not stop", task.id, node.name),
+            None if state.is_placing_wave(instance) => "a new task was not placed".to_owned(),
+            None => return false,
+        };
+        if is_overdue {
+            let detail = state.unplaced(instance, 0).map(|unplaced| format!(": {}", unplaced.reason));
+            result.failures += 1;
+            result.reason = Some(format!("{delay} within {} s{}", deadline_ms / 1000, detail.unwrap_or_default()));
+        }
+        !is_overdue
+    }
+}
+
+/// Whether the worker has yet to carry out a forced restart.
+fn is_restarting(task: &Task) -> bool {
+    task.was_not_restarted_since(task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision))
+}
+
+/// Describes how a task in a wave has failed, if it has. `missed_deadline_ms` is set once the deadline has passed.
+fn failure_reason(task: &Task, missed_deadline_ms: Option<u64>) -> Option<String> {
+    let status = task.current_status();
+    if let Some(status) = status
+        && status.schedule.is_none()
+        && let Some(reason) = status.health.as_ref().and_then(|health| health.reason.as_ref())
+    {
+        return Some(format!("is unhealthy: {reason}"));
+    }
+    let summary = match task.state() {
+        _ if task.is_on_schedule() => return None,
+        TaskState::Failed | TaskState::Stopped => "has failed".to_owned(),
+        _ if status.is_some_and(|status| status.restarts > 0) => "had to be restarted".to_owned(),
+        // The task has not restarted, so the exit code belongs to the process that it replaced.
+        TaskState::Running if status.is_some_and(|status| status.exit_code.is_some_and(|code| code != 0)) => {
+            "was replaced with events in flight".to_owned()
+        }
+        TaskState::Running | TaskState::Complete => return None,
+        _ => format!("was not ready within {} s", missed_deadline_ms? / 1000),
+    };
+    let message = status.and_then(|status| status.message.as_ref()).or(task.start_error.as_ref());
+    Some(match (message, status.and_then(|status| status.exit_code)) {
+        (Some(message), _) => format!("{summary}: {message}"),
+        (None, Some(code)) => format!("{summary}: exited with code {code}"),
+        (None, None) => summary,
+    })
+}

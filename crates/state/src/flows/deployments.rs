@@ -1,0 +1,341 @@
+//! Changes a task without forcing a restart. The cluster names the desired specification and the conditions for
+//! switching to it; the worker decides when that is safe (`longshore_wire::deployment`).
+
+use crate::flows::Flows;
+use crate::flows::options::UpgradeOptions;
+use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
+use longshore_wire::app::Flow;
+use longshore_wire::data::is_default;
+use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Hold, Phase, Trial};
+use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::task::{Ready, TaskState, TaskStatus};
+use longshore_wire::{NodeId, StatusMessage};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A crash counts as a failed catch-up if it is reported within this time of the switch.
+const CATCH_UP_WATCH_MS: u64 = 10 * 60_000;
+
+/// The terms of a task's latest deployment. A task has none until its revision first increases without a restart.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct DeploymentRecord {
+    /// See [`Deployment::attempt`].
+    pub(crate) attempt: u64,
+    /// See [`Deployment::restart_revision`].
+    pub(crate) restart_revision: u64,
+    /// The number of the specification that the task runs until it has switched.
+    pub(crate) previous_spec: u32,
+    /// The app version of `previous_spec`.
+    pub(crate) previous_version: u32,
+    /// The app versions that the worker may still start: those of its active, staged and last good specifications.
+    pub(crate) versions: BTreeSet<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) hold: Hold,
+    /// Whether the switch waits for the instance's window.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) uses_window: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) trial: Option<Trial>,
+    /// Whether the task was already failing before the rollout, in which case its failure does not stop the rollout.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) was_failing: bool,
+    /// Whether the rollout has counted a failure of this task while it was staged.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) failure_counted: bool,
+    /// Set if the task switches outside a wave, so that no rollout evaluates it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) catch_up: Option<CatchUp>,
+    /// The last time that the task was sent new secret values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) secret_delivery: Option<SecretDelivery>,
+}
+
+/// The outcome of a switch outside a rollout wave.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct CatchUp {
+    /// When the worker first reported the new specification, in Unix milliseconds.
+    switched_ms: Option<u64>,
+    /// How the new specification first failed, if it did so within [`CATCH_UP_WATCH_MS`].
+    failure: Option<StatusMessage>,
+}
+
+/// A delivery of new secret values to a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SecretDelivery {
+    /// The task revision that carries the values. It identifies the wave, if there is one.
+    pub(crate) revision: u64,
+    /// Whether the task was already failing with the previous values.
+    pub(crate) was_failing: bool,
+}
+
+/// When a worker may switch to a deployed specification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Switch {
+    /// As soon as it is prepared.
+    Now,
+    /// When the window is open.
+    InWindow,
+    /// When a later wave releases it, or alone in the window if the worker is offline and can roll back.
+    InLaterWave,
+}
+
+impl Task {
+    /// The revision at which the task's specification was last requested. New secret values do not change it.
+    pub(crate) fn attempt(&self) -> u64 {
+        self.deployment.as_ref().map_or(self.revision, |record| record.attempt)
+    }
+
+    /// The last status, if the worker had received the task's specification by then.
+    pub(crate) fn status_since_attempt(&self) -> Option<&TaskStatus> {
+        self.status.as_ref().filter(|status| status.revision >= self.attempt())
+    }
+
+    /// What the worker last reported about its deployment; `None` for a worker below feature level 9.
+    pub(crate) fn deployment_status(&self) -> Option<&DeploymentStatus> {
+        self.status.as_ref()?.deployment.as_deref()
+    }
+
+    /// The progress of the change to the task's desired specification, while the worker reports it as unfinished.
+    pub fn change(&self) -> Option<&Change> {
+        self.status_since_attempt()?.deployment.as_ref()?.change.as_ref()
+    }
+
+    /// The phase of [`Task::change`].
+    pub(crate) fn phase(&self) -> Option<Phase> {
+        self.change().map(|change| change.phase)
+    }
+
+    /// Whether the worker has switched to the task's desired specification.
+    pub fn runs_desired_spec(&self) -> bool {
+        self.status_since_attempt().is_some() && self.change().is_none()
+    }
+
+    /// Whether the task has a new specification that waits for a rollout wave.
+    pub fn is_staged(&self) -> bool {
+        self.is_on_hold() && !self.runs_desired_spec()
+    }
+
+    /// Whether the latest deployment was sent ahead of its wave. The worker may have switched alone since.
+    pub(crate) fn is_on_hold(&self) -> bool {
+        self.deployment.as_ref().is_some_and(|record| record.hold != Hold::Released)
+    }
+
+    /// Whether the task has a new specification for which its process has not been stopped yet.
+    pub(crate) fn is_before_switch(&self) -> bool {
+        let is_changing = self.deployment.as_ref().is_some_and(|record| record.previous_spec != self.spec());
+        is_changing && !self.runs_desired_spec() && self.phase() != Some(Phase::Switching)
+    }
+
+    /// The app version that the task runs, as far as its worker has reported.
+    pub fn running_version(&self) -> u32 {
+        match (self.deployment_status(), &self.deployment) {
+            (Some(reported), _) => reported.version,
+            (None, Some(record)) if self.status.is_some() && !self.runs_desired_spec() => record.previous_version,
+            (None, _) => self.version,
+        }
+    }
+
+    /// The number of the specification that the task runs, as far as its worker has reported.
+    pub(crate) fn running_spec(&self) -> u32 {
+        match &self.deployment {
+            Some(record) if !self.runs_desired_spec() => record.previous_spec,
+            _ => self.spec(),
+        }
+    }
+
+    /// The app versions that the task's worker may start.
+    pub(crate) fn versions(&self) -> impl Iterator<Item = u32> {
+        let earlier = self.deployment.iter().flat_map(|record| &record.versions).copied();
+        earlier.filter(|version| *version != self.version).chain([self.version])
+    }
+
+    /// Whether the worker has kept the task's process although the revision has reached `revision`.
+    pub(crate) fn was_not_restarted_since(&self, revision: u64) -> bool {
+        self.deployment_status().is_some_and(|reported| reported.started_revision < revision)
+    }
+
+    /// Whether the last status shows a task that has failed, is crashing, or could not follow its last rollout.
+    pub(crate) fn is_failing(&self) -> bool {
+        let Some(status) = &self.status else { return false };
+        let is_between_runs = match status.state {
+            TaskState::Pending => status.restarts > 0 || status.exit_code.is_some_and(|code| code != 0),
+            TaskState::Starting => status.restarts > 0,
+            _ => false,
+        };
+        is_between_runs
+            || status.state == TaskState::Failed
+            || status.health.as_ref().is_some_and(|health| health.reason.is_some())
+            || self.deployment_status().is_some_and(|reported| reported.is_failing)
+            || self.phase().is_some_and(Phase::is_failure)
+    }
+
+    /// Why the task's desired specification does not work on its worker: it cannot be prepared, it was rolled back
+    /// there, or it has been failing since the worker caught up.
+    pub fn change_failure(&self) -> Option<String> {
+        self.recorded_change_failure().filter(|_| self.is_failing())
+    }
+
+    /// Like [`Task::change_failure`], but includes a failed catch-up from which the task has recovered.
+    pub(crate) fn recorded_change_failure(&self) -> Option<String> {
+        let version = self.version;
+        let Some(change) = self.change() else {
+            let failure = self.deployment.as_ref()?.catch_up.as_ref()?.failure.as_ref()?;
+            return Some(format!("failed after it caught up to version {version}: {failure}"));
+        };
+        let reason = change.reason.as_ref().map_or_else(|| "no reason was reported".to_owned(), ToString::to_string);
+        match change.phase {
+            Phase::PrepareFailed => Some(format!("cannot prepare version {version}: {reason}")),
+            Phase::RolledBack => Some(format!(
+                "rolled back to version {} because version {version} failed: {reason}",
+                self.running_version()
+            )),
+            _ => None,
+        }
+    }
+
+    /// Moves the task to a new revision, which makes the proxy send it again without forcing a restart.
+    pub(crate) fn reissue(&mut self, revision: u64) -> &mut DeploymentRecord {
+        let initial = DeploymentRecord {
+            attempt: self.revision,
+            restart_revision: self.revision,
+            previous_spec: self.spec(),
+            previous_version: self.version,
+            versions: BTreeSet::from([self.version]),
+            ..DeploymentRecord::default()
+        };
+        self.revision = revision;
+        self.start_error = None;
+        self.deployment.get_or_insert_with(|| Box::new(initial))
+    }
+
+    /// Changes the terms of the current deployment, and has the proxy send it again.
+    pub(crate) fn amend_deployment(&mut self, update: u64, amend: impl FnOnce(&mut DeploymentRecord)) {
+        if let Some(record) = &mut self.deployment {
+            amend(record);
+            self.update = update;
+        }
+    }
+
+    /// Updates the deployment record from the status that was just stored.
+    pub(crate) fn track_deployment(&mut self, now_ms: u64) {
+        let Some(status) = self.status_since_attempt() else { return };
+        let reported = status.deployment.as_deref();
+        let in_use = [Some(self.version), reported.map(|it| it.version), reported.and_then(|it| it.last_good_version)];
+        let has_switched = self.runs_desired_spec() && !self.was_not_restarted_since(self.attempt());
+        let failure = self.is_failing().then(|| failure_message(status));
+        let Some(record) = &mut self.deployment else { return };
+        record.versions.retain(|version| in_use.contains(&Some(*version)));
+        if has_switched && let Some(catch_up) = &mut record.catch_up {
+            let switched_ms = *catch_up.switched_ms.get_or_insert(now_ms);
+            if catch_up.failure.is_none() && now_ms.saturating_sub(switched_ms) <= CATCH_UP_WATCH_MS {
+                catch_up.failure = failure;
+            }
+        }
+    }
+}
+
+impl Flows {
+    /// Whether the cluster sends deployments rather than start commands.
+    pub(crate) fn has_deployments(&self) -> bool {
+        self.level() >= SAFE_CHANGES
+    }
+
+    /// Whether this worker prepares a specification before it switches, and can hold it back.
+    pub(crate) fn can_stage(&self, worker: NodeId) -> bool {
+        self.has_deployments() && self.node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
+    }
+
+    /// Builds the deployment for a worker at feature level 9; `None` if the task must stop.
+    pub fn task_deployment(&self, task: &Task) -> Option<Deployment> {
+        let mut spec = self.task_spec(task)?;
+        let instance = self.instance(&task.instance)?;
+        let secrets = self.secret_versions(task);
+        let (_, flow) = self.flow_of(instance, task.version)?;
+        spec.secrets = secrets.clone();
+        spec.secrets.retain(|declared, _| flow.secrets.contains(declared));
+        let record = task.deployment.as_deref();
+        let uses_window = record.is_some_and(|record| record.uses_window);
+        Some(Deployment {
+            spec,
+            attempt: task.attempt(),
+            restart_revision: record.map_or(task.revision, |record| record.restart_revision),
+            secrets,
+            hold: record.map_or(Hold::Released, |record| record.hold),
+            window: if uses_window { instance.window.clone() } else { None },
+            trial: record.and_then(|record| record.trial),
+        })
+    }
+
+    /// Gives a task the specification `to` under a new revision. Returns its record, for the caller to complete.
+    pub(crate) fn deploy<'a>(
+        &self,
+        instance: &Instance,
+        task: &'a mut Task,
+        (to, revision): (u32, u64),
+        switch: Switch,
+    ) -> &'a mut DeploymentRecord {
+        let target = instance.specification(to);
+        let previous_spec = task.running_spec();
+        let previous_version = instance.specs.get(&previous_spec).map_or(task.version, |spec| spec.version);
+        // A task that returns to an earlier specification waits for nothing, and has nothing to fall back to.
+        let is_protected = to > previous_spec && !task.leased && self.can_stage(task.node);
+        let options = instance.rollout.as_ref().map_or_else(UpgradeOptions::default, |rollout| rollout.options);
+        let trial = match self.flow_of(instance, target.version) {
+            Some((_, flow)) if is_protected && target.auto_rollback => {
+                Some(Trial { deadline_ms: ready_deadline_ms(flow, &options) })
+            }
+            _ => None,
+        };
+        task.reissue(revision);
+        task.set_spec(instance, to);
+        let record = task.reissue(revision);
+        record.attempt = revision;
+        record.previous_spec = previous_spec;
+        record.previous_version = previous_version;
+        record.versions.insert(target.version);
+        record.hold = match switch {
+            Switch::Now | Switch::InWindow => Hold::Released,
+            Switch::InLaterWave if trial.is_some() => Hold::WhileConnected,
+            Switch::InLaterWave => Hold::Always,
+        };
+        record.uses_window = is_protected && switch != Switch::Now;
+        record.trial = trial;
+        record.was_failing = false;
+        record.failure_counted = false;
+        record.catch_up = None;
+        record
+    }
+
+    /// Brings a task that has missed a rollout to its instance's specification.
+    pub(crate) fn catch_up(&self, instance: &Instance, task: &mut Task, revision: u64) {
+        let to = instance.spec();
+        let target = instance.specification(to);
+        let needs_restart = self.needs_restart(instance, task, &target);
+        if self.has_deployments() && (needs_restart || task.is_staged()) {
+            let switch = if target.ignores_window { Switch::Now } else { Switch::InWindow };
+            self.deploy(instance, task, (to, revision), switch).catch_up = Some(CatchUp::default());
+            return;
+        }
+        if needs_restart {
+            task.restart(revision);
+        }
+        task.set_spec(instance, to);
+    }
+}
+
+/// How long a task of this flow may take to become ready, counted from when it is prepared.
+pub(crate) fn ready_deadline_ms(flow: &Flow, options: &UpgradeOptions) -> u64 {
+    let ready_delay_ms = match flow.settings.ready {
+        Ready::After(millis) => millis,
+        Ready::Socket => 0,
+    };
+    let start_timeout_ms = flow.settings.health.as_ref().and_then(|health| health.start_timeout_ms);
+    options.deadline_ms.saturating_add(ready_delay_ms).saturating_add(start_timeout_ms.unwrap_or(0))
+}
+
+/// The most specific explanation in the status of a failing task.
+fn failure_message(status: &TaskStatus) -> StatusMessage {
+    let health_reason = status.health.as_ref().and_then(|health| health.reason.clone());
+    health_reason.or_else(|| status.message.clone()).unwrap_or_else(|| "its process exited".to_owned().into())
+}

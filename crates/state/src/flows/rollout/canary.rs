@@ -1,0 +1,130 @@
+//! Canaries: the first wave of a rollout is chosen by the operator, and the rest waits for a promotion.
+
+use super::{Rollout, WaveResult};
+use crate::flows::Flows;
+use crate::flows::options::Canary;
+use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use crate::outcome::{ApplyContext, Outcome};
+use longshore_wire::{Code, Failure};
+use serde::{Deserialize, Serialize};
+
+/// How far a rollout with a canary has progressed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CanaryPhase {
+    /// Only the canaries get the target specification.
+    Testing,
+    /// The canaries have succeeded, and the rollout waits for `flow promote`.
+    Held,
+    /// The remaining tasks follow in waves.
+    Promoted,
+}
+
+impl Canary {
+    /// Checks the syntax of a canary's selector.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        match self {
+            Self::Selector(text) => Selector::parse_for_flow(text).map(drop),
+            Self::Off | Self::Count(_) => Ok(()),
+        }
+    }
+
+    /// Returns a predicate for the workers that may be canaries.
+    fn matcher(&self) -> impl Fn(&Node) -> bool + use<> {
+        let selector = match self {
+            Self::Selector(text) => Selector::parse_for_flow(text).ok(),
+            Self::Off | Self::Count(_) => None,
+        };
+        move |node| selector.as_ref().is_none_or(|selector| selector.matches(node, node.state))
+    }
+}
+
+impl Flows {
+    /// Chooses the canary of a new rollout to `to`: the requested one, or else that of a rollout which was never
+    /// promoted, or else the stored one. A rollout that restarts no task has nothing to test.
+    pub(super) fn choose_canary(
+        &self,
+        instance: &Instance,
+        to: u32,
+        requested: Option<&Canary>,
+    ) -> Result<Option<Canary>, Failure> {
+        let unpromoted = instance.unfinished_rollout().filter(|last| last.canary_phase != Some(CanaryPhase::Promoted));
+        let inherited = unpromoted.and_then(|last| last.canary.as_ref());
+        let canary = match requested.or(inherited).or(instance.rollout_defaults.canary.as_ref()) {
+            None | Some(Canary::Off) => return Ok(None),
+            Some(canary) => canary,
+        };
+        canary.check()?;
+        let has_tasks = self.placed_tasks(instance).next().is_some();
+        let restarts_tasks = has_tasks && self.process_differs(instance, instance.spec(), to);
+        let is_canary = canary.matcher();
+        let mut canaries = self.placed_tasks(instance).filter(|(_, node)| is_canary(node)).peekable();
+        let name = &instance.name;
+        let error = if canaries.peek().is_none() && (restarts_tasks || requested.is_some()) {
+            format!("the canary `{canary}` matches no task of '{name}'; see `longshore flow show {name}`")
+        } else if restarts_tasks && canaries.all(|(_, node)| node.is_disconnected()) {
+            format!("no worker that matches the canary `{canary}` of '{name}' is connected; choose another `--canary`")
+        } else {
+            return Ok(restarts_tasks.then(|| canary.clone()));
+        };
+        Err(Failure::new(Code::Conflict, error))
+    }
+
+    /// Narrows the tasks that need the target specification to the canaries among them.
+    pub(super) fn select_canaries(&self, instance: &Instance, rollout: &Rollout, tasks: &mut Vec<(&Task, &Node)>) {
+        let Some(canary) = &rollout.canary else { return };
+        let is_canary = canary.matcher();
+        tasks.retain(|(_, node)| is_canary(node));
+        if let Canary::Count(count) = canary {
+            let is_unchosen = |task: &Task| tasks.iter().all(|(other, _)| other.id != task.id);
+            let tested = self.tested_canaries(instance, rollout).take(*count + tasks.len());
+            let tested = tested.filter(|task| is_unchosen(task)).take(*count).count();
+            // Earlier canaries are reused. A task that already fails would prove nothing.
+            tasks.sort_by_key(|(task, node)| (task.spec() == instance.spec(), task.is_failing(), node.short_id));
+            tasks.truncate(count - tested);
+        }
+    }
+
+    /// The canaries that have switched to the rollout's target.
+    pub(super) fn tested_canaries(&self, instance: &Instance, rollout: &Rollout) -> impl Iterator<Item = &Task> {
+        let is_canary = rollout.canary.as_ref().unwrap_or(&Canary::Off).matcher();
+        let target = instance.specification(rollout.spec()).into_owned();
+        let is_tested = move |task: &Task| {
+            let has_switched = task.runs_desired_spec() || task.is_on_schedule();
+            has_switched && !task.is_staged() && !self.needs_restart(instance, task, &target)
+        };
+        self.placed_tasks(instance).filter(move |(task, node)| is_canary(node) && is_tested(task)).map(|(task, _)| task)
+    }
+
+    /// Continues a held rollout. Unless `force` is set, the canaries must still work.
+    pub(crate) fn promote(&mut self, ctx: ApplyContext, name: &str, force: bool) -> Outcome {
+        let instance = self.active_instance(name)?;
+        let Some(rollout) = instance.rollout.as_ref().filter(|rollout| rollout.is_held()) else {
+            let message = format!("cannot promote '{name}': it has no held rollout; see `longshore flow show {name}`");
+            return Err(Failure::new(Code::Conflict, message));
+        };
+        let is_failing_canary = |task: &&Task| {
+            let was_failing = task.deployment.as_ref().is_some_and(|record| record.was_failing);
+            task.spec() == rollout.spec() && task.is_failing() && !was_failing
+        };
+        if !force && let Some(task) = self.placed_tasks(instance).map(|(task, _)| task).find(is_failing_canary) {
+            let message = format!(
+                "cannot promote '{name}': the canary task {} on '{}' is failing; run `longshore flow rollback {name}`, or promote with --force",
+                task.id,
+                self.node_name(task.node)
+            );
+            return Err(Failure::new(Code::Conflict, message));
+        }
+        let start =
+            WaveResult { instance: name.to_owned(), wave_revision: rollout.wave_revision, ..Default::default() };
+        self.modify_instance(name, |instance| {
+            if let Some(rollout) = &mut instance.rollout {
+                rollout.canary_phase = Some(CanaryPhase::Promoted);
+            }
+        });
+        self.end_wave(ctx, &start)
+    }
+}

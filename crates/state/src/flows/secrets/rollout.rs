@@ -1,0 +1,349 @@
+//! Rolls new secret values out in waves of their own, beside any rollout of a version.
+//!
+//! A change first records in each affected task the value that it has ([`Task::previous_secrets`]). A wave deletes
+//! that record, so the task gets the newest value at whichever version it runs.
+
+use crate::flows::Flows;
+use crate::flows::deployments::SecretDelivery;
+use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::rollout::{Rollout, RolloutState, WaveResult};
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use crate::outcome::{ApplyContext, Outcome, Reply};
+use crate::secrets::SecretName;
+use longshore_wire::deployment::NO_SECRET_VALUE;
+use longshore_wire::{Code, Failure, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A rollout of secret values to an instance's tasks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretRollout {
+    /// The progress. Its target is the specification that the instance had at the start.
+    pub rollout: Rollout,
+    pub kind: SecretRolloutKind,
+    /// The secrets that changed, as `APP/NAME`.
+    pub secrets: BTreeSet<String>,
+    /// The instance's withdrawn secret versions after a rollback of this rollout.
+    pub(crate) rollback_withdraws: BTreeSet<u64>,
+}
+
+/// The command that started a secret rollout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SecretRolloutKind {
+    /// `secret put`.
+    Put,
+    /// `secret put --revoke`.
+    Revoke,
+    /// `secret remove`.
+    Remove,
+    /// `flow rollback` of an earlier secret rollout.
+    Rollback,
+}
+
+impl SecretRolloutKind {
+    /// Whether the previous values were erased. Such a rollout stops for no failure, and cannot be rolled back.
+    pub const fn erases(self) -> bool {
+        matches!(self, Self::Revoke | Self::Remove)
+    }
+}
+
+impl Instance {
+    /// The secret rollout, if it is running.
+    pub(crate) fn running_secret_rollout(&self) -> Option<&SecretRollout> {
+        self.secret_rollout.as_ref().filter(|last| last.rollout.state == RolloutState::Running)
+    }
+
+    /// The secret rollout, if it started after the last rollout of a specification had finished.
+    fn secret_rollout_if_latest(&self) -> Option<&SecretRollout> {
+        let finished_at = self.rollout.as_ref().map_or(0, |rollout| rollout.wave_revision);
+        let last = self.secret_rollout.as_ref()?;
+        (self.unfinished_rollout().is_none() && last.rollout.revision > finished_at).then_some(last)
+    }
+
+    /// The unfinished rollout of a specification, or else the most recent rollout of either kind.
+    pub fn latest_rollout(&self) -> Option<&Rollout> {
+        self.secret_rollout_if_latest().map(|last| &last.rollout).or(self.rollout.as_ref())
+    }
+
+    /// Whether a rollback would now concern secret values rather than the specification. It skips a revocation.
+    pub fn rolls_back_secrets(&self) -> bool {
+        self.secret_rollout_if_latest().is_some_and(|last| last.kind != SecretRolloutKind::Revoke)
+    }
+}
+
+impl Task {
+    /// Sends the task its current secret values under a new revision.
+    fn deliver_secrets(&mut self, revision: u64) {
+        let was_failing = self.is_failing();
+        self.reissue(revision).secret_delivery = Some(SecretDelivery { revision, was_failing });
+    }
+
+    /// The delivery by which the task belongs to the current wave of this secret rollout, if it does.
+    pub(crate) fn delivery_in_wave(&self, rollout: &Rollout) -> Option<SecretDelivery> {
+        let delivery = self.deployment.as_ref()?.secret_delivery?;
+        (self.should_run() && delivery.revision == rollout.wave_revision).then_some(delivery)
+    }
+}
+
+impl Flows {
+    /// Rolls a changed secret out to every instance that uses it. `version` is that of the new value, if there is one.
+    pub(super) fn roll_out_secret(
+        &mut self,
+        ctx: ApplyContext,
+        before: &Self,
+        secret: &SecretName,
+        (kind, version): (SecretRolloutKind, Option<u64>),
+    ) {
+        for mut instance in self.instances_using(&secret.app, &secret.name).cloned().collect::<Vec<_>>() {
+            let unfinished =
+                instance.secret_rollout.clone().filter(|last| last.rollout.state != RolloutState::Complete);
+            let mut secrets = BTreeSet::from([format!("{}/{}", secret.app, secret.name)]);
+            let mut rollback_withdraws = instance.withdrawn_secrets.clone();
+            rollback_withdraws.extend(version);
+            if let Some(last) = &unfinished {
+                secrets.extend(last.secrets.iter().cloned());
+                if last.kind == SecretRolloutKind::Put {
+                    rollback_withdraws.extend(&last.rollback_withdraws);
+                }
+            }
+            instance.withdrawn_secrets.retain(|withdrawn| Some(*withdrawn) != version);
+            self.modify_instance(&instance.name, |stored| {
+                stored.withdrawn_secrets.clone_from(&instance.withdrawn_secrets)
+            });
+            if !self.record_previous_secrets(ctx, before, &instance, kind) {
+                continue;
+            }
+            match instance.running_secret_rollout() {
+                // Starting over would skip the evaluation of the current wave.
+                Some(running) if kind == SecretRolloutKind::Put && running.kind != SecretRolloutKind::Rollback => {
+                    let merged = SecretRollout { secrets, rollback_withdraws, ..running.clone() };
+                    self.modify_instance(&instance.name, |stored| stored.secret_rollout = Some(merged));
+                }
+                _ => {
+                    let rollout = self.new_secret_rollout(ctx, &instance);
+                    self.start_secret_rollout(
+                        ctx,
+                        instance,
+                        SecretRollout { rollout, kind, secrets, rollback_withdraws },
+                    );
+                }
+            }
+        }
+    }
+
+    /// Returns an instance to the secret values that it had before its last secret rollout.
+    pub(crate) fn roll_back_secrets(
+        &mut self,
+        ctx: ApplyContext,
+        mut instance: Instance,
+        mut rollout: Rollout,
+    ) -> Outcome {
+        let Some(last) = instance.secret_rollout.clone() else { return Ok(Reply::Done) };
+        let name = instance.name.clone();
+        if last.kind.erases() {
+            let message = format!(
+                "cannot roll back '{name}': its last change removed a value of {}, which is erased; run `longshore secret put` to set it again, or `longshore flow upgrade {name} --to VERSION` for an earlier version",
+                Vec::from_iter(last.secrets).join(", ")
+            );
+            return Err(Failure::new(Code::Conflict, message));
+        }
+        let mut rollback_withdraws = last.rollback_withdraws;
+        // Retrying a rollback must not reverse it.
+        if last.kind != SecretRolloutKind::Rollback || last.rollout.state == RolloutState::Complete {
+            std::mem::swap(&mut instance.withdrawn_secrets, &mut rollback_withdraws);
+        }
+        let before = self.clone();
+        self.modify_instance(&name, |stored| stored.withdrawn_secrets.clone_from(&instance.withdrawn_secrets));
+        let kind = SecretRolloutKind::Rollback;
+        self.record_previous_secrets(ctx, &before, &instance, kind);
+        rollout.is_rollback = true;
+        self.start_secret_rollout(
+            ctx,
+            instance,
+            SecretRollout { rollout, kind, secrets: last.secrets, rollback_withdraws },
+        );
+        Ok(Reply::Done)
+    }
+
+    /// Builds the progress record of a secret rollout with the instance's stored options.
+    pub(crate) fn new_secret_rollout(&mut self, ctx: ApplyContext, instance: &Instance) -> Rollout {
+        let mut options = instance.rollout_defaults.options();
+        options.auto_rollback = false;
+        let rollout = self.new_rollout(ctx, instance, instance.spec(), options);
+        Rollout { first_revision: rollout.revision, limit: None, ..rollout }
+    }
+
+    /// Stores a secret rollout in its instance, and starts the first wave.
+    pub(super) fn start_secret_rollout(&mut self, ctx: ApplyContext, mut instance: Instance, mut new: SecretRollout) {
+        // Forget pruned versions, so that the sets stay bounded.
+        let stored: BTreeSet<u64> = self.secrets.versions().map(|secret| secret.version).collect();
+        instance.withdrawn_secrets.retain(|version| stored.contains(version));
+        new.rollback_withdraws.retain(|version| stored.contains(version));
+        instance.secret_rollout = Some(new);
+        self.end_secret_wave(ctx, instance, &WaveResult::default());
+    }
+
+    /// Records in each task the values that it had in `before` and that have changed since. Returns whether any task
+    /// now waits for a wave.
+    pub(super) fn record_previous_secrets(
+        &mut self,
+        ctx: ApplyContext,
+        before: &Self,
+        instance: &Instance,
+        kind: SecretRolloutKind,
+    ) -> bool {
+        let revision = self.next_revision(ctx);
+        let mut is_any_waiting = false;
+        let mut changed = Vec::new();
+        // A new value does not rerun completed work.
+        for earlier in before.tasks_of_instance(&instance.name).filter(|task| task.should_run() && !task.is_done()) {
+            let mut task = earlier.clone();
+            task.previous_secrets = before.secret_versions(earlier);
+            task.previous_secrets.retain(|declared, version| *version != self.target_version(earlier, declared));
+            let was_missing = task.previous_secrets.iter().any(|(declared, version)| {
+                *version == NO_SECRET_VALUE
+                    && self.target_secret(earlier, declared).is_some_and(|stored| self.may_receive(earlier, stored))
+            });
+            task.previous_secrets.retain(|_, version| *version != NO_SECRET_VALUE);
+            // An erased value must be gone as soon as an offline worker returns. A task that its worker does not have
+            // yet has no process to protect.
+            let is_offline = self.node(task.node).is_some_and(Node::is_disconnected);
+            let is_urgent = task.status.is_none() || (kind.erases() && is_offline);
+            if is_urgent && !task.previous_secrets.is_empty() {
+                self.release_secrets(&mut task, revision);
+            } else if was_missing && task.status.is_some() {
+                task.deliver_secrets(revision);
+            } else if task.previous_secrets != earlier.previous_secrets
+                && let Some(running) = instance.running_secret_rollout()
+                && task.delivery_in_wave(&running.rollout).is_some()
+                && let Some(record) = &mut task.deployment
+            {
+                // The task may be about to fail because of the value that was just replaced.
+                record.secret_delivery = None;
+            }
+            is_any_waiting |= self.awaits_secrets(&task);
+            if task != *earlier {
+                changed.push(task);
+            }
+        }
+        for task in changed {
+            self.insert_task(task);
+        }
+        is_any_waiting
+    }
+
+    /// Records the result of a secret wave, then starts the next wave, or completes or fails the rollout.
+    pub(crate) fn end_secret_wave(&mut self, ctx: ApplyContext, mut instance: Instance, result: &WaveResult) {
+        let Some(mut current) = instance.secret_rollout.clone() else { return };
+        let erases = current.kind.erases();
+        current.rollout.record_result(result, self.next_revision(ctx));
+        let must_wait = self.secret_wait_reason(&instance, &current).is_some();
+        let rollout = &mut current.rollout;
+        let waiting =
+            self.placed_tasks(&instance).filter(|(task, node)| !node.is_disconnected() && self.awaits_secrets(task));
+        let mut wave: Vec<_> = waiting.collect();
+        wave.sort_by_key(|(task, node)| (!task.is_failing(), node.short_id));
+        wave.truncate(rollout.options.batch.size_for(self.placed_tasks(&instance).count()));
+        let wave: Vec<Task> = wave.into_iter().map(|(task, _)| task.clone()).collect();
+        let has_failed = rollout.failures > rollout.options.max_failures
+            || (wave.is_empty() && rollout.succeeded == 0 && rollout.failures > 0);
+        if has_failed && (!erases || wave.is_empty()) {
+            rollout.state = RolloutState::Failed;
+        } else if wave.is_empty() && !must_wait {
+            rollout.state = RolloutState::Complete;
+        } else if !must_wait {
+            rollout.wave += 1;
+            for mut task in wave {
+                self.release_secrets(&mut task, rollout.wave_revision);
+                self.insert_task(task);
+            }
+        }
+        instance.secret_rollout = Some(current);
+        self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
+    }
+
+    /// The reason why a running secret rollout cannot proceed at the moment, if any.
+    pub(crate) fn secret_wait_reason(&self, instance: &Instance, current: &SecretRollout) -> Option<&'static str> {
+        if current.rollout.state != RolloutState::Running || current.kind.erases() {
+            return None;
+        }
+        let is_untried = current.rollout.succeeded == 0 && current.kind == SecretRolloutKind::Put;
+        self.instance_wait_reason(instance, is_untried)
+    }
+
+    /// Whether a task that has missed a secret rollout must get its values now.
+    pub(crate) fn must_catch_up_secrets(&self, instance: &Instance, task: &Task, node: &Node) -> bool {
+        let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {
+            RolloutState::Running => true,
+            RolloutState::Failed => !last.kind.erases(),
+            RolloutState::Complete => false,
+        });
+        !is_left_to_rollout
+            && !node.is_disconnected()
+            && instance.desired_state == DesiredInstanceState::Running
+            && self.awaits_secrets(task)
+    }
+
+    /// Gives a task the newest values. It keeps a previous one only if its worker may not receive the newest.
+    pub(crate) fn release_secrets(&self, task: &mut Task, revision: u64) {
+        let earlier = task.clone();
+        task.previous_secrets.retain(|declared, _| self.is_withheld(&earlier, declared));
+        task.deliver_secrets(revision);
+    }
+
+    /// Sends new values to the tasks on `workers` whose secrets have changed since `before` without a rollout, because
+    /// of a label or a credential.
+    pub(crate) fn refresh_secrets(&mut self, ctx: ApplyContext, before: &Self, workers: &[NodeId]) {
+        if !self.has_deployments() {
+            return self.refresh_pinned_secrets(ctx, before, workers);
+        }
+        let tasks = workers.iter().flat_map(|worker| self.desired_tasks_on(*worker));
+        for mut task in tasks.filter(|task| !task.is_done() && !task.unconfirmed).cloned().collect::<Vec<_>>() {
+            let Some(earlier) = before.task_at(&task.instance, task.node) else { continue };
+            let versions = before.secret_versions(earlier);
+            let stored = task.previous_secrets.clone();
+            for (declared, version) in &versions {
+                if before.target_version(earlier, declared) != self.target_version(&task, declared) {
+                    task.previous_secrets.insert(declared.clone(), *version);
+                    if !self.is_withheld(&task, declared) {
+                        task.previous_secrets.remove(declared);
+                    }
+                }
+            }
+            if self.secret_versions(&task) != versions {
+                task.deliver_secrets(self.next_revision(ctx));
+            } else if task.previous_secrets == stored {
+                continue;
+            }
+            self.insert_task(task);
+        }
+    }
+
+    /// Whether a task waits for its wave of a secret rollout, or its process does not have that wave's values yet.
+    pub fn has_pending_secrets(&self, task: &Task) -> bool {
+        let delivery = task.deployment.as_ref().and_then(|record| record.secret_delivery);
+        let is_in_transit =
+            task.status.as_ref().zip(delivery).is_some_and(|(status, it)| status.revision < it.revision);
+        let is_changing = task.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
+        !task.is_done() && (!task.previous_secrets.is_empty() || is_in_transit || is_changing)
+    }
+
+    /// Whether a task has a previous value that a wave can replace.
+    fn awaits_secrets(&self, task: &Task) -> bool {
+        let mut waiting = task.previous_secrets.keys();
+        waiting.any(|declared| !self.is_withheld(task, declared)) && task.should_run() && !task.is_done()
+    }
+
+    /// Whether a task's previous value is still valid, and its worker may not receive the newest.
+    fn is_withheld(&self, task: &Task, declared: &str) -> bool {
+        self.target_secret(task, declared).is_some_and(|stored| !self.may_receive(task, stored))
+            && self.previous_secret(task, declared).is_some()
+    }
+
+    /// The version of [`Flows::target_secret`], or [`NO_SECRET_VALUE`].
+    fn target_version(&self, task: &Task, declared: &str) -> u64 {
+        self.target_secret(task, declared).map_or(NO_SECRET_VALUE, |stored| stored.version)
+    }
+}

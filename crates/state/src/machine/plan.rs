@@ -1,0 +1,168 @@
+//! Predicts what a command would do to the tasks, for dry runs.
+
+use super::State;
+use crate::command::Command;
+use crate::flows::assign::Move;
+use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::rollout::Rollout;
+use crate::flows::tasks::Task;
+use crate::outcome::ApplyContext;
+use crate::placement::Placer;
+use longshore_wire::secret::split_declared;
+use longshore_wire::{Failure, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The effect of a change on one instance, once all waves have run and all workers have connected.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct InstancePlan {
+    pub instance: String,
+    /// The app version that the change leaves: the target of an unfinished rollout, or else the instance's.
+    pub from_version: u32,
+    /// The app version that the tasks run afterwards.
+    pub to_version: u32,
+    /// The workers whose tasks are restarted.
+    pub restart: Vec<NodeId>,
+    /// The workers whose tasks are stopped and removed.
+    pub end: Vec<NodeId>,
+    /// The workers that get a new task.
+    pub start: Vec<NodeId>,
+    /// The number of tasks whose processes keep running.
+    pub unchanged: usize,
+    /// The secrets whose values change for at least one task.
+    pub secrets: Vec<SecretPlan>,
+}
+
+/// The effect of a change on one secret of an instance.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SecretPlan {
+    /// The secret, as `APP/NAME`.
+    pub secret: String,
+    /// The number of tasks that get another value.
+    pub tasks: usize,
+    /// Whether a value that had been replaced returns.
+    pub is_older: bool,
+}
+
+impl State {
+    /// Executes a command on a copy of the state. Returns that copy, and a plan for the instance that the command names
+    /// or else for each instance that it affects.
+    ///
+    /// # Errors
+    /// The error with which the real command would be rejected.
+    pub fn plan_change(&self, command: &Command, now_ms: u64) -> Result<(Self, Vec<InstancePlan>), Failure> {
+        let mut after = self.clone();
+        after.execute_and_record(ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 }, command)?;
+        let named = match command {
+            Command::Upgrade { instance, .. } | Command::Promote { instance, .. } => Some(instance),
+            Command::Update(update) => Some(&update.instance),
+            _ => None,
+        };
+        let mut plans = Vec::new();
+        for instance in after.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped) {
+            if named.is_some_and(|name| *name != instance.name) {
+                continue;
+            }
+            let mut plan = InstancePlan { instance: instance.name.clone(), ..InstancePlan::default() };
+            let changes_spec = named.is_some() && self.plan_spec_change(&after, instance, &mut plan);
+            if !changes_spec {
+                plan.from_version = instance.version;
+                plan.to_version = instance.version;
+            }
+            if matches!(command, Command::SetLabels { .. }) {
+                after.plan_placement(instance.clone(), &mut plan);
+            }
+            self.plan_secret_changes(&after, instance, &mut plan);
+            let staying = self.placed_tasks(instance).count().saturating_sub(plan.end.len());
+            plan.unchanged = staying.saturating_sub(plan.restart.len());
+            if named.is_some() || !(plan.end.is_empty() && plan.start.is_empty() && plan.secrets.is_empty()) {
+                plans.push(plan);
+            }
+        }
+        Ok((after, plans))
+    }
+
+    /// Adds the effects of the specification's rollout that the command has started or continued. Returns whether
+    /// there is one. `self` is the state before the command, and `instance` is from `after`.
+    fn plan_spec_change(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) -> bool {
+        let Some(earlier) = self.instance(&instance.name) else { return false };
+        let is_new = instance.rollout != earlier.rollout;
+        let Some(rollout) = instance.rollout.as_ref().filter(|_| is_new || instance.running_rollout().is_some()) else {
+            return false;
+        };
+        let to = rollout.spec();
+        let abandoned = earlier.unfinished_rollout().map(Rollout::spec).filter(|number| *number != to);
+        plan.from_version = earlier.specification(abandoned.unwrap_or(earlier.spec())).version;
+        plan.to_version = rollout.to;
+        if rollout.limit.is_some() {
+            plan.end = self.workers_leaving(instance, to);
+            let mut settled = self.clone();
+            for node in &plan.end {
+                settled.remove_task(&instance.name, *node);
+            }
+            let mut target = Instance { rollout: None, ..instance.clone() };
+            target.set_spec(to);
+            settled.plan_placement(target, plan);
+        }
+        let ending = BTreeSet::from_iter(plan.end.iter().copied());
+        let restarts = |task: &Task| {
+            let running = task.running_spec();
+            let is_retried = task.is_failing() && task.attempt() >= rollout.first_revision && task.change().is_none();
+            is_retried || after.process_differs(instance, running, to)
+        };
+        let staying = self.placed_tasks(instance).filter(|(_, node)| !ending.contains(&node.id));
+        plan.restart = staying.filter(|(task, _)| restarts(task)).map(|(_, node)| node.id).collect();
+        true
+    }
+
+    /// Adds the tasks that the placer would start and end for this instance.
+    fn plan_placement(&self, instance: Instance, plan: &mut InstancePlan) {
+        let mut state = self.clone();
+        state.instances = std::iter::once((instance.name.clone(), Arc::new(instance))).collect();
+        for command in Placer::default().plan(&state) {
+            let Command::Assign(assignment) = command else { continue };
+            for (node, change) in assignment.moves {
+                match change {
+                    Move::Add => plan.start.push(node),
+                    Move::Drop => plan.end.push(node),
+                    Move::CatchUp | Move::AssignPartitions(_) | Move::RevokePartitions(_) => (),
+                }
+            }
+        }
+    }
+
+    /// Adds the secret values that differ in `after`, and the restarts that they cause.
+    fn plan_secret_changes(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) {
+        let is_new_rollout =
+            self.instance(&instance.name).is_some_and(|it| it.secret_rollout != instance.secret_rollout);
+        let mut counted = BTreeSet::from_iter(plan.restart.iter().copied());
+        let ending = BTreeSet::from_iter(plan.end.iter().copied());
+        let mut secrets = BTreeMap::<String, SecretPlan>::new();
+        for (task, node) in
+            self.placed_tasks(instance).filter(|(task, node)| !task.is_done() && !ending.contains(&node.id))
+        {
+            let current = self.secret_versions(task);
+            for declared in self.declared_secrets(instance, task.running_version()) {
+                let Some(target) = after.final_secret(task, declared) else { continue };
+                let is_retargeted = is_new_rollout || self.final_secret(task, declared) != Some(target);
+                let Some(version) = current.get(declared).filter(|version| **version != target.version) else {
+                    continue;
+                };
+                if !is_retargeted {
+                    continue;
+                }
+                let (app, name) = split_declared(&task.app, declared);
+                let secret = format!("{app}/{name}");
+                let entry = secrets.entry(secret.clone()).or_insert(SecretPlan { secret, ..SecretPlan::default() });
+                entry.tasks += 1;
+                let is_replaced =
+                    after.secrets.newest(&target.secret) != Some(target) || !instance.withdrawn_secrets.is_empty();
+                entry.is_older |= target.version < *version && is_replaced;
+                if self.schedule_of(task).is_none() && counted.insert(node.id) {
+                    plan.restart.push(node.id);
+                }
+            }
+        }
+        plan.secrets = secrets.into_values().collect();
+    }
+}
