@@ -1,6 +1,7 @@
 //! App secrets. They are write-only: no route returns a value.
 
 use crate::Consistency;
+use crate::instances::InstancePlan;
 
 routes! {
     /// Lists the secrets, without their values.
@@ -13,9 +14,18 @@ routes! {
     SAVE_KEY: GET "/v1/secrets/key", Admin, ((), ()) -> Raw, media("text/plain");
     /// Loads a saved encryption key into a restored cluster.
     LOAD_KEY: PUT "/v1/secrets/key", Admin, ((), Raw) -> Json<SecretKeyLoaded>;
+    /// Replaces the encryption key, and encrypts the stored secrets and webhooks with the new one. No task restarts.
+    ROTATE_KEY: POST "/v1/secrets/key", Admin, (RotateKeyQuery, ()) -> Json<SecretKeyRotated>;
 }
 
 requests! {
+    /// Options for rotating the encryption key.
+    pub struct RotateKeyQuery {
+        /// Whether to keep the current key, and only encrypt the values that are still under an earlier one.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub resume: bool,
+    }
+
     /// Selects the secrets to list.
     pub struct SecretsQuery {
         /// Only the secrets of this app.
@@ -29,12 +39,18 @@ requests! {
         pub consistency: Consistency,
     }
 
-    /// The workers that a secret value applies to.
+    /// The workers that a secret value applies to, and options for changing it.
     pub struct SecretScope {
         /// Only workers whose cluster-assigned labels match this selector. By default the value applies to the whole
         /// app.
         #[serde(rename = "where")]
         pub selector: Option<String>,
+        /// Whether to erase all earlier values, and continue the rollouts despite failures. Only for storing a value.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub revoke: bool,
+        /// Whether to only return the `plan`, without changing anything.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
     }
 }
 
@@ -55,6 +71,11 @@ responses! {
         /// Whether this control node lacks the value's encryption key, for example after a restore. Load the key, or
         /// store the value again.
         pub key_missing: bool,
+        /// The number of tasks that should have this value and have an older one. Releases before 0.5 omit this.
+        pub outdated_tasks: Option<usize>,
+        /// The instances from which a rollback withdrew this value.
+        #[serde(default)]
+        pub withdrawn_from: Vec<String>,
     }
 
     /// The result of storing a secret value.
@@ -70,6 +91,15 @@ responses! {
         pub rollouts: Vec<String>,
         /// Whether this is the first secret encrypted with the cluster's key. If so, back up the key now.
         pub new_key: bool,
+        /// The names of the disconnected workers that keep an older value until they reconnect.
+        #[serde(default)]
+        pub unreached: Vec<String>,
+        /// What the value changes in each instance that declares the secret.
+        #[serde(default)]
+        pub plan: Vec<InstancePlan>,
+        /// True for a dry run, in which nothing was stored.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
     }
 
     /// The result of removing a secret value.
@@ -81,8 +111,35 @@ responses! {
         /// The selector of the workers that the value applied to.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// Always true.
+        /// True, except in a dry run.
         pub removed: bool,
+        /// The instances that are being rolled out to another value.
+        #[serde(default)]
+        pub rollouts: Vec<String>,
+        /// The names of the disconnected workers that keep the value until they reconnect.
+        #[serde(default)]
+        pub unreached: Vec<String>,
+        /// What the removal changes in each instance that declares the secret.
+        #[serde(default)]
+        pub plan: Vec<InstancePlan>,
+        /// True for a dry run, in which nothing was removed.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
+    }
+
+    /// The progress of a key rotation. A value is one version of a secret, or one webhook.
+    pub struct SecretKeyRotated {
+        /// The id of the current key. It is a hash, and not confidential.
+        pub key_id: String,
+        /// The number of values that were encrypted with the current key.
+        pub reencrypted: usize,
+        /// The number of values that this request had no time for. Repeat it with `resume` until this is 0.
+        pub remaining: usize,
+        /// The secrets with a version that stays under an earlier key, because no reachable control node can decrypt
+        /// it. The list is complete once `remaining` is 0.
+        pub unreadable_secrets: Vec<String>,
+        /// The webhooks that stay under an earlier key for the same reason.
+        pub unreadable_webhooks: Vec<String>,
     }
 
     /// Confirms that a majority of the control nodes has stored the encryption key.

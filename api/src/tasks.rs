@@ -36,6 +36,9 @@ requests! {
         /// Only tasks that do not run their wanted specification, or lack the newest value of a secret.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub outdated: bool,
+        /// Only tasks whose health check has this result.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub health: Option<TaskHealth>,
         /// The maximum number of items in the response; unlimited by default.
         pub limit: Option<u32>,
         /// The pagination cursor: the `X-Longshore-Next` header of the previous page.
@@ -63,6 +66,9 @@ requests! {
         /// Only tasks that do not run their wanted specification, or lack the newest value of a secret.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub outdated: bool,
+        /// Only tasks whose health check has this result.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub health: Option<TaskHealth>,
         /// The field to group by: `state` (the default), `instance`, `node` or `version`.
         pub by: Option<String>,
         /// Whether to also count the tasks in each state within each group.

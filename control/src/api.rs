@@ -12,6 +12,7 @@ mod admissions;
 mod apps;
 mod audit;
 mod browsers;
+mod changes;
 mod cluster;
 mod credentials;
 mod dashboard;
@@ -25,6 +26,7 @@ mod metrics;
 mod nodes;
 mod read;
 mod requests;
+mod secret_key;
 mod secrets;
 mod serve;
 mod site;
@@ -140,6 +142,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
         .with(nodes::routes)
         .with(requests::routes)
         .with(secrets::routes)
+        .with(secret_key::routes)
         .with(snapshot::routes)
         .with(streams::routes)
         .with(tasks::routes)

@@ -111,6 +111,46 @@ tests:
             exp_annotations: { summary: "Tasks of web keep restarting." }
   - interval: 1m
     input_series:
+      - { series: 'longshore_rollout_failed{job="longshore",instance="c1",flow_instance="web"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreRolloutFailed, eval_time: 14m }
+      - alertname: LongshoreRolloutFailed
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: web }
+            exp_annotations: { summary: "A rollout of web has failed." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_rollout_held{job="longshore",instance="c1",flow_instance="web"}', values: 0x9 1x1450 }
+    alert_rule_test:
+      - { alertname: LongshoreRolloutHeld, eval_time: 1449m }
+      - alertname: LongshoreRolloutHeld
+        eval_time: 1450m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: web }
+            exp_annotations: { summary: "A rollout of web has been waiting for `longshore flow promote` for a day." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_tasks_change_failed{job="longshore",instance="c1",flow_instance="web"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreChangeFailed, eval_time: 14m }
+      - alertname: LongshoreChangeFailed
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: web }
+            exp_annotations: { summary: "The latest change of web failed on some workers." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_tasks_outdated_secrets{job="longshore",instance="c1",flow_instance="web"}', values: 0x9 1x70 }
+    alert_rule_test:
+      - { alertname: LongshoreSecretOutdated, eval_time: 69m }
+      - alertname: LongshoreSecretOutdated
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: web }
+            exp_annotations: { summary: "Tasks of web lack the newest value of a secret." }
+  - interval: 1m
+    input_series:
       - { series: 'longshore_kv_bytes{job="longshore",instance="c1"}', values: 50x9 95x60 }
       - { series: 'longshore_kv_quota_bytes{job="longshore",instance="c1"}', values: 100x70 }
     alert_rule_test:

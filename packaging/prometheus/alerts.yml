@@ -62,6 +62,30 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Tasks of {{ $labels.flow_instance }} keep restarting."
+      - alert: LongshoreRolloutFailed
+        expr: max without (instance) (longshore_rollout_failed) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A rollout of {{ $labels.flow_instance }} has failed."
+      - alert: LongshoreRolloutHeld
+        expr: max without (instance) (longshore_rollout_held) > 0
+        for: 1d
+        labels: { severity: warning }
+        annotations:
+          summary: "A rollout of {{ $labels.flow_instance }} has been waiting for `longshore flow promote` for a day."
+      - alert: LongshoreChangeFailed
+        expr: max without (instance) (longshore_tasks_change_failed) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The latest change of {{ $labels.flow_instance }} failed on some workers."
+      - alert: LongshoreSecretOutdated
+        expr: max without (instance) (longshore_tasks_outdated_secrets) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} lack the newest value of a secret."
       - alert: LongshoreKeyQuota
         expr: max without (instance) (longshore_kv_bytes / longshore_kv_quota_bytes) > 0.9
         for: 5m

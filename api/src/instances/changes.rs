@@ -41,6 +41,8 @@ responses! {
         pub to: Specification,
         /// The secrets that return to an older value, as `APP/NAME`. All other secrets keep their newest value.
         pub secrets: Vec<String>,
+        /// The secrets that get their newest value back, because the rollback reverses an earlier one.
+        pub restored_secrets: Vec<String>,
     }
 
     /// A secret whose newest value some tasks of an instance lack.

@@ -1,20 +1,25 @@
 //! `/v1/instances`: starts flows, and lists, pauses, resumes and stops their instances.
 
 mod describe;
+mod options;
+mod progress;
 mod rollouts;
+mod safety;
+
+pub(super) use progress::rollout_state;
 
 use super::requests::data::expiry_warning;
 use super::site::Site;
-use super::{Api, Context, Routes};
+use super::{Api, Context, Routes, changes};
 use crate::clock::now_ms;
 use crate::consensus::audit::mark_audited;
 use axum::http::StatusCode;
 use longshore_api::instances::{
-    self, Instance, InstanceQuery, InstanceStopped, InstanceSummaryQuery, Placement, StartFlow,
+    self, Instance, InstanceQuery, InstanceStopped, InstanceSummaryQuery, Placement, RolloutState, StartFlow,
 };
 use longshore_api::{Consistency, Empty, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, paginate};
-use longshore_state::{Command, DesiredInstanceState, InstanceSpec, WhenLost};
+use longshore_state::{Command, DesiredInstanceState, InstanceSpec, State, WhenLost};
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::{Failure, Outcome};
 use serde_json::Value;
@@ -34,13 +39,28 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(instances::UPGRADE, rollouts::upgrade)
         .add(instances::UPDATE, rollouts::update)
         .add(instances::ROLLBACK, rollouts::rollback)
+        .add(instances::PROMOTE, rollouts::promote)
 }
 
 /// Starts an instance of a flow. With `dry_run`, only returns the instance that would result.
 async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<Instance>>, Problem> {
-    let StartFlow { instance, version, args, on, selector, when_lost, lease_ms, paused, dry_run, owner } = input.body;
+    let StartFlow {
+        instance,
+        version,
+        args,
+        on,
+        selector,
+        when_lost,
+        lease_ms,
+        paused,
+        dry_run,
+        owner,
+        rollout,
+        window,
+    } = input.body;
     let [app, flow] = input.path;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
+    let state = api.group.state();
     let spec = InstanceSpec {
         instance: instance.clone(),
         app,
@@ -51,7 +71,9 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         managed_by: owner,
         lease: lease_ms.map(parse_lease).transpose()?,
         paused,
-        selector: super::read::parse_selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
+        selector: super::read::parse_selector(&selector.unwrap_or_default(), &state)?.to_string(),
+        rollout_defaults: options::parse_stored(rollout.unwrap_or_default(), &state)?,
+        window: window.map(options::parse_window).transpose()?,
         ..on.map(parse_placement).transpose()?.unwrap_or_default()
     };
     if dry_run {
@@ -133,15 +155,25 @@ async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec
 async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summary, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
-    let group_key: fn(&longshore_state::Instance) -> String = match query.by.as_deref() {
-        None | Some("state") => |each| each.desired_state.name().to_owned(),
-        Some("app") => |each| each.app.clone(),
-        Some("upgrade") => {
-            |each| each.rollout.as_ref().map_or("none".to_owned(), |last| describe::rollout_state(last).to_string())
-        }
+    let group_key: fn(&State, &longshore_state::Instance) -> String = match query.by.as_deref() {
+        None | Some("state") => |_, each| each.desired_state.name().to_owned(),
+        Some("app") => |_, each| each.app.clone(),
+        Some("upgrade") => rollout_group,
         Some(_) => return Err(Problem::invalid("by: expected `state`, `app` or `upgrade`")),
     };
-    Ok(site.view(api.read(query.consistency).await?).instances().map(group_key).collect())
+    let state = site.view(api.read(query.consistency).await?);
+    Ok(state.instances().map(|each| group_key(&state, each)).collect())
+}
+
+/// Returns an instance's group for `by=upgrade`: the state of its latest rollout, or `degraded` if no rollout is
+/// unfinished and yet a change has left tasks behind.
+fn rollout_group(state: &State, instance: &longshore_state::Instance) -> String {
+    let is_degraded = || state.tasks_of_instance(&instance.name).any(|task| changes::is_left_behind(state, task));
+    match instance.latest_rollout().map(rollout_state) {
+        None | Some(RolloutState::Complete) if is_degraded() => "degraded".to_owned(),
+        None => "none".to_owned(),
+        Some(latest) => latest.to_string(),
+    }
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<Instance, Problem> {

@@ -30,6 +30,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(nodes::SHOW, show)
         .add(nodes::UPDATE, change::update)
         .add(nodes::UPDATE_ALL, change::update_all)
+        .add(nodes::PLAN_LABELS, change::plan_labels)
         .add(nodes::REMOVE, remove)
         .add(nodes::CONNECT, connect)
 }
@@ -91,7 +92,7 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
         let node_state = query.states.then(|| api.api_node_state(&state, node).to_string());
         values(node).into_iter().map(move |value| (value, node_state.clone()))
     });
-    super::summary::count(items, query.limit)
+    super::summary::limit(super::summary::count(items), query.limit)
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {

@@ -8,10 +8,7 @@ use std::cmp::Reverse;
 const UNHEALTHY_STATES: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
 
 /// Counts items, each given as its grouping value and, if the client requested states, its state.
-pub(super) fn count(
-    items: impl Iterator<Item = (String, Option<String>)>,
-    limit: Option<u32>,
-) -> Result<Summary, Problem> {
+pub(super) fn count(items: impl Iterator<Item = (String, Option<String>)>) -> Summary {
     let mut summary = Summary::default();
     for (value, state) in items {
         summary.total += 1;
@@ -20,6 +17,11 @@ pub(super) fn count(
         }
         *summary.counts.entry(value).or_default() += 1;
     }
+    summary
+}
+
+/// Applies the query parameter `limit`.
+pub(super) fn limit(mut summary: Summary, limit: Option<u32>) -> Result<Summary, Problem> {
     match limit {
         Some(0) => return Err(Problem::invalid("limit: must be at least 1")),
         Some(limit) => truncate(&mut summary, limit as usize),
@@ -31,16 +33,16 @@ pub(super) fn count(
 /// Keeps only `limit` values: those with the most unhealthy items first, and then those with the most items.
 fn truncate(summary: &mut Summary, limit: usize) {
     let unhealthy_count = |value: &String| -> u64 {
-        summary
-            .states
-            .get(value)
-            .map_or(0, |states| UNHEALTHY_STATES.iter().filter_map(|state| states.get(*state)).sum())
+        let by_state = summary.states.get(value).into_iter();
+        let unhealthy = by_state.flat_map(|states| UNHEALTHY_STATES.iter().filter_map(|state| states.get(*state)));
+        unhealthy.chain(summary.problems.get(value)).sum()
     };
     let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
     values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
     summary.omitted = values.len().saturating_sub(limit) as u64;
     summary.counts = values.into_iter().take(limit).collect();
     summary.states.retain(|value, _| summary.counts.contains_key(value));
+    summary.problems.retain(|value, _| summary.counts.contains_key(value));
 }
 
 #[cfg(test)]
@@ -51,7 +53,7 @@ mod tests {
     #[test]
     fn limit_keeps_unhealthy_values_first_then_the_largest() {
         let items = [("a", "ready"), ("b", "ready"), ("b", "stopped"), ("z", "not_connected")];
-        let summary = count(items.into_iter().map(|(value, state)| (value.into(), Some(state.into()))), Some(2));
+        let summary = limit(count(items.into_iter().map(|(value, state)| (value.into(), Some(state.into())))), Some(2));
         let states = json!({"b": {"ready": 1, "stopped": 1}, "z": {"not_connected": 1}});
         let expected = json!({"total": 4, "counts": {"b": 2, "z": 1}, "states": states, "omitted": 1});
         assert_eq!(json!(summary.unwrap()), expected);

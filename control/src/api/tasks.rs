@@ -1,14 +1,16 @@
 //! `/v1/tasks`: lists, describes, restarts and stops tasks.
 
 use super::site::Site;
-use super::{Api, Context, Routes};
+use super::{Api, Context, Routes, changes, summary};
 use crate::clock::now_ms;
 use longshore_api::tasks::{
-    self, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskRun, TaskSchedule, TaskSummaryQuery,
+    self, ChangePhase, TaskChange, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskRun, TaskSchedule,
+    TaskSummaryQuery,
 };
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Selector, State, Task};
+use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, TaskId};
@@ -24,18 +26,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
     let site: Site = input.extension();
-    let TaskQuery { instance, node, selector, state: state_filter, unhealthy, limit, after, consistency } = input.query;
+    let TaskQuery { instance, node, selector, state: states, unhealthy, outdated, health, limit, after, consistency } =
+        input.query;
     let state = site.view(api.read(consistency).await?);
+    let filter = StatusFilter { selector, states, unhealthy, outdated, health };
+    let tasks = filter_by_status(&api, &state, filter_by_instance_and_node(&state, instance, node)?, filter)?;
     paginate(
-        sorted(
-            &state,
-            filter_by_status(
-                &api,
-                &state,
-                filter_by_instance_and_node(&state, instance, node)?,
-                (selector, state_filter, unhealthy),
-            )?,
-        ),
+        sorted(&state, tasks),
         (limit, after),
         |task| format!("{}\0{}\0{}", task.instance, state.node_name(task.node), task.id),
         |task| describe(&api, &state, task),
@@ -45,24 +42,38 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
 /// Counts the matching tasks by state, instance, node or version.
 async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary, Problem> {
     let site: Site = input.extension();
-    let TaskSummaryQuery { instance, node, selector, state: state_filter, unhealthy, by, states, limit, consistency } =
-        input.query;
+    let TaskSummaryQuery {
+        instance,
+        node,
+        selector,
+        state: state_filter,
+        unhealthy,
+        outdated,
+        health,
+        by,
+        states,
+        limit,
+        consistency,
+    } = input.query;
     let state = site.view(api.read(consistency).await?);
-    let tasks = filter_by_status(
-        &api,
-        &state,
-        filter_by_instance_and_node(&state, instance, node)?,
-        (selector, state_filter, unhealthy),
-    )?;
+    let filter = StatusFilter { selector, states: state_filter, unhealthy, outdated, health };
+    let tasks: Vec<&Task> =
+        filter_by_status(&api, &state, filter_by_instance_and_node(&state, instance, node)?, filter)?.collect();
     let state_name = |task: &Task| api_task_state(effective_state(&api, &state, task)).to_string();
     let group_key: &dyn Fn(&Task) -> String = match by.as_deref() {
         None | Some("state") => &state_name,
         Some("instance") => &|task| task.instance.clone(),
         Some("node") => &|task| state.node_name(task.node),
-        Some("version") => &|task| task.version.to_string(),
+        Some("version") => &|task| task.running_version().to_string(),
         Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
     };
-    super::summary::count(tasks.map(|task| (group_key(task), states.then(|| state_name(task)))), limit)
+    let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), states.then(|| state_name(task)))));
+    if states {
+        for task in tasks.into_iter().filter(|task| changes::is_left_behind(&state, task)) {
+            *counted.problems.entry(group_key(task)).or_default() += 1;
+        }
+    }
+    summary::limit(counted, limit)
 }
 
 fn filter_by_instance_and_node(
@@ -76,14 +87,27 @@ fn filter_by_instance_and_node(
     }))
 }
 
-/// Keeps the tasks that match the query parameters `where`, `state` and `unhealthy`.
+/// The query parameters that select tasks by their worker and status.
+struct StatusFilter {
+    selector: Option<String>,
+    /// Comma-separated task states.
+    states: Option<String>,
+    unhealthy: bool,
+    outdated: bool,
+    health: Option<TaskHealth>,
+}
+
+/// Keeps the tasks that match the filter.
 fn filter_by_status<'a>(
     api: &Context,
     state: &State,
     tasks: impl Iterator<Item = &'a Task>,
-    (selector, states, unhealthy): (Option<String>, Option<String>, bool),
+    StatusFilter { selector, states, unhealthy, outdated, health: wanted_health }: StatusFilter,
 ) -> Result<impl Iterator<Item = &'a Task>, Problem> {
     let selector = selector.map(|text| super::read::parse_selector(&text, state)).transpose()?;
+    if wanted_health == Some(TaskHealth::Other) {
+        return Err(Problem::invalid("health: expected `starting`, `healthy`, `unhealthy` or `unknown`"));
+    }
     let parse = |name: &str| match serde_json::from_value(name.trim().into()) {
         Ok(tasks::TaskState::Other) | Err(_) => {
             Err(Problem::invalid(format!("state: '{name:.80}' is not a valid task state")))
@@ -95,9 +119,12 @@ fn filter_by_status<'a>(
         let matches = |selector: &Selector| {
             state.node(task.node).is_some_and(|node| selector.matches(node, state.node_state(node)))
         };
+        let has_health = |wanted| health(task, effective_state(api, state, task)) == Some(wanted);
         selector.as_ref().is_none_or(matches)
             && states.as_ref().is_none_or(|states| states.contains(&api_task_state(effective_state(api, state, task))))
-            && (!unhealthy || health(task, effective_state(api, state, task)) == Some(TaskHealth::Unhealthy))
+            && wanted_health.is_none_or(has_health)
+            && (!unhealthy || has_health(TaskHealth::Unhealthy) || changes::is_left_behind(state, task))
+            && (!outdated || !changes::is_up_to_date(state, task))
     }))
 }
 
@@ -155,6 +182,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
     let node_state = node.and_then(|node| api.node_state(state, node));
     let status = task.current_status();
     let view = state.task_view(task, node_state, now_ms());
+    let outdated = state.outdated_secrets(task);
     tasks::Task {
         task: task.id.to_string(),
         instance: task.instance.clone(),
@@ -171,8 +199,12 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         health: health(task, view.state),
         health_reason: status.and_then(|status| status.health.as_ref()?.reason.as_ref()).map(ToString::to_string),
         schedule: describe_schedule(state, task),
-        version: task.version,
+        version: task.running_version(),
+        wanted_version: Some(task.version),
         specification: Some(task.spec()),
+        change: task.change().map(describe_change),
+        change_failure: task.change_failure(),
+        outdated_secrets: outdated.iter().map(|secret| changes::qualified_name(&secret.newest)).collect(),
         partitions: task.partitions.keys().copied().collect(),
         lease: task.exclusive.then_some(task.revision),
         assigned: task.assigned,
@@ -189,6 +221,26 @@ pub(super) fn health(task: &Task, state: TaskState) -> Option<TaskHealth> {
         TaskState::Starting => TaskHealth::Starting,
         _ => TaskHealth::Unknown,
     })
+}
+
+fn describe_change(change: &Change) -> TaskChange {
+    TaskChange {
+        phase: match change.phase {
+            Phase::Downloading => ChangePhase::Downloading,
+            Phase::Preparing => ChangePhase::Preparing,
+            Phase::PrepareFailed => ChangePhase::PrepareFailed,
+            Phase::Staged => ChangePhase::Staged,
+            Phase::Due => ChangePhase::Due,
+            Phase::AfterRun => ChangePhase::AfterRun,
+            Phase::Switching => ChangePhase::Switching,
+            Phase::RolledBack => ChangePhase::RolledBack,
+        },
+        reason: change.reason.as_ref().map(ToString::to_string),
+        bytes: change.download.map(|download| download.bytes),
+        size: change.download.map(|download| download.size),
+        bytes_per_second: change.download.map(|download| download.bytes_per_second),
+        opens: change.opens_ms,
+    }
 }
 
 /// Describes the runs of a scheduled task. Returns `None` if the task has no schedule.

@@ -1,16 +1,16 @@
 //! Converts stored instances to the API's types.
 
+use super::{options, progress, safety};
 use crate::api::apps::describe::{data_policy, version_warning};
 use crate::api::site::Site;
 use crate::api::{Context, tasks};
 use crate::clock::now_ms;
 use longshore_api::instances as api;
 use longshore_state::placement::UnplacedCause;
-use longshore_state::{DesiredInstanceState, Instance, Node, Rollout, RolloutState, SkipReason, State, WhenLost};
-use longshore_wire::task::TaskState;
+use longshore_state::{DesiredInstanceState, Instance, Node, SkipReason, State, WhenLost};
 
-/// Maximum number of skipped workers listed by name for each reason. The rest are only counted.
-const MAX_LISTED_WORKERS: usize = 10;
+/// Maximum number of workers that a description lists by name. The rest are only counted.
+pub(super) const MAX_LISTED_WORKERS: usize = 10;
 
 /// Describes an instance, including its tasks.
 pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
@@ -38,7 +38,18 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         previous_specification: instance.previous_spec(),
         specifications: instance.spec_numbers().into_iter().map(|number| specification(instance, number)).collect(),
         owner: instance.managed_by.clone(),
-        upgrade: instance.rollout.as_ref().map(|rollout| describe_rollout(state, instance, rollout)),
+        upgrade: progress::latest_rollout(state, instance),
+        secret_rollout: instance
+            .secret_rollout
+            .as_ref()
+            .map(|secrets| progress::secret_rollout(state, instance, secrets)),
+        rollout_options: options::describe_stored(&instance.rollout_defaults),
+        window: instance.window.clone().map(options::describe_window),
+        rollback: safety::rollback_preview(state, instance),
+        outdated_secrets: safety::outdated_secrets(state, instance),
+        failed_changes: safety::failed_changes(state, instance),
+        unprotected: safety::unprotected_workers(state, instance),
+        plan: None,
         completed: instance.completed,
         pending: unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
         reason_code: unplaced.as_ref().map(|unplaced| pending_reason(unplaced.cause)),
@@ -76,7 +87,12 @@ pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance
         revision: full.revision,
         specification: full.specification,
         previous_specification: full.previous_specification,
-        upgrade: full.upgrade.map(|rollout| api::Rollout { reason: None, waits: None, undoes: None, ..rollout }),
+        upgrade: full.upgrade.map(redact_rollout),
+        secret_rollout: full.secret_rollout.map(redact_rollout),
+        window: full.window,
+        outdated_secrets: full.outdated_secrets,
+        failed_changes: full.failed_changes,
+        unprotected: full.unprotected,
         runtime: full.runtime,
         skipped: full.skipped,
         version_warning: full.version_warning,
@@ -85,6 +101,11 @@ pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance
         tasks: full.tasks,
         ..api::Instance::default()
     }
+}
+
+/// Omits the fields of a rollout that may name the workers of other sites.
+fn redact_rollout(rollout: api::Rollout) -> api::Rollout {
+    api::Rollout { reason: None, waits: None, undoes: None, canary: None, ..rollout }
 }
 
 /// Converts the reason why a task has no worker to the API's type.
@@ -108,7 +129,7 @@ const fn when_lost(when_lost: WhenLost) -> api::WhenLost {
 }
 
 /// Describes the instance's specification with the given number.
-fn specification(instance: &Instance, number: u32) -> api::Specification {
+pub(super) fn specification(instance: &Instance, number: u32) -> api::Specification {
     let spec = instance.specification(number).into_owned();
     api::Specification {
         number,
@@ -118,50 +139,6 @@ fn specification(instance: &Instance, number: u32) -> api::Specification {
         selector: spec.selector,
         when_lost: when_lost(spec.when_lost),
         secrets: spec.secrets,
-    }
-}
-
-pub(super) fn rollout_state(rollout: &Rollout) -> api::RolloutState {
-    match rollout.state {
-        RolloutState::Running => api::RolloutState::Running,
-        RolloutState::Failed => api::RolloutState::Failed,
-        RolloutState::Complete => api::RolloutState::Complete,
-    }
-}
-
-fn describe_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollout {
-    let mut tasks = 0;
-    let mut ready = 0;
-    let mut complete = 0;
-    let mut away = 0;
-    for (task, node) in state.placed_tasks(instance) {
-        let is_ready = task.is_done()
-            || ((task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_disconnected());
-        tasks += 1;
-        ready += usize::from(task.spec() == rollout.spec() && is_ready);
-        complete += usize::from(task.spec() == rollout.spec() && task.state() == TaskState::Complete);
-        away += usize::from(task.spec() != rollout.spec() && node.is_disconnected());
-    }
-    api::Rollout {
-        id: rollout.revision,
-        to: rollout.to,
-        specification: Some(rollout.spec()),
-        state: rollout_state(rollout),
-        wave: rollout.wave,
-        tasks,
-        ready,
-        complete,
-        away,
-        failures: rollout.failures,
-        reason: rollout.reason.clone(),
-        waits: state.rollout_wait_reason(instance, rollout).map(str::to_owned),
-        undoes: rollout.undoes.as_ref().map(|failed| api::FailedRollout {
-            id: failed.revision,
-            to: failed.to,
-            specification: failed.spec(),
-            wave: failed.wave,
-            reason: failed.reason.clone(),
-        }),
     }
 }
 

@@ -1,97 +1,163 @@
-//! The routes that start a rollout: upgrade, update and rollback.
+//! The routes that start or continue a rollout: upgrade, update, rollback and promote.
+//!
+//! An option comes from the request, or else from the running rollout, or else from the instance's stored options.
 
-use super::{commit_and_describe, describe, parse_argument, parse_when_lost, placement_text};
+use super::{commit_and_describe, describe, options, parse_argument, parse_when_lost, placement_text};
 use crate::api::read::parse_selector;
-use crate::api::{Api, Context};
-use crate::clock::now_ms;
+use crate::api::{Api, Context, changes};
 use crate::consensus::audit::mark_audited;
 use longshore_api::Consistency;
-use longshore_api::instances::{Instance, StartRollout, UpdateInstance};
+use longshore_api::instances::{self as api, InstancePlan, PromoteRollout, StartRollout, UpdateInstance};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, RolloutState, Update, UpgradeOptions, UpgradeTarget};
+use longshore_state::{
+    Command, Instance, Rollout, RolloutDefaults, RolloutState, State, Update, UpgradeOptions, UpgradeTarget,
+    WindowChange,
+};
+use longshore_wire::level::SAFE_CHANGES;
 
 /// Starts a rollout to the requested app version, by default the newest.
-pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Result<Instance, Problem> {
+pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
     start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Newest).await
 }
 
 /// Starts a rollback. By default it uses the batch size of the last rollout.
-pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Result<Instance, Problem> {
-    if input.body.auto_rollback == Some(true) {
+pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
+    let mut request = input.body;
+    if request.auto_rollback == Some(true) {
         return Err(Problem::invalid("auto_rollback: a rollback cannot be rolled back automatically"));
     }
-    start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Previous).await
+    request.auto_rollback = Some(false);
+    if request.to.is_some() {
+        // The cluster treats this as an upgrade, which would wait for the stored canary and window.
+        request.canary.get_or_insert_default();
+        request.now = true;
+    } else if request.canary.as_ref().is_some_and(|canary| !canary.is_empty()) {
+        return Err(Problem::invalid(
+            "canary: a rollback has no canary; to try an earlier version on some workers first, upgrade to it",
+        ));
+    }
+    start_rollout(&api, &input.path[0], request, UpgradeTarget::Previous).await
 }
 
-/// Changes an instance's specification and rolls out the change. With `dry_run`, only returns the result.
-pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Result<Instance, Problem> {
-    let [name] = input.path;
-    let request = input.body;
+/// Continues a rollout that is held after its canaries.
+pub(super) async fn promote(api: Api, input: Input<1, (), PromoteRollout>) -> Result<api::Instance, Problem> {
+    let Input { path: [name], body: PromoteRollout { force, dry_run }, .. } = input;
+    let state = api.read(Consistency::Linearizable).await?;
+    let command = Command::Promote { instance: name.clone(), force };
+    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
+}
+
+/// Changes an instance's specification and rolls out the change.
+pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Result<api::Instance, Problem> {
+    let Input { path: [name], body: request, .. } = input;
     if request.rollout.to.is_some() {
         return Err(Problem::invalid("rollout.to: not allowed in an update; use `version` instead"));
     }
+    let dry_run = request.dry_run || request.rollout.dry_run;
     let state = api.read(Consistency::Linearizable).await?;
-    let running = state.find_instance(&name)?.rollout.as_ref().filter(|last| last.state == RolloutState::Running);
-    let update = Update {
-        instance: name.clone(),
+    let command = Command::Update(Box::new(parse_update(&state, state.find_instance(&name)?, request)?));
+    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
+}
+
+fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> Result<Update, Problem> {
+    // A request that changes neither the stored options nor the window must also work below their feature level.
+    let has_stored_settings = state.level() >= SAFE_CHANGES;
+    let window = match (request.window, request.no_window) {
+        (Some(_), true) => return Err(Problem::invalid("send either window or no_window, not both")),
+        (Some(window), false) => Some(WindowChange::Set(options::parse_window(window)?)),
+        (None, no_window) => (no_window && has_stored_settings).then_some(WindowChange::Remove),
+    };
+    let stored = request.rollout_options.map(|stored| options::parse_stored(stored, state)).transpose()?;
+    let stored = stored.filter(|stored| has_stored_settings || *stored != RolloutDefaults::default());
+    let mut gates = options::parse_gates(&request.rollout, state)?;
+    if gates.canary.is_none() && running_rollout(instance).is_some_and(|rollout| rollout.pending_canary().is_some()) {
+        // A newly stored canary replaces that of the unpromoted rollout, as the other new options do.
+        let new_canary = stored.as_ref().and_then(|stored| stored.canary.clone());
+        gates.canary = new_canary.filter(|canary| instance.rollout_defaults.canary.as_ref() != Some(canary));
+    }
+    let selector = request.selector.map(|text| parse_selector(&text, state)).transpose()?;
+    Ok(Update {
+        instance: instance.name.clone(),
         expected: request.expected_revision,
         version: request.version,
         args: request.args.into_iter().map(parse_argument).collect::<Result<_, _>>()?,
         unset_args: request.unset_args,
         on: request.on.map(placement_text),
-        selector: request
-            .selector
-            .map(|text| parse_selector(&text, &state).map(|parsed| parsed.to_string()))
-            .transpose()?,
+        selector: selector.map(|selector| selector.to_string()),
         when_lost: request.when_lost.map(parse_when_lost).transpose()?,
         managed_by: request.owner,
-        options: merge_options(request.rollout, running.map(|last| last.options).unwrap_or_default())?,
-    };
-    if request.dry_run {
-        mark_audited();
-        state.check_command(&Command::Update(Box::new(update.clone())))?;
-        let state = state.dry_run_update(&update, now_ms())?;
-        return Ok(Instance { dry_run: true, ..describe::instance(&api, &state, state.find_instance(&name)?) });
+        options: options::merge(&request.rollout, base_options_of_update(instance, stored.as_ref()))?,
+        gates,
+        rollout_defaults: stored,
+        window,
+    })
+}
+
+/// Returns the options that an update has unless it sets them. `new_stored` holds the options that the update stores.
+fn base_options_of_update(instance: &Instance, new_stored: Option<&RolloutDefaults>) -> UpgradeOptions {
+    let stored = new_stored.unwrap_or(&instance.rollout_defaults).options();
+    let Some(running) = running_rollout(instance) else { return stored };
+    // A rollback never has automatic rollback, which must not disable it for the next change.
+    let auto_rollback = if running.is_rollback() { stored.auto_rollback } else { running.options.auto_rollback };
+    let inherited = UpgradeOptions { auto_rollback, ..running.options };
+    match new_stored {
+        Some(changed) if *changed != instance.rollout_defaults => options::overlay(changed, inherited),
+        _ => inherited,
     }
-    commit_and_describe(&api, &name, Command::Update(Box::new(update))).await
 }
 
 async fn start_rollout(
     api: &Context,
-    instance: &str,
+    name: &str,
     request: StartRollout,
     to: UpgradeTarget,
-) -> Result<Instance, Problem> {
+) -> Result<api::Instance, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
-    let current = state.find_instance(instance)?;
+    let instance = state.find_instance(name)?;
     let to = request.to.map_or(to, UpgradeTarget::Version);
-    let defaults = match &current.rollout {
-        Some(last) if last.state == RolloutState::Running && state.resolve_version(current, to) == Some(last.to) => {
-            UpgradeOptions {
-                auto_rollback: last.options.auto_rollback && to != UpgradeTarget::Previous,
-                ..last.options
-            }
-        }
-        Some(last) if to == UpgradeTarget::Previous => {
-            UpgradeOptions { batch: last.options.batch, ..UpgradeOptions::default() }
-        }
-        _ => UpgradeOptions::default(),
+    let stored = instance.rollout_defaults.options();
+    let base = match (running_rollout(instance), instance.latest_rollout()) {
+        (Some(running), _) if state.resolve_version(instance, to) == Some(running.to) => running.options,
+        (_, Some(last)) if to == UpgradeTarget::Previous => UpgradeOptions { batch: last.options.batch, ..stored },
+        _ => stored,
     };
-    let options = merge_options(request, defaults)?;
-    commit_and_describe(api, instance, Command::Upgrade { instance: instance.to_owned(), to, options }).await
+    let command = Command::Upgrade {
+        instance: name.to_owned(),
+        to,
+        options: options::merge(&request, base)?,
+        gates: options::parse_gates(&request, &state)?,
+    };
+    if request.dry_run { simulate(api, &state, name, &command) } else { commit(api, &state, name, command).await }
 }
 
-/// Merges the options of a request with the defaults, and validates them.
-fn merge_options(request: StartRollout, defaults: UpgradeOptions) -> Result<UpgradeOptions, Problem> {
-    let batch = request.batch.map_or(Ok(defaults.batch), |batch| batch.to_string().parse());
-    let options = UpgradeOptions {
-        batch: batch.map_err(|error| Problem::invalid(format!("batch: {error}")))?,
-        max_failures: request.max_failures.unwrap_or(defaults.max_failures),
-        deadline_ms: request.deadline_ms.unwrap_or(defaults.deadline_ms),
-        auto_rollback: request.auto_rollback.unwrap_or(defaults.auto_rollback),
+/// Returns the instance's rollout of a specification, if it is running or held.
+fn running_rollout(instance: &Instance) -> Option<&Rollout> {
+    instance.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
+}
+
+/// Returns the instance as it would be right after the command, with the command's plan.
+fn simulate(api: &Context, state: &State, name: &str, command: &Command) -> Result<api::Instance, Problem> {
+    mark_audited();
+    let (after, plans) = changes::plan(state, command)?;
+    let described = describe::instance(api, &after, after.find_instance(name)?);
+    Ok(api::Instance { dry_run: true, plan: plan_for(state, name, plans), ..described })
+}
+
+/// Commits the command, and returns the instance with the command's plan.
+async fn commit(api: &Context, state: &State, name: &str, command: Command) -> Result<api::Instance, Problem> {
+    let plan = plan_for(state, name, changes::plan_before_commit(state, &command));
+    Ok(api::Instance { plan, ..commit_and_describe(api, name, command).await? })
+}
+
+/// Picks the plan of one instance. If there is none, the command leaves all of its tasks unchanged.
+fn plan_for(state: &State, name: &str, plans: Vec<InstancePlan>) -> Option<InstancePlan> {
+    let instance = state.instance(name)?;
+    let unchanged = || InstancePlan {
+        instance: name.to_owned(),
+        from_version: instance.version,
+        to_version: instance.version,
+        unchanged: state.placed_tasks(instance).count(),
+        ..InstancePlan::default()
     };
-    if options.deadline_ms < 1000 {
-        return Err(Problem::invalid("the rollout deadline must be at least 1 s"));
-    }
-    Ok(options)
+    Some(plans.into_iter().find(|plan| plan.instance == name).unwrap_or_else(unchanged))
 }

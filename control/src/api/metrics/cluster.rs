@@ -1,9 +1,11 @@
 //! Metrics derived from the replicated state. They are the same on every control node.
 
+use crate::api::instances::rollout_state;
 use crate::api::tasks::health as health_of;
 use crate::metrics::{write_family, write_gauges};
+use longshore_api::instances::RolloutState;
 use longshore_api::tasks::TaskHealth;
-use longshore_state::{Instance, State};
+use longshore_state::{Instance, State, Task};
 use longshore_wire::schedule::ScheduleStatus;
 use longshore_wire::task::{NodeState, TaskState};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -34,6 +36,7 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
     write_tasks(encoder, state, now_ms)?;
     write_health(encoder, state, now_ms)?;
     write_schedules(encoder, state)?;
+    write_changes(encoder, state)?;
     let failing =
         state.webhooks().iter().map(|webhook| ([webhook.name.clone()], u64::from(webhook.delivery.error.is_some())));
     write_family(
@@ -116,6 +119,34 @@ fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::R
     write_family(encoder, ("longshore_scheduled_runs", help), [INSTANCE_LABEL], sums(|status| status.runs))?;
     let help = "Failed runs of the current scheduled tasks.";
     write_family(encoder, ("longshore_scheduled_run_failures", help), [INSTANCE_LABEL], sums(|status| status.failures))
+}
+
+/// Writes the metrics of rollouts that need an operator, and of the tasks that changes have not reached.
+fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+    let has_rollout = |wanted: RolloutState| {
+        state.instances().map(move |instance| {
+            let secret_rollout = instance.secret_rollout.as_ref().map(|secrets| &secrets.rollout);
+            let mut states = instance.rollout.iter().chain(secret_rollout).map(rollout_state);
+            ([instance.name.clone()], u64::from(states.any(|state| state == wanted)))
+        })
+    };
+    let help = "Whether a rollout is waiting to be promoted.";
+    write_family(encoder, ("longshore_rollout_held", help), [INSTANCE_LABEL], has_rollout(RolloutState::Held))?;
+    let help = "Whether a rollout has failed and is waiting for an operator.";
+    write_family(encoder, ("longshore_rollout_failed", help), [INSTANCE_LABEL], has_rollout(RolloutState::Failed))?;
+
+    let count_tasks = |is_counted: fn(&State, &Task) -> bool| {
+        state.instances().map(move |instance| {
+            let tasks = state.tasks_of_instance(&instance.name).filter(|task| is_counted(state, task));
+            ([instance.name.clone()], tasks.count() as u64)
+        })
+    };
+    let help = "Number of tasks on which the latest change failed.";
+    let failed = count_tasks(|_, task| task.change_failure().is_some());
+    write_family(encoder, ("longshore_tasks_change_failed", help), [INSTANCE_LABEL], failed)?;
+    let help = "Number of tasks that lack the newest value of a secret.";
+    let outdated = count_tasks(|state, task| !state.outdated_secrets(task).is_empty());
+    write_family(encoder, ("longshore_tasks_outdated_secrets", help), [INSTANCE_LABEL], outdated)
 }
 
 /// Returns the effective state of each task of an instance.

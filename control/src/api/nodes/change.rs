@@ -1,12 +1,14 @@
 //! `PATCH /v1/nodes`: sets the desired state and the labels of one node, or of all nodes that match a selector.
+//! `POST /v1/plans/labels` simulates a change of labels.
 
 use crate::api::read::parse_selector;
 use crate::api::site::Site;
-use crate::api::{Api, Context};
+use crate::api::{Api, Context, changes};
+use crate::consensus::audit::mark_audited;
 use longshore_api::Consistency;
-use longshore_api::nodes::{self, NodeSelector, NodeUpdate};
+use longshore_api::nodes::{self, LabelPlan, LabelTarget, NodeSelector, NodeUpdate};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, MAX_NODES_PER_COMMAND, Node};
+use longshore_state::{Command, MAX_NODES_PER_COMMAND, Node, State};
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::de::DeserializeOwned;
@@ -23,9 +25,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
             format!("'{}' is a control node and runs no tasks; the state can be set only on workers", node.name);
         return Err(Failure::new(Code::Invalid, message).into());
     }
-    // Labels describe the machine, so addressing it by name sets them on both of its roles.
-    let other = state.other_role(node).filter(|other| other.name.eq_ignore_ascii_case(&name));
-    commit_node_update(&api, &change, other.into_iter().chain([node]).map(|node| node.id).collect()).await?;
+    commit_node_update(&api, &change, addressed_roles(&state, node, &name)).await?;
     let state = site.view(api.read_after_write().await);
     let node =
         state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
@@ -49,6 +49,40 @@ pub(super) async fn update_all(
     commit_node_update(&api, &change, nodes.clone()).await?;
     let state = site.view(api.read_after_write().await);
     Ok(nodes.iter().filter_map(|node| state.node(*node)).map(|node| api.describe_node(&state, node)).collect())
+}
+
+/// Returns what a change of labels would do to tasks.
+pub(super) async fn plan_labels(api: Api, input: Input<0, LabelTarget, NodeUpdate>) -> Result<LabelPlan, Problem> {
+    mark_audited();
+    if input.body.state.is_some() {
+        return Err(Problem::invalid("state: only a change of labels can be planned"));
+    }
+    let (set, removed) = parse_labels(&input.body)?;
+    let state = api.read(Consistency::Linearizable).await?;
+    let nodes = match input.query {
+        LabelTarget { node: Some(name), selector: None } => addressed_roles(&state, state.find_node(&name)?, &name),
+        LabelTarget { node: None, selector: Some(text) } => {
+            let selector = parse_selector(&text, &state)?;
+            let selected = state.select(&selector);
+            if selected.is_empty() {
+                return Err(selector.no_match_error().into());
+            }
+            selected.into_iter().map(|node| node.id).collect()
+        }
+        _ => return Err(Problem::invalid("expected either the parameter `node` or `where`")),
+    };
+    let mut names = changes::sorted_names(&state, nodes.iter().copied());
+    // Both roles of a machine have the same name.
+    names.dedup();
+    let (_, plan) = changes::plan(&state, &Command::SetLabels { nodes, set, removed })?;
+    Ok(LabelPlan { nodes: names, plan })
+}
+
+/// Returns the nodes that a change addresses, given the node that `name` resolved to. Labels describe the machine, so
+/// its name addresses both of its roles.
+fn addressed_roles(state: &State, node: &Node, name: &str) -> Vec<NodeId> {
+    let other = state.other_role(node).filter(|other| other.name.eq_ignore_ascii_case(name));
+    other.into_iter().chain([node]).map(|node| node.id).collect()
 }
 
 /// Returns the caller's site. Site tokens cannot change labels, because labels determine which tasks and secrets a node

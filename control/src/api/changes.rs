@@ -1,0 +1,63 @@
+//! What changes do to tasks: the plan of a change, and the tasks that a change has not reached.
+
+use crate::clock::now_ms;
+use longshore_api::instances as api;
+use longshore_state::{Command, InstancePlan, RolloutState, SecretName, State, Task};
+use longshore_wire::{Failure, NodeId};
+
+/// Simulates a command. Returns the state after it, and what it does to the tasks of each instance.
+///
+/// # Errors
+/// The error with which the cluster would reject the command.
+pub(super) fn plan(state: &State, command: &Command) -> Result<(State, Vec<api::InstancePlan>), Failure> {
+    state.check_command(command)?;
+    let (after, plans) = state.plan_change(command, now_ms())?;
+    Ok((after, plans.into_iter().map(|plan| describe_plan(state, plan)).collect()))
+}
+
+/// Returns the plans of a command that is about to be committed. If the command is invalid there are none, and the
+/// commit reports the error.
+pub(super) fn plan_before_commit(state: &State, command: &Command) -> Vec<api::InstancePlan> {
+    plan(state, command).map(|(_, plans)| plans).unwrap_or_default()
+}
+
+/// Whether a task runs its wanted specification with the newest secret values, or has ended.
+pub(super) fn is_up_to_date(state: &State, task: &Task) -> bool {
+    let runs_wanted_spec = !task.assigned || task.is_done() || (task.runs_desired_spec() && !task.is_staged());
+    runs_wanted_spec && state.outdated_secrets(task).is_empty()
+}
+
+/// Whether a change has failed on a task, or the task has an old secret value that no running rollout is replacing.
+pub(super) fn is_left_behind(state: &State, task: &Task) -> bool {
+    let secret_rollout = state.instance(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
+    let is_replacing_secrets = secret_rollout.is_some_and(|secrets| secrets.rollout.state == RolloutState::Running);
+    task.change_failure().is_some() || (!is_replacing_secrets && !state.outdated_secrets(task).is_empty())
+}
+
+/// Formats a secret's name as `APP/NAME`, without its selector.
+pub(super) fn qualified_name(secret: &SecretName) -> String {
+    format!("{}/{}", secret.app, secret.name)
+}
+
+/// Returns the names of the nodes, sorted.
+pub(super) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+    let mut names: Vec<String> = nodes.into_iter().map(|node| state.node_name(node)).collect();
+    names.sort_unstable();
+    names
+}
+
+fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
+    let secrets = plan.secrets.into_iter();
+    api::InstancePlan {
+        instance: plan.instance,
+        from_version: plan.from_version,
+        to_version: plan.to_version,
+        restart: sorted_names(state, plan.restart),
+        end: sorted_names(state, plan.end),
+        start: sorted_names(state, plan.start),
+        unchanged: plan.unchanged,
+        secrets: secrets
+            .map(|plan| api::SecretPlan { secret: plan.secret, tasks: plan.tasks, older: plan.is_older })
+            .collect(),
+    }
+}

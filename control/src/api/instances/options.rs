@@ -1,0 +1,136 @@
+//! Parses and describes rollout options and maintenance windows.
+
+use crate::api::read::parse_selector;
+use longshore_api::instances::{self as api, StartRollout};
+use longshore_api::requests;
+use longshore_http::Problem;
+use longshore_state::{Batch, Canary, RolloutDefaults, RolloutGates, State, UpgradeOptions};
+use longshore_wire::deployment::Window;
+use longshore_wire::level::SAFE_CHANGES;
+
+/// The shortest deadline of a rollout.
+const MIN_DEADLINE_MS: u64 = 1000;
+/// The time zone of a window that names none.
+const DEFAULT_TIME_ZONE: &str = "UTC";
+
+/// Returns `base` with the options that the request sets.
+pub(super) fn merge(request: &StartRollout, base: UpgradeOptions) -> Result<UpgradeOptions, Problem> {
+    let requested = RolloutDefaults {
+        batch: request.batch.as_ref().map(parse_batch).transpose()?,
+        max_failures: request.max_failures,
+        deadline_ms: request.deadline_ms.map(check_deadline).transpose()?,
+        auto_rollback: request.auto_rollback,
+        canary: None,
+    };
+    Ok(overlay(&requested, base))
+}
+
+/// Returns `base` with the options that are set in `overrides`.
+pub(super) fn overlay(overrides: &RolloutDefaults, base: UpgradeOptions) -> UpgradeOptions {
+    UpgradeOptions {
+        batch: overrides.batch.unwrap_or(base.batch),
+        max_failures: overrides.max_failures.unwrap_or(base.max_failures),
+        deadline_ms: overrides.deadline_ms.unwrap_or(base.deadline_ms),
+        auto_rollback: overrides.auto_rollback.unwrap_or(base.auto_rollback),
+    }
+}
+
+/// Parses the request's `canary` and `now`.
+pub(super) fn parse_gates(request: &StartRollout, state: &State) -> Result<RolloutGates, Problem> {
+    let canary = request.canary.as_deref().map(|text| parse_canary(text, state)).transpose()?;
+    if state.level() < SAFE_CHANGES {
+        // There are no canaries or windows yet, so a request to skip them must not require the higher level.
+        return Ok(RolloutGates { canary: canary.filter(|canary| *canary != Canary::Off), now: false });
+    }
+    Ok(RolloutGates { canary, now: request.now })
+}
+
+/// Parses the rollout options to store with an instance.
+pub(super) fn parse_stored(options: api::RolloutOptions, state: &State) -> Result<RolloutDefaults, Problem> {
+    let canary = options.canary.map(|text| parse_canary(&text, state)).transpose()?;
+    Ok(RolloutDefaults {
+        batch: options.batch.as_ref().map(parse_batch).transpose()?,
+        max_failures: options.max_failures,
+        deadline_ms: options.deadline_ms.map(check_deadline).transpose()?,
+        auto_rollback: options.auto_rollback,
+        canary: canary.filter(|canary| *canary != Canary::Off),
+    })
+}
+
+/// Describes an instance's stored rollout options. Returns `None` if it has none.
+pub(super) fn describe_stored(stored: &RolloutDefaults) -> Option<api::RolloutOptions> {
+    let options = api::RolloutOptions {
+        batch: stored.batch.map(|batch| match batch {
+            Batch::Count(count) => requests::Batch::Count(count as u64),
+            Batch::Percent(percent) => requests::Batch::Text(format!("{percent}%")),
+        }),
+        max_failures: stored.max_failures,
+        deadline_ms: stored.deadline_ms,
+        auto_rollback: stored.auto_rollback,
+        canary: describe_canary(stored.canary.as_ref()),
+    };
+    (options != api::RolloutOptions::default()).then_some(options)
+}
+
+/// Formats a canary as a count or a selector. Returns `None` if there is none.
+pub(super) fn describe_canary(canary: Option<&Canary>) -> Option<String> {
+    canary.filter(|canary| **canary != Canary::Off).map(ToString::to_string)
+}
+
+/// Parses a maintenance window, and checks that it opens.
+pub(super) fn parse_window(api::Window { cron, length_ms, time_zone }: api::Window) -> Result<Window, Problem> {
+    let window = Window { cron, length_ms, time_zone: time_zone.unwrap_or_else(|| DEFAULT_TIME_ZONE.to_owned()) };
+    longshore_archive::window::check(&window).map_err(Problem::invalid)?;
+    Ok(window)
+}
+
+pub(super) fn describe_window(Window { cron, length_ms, time_zone }: Window) -> api::Window {
+    api::Window { cron, length_ms, time_zone: Some(time_zone) }
+}
+
+fn parse_batch(batch: &requests::Batch) -> Result<Batch, Problem> {
+    batch.to_string().parse().map_err(|error| Problem::invalid(format!("batch: {error}")))
+}
+
+fn check_deadline(deadline_ms: u64) -> Result<u64, Problem> {
+    if deadline_ms < MIN_DEADLINE_MS {
+        return Err(Problem::invalid("the rollout deadline must be at least 1 s"));
+    }
+    Ok(deadline_ms)
+}
+
+/// Parses a number of tasks or a selector. An empty text means no canary.
+fn parse_canary(text: &str, state: &State) -> Result<Canary, Problem> {
+    if text.trim().is_empty() {
+        return Ok(Canary::Off);
+    }
+    match text.parse().map_err(|error| Problem::invalid(format!("canary: {error}")))? {
+        Canary::Selector(selector) => Ok(Canary::Selector(parse_selector(&selector, state)?.to_string())),
+        canary => Ok(canary),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requested_options_override_stored_ones() {
+        let stored = RolloutDefaults {
+            batch: Some(Batch::Count(3)),
+            auto_rollback: Some(true),
+            max_failures: Some(2),
+            ..RolloutDefaults::default()
+        };
+        let request = StartRollout { auto_rollback: Some(false), deadline_ms: Some(5000), ..StartRollout::default() };
+        let expected =
+            UpgradeOptions { batch: Batch::Count(3), max_failures: 2, deadline_ms: 5000, auto_rollback: false };
+        assert_eq!(merge(&request, stored.options()).unwrap(), expected);
+    }
+
+    #[test]
+    fn skipping_canary_and_window_needs_no_feature_level() {
+        let request = StartRollout { canary: Some(String::new()), now: true, ..StartRollout::default() };
+        assert_eq!(parse_gates(&request, &State::default()).unwrap(), RolloutGates::default());
+    }
+}

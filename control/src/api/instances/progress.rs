@@ -1,0 +1,128 @@
+//! Describes the progress of rollouts.
+
+use super::options::describe_canary;
+use longshore_api::instances as api;
+use longshore_state::{Instance, Rollout, RolloutState, SecretRollout, SecretRolloutKind, State, Task};
+use longshore_wire::deployment::Phase;
+use longshore_wire::task::TaskState;
+
+/// Describes the instance's unfinished rollout of a specification, or else its most recent rollout of any kind.
+pub(super) fn latest_rollout(state: &State, instance: &Instance) -> Option<api::Rollout> {
+    let latest = instance.latest_rollout()?;
+    Some(match &instance.secret_rollout {
+        Some(secrets) if secrets.rollout.revision == latest.revision => secret_rollout(state, instance, secrets),
+        _ => spec_rollout(state, instance, latest),
+    })
+}
+
+/// Describes a rollout of secret values.
+pub(super) fn secret_rollout(state: &State, instance: &Instance, secrets: &SecretRollout) -> api::Rollout {
+    api::Rollout {
+        kind: Some(api::RolloutKind::Secrets),
+        secrets: secrets.secrets.iter().cloned().collect(),
+        secret_operation: Some(match secrets.kind {
+            SecretRolloutKind::Put => api::SecretOperation::Put,
+            SecretRolloutKind::Revoke => api::SecretOperation::Revoke,
+            SecretRolloutKind::Remove => api::SecretOperation::Remove,
+            SecretRolloutKind::Rollback => api::SecretOperation::Rollback,
+        }),
+        ..describe(state, instance, &secrets.rollout, |task| !state.has_pending_secrets(task))
+    }
+}
+
+/// Converts a rollout's state to the API's type, in which a held rollout is not running.
+pub(in crate::api) fn rollout_state(rollout: &Rollout) -> api::RolloutState {
+    match rollout.state {
+        RolloutState::Running if rollout.is_held() => api::RolloutState::Held,
+        RolloutState::Running => api::RolloutState::Running,
+        RolloutState::Failed => api::RolloutState::Failed,
+        RolloutState::Complete => api::RolloutState::Complete,
+    }
+}
+
+/// Describes an upgrade, an update or a rollback.
+fn spec_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollout {
+    let has_target = |task: &Task| task.spec() == rollout.spec() && !task.is_staged() && task.runs_desired_spec();
+    let mut described = api::Rollout {
+        kind: Some(spec_rollout_kind(instance, rollout)),
+        canary: describe_canary(rollout.pending_canary()),
+        waiting_for_window: state.is_waiting_for_window(instance),
+        ..describe(state, instance, rollout, has_target)
+    };
+    let connected = state.placed_tasks(instance).filter(|(_, node)| !node.is_disconnected());
+    for change in connected.filter_map(|(task, _)| task.change()) {
+        described.staged += usize::from(matches!(change.phase, Phase::Staged | Phase::Due));
+        described.downloading += usize::from(change.phase == Phase::Downloading);
+        if change.phase == Phase::Staged {
+            described.window_opens = described.window_opens.into_iter().chain(change.opens_ms).min();
+        }
+    }
+    described
+}
+
+fn spec_rollout_kind(instance: &Instance, rollout: &Rollout) -> api::RolloutKind {
+    let from_version = if rollout.state == RolloutState::Complete { instance.previous } else { Some(instance.version) };
+    if rollout.is_rollback() {
+        api::RolloutKind::Rollback
+    } else if from_version.is_some_and(|from| from != rollout.to) {
+        api::RolloutKind::Upgrade
+    } else {
+        api::RolloutKind::Update
+    }
+}
+
+/// Finds a task that shows why a rollout has failures: one that could not follow it, or else one that has followed it
+/// and does not work.
+fn failed_task<'a>(
+    state: &'a State,
+    instance: &Instance,
+    rollout: &Rollout,
+    has_target: impl Fn(&Task) -> bool,
+) -> Option<&'a Task> {
+    if rollout.failures == 0 {
+        return None;
+    }
+    let tasks = || state.tasks_of_instance(&instance.name).filter(|task| task.assigned && !task.is_done());
+    let is_broken = |task: &Task| {
+        let has_restarted = task.current_status().is_some_and(|status| status.restarts > 0);
+        has_restarted || !(task.state() == TaskState::Running || task.is_on_schedule())
+    };
+    tasks()
+        .find(|task| task.change_failure().is_some())
+        .or_else(|| tasks().find(|task| has_target(task) && is_broken(task)))
+}
+
+/// Describes what all kinds of rollouts have in common. `has_target` says whether the change has taken effect on a task.
+fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: impl Fn(&Task) -> bool) -> api::Rollout {
+    let mut described = api::Rollout {
+        id: rollout.revision,
+        to: rollout.to,
+        specification: Some(rollout.spec()),
+        state: rollout_state(rollout),
+        wave: rollout.wave,
+        failures: rollout.failures,
+        excused: rollout.excused,
+        reason: rollout.reason.clone(),
+        failed_task: failed_task(state, instance, rollout, &has_target).map(|task| task.id.to_string()),
+        waits: state.rollout_wait_reason(instance, rollout).map(Into::into),
+        undoes: rollout.undoes.as_ref().map(|failed| api::FailedRollout {
+            id: failed.revision,
+            to: failed.to,
+            specification: failed.spec(),
+            wave: failed.wave,
+            reason: failed.reason.clone(),
+        }),
+        ..api::Rollout::default()
+    };
+    for (task, node) in state.placed_tasks(instance) {
+        let is_working = task.state() == TaskState::Running || task.is_on_schedule();
+        described.tasks += 1;
+        if has_target(task) {
+            described.ready += usize::from(task.is_done() || (is_working && !node.is_disconnected()));
+            described.complete += usize::from(task.state() == TaskState::Complete);
+        } else {
+            described.away += usize::from(node.is_disconnected());
+        }
+    }
+    described
+}
