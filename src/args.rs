@@ -14,6 +14,7 @@ pub(crate) mod kv;
 pub(crate) mod local;
 pub(crate) mod node;
 pub(crate) mod outcome;
+pub(crate) mod rollout;
 pub(crate) mod secret;
 pub(crate) mod snapshot;
 pub(crate) mod task;

@@ -1,6 +1,9 @@
 //! Command errors: a one-sentence message on standard error, and an exit code that scripts can rely on.
 
 mod certificate;
+mod failures;
+
+pub(crate) use failures::Failures;
 
 use longshore_api::{self as api, ConnectErrorKind, ErrorKind};
 use longshore_wire::{Code, Failure, Outcome};

@@ -16,7 +16,9 @@ pub(crate) use lines::PartialLines;
 pub(crate) use progress::Progress;
 pub(crate) use stdio::Stdio;
 pub(crate) use table::{Table, cell};
-pub(crate) use units::{format_age, format_duration, format_size, format_time_of_day, format_timestamp};
+pub(crate) use units::{
+    format_age, format_count, format_duration, format_names, format_size, format_time_of_day, format_timestamp,
+};
 
 use serde::Serialize;
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};

@@ -1,7 +1,7 @@
 //! Arguments of `longshore app`.
 
 use super::ReadOptions;
-use super::flow::RolloutOptions;
+use super::rollout::RolloutOptions;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -26,6 +26,9 @@ pub(crate) enum App {
         /// After the upload, upgrade all instances of the app, one at a time
         #[arg(long)]
         upgrade: bool,
+        /// Pack the app and show which tasks --upgrade would restart, without uploading anything
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         waves: RolloutOptions,
     },

@@ -1,14 +1,16 @@
 //! Arguments of `longshore flow`.
 
 use super::ReadOptions;
+use super::rollout::{RolloutOptions, StorableOptions, WindowOptions};
 use clap::{Args, Subcommand};
 use longshore_wire::lease::LeaseLength;
-use std::time::Duration;
 
 /// The subcommands of `longshore flow`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Flow {
     /// Start a flow of an app on workers
+    #[command(after_help = "--batch, --max-failures, --deadline, --auto-rollback and --canary are stored with the \
+instance, and apply to its later rollouts.")]
     Start(Start),
     /// List all instances (started flows)
     List(ReadOptions),
@@ -30,25 +32,27 @@ pub(crate) enum Flow {
     /// After a restore, start the tasks that no worker has reported. First make sure that they are not running anywhere
     Release(StateChange),
     /// Upgrade an instance to another version of its app, in waves. The rollout continues in the cluster after Ctrl-C
-    Upgrade {
-        #[command(flatten)]
-        instance: InstanceArg,
-        /// App version to upgrade to [default: the newest]
-        #[arg(long, value_name = "VERSION")]
-        to: Option<u32>,
-        #[command(flatten)]
-        waves: RolloutOptions,
-    },
-    /// Change the arguments, count or selector of an instance, in waves
+    #[command(after_help = STORED_OPTIONS_HELP)]
+    Upgrade(Upgrade),
+    /// Change the arguments, count or selector of an instance in waves, or its window and stored options
+    #[command(after_help = STORED_OPTIONS_HELP)]
     Update(Update),
-    /// Roll back the last upgrade or update, in waves
-    #[command(mut_arg("auto_rollback", |flag| flag.hide(true)))]
-    Rollback {
-        #[command(flatten)]
-        instance: InstanceArg,
-        #[command(flatten)]
-        waves: RolloutOptions,
-    },
+    /// Continue a rollout that is held after its canary
+    Promote(Promote),
+    /// Roll back the last upgrade or update, in waves. If the last change was a `secret put`, return to the older value
+    #[command(mut_args(hide_if_unused_by_rollback))]
+    Rollback(Rollback),
+}
+
+/// The note in the help of commands whose rollout options can be stored.
+const STORED_OPTIONS_HELP: &str = "The instance's stored options take precedence over the defaults; see `flow show`.";
+
+/// Hides the options that a rollback has no use for: it ignores the window, has no canary, and is never rolled
+/// back itself.
+fn hide_if_unused_by_rollback(arg: clap::Arg) -> clap::Arg {
+    let is_unused =
+        ["auto_rollback", "no_auto_rollback", "canary", "no_canary", "now"].contains(&arg.get_id().as_str());
+    if is_unused { arg.hide(true) } else { arg }
 }
 
 /// The command-line arguments of `longshore flow start`.
@@ -91,6 +95,10 @@ pub(crate) struct Start {
     /// Wait until all tasks are ready or complete (up to --timeout); exit with code 1 if any task fails
     #[arg(long)]
     pub(crate) wait: bool,
+    #[command(flatten)]
+    pub(crate) window: WindowOptions,
+    #[command(flatten)]
+    pub(crate) stored: StorableOptions,
 }
 
 /// Parses the value of `--lease`.
@@ -115,7 +123,7 @@ pub(crate) struct Run {
 
 /// The command-line arguments of `longshore flow update`.
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+#[command(group = clap::ArgGroup::new("change").args(["window", "no_window"]).required(true).multiple(true))]
 pub(crate) struct Update {
     #[command(flatten)]
     pub(crate) instance: InstanceArg,
@@ -128,7 +136,7 @@ pub(crate) struct Update {
     /// Number of workers to run on: all, one or a number
     #[arg(long, group = "change")]
     pub(crate) on: Option<String>,
-    /// Run only on workers that match this selector; `role=worker` matches all workers
+    /// Run only on workers that match this selector, and end the other tasks; `role=worker` matches all workers
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR", group = "change")]
     pub(crate) selector: Option<String>,
     /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere, `wait` leaves it running
@@ -137,30 +145,61 @@ pub(crate) struct Update {
     /// Also change the app version in the same rollout
     #[arg(long, value_name = "N", group = "change")]
     pub(crate) app_version: Option<u32>,
-    /// Validate the change and show the new specification without applying it
+    #[command(flatten)]
+    pub(crate) window: WindowOptions,
+    /// Replace the instance's stored options by the given --batch, --max-failures, --deadline, --auto-rollback and
+    /// --canary. They apply to all later rollouts
+    #[arg(long, group = "change")]
+    pub(crate) store_options: bool,
+    /// Show the new specification and which tasks would restart, end and start, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
     pub(crate) waves: RolloutOptions,
 }
 
-/// Options that control a rollout.
-#[derive(Debug, Default, Args)]
-#[group(id = "rollout")]
-pub(crate) struct RolloutOptions {
-    /// Tasks per wave, for example 5 or 25% [default: 10%; for a rollback, as in the last upgrade]
-    #[arg(long, value_name = "N")]
-    pub(crate) batch: Option<String>,
-    /// Stop the rollout when more than this many tasks have failed [default: 0]
-    #[arg(long, value_name = "N")]
-    pub(crate) max_failures: Option<u32>,
-    /// Consider a task failed if it is not ready within this time [default: 2m]
-    #[arg(long, value_name = "DURATION", value_parser = super::parse_duration)]
-    pub(crate) deadline: Option<Duration>,
-    /// Roll back automatically if the rollout fails; the exit code is still 1
+/// The command-line arguments of `longshore flow upgrade`.
+#[derive(Debug, Args)]
+pub(crate) struct Upgrade {
+    #[command(flatten)]
+    pub(crate) instance: InstanceArg,
+    /// App version to upgrade to [default: the newest]
+    #[arg(long, value_name = "VERSION")]
+    pub(crate) to: Option<u32>,
+    /// Show which tasks would restart, without changing anything
     #[arg(long)]
-    pub(crate) auto_rollback: bool,
-    /// Show progress until the last wave has finished (the default)
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) waves: RolloutOptions,
+}
+
+/// The command-line arguments of `longshore flow rollback`.
+#[derive(Debug, Args)]
+pub(crate) struct Rollback {
+    #[command(flatten)]
+    pub(crate) instance: InstanceArg,
+    /// Show which settings, secrets and tasks would change, without changing anything
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) waves: RolloutOptions,
+}
+
+/// The command-line arguments of `longshore flow promote`.
+#[derive(Debug, Args)]
+pub(crate) struct Promote {
+    #[command(flatten)]
+    pub(crate) instance: InstanceArg,
+    /// Continue even if a canary is failing
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Ignore the instance's maintenance window
+    #[arg(long)]
+    pub(crate) now: bool,
+    /// Show which tasks would restart, end and start, without changing anything
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Show progress until the rollout has finished or waits for its window (the default)
     #[arg(long, overrides_with = "detach")]
     wait: bool,
     /// Return immediately; use `flow show` to check the progress

@@ -158,6 +158,9 @@ pub(crate) struct Label {
     /// `rack=7` and `gpu` set a label, `gpu-` removes it
     #[arg(value_name = "LABEL", required = true)]
     pub(crate) words: Vec<String>,
+    /// Show which tasks would restart, end and start, without changing any label
+    #[arg(long)]
+    pub(crate) dry_run: bool,
     /// Select the nodes that match this selector, for example `dc=eu && !gpu`
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,

@@ -8,14 +8,8 @@ use std::path::PathBuf;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Secret {
     /// Set a secret from standard input and roll it out to the tasks that declare it
-    Put {
-        #[command(flatten)]
-        target: Target,
-        /// Captures a value passed as an argument, so that it can be rejected without being echoed in the error.
-        #[arg(hide = true)]
-        value: Vec<String>,
-    },
-    /// List secrets; values are never shown
+    Put(Put),
+    /// List secrets, and how many tasks lack their newest value; values are never shown
     List {
         /// List only the secrets of this app
         app: Option<String>,
@@ -23,10 +17,39 @@ pub(crate) enum Secret {
         read_options: ReadOptions,
     },
     /// Remove a secret's value
-    Remove(Target),
-    /// Back up or restore the key that encrypts secrets and webhooks
+    Remove(Remove),
+    /// Back up, restore or rotate the key that encrypts secrets and webhooks
     #[command(subcommand)]
     Key(Key),
+}
+
+/// The command-line arguments of `longshore secret put`.
+#[derive(Debug, Args)]
+pub(crate) struct Put {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    /// Captures a value passed as an argument, so that it can be rejected without being echoed in the error.
+    #[arg(hide = true)]
+    pub(crate) value: Vec<String>,
+    /// After a leak: erase all earlier values, continue despite failures, and list the workers that were not reached
+    #[arg(long)]
+    pub(crate) revoke: bool,
+    /// Follow the rollouts; exit with code 1 if one fails
+    #[arg(long)]
+    pub(crate) wait: bool,
+    /// Show which tasks would restart, without storing the value
+    #[arg(long, conflicts_with = "wait")]
+    pub(crate) dry_run: bool,
+}
+
+/// The command-line arguments of `longshore secret remove`.
+#[derive(Debug, Args)]
+pub(crate) struct Remove {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    /// Show which tasks would restart, without removing the value
+    #[arg(long)]
+    pub(crate) dry_run: bool,
 }
 
 /// The command-line arguments that identify one value of a secret: its name and an optional worker selector.
@@ -44,7 +67,7 @@ pub(crate) struct Target {
 /// The subcommands of `longshore secret key`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Key {
-    /// Write the key to a file; store it separately from your snapshots
+    /// Add the current and earlier keys to a file; store it separately from your snapshots
     Save {
         /// Output file, or - for standard output
         file: PathBuf,
@@ -53,5 +76,11 @@ pub(crate) enum Key {
     Load {
         /// Key file, or - for standard input
         file: PathBuf,
+    },
+    /// Replace the key, and encrypt all secrets and webhooks with the new one; no task restarts
+    Rotate {
+        /// Finish an incomplete rotation, without generating another key
+        #[arg(long)]
+        resume: bool,
     },
 }

@@ -1,5 +1,6 @@
 //! `longshore app`: packs, inspects, deploys and removes app archives.
 
+mod dry_run;
 mod new;
 
 use super::{Remote, flow};
@@ -28,13 +29,16 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
         App::New(args) => new::new(&args, globals.format()),
         App::Pack(args) => tokio::task::spawn_blocking(move || pack(args)).await?,
         App::Inspect { file } => inspect(&file, globals.format()),
-        App::Deploy { source, upgrade, waves } => {
+        App::Deploy { source, upgrade, dry_run: true, waves } => {
+            dry_run::run(&remote().await?, &source, upgrade.then_some(&waves)).await
+        }
+        App::Deploy { source, upgrade, waves, .. } => {
             let remote = remote().await?;
             let deployed = deploy(&remote.api, &source).await?;
             remote.print(&deployed, |Deployed { app, version, sha256, .. }| {
                 output::line(&output::sanitize(&format!("{app} version {version} ({sha256})")))
             })?;
-            if upgrade { flow::upgrade_all(&remote.api, &deployed, &waves).await } else { Ok(()) }
+            if upgrade { flow::rollout::upgrade_all(&remote.api, &deployed, &waves).await } else { Ok(()) }
         }
         App::List(read_options) => list(&remote().await?, read_options).await,
         App::Show { app: AppName { app }, read_options } => show(&remote().await?, &app, read_options).await,
@@ -173,6 +177,11 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 
 /// Uploads an archive, or a directory after packing it.
 pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
+    upload(client, open_archive(args).await?, &args.path).await
+}
+
+/// Opens an archive, or packs a directory into a temporary file.
+async fn open_archive(args: &Deploy) -> anyhow::Result<File> {
     let display_path = args.path.display();
     let is_dir = std::fs::metadata(&args.path).with_context(|| format!("cannot read {display_path}"))?.is_dir();
     let archive = if is_dir {
@@ -190,7 +199,7 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Dep
     } else {
         File::open(&args.path).with_context(|| format!("cannot read {display_path}"))?
     };
-    upload(client, archive, &args.path).await
+    Ok(archive)
 }
 
 /// Uploads an archive. `source` is the path that the user gave, and appears only in messages.

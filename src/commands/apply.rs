@@ -9,35 +9,46 @@
 mod apps;
 mod file;
 mod plan;
+mod preview;
+mod report;
 
 pub(crate) use apps::Apps;
 pub(crate) use file::ApplyFile;
 
 use super::Remote;
-use super::flow::{rollout, wait, warn};
+use super::flow::follow::follow;
+use super::flow::{progress, wait, warn, warnings};
 use crate::args::Globals;
 use crate::args::apply::Apply;
-use crate::args::flow::RolloutOptions;
-use crate::error::{CliError, Exit};
+use crate::args::rollout::RolloutOptions;
+use crate::error::{CliError, Exit, Failures};
 use crate::output;
-use longshore_api::instances::{self, Instance, InstanceState};
+use longshore_api::instances::{self, Instance, InstanceState, Rollout};
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, Empty, cluster};
 use longshore_control::Batch;
-use longshore_wire::level::{SHORT_LEASES, TASK_CONFIG};
+use longshore_wire::level::{SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
 use plan::{FlowStep, Plan, TopicStep};
+use report::Report;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a new cluster to raise its feature level.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// An instance that `apply` waits for.
+struct Watched {
+    instance: Instance,
+    /// The rollout to follow first, with the instance's revision before it.
+    rollout: Option<(Rollout, u64)>,
+}
+
 /// Runs `longshore apply`: loads the apply file, and makes the cluster match it.
 pub(crate) async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
-    if let Some(Err(reason)) = args.waves.batch.as_deref().map(str::parse::<Batch>) {
+    if let Some(Err(reason)) = args.waves.storable.batch.as_deref().map(str::parse::<Batch>) {
         return Err(CliError::usage(format!("--batch: {reason}")).into());
     }
-    if args.waves.deadline.is_some_and(|deadline| deadline < Duration::from_secs(1)) {
+    if args.waves.storable.deadline.is_some_and(|deadline| deadline < file::MIN_DEADLINE) {
         return Err(CliError::usage("--deadline must be at least 1 s").into());
     }
     let (file, apps) = load(args.file.clone()).await?;
@@ -65,15 +76,17 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
             )
             .into());
     }
-    let has_lease = file.flows.values().any(|flow| flow.lease.is_some());
-    check_feature_level(client, if has_lease { SHORT_LEASES } else { TASK_CONFIG }).await?;
+    check_feature_level(client, required_level(file, &args.waves)).await?;
     apps.find_versions(client).await?;
     let plan = Plan::build(client, file, &apps, args).await?;
-    remote.print(&plan.report, plan::print)?;
+    remote.print(&plan.report, Report::print)?;
     for warning in &plan.warnings {
         warn(Some(warning));
     }
     if args.dry_run {
+        for instance in &plan.existing {
+            warnings::print_outdated_secrets(instance);
+        }
         output::message("dry run: nothing was changed");
         return Ok(());
     }
@@ -91,27 +104,42 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
     for name in &plan.prune {
         let response = client.call(instances::STOP, [name]).body(&Empty {}).await?;
         warn(response.data_warning.as_deref());
-        stopped.push((response.instance, None));
+        stopped.push(Watched { instance: response.instance, rollout: None });
     }
     wait_for_instances(client, stopped, &args.waves).await?;
     let mut watched = Vec::new();
     for step in plan.flows {
         watched.push(match step {
             FlowStep::Unchanged(instance) => {
-                let since = rollout::active_rollout(&instance).map(|rollout| rollout.id);
-                (*instance, since)
+                let rollout = progress::active_rollout(&instance).map(|rollout| (rollout.clone(), rollout.id));
+                Watched { instance: *instance, rollout }
             }
             FlowStep::Start { archive, flow, mut request } => {
                 request.version = versions.get(&archive).copied();
-                (client.call(instances::START, [&apps.app_name(archive), &flow]).body(&request).await?, None)
+                let instance = client.call(instances::START, [&apps.app_name(archive), &flow]).body(&request).await?;
+                Watched { instance, rollout: None }
             }
             FlowStep::Update { archive, name, mut request } => {
                 request.version = request.version.or(versions.get(&archive).copied());
-                (client.call(instances::UPDATE, [&name]).body(&request).await?, request.expected_revision)
+                let instance = client.call(instances::UPDATE, [&name]).body(&request).await?;
+                let rollout = progress::spec_rollout(&instance).cloned().zip(request.expected_revision);
+                Watched { instance, rollout }
             }
         });
     }
     wait_for_instances(client, watched, &args.waves).await
+}
+
+/// Returns the lowest feature level that supports the file's keys and the command's options.
+fn required_level(file: &ApplyFile, waves: &RolloutOptions) -> u32 {
+    let has_rollout_keys = file.flows.values().any(|flow| flow.rollout.is_some() || flow.window.is_some());
+    if has_rollout_keys || waves.storable.canary.is_some() {
+        SAFE_CHANGES
+    } else if file.flows.values().any(|flow| flow.lease.is_some()) {
+        SHORT_LEASES
+    } else {
+        TASK_CONFIG
+    }
 }
 
 /// Checks the cluster's feature level up front, so that no request is rejected for it after changes have been made.
@@ -133,47 +161,44 @@ async fn check_feature_level(client: &Client, required: u32) -> anyhow::Result<(
     }
 }
 
-/// Waits for every instance, even after one has failed. If an instance comes with a revision, first follows the rollout
-/// that started from that revision.
-async fn wait_for_instances(
-    client: &Client,
-    watched: Vec<(Instance, Option<u64>)>,
-    waves: &RolloutOptions,
-) -> anyhow::Result<()> {
-    if waves.detach {
-        return Ok(());
-    }
-    let timeout = waves.deadline.unwrap_or(client.timeout());
+/// Waits for every instance, even after one has failed, and warns about the tasks that are left behind.
+async fn wait_for_instances(client: &Client, watched: Vec<Watched>, waves: &RolloutOptions) -> anyhow::Result<()> {
+    let timeout = waves.storable.deadline.unwrap_or(client.timeout());
     let mut deadline = Instant::now() + timeout;
-    let mut failures = Vec::new();
-    for (instance, since) in watched {
-        let name = output::sanitize(&instance.instance);
-        let result = async {
-            let mut instance = instance;
-            if let Some(since) = since
-                && instance.upgrade.is_some()
-            {
-                instance = rollout::follow(client, instance, since).await?;
+    let mut failures = Failures::default();
+    for Watched { mut instance, rollout } in watched {
+        let mut result = Ok(());
+        if !waves.detach {
+            if let Some((rollout, since)) = rollout {
+                result = follow(client, &mut instance, rollout, since).await;
                 deadline = Instant::now() + timeout;
             }
-            wait::until_settled_on_connected_workers(client, instance, deadline).await
-        };
-        match result.await {
-            Ok(instance) => warn_if_incomplete(&instance),
-            Err(error) => match CliError::from_anyhow(&error) {
-                Some(failure) if failure.exit_code() != Exit::Unreachable as u8 => failures.push((name, failure)),
-                _ => return Err(error),
-            },
+            // A rollout that is held or waits for its window has gone as far as `apply` takes it.
+            if result.is_ok() && progress::suspended_rollout(&instance).is_none() {
+                result = wait_for_tasks(client, &mut instance, deadline).await;
+            }
         }
+        warnings::print_after_change(&instance);
+        failures.record(&instance.instance, result)?;
     }
-    // The lowest exit code wins, so a failure takes precedence over a timeout.
-    let Some(code) = failures.iter().map(|(_, failure)| failure.exit_code()).min() else { return Ok(()) };
-    for (name, failure) in failures {
-        let text = failure.to_string();
-        let prefix = if text.starts_with(&name) { String::new() } else { format!("{name}: ") };
-        output::message(&format!("longshore: {prefix}{text}"));
+    Ok(failures.report()?)
+}
+
+/// Waits for the tasks on connected workers. Fails if one has failed, or does not run what the file declares.
+async fn wait_for_tasks(client: &Client, instance: &mut Instance, deadline: Instant) -> anyhow::Result<()> {
+    *instance = wait::until_settled_on_connected_workers(client, instance.clone(), deadline).await?;
+    warn_if_incomplete(instance);
+    let failed = instance.tasks.iter().filter(|task| task.change_failure.is_some() && !wait::is_offline(task)).count();
+    if failed == 0 || instance.wanted == InstanceState::Stopped {
+        return Ok(());
     }
-    Err(CliError::with_code(code).into())
+    let name = output::sanitize(&instance.instance);
+    let message = format!(
+        "{name}: the last change failed on {}; `longshore flow upgrade {name} --to {}` tries again",
+        output::format_count(failed, "worker"),
+        instance.version
+    );
+    Err(CliError::new(Exit::Failed, message).into())
 }
 
 /// Warns about the parts of an instance that are not running and were not waited for.

@@ -1,22 +1,25 @@
 //! `longshore flow`: starts, inspects and changes flow instances.
 
 mod arguments;
+pub(super) mod follow;
+pub(super) mod options;
+pub(super) mod plan;
+pub(super) mod progress;
 pub(super) mod rollout;
 mod schedule;
+mod show;
 mod specifications;
 pub(super) mod wait;
-mod warnings;
-
-pub(super) use rollout::upgrade_all;
+pub(super) mod warnings;
 
 use super::{Remote, task};
 use crate::args::flow::{Flow, InstanceArg as InstanceName, Start, StateChange};
 use crate::legacy::has_no_eligible_worker;
 use crate::output::{self, Table, cell};
-use longshore_api::instances::{self, Instance, InstanceQuery, Placement, RolloutState, StartFlow, WhenLost};
+use longshore_api::instances::{self, Instance, InstanceQuery, Placement, StartFlow, WhenLost};
 use longshore_api::{Client, Empty, Json, Route};
 use longshore_wire::lease::LeaseLength;
-use rollout::{RolloutKind, run_rollout};
+
 use serde::Serialize;
 use warnings::{missing_topics, warnings};
 
@@ -29,6 +32,9 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             print_lease_note(&instance);
             for (heading, warning) in warnings(&instance) {
                 output::message(&format!("{heading}: {warning}"));
+            }
+            if instance.window.is_some() {
+                warn(warnings::describe_unprotected(&instance).as_deref());
             }
             // The instance has already started, so a failed lookup must not fail the command.
             for topic in missing_topics(&remote.api, &instance).await.unwrap_or_default() {
@@ -49,25 +55,22 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::List(reading) => {
             let query = InstanceQuery { consistency: reading.into(), ..InstanceQuery::default() };
             let instances = remote.fetch(remote.api.call(instances::LIST, []).query(&query), reading).await?;
-            remote.print(&instances, |instances| list(remote, instances))
+            remote.print(&instances, |instances| show::list(remote, instances))
         }
         Flow::Show { instance: InstanceName { instance }, read_options: reading } => {
             let call = remote.api.call(instances::SHOW, [&instance]).query(&reading.into());
             let instance = remote.fetch(call, reading).await?;
-            remote.print(&instance, |instance| show(remote, instance))
+            remote.print(&instance, |instance| show::show(remote, instance))
         }
         Flow::Run(args) => schedule::run(remote, args).await,
         Flow::Stop(args) => stop(remote, args).await,
         Flow::Pause(args) => change_state(remote, args, instances::PAUSE, ["pausing", "paused"]).await,
         Flow::Release(args) => change_state(remote, args, instances::RELEASE, ["starting", "started"]).await,
         Flow::Resume(args) => change_state(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
-        Flow::Upgrade { instance: InstanceName { instance }, to, waves } => {
-            remote.print(&run_rollout(&remote.api, &instance, RolloutKind::Upgrade(to), &waves).await?, |_| Ok(()))
-        }
+        Flow::Upgrade(args) => rollout::upgrade(remote, &args).await,
         Flow::Update(args) => rollout::update(remote, &args).await,
-        Flow::Rollback { instance: InstanceName { instance }, waves } => {
-            remote.print(&run_rollout(&remote.api, &instance, RolloutKind::Rollback, &waves).await?, |_| Ok(()))
-        }
+        Flow::Promote(args) => rollout::promote(remote, &args).await,
+        Flow::Rollback(args) => rollout::rollback(remote, &args).await,
     }
 }
 
@@ -131,9 +134,9 @@ fn lease_length(instance: &Instance) -> Option<LeaseLength> {
 /// Describes how many tasks or partitions are unassigned, and why.
 fn describe_pending(instance: &Instance) -> Option<String> {
     let unit = if instance.is_partitioned() { "partition" } else { "task" };
-    let count = instance.pending;
+
     let reason = output::sanitize(instance.reason.as_ref()?);
-    Some(format!("{count} {unit}{}: {reason}", if count == 1 { "" } else { "s" }))
+    Some(format!("{}: {reason}", output::format_count(instance.pending, unit)))
 }
 
 /// Prints the placement that a dry run has computed.
@@ -179,76 +182,12 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
         lease_ms: args.lease.map(LeaseLength::term_ms),
         paused: args.paused,
         dry_run: args.dry_run,
+        rollout: options::to_stored(&args.stored),
+        window: options::to_window(&args.window)?,
     };
     Ok(client.call(instances::START, [app, flow]).body(&request).await?)
 }
 
 fn parse_when_lost(text: &str) -> WhenLost {
     if text == "wait" { WhenLost::Wait } else { WhenLost::Replace }
-}
-
-/// Prints the instances as a table.
-fn list(remote: &Remote, instances: &[Instance]) -> anyhow::Result<()> {
-    let names = ["INSTANCE", "APP", "VERSION", "FLOW", "ON", "WHERE", "WANTED", "TASKS"];
-    let mut table = Table::new(&names, remote.wide());
-    for instance in instances {
-        table.add_row(vec![
-            cell(&instance.instance),
-            cell(&instance.app),
-            format_version(instance),
-            cell(&instance.flow),
-            cell(&instance.on),
-            cell(&instance.selector),
-            cell(&instance.wanted),
-            task::summarize(instance),
-        ]);
-    }
-    table.print()
-}
-
-/// Formats the version, with the state of a running or failed rollout.
-fn format_version(instance: &Instance) -> String {
-    let version = instance.version;
-    match instance.upgrade.as_ref().map(|upgrade| (upgrade.state, upgrade.to)) {
-        Some((RolloutState::Running, to)) if to == version => format!("{version} (updating)"),
-        Some((RolloutState::Failed, to)) if to == version => format!("{version} (update failed)"),
-        Some((RolloutState::Running, to)) => format!("{version} (rolling out {to})"),
-        Some((RolloutState::Failed, to)) => format!("{version} ({to} failed)"),
-        _ => version.to_string(),
-    }
-}
-
-/// Prints the output of `longshore flow show`: the instance's settings, rollout, tasks and recent runs.
-fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
-    let rows = [
-        ("instance", display_text(&instance.instance)),
-        ("app", display_text(&instance.app)),
-        ("version", display_text(&instance.version)),
-        ("flow", display_text(&instance.flow)),
-        ("on", display_text(&instance.on)),
-        ("where", display_text(&instance.selector)),
-        ("when_lost", display_text(&instance.when_lost)),
-        ("data", display_text(&instance.data)),
-        ("args", display_text(&instance.args)),
-        ("wanted", display_text(&instance.wanted)),
-        ("tasks", task::summarize(instance)),
-    ];
-    let owner = instance.owner.as_ref().map(|owner| ("owner", display_text(owner)));
-    let rolled_back = instance.upgrade.as_ref().and_then(|upgrade| upgrade.undoes.as_ref());
-    let rolled_back = rolled_back.map(|failed| ("failed", rollout::describe_failure(instance, failed)));
-    let upgrade = instance.upgrade.as_ref().map(|upgrade| ("upgrade", rollout::describe_progress(instance, upgrade)));
-    let rollout_rows = owner.into_iter().chain(rolled_back).chain(upgrade);
-    let pending = describe_pending(instance).map(|reason| ("pending", reason));
-    let lease = lease_length(instance).map(|length| ("lease", length.to_string()));
-    let rows = rows.into_iter().chain(lease).chain(schedule::schedule_rows(instance));
-    for (name, value) in rows.chain(rollout_rows).chain(pending).chain(warnings(instance)) {
-        output::line(&format!("{name:<9}  {value}"))?;
-    }
-    output::line("")?;
-    if instance.specifications.len() > 1 {
-        specifications::print_table(instance)?;
-        output::line("")?;
-    }
-    task::print_table(remote, &instance.tasks)?;
-    schedule::print_runs(instance)
 }

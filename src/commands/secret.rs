@@ -1,19 +1,21 @@
 //! `longshore secret`: manages values that only tasks can read, and the key that seals them.
 
+mod change;
+mod key;
+
 use super::Remote;
 use super::flow::warn;
-use crate::args::secret::{Key, Secret as Args, Target};
+use crate::args::secret::{Secret as Args, Target};
 use crate::error::CliError;
-use crate::output::{self, OutputFile, Table, cell, sanitize};
+use crate::output::{self, Table, cell, sanitize};
 use anyhow::Context as _;
-use longshore_api::apps;
-use longshore_api::secrets::{self, Secret, SecretScope, SecretStored, SecretsQuery};
+
+use longshore_api::secrets::{self, Secret, SecretScope, SecretsQuery};
 use longshore_wire::secret::{MAX_SECRET_BYTES, check_value};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use serde_json::json;
-use std::collections::BTreeSet;
+
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read, Write as _};
+use std::io::{self, IsTerminal as _, Read};
 use std::path::Path;
 
 /// The maximum number of bytes read. It exceeds the size of the longest value in UTF-16 with CRLF line endings.
@@ -22,62 +24,18 @@ const MAX_INPUT_BYTES: u64 = 4 * MAX_SECRET_BYTES as u64 + 16;
 /// Runs a `longshore secret` subcommand.
 pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
-        Args::Put { value, .. } if !value.is_empty() => {
+        Args::Put(args) if !args.value.is_empty() => {
             Err(CliError::usage("pass the value on standard input: other users can read command-line arguments").into())
         }
-        Args::Put { target, .. } => {
-            let (path, scope) = parse_target(&target)?;
-            let value = read_value().await?;
-            if !value.contains('\n') && longshore_input::trim(&value) != value {
-                output::message("the value begins or ends with whitespace, which is preserved");
-            }
-            remote.print(&remote.api.call(secrets::PUT, path).query(&scope).bytes(value).await?, print_stored)?;
-            warn(undeclared_warning(remote, path).await.as_deref());
-            Ok(())
-        }
+        Args::Put(args) => change::put(remote, &args).await,
         Args::List { app, read_options: reading } => {
             let query = SecretsQuery { app, consistency: reading.into(), ..SecretsQuery::default() };
             let all = remote.fetch(remote.api.call(secrets::LIST, []).query(&query), reading).await?;
             remote.print(&all, |all| list(remote, all))
         }
-        Args::Remove(target) => {
-            let (path, scope) = parse_target(&target)?;
-            let removed = remote.api.call(secrets::REMOVE, path).query(&scope).await?;
-            let secret_label = format_label(&removed.app, &removed.name, removed.selector.as_deref());
-            remote.print(&removed, |_| output::line(&format!("removed secret {secret_label}")))
-        }
-        Args::Key(Key::Save { file }) => save_key(remote, &file).await,
-        Args::Key(Key::Load { file }) => {
-            let bytes = if file == Path::new("-") {
-                read_limited(io::stdin())
-            } else {
-                File::open(&file).and_then(read_limited)
-            };
-            let bytes = bytes.with_context(|| format!("cannot read {}", file.display()))?;
-            remote.print(&remote.api.call(secrets::LOAD_KEY, []).bytes(bytes).await?, |loaded| {
-                output::line(&match loaded.key_missing {
-                    0 => "loaded the secret key".to_owned(),
-                    count => {
-                        format!(
-                            "loaded the secret key; {count} secret values were encrypted with a different key, see `longshore secret list`"
-                        )
-                    }
-                })
-            })
-        }
+        Args::Remove(args) => change::remove(remote, &args).await,
+        Args::Key(args) => key::run(remote, args).await,
     }
-}
-
-/// Returns a warning if the app does not declare the secret, which suggests a typo. The value is already stored, so a
-/// failed lookup is ignored.
-async fn undeclared_warning(remote: &Remote, [app, name]: [&str; 2]) -> Option<String> {
-    let newest = remote.api.call(apps::SHOW, [app]).await.ok()?;
-    let declared: BTreeSet<&str> = newest.flows.values().flat_map(|flow| &flow.secrets).map(String::as_str).collect();
-    if declared.contains(name) {
-        return None;
-    }
-    let names = if declared.is_empty() { "none".to_owned() } else { Vec::from_iter(declared).join(", ") };
-    Some(format!("version {} of the app '{app}' declares no secret '{name}'; it declares {names}", newest.version))
 }
 
 /// Splits `APP/NAME` into its two parts, and returns them with the `--where` scope.
@@ -87,7 +45,7 @@ fn parse_target(target: &Target) -> Result<([&str; 2], SecretScope), CliError> {
         return Err(CliError::usage("specify the secret as APP/NAME, for example shop/db"));
     }
     longshore_wire::secret::check_name(name).map_err(CliError::usage)?;
-    Ok(([app, name], SecretScope { selector: target.selector.clone() }))
+    Ok(([app, name], SecretScope { selector: target.selector.clone(), ..SecretScope::default() }))
 }
 
 /// Reads a secret value from standard input, prompting without echo on a terminal.
@@ -142,28 +100,6 @@ async fn prompt() -> io::Result<Vec<u8>> {
     line.map(String::into_bytes)
 }
 
-fn print_stored(stored: &SecretStored) -> anyhow::Result<()> {
-    let Secret { app, name, selector, .. } = &stored.secret;
-    let secret_label = format_label(app, name, selector.as_deref());
-    output::line(&if stored.changed {
-        format!("stored secret {secret_label}")
-    } else {
-        format!("secret {secret_label} is unchanged")
-    })?;
-    if !stored.rollouts.is_empty() {
-        output::line(&format!("rolling out to {}; see `longshore flow show`", sanitize(&stored.rollouts.join(", "))))?;
-    }
-    if stored.workers == Some(0) {
-        output::message("no worker matches yet: only labels from `longshore node label` or a join token are matched");
-    }
-    if stored.new_key {
-        output::message(
-            "snapshots do not contain the key that encrypts this secret; back up the key once: longshore secret key save FILE",
-        );
-    }
-    Ok(())
-}
-
 /// Formats a secret for messages, as `APP/NAME` or `APP/NAME for SELECTOR`.
 fn format_label(app: &str, name: &str, selector: Option<&str>) -> String {
     sanitize(&format!("{app}/{name}{}", selector.map(|selector| format!(" for {selector}")).unwrap_or_default()))
@@ -171,17 +107,28 @@ fn format_label(app: &str, name: &str, selector: Option<&str>) -> String {
 
 /// Prints the secrets as a table, without their values.
 fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
-    let mut table = Table::new(&["SECRET", "WHERE", "UPDATED", "STATE", "(VERSION)"], remote.wide());
+    let mut table = Table::new(&["SECRET", "WHERE", "UPDATED", "STATE", "OUTDATED", "(VERSION)"], remote.wide());
     for secret in all {
         table.add_row(vec![
             format_label(&secret.app, &secret.name, None),
             cell(&secret.selector),
             output::format_timestamp(secret.updated),
-            if secret.key_missing { "key missing" } else { "ok" }.to_owned(),
+            state(secret).to_owned(),
+            cell(&secret.outdated_tasks),
             cell(&secret.version),
         ]);
     }
     table.print()?;
+    for secret in all.iter().filter(|secret| !secret.withdrawn_from.is_empty()) {
+        let label = format_label(&secret.app, &secret.name, secret.selector.as_deref());
+        let instances = output::format_names(&secret.withdrawn_from);
+        warn(Some(&format!(
+            "a rollback withdrew the newest value of {label} from {instances}; `longshore secret put` rolls out a value again"
+        )));
+    }
+    if all.iter().any(|secret| secret.outdated_tasks.is_some_and(|count| count > 0)) {
+        output::message("OUTDATED counts the tasks that have an older value; `longshore task list` shows them");
+    }
     if all.iter().any(|secret| secret.key_missing) {
         output::message(
             "run `longshore secret key load FILE`, or set the affected secrets again with `longshore secret put`",
@@ -190,24 +137,17 @@ fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Downloads the key that encrypts secrets, and writes it to `file` with mode 0600.
-async fn save_key(remote: &Remote, file: &Path) -> anyhow::Result<()> {
-    let mut out = OutputFile::create(file)?;
-    let mut response = remote.api.call(secrets::SAVE_KEY, []).send().await?;
-    let timeout_message = "the download of the secret key stalled: no data received within --timeout";
-    while let Some(chunk) =
-        tokio::time::timeout(remote.api.timeout(), response.chunk()).await.context(timeout_message)??
-    {
-        out.file().write_all(&chunk).with_context(|| format!("cannot write {}", file.display()))?;
+/// Returns the STATE cell of a secret. It is `ok` only if every task has the newest value.
+fn state(secret: &Secret) -> &'static str {
+    if secret.key_missing {
+        "key missing"
+    } else if !secret.withdrawn_from.is_empty() {
+        "withdrawn"
+    } else if secret.outdated_tasks.is_some_and(|count| count > 0) {
+        "outdated"
+    } else {
+        "ok"
     }
-    let is_stdout = out.is_stdout();
-    out.commit(0o600)?;
-    if is_stdout {
-        return Ok(());
-    }
-    remote.print(&json!({"file": file.display().to_string(), "saved": true}), |_| {
-        output::line(&format!("saved the secret key to {}; keep it apart from your snapshots", file.display()))
-    })
 }
 
 #[cfg(test)]

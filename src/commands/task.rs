@@ -2,12 +2,14 @@
 
 pub(crate) mod logs;
 
+use super::flow::warn;
 use super::{Remote, node};
 use crate::args::task::Task as Args;
 use crate::output::{self, Table, cell};
 use longshore_api::instances::Instance;
-use longshore_api::tasks::{self, Task, TaskChanged, TaskQuery, TaskState};
+use longshore_api::tasks::{self, ChangePhase, Task, TaskChanged, TaskQuery, TaskState};
 use longshore_api::{Json, Route};
+use longshore_wire::deployment::Download;
 use std::collections::BTreeMap;
 
 /// Runs a `longshore task` subcommand.
@@ -20,10 +22,24 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
         }
         Args::Show { task, read_options: reading } => {
             let task = remote.fetch(remote.api.call(tasks::SHOW, [&task]).query(&reading.into()), reading).await?;
-            remote.print(&task, node::print_fields)
+            remote.print(&task, print_details)
         }
-        Args::Restart { task } => restart_or_stop(remote, &task, tasks::RESTART, "restarting").await,
-        Args::Stop { task } => restart_or_stop(remote, &task, tasks::STOP, "stopping").await,
+        Args::Restart { task } => {
+            if let TaskChanged::Task(task) = restart_or_stop(remote, &task, tasks::RESTART, "restarting").await? {
+                warn(
+                    describe_outdated_secrets(&task)
+                        .map(|outdated| {
+                            format!(
+                                "the task {} {outdated}; `longshore flow show {}` says why",
+                                task.task, task.instance
+                            )
+                        })
+                        .as_deref(),
+                );
+            }
+            Ok(())
+        }
+        Args::Stop { task } => restart_or_stop(remote, &task, tasks::STOP, "stopping").await.map(drop),
         Args::Logs(args) => logs::logs(remote, &args).await,
     }
 }
@@ -34,12 +50,53 @@ async fn restart_or_stop(
     task: &str,
     route: Route<1, (), (), Json<TaskChanged>>,
     progressive: &str,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<TaskChanged> {
     let changed = remote.api.call(route, [task]).await?;
     remote.print(&changed, |_| {
         output::message(&format!("{progressive} task {}", output::sanitize(task)));
         Ok(())
+    })?;
+    Ok(changed)
+}
+
+/// Prints the fields of a task, with its pending change as text.
+fn print_details(task: &Task) -> anyhow::Result<()> {
+    let mut fields = serde_json::to_value(task)?;
+    fields["change"] = describe_change(task).into();
+    node::print_fields(&fields)
+}
+
+/// Returns the name of a task's worker, or its id if it has no name.
+pub(crate) fn worker_name(task: &Task) -> String {
+    output::sanitize(task.node_name.as_ref().unwrap_or(&task.node))
+}
+
+/// Returns the phase of a task's pending change, if it has one.
+pub(super) fn phase(task: &Task) -> Option<ChangePhase> {
+    task.change.as_ref().map(|change| change.phase)
+}
+
+/// Returns the progress of the download that a task waits for, once it has started.
+pub(super) fn download(task: &Task) -> Option<Download> {
+    let change = task.change.as_ref()?;
+    Some(Download { bytes: change.bytes?, size: change.size?, bytes_per_second: change.bytes_per_second? })
+}
+
+/// Describes the phase of a task's pending change. The task's `reason` has the details.
+fn describe_change(task: &Task) -> Option<String> {
+    let change = task.change.as_ref()?;
+    Some(match (download(task), change.opens) {
+        (Some(download), _) => format!("{}: {download}", change.phase),
+        (None, Some(opens)) => format!("{}; the window opens at {}", change.phase, output::format_timestamp(opens)),
+        (None, None) => change.phase.to_string(),
     })
+}
+
+/// Says which secrets a task has an older value of, as the predicate of a sentence.
+fn describe_outdated_secrets(task: &Task) -> Option<String> {
+    let secrets = &task.outdated_secrets;
+    let noun = if secrets.len() == 1 { "secret" } else { "secrets" };
+    (!secrets.is_empty()).then(|| format!("has an older value of the {noun} {}", output::format_names(secrets)))
 }
 
 /// Formats a task's partitions as ranges: `0-3,9 (5 total)`.
@@ -63,18 +120,22 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
     let partitions_column =
         if tasks.iter().all(|task| task.partitions.is_empty()) { "(PARTITIONS)" } else { "PARTITIONS" };
     let health = if tasks.iter().any(|task| task.health.is_some()) { "HEALTH" } else { "(HEALTH)" };
-    let names = ["TASK", "NODE", "STATE", health, "RESTARTS", "EXIT", "AGE", "VERSION", partitions_column, reason];
+    let is_behind = |task: &Task| task.wanted_version.is_some_and(|wanted| wanted != task.version);
+    let wanted = if tasks.iter().any(is_behind) { "WANTED" } else { "(WANTED)" };
+    let names =
+        ["TASK", "NODE", "STATE", health, "RESTARTS", "EXIT", "AGE", "VERSION", wanted, partitions_column, reason];
     let mut table = Table::new(&names, remote.wide());
     for task in tasks {
         table.add_row(vec![
             cell(&task.task),
-            cell(task.node_name.as_ref().unwrap_or(&task.node)),
+            worker_name(task),
             format_state(task),
             cell(&task.health),
             cell(&task.restarts),
             cell(&task.exit_code),
             cell(&task.since.map(output::format_age)),
             cell(&task.version),
+            cell(&task.wanted_version),
             format_partitions(task),
             cell(&reasons(task).join("; ")),
         ]);
@@ -82,9 +143,10 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
     table.print()
 }
 
-/// Returns the texts of the REASON column: the reason for the task's state, and any note about its data.
-fn reasons(task: &Task) -> Vec<&str> {
-    task.reason.iter().chain(&task.data_note).map(String::as_str).collect()
+/// Returns the texts of the REASON column: the reason for the task's state, its older secrets, and any note about its
+/// data.
+fn reasons(task: &Task) -> Vec<String> {
+    task.reason.clone().into_iter().chain(describe_outdated_secrets(task)).chain(task.data_note.clone()).collect()
 }
 
 /// Formats a task's state. For the state `unknown`, adds the time at which it began.
@@ -109,7 +171,8 @@ pub(super) fn summarize(instance: &Instance) -> String {
     *others.entry("complete".to_owned()).or_default() += instance.completed;
     total += instance.completed;
     if instance.is_partitioned() {
-        others.insert("partitions without a worker".to_owned(), instance.pending);
+        let noun = if instance.pending == 1 { "partition" } else { "partitions" };
+        others.insert(format!("{noun} without a worker"), instance.pending);
     } else {
         others.insert("without a worker".to_owned(), instance.pending);
         total += instance.pending;
@@ -117,4 +180,16 @@ pub(super) fn summarize(instance: &Instance) -> String {
     others.retain(|_, count| *count > 0);
     let others: String = others.iter().map(|(state, count)| format!(", {count} {state}")).collect();
     format!("{running}/{total} running{others}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_counts_partitions_without_a_worker() {
+        let summary = |pending| summarize(&Instance { on: "partitions:4".to_owned(), pending, ..Instance::default() });
+        assert_eq!(summary(1), "0/0 running, 1 partition without a worker");
+        assert_eq!(summary(2), "0/0 running, 2 partitions without a worker");
+    }
 }

@@ -137,9 +137,8 @@ async fn wait_until_ready(client: &Client, args: &Dev, timeout: Duration) -> any
 }
 
 fn print_banner(args: &Dev, nodes: &DevCluster) {
-    let plural = |count: u8, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    let controls = plural(args.control, "control node");
-    let workers = plural(args.workers, "worker");
+    let controls = output::format_count(args.control.into(), "control node");
+    let workers = output::format_count(args.workers.into(), "worker");
     let data = match &args.data {
         Some(dir) => format!("data in {}", dir.display()),
         None if args.memory => "data in memory, deleted on exit".to_owned(),

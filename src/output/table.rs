@@ -14,7 +14,9 @@ const STATE_COLUMNS: [&str; 3] = ["STATE", "ALIVE", "TASKS"];
 /// Words that indicate a failure.
 const FAILURE_WORDS: [&str; 4] = ["not_connected", "lost", "failed", "no"];
 /// Words that indicate an uncertain, transitional or inactive state.
-const WARNING_WORDS: [&str; 11] = [
+const WARNING_WORDS: [&str; 13] = [
+    "outdated",
+    "withdrawn",
     "unknown",
     "pending",
     "fetching",

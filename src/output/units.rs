@@ -1,6 +1,23 @@
-//! Formats sizes, durations and timestamps for people.
+//! Formats counts, lists, sizes, durations and timestamps for people.
 
 use std::time::{Duration, SystemTime};
+
+/// The maximum number of names in a list within a line of text. JSON output has all of them.
+const MAX_LISTED_NAMES: usize = 50;
+
+/// Formats a count with a noun whose plural ends in `s`, such as `1 task` or `2 tasks`.
+pub(crate) fn format_count(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Joins names with commas, and abbreviates a long list.
+pub(crate) fn format_names(names: &[String]) -> String {
+    let listed = super::sanitize(&names[..names.len().min(MAX_LISTED_NAMES)].join(", "));
+    match names.len().saturating_sub(MAX_LISTED_NAMES) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
 
 /// Formats a byte count with a binary unit, such as `1.5 KiB`.
 pub(crate) fn format_size(bytes: u64) -> String {

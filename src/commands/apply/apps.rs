@@ -75,6 +75,12 @@ impl Apps {
                 let message = "cannot set a lease: tasks on all workers, with when_lost = \"wait\" or with pinned data have no lease";
                 return Err(file.error_at(lease.span().start, message).into());
             }
+            if let Some(window) = &flow.window
+                && when_lost == WhenLost::Replace
+            {
+                let message = "tasks with a lease cannot have a window; remove it, or set when_lost = \"wait\"";
+                return Err(file.error_at(window.span().start, message).into());
+            }
             apps.resolved.insert(name.clone(), ResolvedFlow { archive, declared, args, when_lost });
         }
         Ok(apps)

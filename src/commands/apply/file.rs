@@ -1,15 +1,20 @@
 //! Parses an apply file, and performs all validation that needs neither the apps nor the cluster.
 
+mod rollout;
+
+pub(super) use rollout::MIN_DEADLINE;
+
 use crate::args;
 use crate::error::CliError;
 use crate::output;
-use longshore_api::instances::WhenLost;
+use longshore_api::instances::{RolloutOptions, WhenLost, Window};
 use longshore_archive::{reword_toml_error, toml_key_at};
 use longshore_control::{PlacementSpec, Selector};
 use longshore_http::topics::{format_retention, parse_retention};
 use longshore_wire::app::check_name;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::topic::{self, EVENTS, MAX_PARTITIONS, Retention};
+use rollout::{RawRollout, RawWindow};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -49,6 +54,10 @@ pub(crate) struct Flow {
     /// How long an exclusive task keeps running without contact to the control nodes; `None` for the default.
     pub(super) lease: Option<Spanned<LeaseLength>>,
     pub(super) args: BTreeMap<String, Spanned<Value>>,
+    /// The rollout options to store with the instance.
+    pub(crate) rollout: Option<RolloutOptions>,
+    /// The maintenance window.
+    pub(crate) window: Option<Spanned<Window>>,
 }
 
 /// A validated `[topics.NAME]` table of an apply file, which declares one topic.
@@ -84,6 +93,8 @@ struct RawFlow {
     lease: Option<Spanned<String>>,
     #[serde(default)]
     args: BTreeMap<String, Spanned<Value>>,
+    rollout: Option<RawRollout>,
+    window: Option<RawWindow>,
 }
 
 /// A `[topics.NAME]` table as deserialized, before validation.
@@ -211,6 +222,8 @@ impl ApplyFile {
             when_lost: raw.when_lost.map(|text| self.parse_value(text, when_lost)).transpose()?,
             lease: raw.lease.map(|text| self.parse_value(text, |text| args::flow::parse_lease(&text))).transpose()?,
             args: raw.args,
+            rollout: raw.rollout.map(|table| self.parse_rollout(table)).transpose()?.flatten(),
+            window: raw.window.map(|table| self.parse_window(offset, table)).transpose()?,
         })
     }
 
@@ -287,6 +300,19 @@ mod tests {
     }
 
     #[test]
+    fn rollout_options_and_window_are_normalized_to_the_api_format() {
+        let text = "[flows.web]\napp = 'web'\nrollout = { batch = '10 %', canary = 2, auto_rollback = false }\n\
+                    window = { cron = '0 2 * * *', length = '3h' }\n[flows.db]\napp = 'db'\nrollout = {}\n";
+        let file = parse(text).unwrap();
+        let stored = file.flows["web"].rollout.clone().unwrap();
+        assert_eq!(stored.batch.unwrap().to_string(), "10%");
+        assert_eq!((stored.canary.as_deref(), stored.auto_rollback), (Some("2"), None));
+        let window = file.flows["web"].window.clone().unwrap().into_inner();
+        assert_eq!((window.length_ms, window.time_zone.as_deref()), (3 * 3_600_000, Some("UTC")));
+        assert_eq!(file.flows["db"].rollout, None);
+    }
+
+    #[test]
     fn errors_name_the_line_and_key() {
         for (extra_lines, expected) in [
             ("wher = 'a'", "line 4: flows.web.wher: unknown key; did you mean 'where'?"),
@@ -294,6 +320,17 @@ mod tests {
             ("where = 'state=ready'", "line 4: flows.web.where: the selector"),
             ("on = 0", "line 4: flows.web.on: '0'"),
             ("on = 1.5", "line 4: flows.web.on: expected a string"),
+            ("rollout = { batch = 0 }", "line 4: flows.web.rollout.batch: invalid batch size"),
+            ("rollout.canary = '10%'", "line 4: flows.web.rollout.canary: expected a number of tasks"),
+            ("rollout.deadline = '1ms'", "line 4: flows.web.rollout.deadline: the deadline must be"),
+            ("rollout.auto-rollback = true", "line 4: flows.web.rollout.auto-rollback: unknown key; did you mean"),
+            ("window.cron = '0 2 * * *'", "line 4: flows.web.window.cron: the window has no length"),
+            ("window = { cron = '0 2 30 2 *', length = '1h' }", "line 4: flows.web.window.cron: the window"),
+            ("window = { cron = '0 2 * * *', length = '99d' }", "line 4: flows.web.window.length: the window's length"),
+            (
+                "window = { cron = '0 2 * * *', length = '1h', time_zone = 'Mars' }",
+                "line 4: flows.web.window.time_zone",
+            ),
             ("app = 'again'", "line 4: duplicate key"),
             ("[flows.Big]\napp = 'x'", "line 4: flows.Big: instance 'Big'"),
             ("[flows.db]", "line 4: flows.db: app is missing"),

@@ -1,19 +1,28 @@
 //! Compares an apply file with the cluster, and builds the requests that reconcile them. Planning changes nothing.
 
-use super::apps::{Apps, ResolvedFlow};
+use super::apps::{Apps, Archive, ResolvedFlow};
 use super::file::{ApplyFile, Flow};
+use super::preview;
+use super::report::{
+    Change, FieldChange, Report, WaitingRollout, changed_fields, compare_args, compare_options, compare_windows,
+    field_change,
+};
 use crate::args::apply::Apply;
-use crate::commands::flow::rollout::{self, has_failed};
+use crate::commands::flow::plan::describe_ended_tasks;
+use crate::commands::flow::{options, progress};
 use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::DataPolicy;
-use longshore_api::instances::{self, Instance, InstanceState, Placement, Specification, StartFlow, UpdateInstance};
+use longshore_api::instances::{
+    self, Instance, InstancePlan, InstanceState, Placement, RolloutState, Specification, StartFlow, StartRollout,
+    UpdateInstance,
+};
 use longshore_api::secrets;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
 use longshore_control::PlacementSpec;
 use longshore_wire::lease::LeaseLength;
-use serde::Serialize;
+use longshore_wire::secret::split_declared;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +38,8 @@ pub(super) struct Plan {
     /// The names of the instances to stop, because they are no longer in the file.
     pub(super) prune: Vec<String>,
     pub(super) flows: Vec<FlowStep>,
+    /// The running instances that the file declares, as they were before any change.
+    pub(super) existing: Vec<Instance>,
 }
 
 /// A planned change to a topic. The first field is the topic name.
@@ -55,40 +66,13 @@ pub(super) enum FlowStep {
     },
 }
 
-/// The plan as it is printed.
-#[derive(Default, Serialize)]
-pub(super) struct Report {
-    name: Option<String>,
-    dry_run: bool,
-    changes: Vec<Change>,
-    /// The number of instances and topics that already match the file.
-    unchanged: usize,
-}
-
-/// One printed entry of the plan: an `action`, such as `start`, on a resource of some `kind`, such as `instance`.
-#[derive(Serialize)]
-struct Change {
-    action: &'static str,
-    kind: &'static str,
-    name: String,
-    fields: Vec<FieldChange>,
-}
-
-/// A changed field. `null` means that the value is unset.
-#[derive(Serialize)]
-struct FieldChange {
-    field: String,
-    from: Value,
-    to: Value,
-}
-
 /// One flow of the apply file, with everything that is needed to plan it.
-struct FlowEntry<'a> {
+pub(super) struct FlowEntry<'a> {
     file: &'a ApplyFile,
     apps: &'a Apps,
-    name: &'a String,
-    flow: &'a Flow,
-    resolved: &'a ResolvedFlow,
+    pub(super) name: &'a String,
+    pub(super) flow: &'a Flow,
+    pub(super) resolved: &'a ResolvedFlow,
 }
 
 impl Plan {
@@ -115,14 +99,18 @@ impl Plan {
             let entry = FlowEntry { file, apps, name, flow, resolved };
             plan.check_topics(&entry, &topics)?;
             match live.remove(name) {
-                Some(instance) => plan.plan_update(client, &entry, instance, args).await?,
-                None => plan.plan_start(&entry)?,
+                Some(instance) => {
+                    plan.plan_update(client, &entry, &instance, args).await?;
+                    plan.existing.push(instance);
+                }
+                None => plan.plan_start(client, &entry).await?,
             }
         }
         let owned = live.into_values().filter(|instance| instance.owner.is_some() && instance.owner == file.name);
-        for name in owned.map(|instance| instance.instance) {
+        for instance in owned {
+            let name = instance.instance.clone();
             if args.prune {
-                plan.record_change("stop", "instance", &name, Vec::new());
+                plan.record_instance_change("stop", &name, Vec::new(), Some(preview::stop(&instance)));
                 plan.prune.push(name);
             } else {
                 plan.warnings.push(format!("the instance '{name}' is no longer in the file; --prune stops it"));
@@ -132,7 +120,17 @@ impl Plan {
     }
 
     fn record_change(&mut self, action: &'static str, kind: &'static str, name: &str, fields: Vec<FieldChange>) {
-        self.report.changes.push(Change { action, kind, name: name.to_owned(), fields });
+        self.report.changes.push(Change { action, kind, name: name.to_owned(), fields, plan: None });
+    }
+
+    fn record_instance_change(
+        &mut self,
+        action: &'static str,
+        name: &str,
+        fields: Vec<FieldChange>,
+        plan: Option<InstancePlan>,
+    ) {
+        self.report.changes.push(Change { action, kind: "instance", name: name.to_owned(), fields, plan });
     }
 
     /// Plans the creation of missing topics and any retention changes. Fails if a partition count differs.
@@ -190,7 +188,8 @@ impl Plan {
 
     /// Warns about declared secrets without a value. This is not an error: per-site values may be stored later.
     async fn check_secrets(&mut self, client: &Client, apps: &Apps) -> anyhow::Result<()> {
-        let declared = apps.flows().flat_map(|(app, flow)| flow.secrets.iter().map(move |name| (app, name.as_str())));
+        let declared =
+            apps.flows().flat_map(|(app, flow)| flow.secrets.iter().map(move |name| split_declared(app, name)));
         let declared: BTreeSet<_> = declared.collect();
         let stored = client.call(secrets::LIST, []).await?;
         for (app, name) in declared {
@@ -202,7 +201,7 @@ impl Plan {
         Ok(())
     }
 
-    fn plan_start(&mut self, entry: &FlowEntry) -> anyhow::Result<()> {
+    async fn plan_start(&mut self, client: &Client, entry: &FlowEntry<'_>) -> anyhow::Result<()> {
         let FlowEntry { file, apps, name, flow, resolved } = *entry;
         let on = flow.on.get_ref().to_string();
         let selector = flow.selector.get_ref();
@@ -214,7 +213,8 @@ impl Plan {
             field_change("lease_ms", Value::Null, lease_ms),
         ];
         fields.extend(compare_args(&BTreeMap::new(), &resolved.args));
-        self.record_change("start", "instance", name, changed_fields(fields));
+        fields.extend(compare_options(None, flow.rollout.as_ref()));
+        fields.extend(compare_windows(None, entry.window()));
         let request = StartFlow {
             instance: Some(name.clone()),
             args: to_raw_args(&resolved.args)?,
@@ -223,8 +223,12 @@ impl Plan {
             when_lost: Some(resolved.when_lost),
             owner: file.name.clone(),
             lease_ms,
+            rollout: flow.rollout.clone(),
+            window: entry.window().cloned(),
             ..StartFlow::default()
         };
+        let plan = preview::start(client, entry, &request).await;
+        self.record_instance_change("start", name, changed_fields(fields), plan);
         self.flows.push(FlowStep::Start { archive: resolved.archive, flow: flow.flow.get_ref().clone(), request });
         Ok(())
     }
@@ -233,42 +237,35 @@ impl Plan {
         &mut self,
         client: &Client,
         entry: &FlowEntry<'_>,
-        instance: Instance,
+        instance: &Instance,
         args: &Apply,
     ) -> anyhow::Result<()> {
-        let FlowEntry { file, apps, name, flow, resolved } = *entry;
-        entry.check_updatable(&instance)?;
+        let FlowEntry { file, name, flow, resolved, .. } = *entry;
+        entry.check_updatable(instance)?;
         let too_old = || CliError::new(Exit::Failed, "this control node is too old for `longshore apply`; upgrade it");
         let base = instance.base_specification().ok_or_else(too_old)?;
-        let (on, selector) = entry.resolve_placement(client, base).await?;
-        let versions = &apps.archives[resolved.archive].versions;
+        let (on, selector) = entry.resolve_placement(client, instance, base).await?;
+        let versions = &entry.archive().versions;
         let version = [base.version, instance.version].into_iter().find(|version| versions.contains(version));
-        let mut fields = vec![
-            field_change(
-                "version",
-                base.version,
-                version.or(versions.last().copied()).map_or(json!("new"), Value::from),
-            ),
+        let target = version.or(versions.last().copied()).map_or(json!("new"), Value::from);
+        let mut fields = changed_fields([
+            field_change("version", base.version, target),
             field_change("on", &base.on, &on),
             field_change("where", &base.selector, &selector),
             field_change("when_lost", base.when_lost, resolved.when_lost),
             field_change("owner", &instance.owner, &file.name),
-        ];
-        fields.extend(compare_args(&base.args, &resolved.args));
-        let mut fields = changed_fields(fields);
-        if has_failed(&instance) {
+        ]);
+        fields.extend(changed_fields(compare_args(&base.args, &resolved.args)));
+        let waits_for = progress::suspended_rollout(instance)
+            .map(|rollout| if rollout.state == RolloutState::Held { "promotion" } else { "window" });
+        if progress::has_failed(instance) {
             fields.push(field_change("rollout", "failed", "running"));
+        } else if args.waves.now && waits_for == Some("window") {
+            fields.push(field_change("rollout", "waiting", "running"));
         }
-        if fields.is_empty() {
-            if rollout::active_rollout(&instance).is_some() {
-                self.record_change("wait", "instance", name, fields);
-            } else {
-                self.report.unchanged += 1;
-            }
-            self.flows.push(FlowStep::Unchanged(Box::new(instance)));
-            return Ok(());
-        }
-        self.record_change("update", "instance", name, fields);
+        let option_changes = compare_options(instance.rollout_options.as_ref(), flow.rollout.as_ref());
+        let window_changes = compare_windows(instance.window.as_ref(), entry.window());
+        // Unchanged settings are not sent, because an older control node would reject them.
         let request = UpdateInstance {
             version,
             args: to_raw_args(&resolved.args)?,
@@ -278,15 +275,50 @@ impl Plan {
             when_lost: Some(resolved.when_lost),
             owner: file.name.clone(),
             expected_revision: Some(instance.revision),
-            rollout: rollout::options(&args.waves),
+            rollout: options::to_request(&args.waves),
+            rollout_options: (!option_changes.is_empty()).then(|| flow.rollout.clone().unwrap_or_default()),
+            window: if window_changes.is_empty() { None } else { entry.window().cloned() },
+            no_window: instance.window.is_some() && flow.window.is_none(),
             dry_run: false,
         };
+        fields.extend(option_changes.into_iter().chain(window_changes));
+        if fields.is_empty() {
+            self.plan_unchanged(instance, waits_for);
+            return Ok(());
+        }
+        let plan = preview::update(client, entry, instance, &request).await;
+        let plan = plan.map_err(|error| error.context(file.location(flow.offset)))?;
+        self.warnings.extend(plan.as_ref().and_then(describe_ended_tasks));
+        self.record_instance_change("update", name, fields, plan);
         self.flows.push(FlowStep::Update { archive: resolved.archive, name: name.clone(), request });
         Ok(())
+    }
+
+    /// Records an instance that matches the file. `waits_for` is set if its rollout needs a promotion or a window.
+    fn plan_unchanged(&mut self, instance: &Instance, waits_for: Option<&'static str>) {
+        let name = &instance.instance;
+        if let Some(waits_for) = waits_for {
+            self.report.waiting.push(WaitingRollout { instance: name.clone(), waits_for });
+        }
+        if waits_for.is_none() && progress::active_rollout(instance).is_some() {
+            self.record_instance_change("wait", name, Vec::new(), None);
+        } else {
+            self.report.unchanged += 1;
+        }
+        self.flows.push(FlowStep::Unchanged(Box::new(instance.clone())));
     }
 }
 
 impl FlowEntry<'_> {
+    /// Returns the archive of the flow's app.
+    pub(super) fn archive(&self) -> &Archive {
+        &self.apps.archives[self.resolved.archive]
+    }
+
+    fn window(&self) -> Option<&instances::Window> {
+        self.flow.window.as_ref().map(toml::Spanned::get_ref)
+    }
+
     /// Rejects changes that a rollout cannot make. Stopping the instance causes an outage, so that is left to the
     /// operator.
     fn check_updatable(&self, instance: &Instance) -> Result<(), CliError> {
@@ -322,7 +354,12 @@ impl FlowEntry<'_> {
 
     /// Returns `on` and `where` as the cluster would store them. If they change, a dry run checks that the tasks can
     /// move.
-    async fn resolve_placement(&self, client: &Client, base: &Specification) -> anyhow::Result<(String, String)> {
+    async fn resolve_placement(
+        &self,
+        client: &Client,
+        instance: &Instance,
+        base: &Specification,
+    ) -> anyhow::Result<(String, String)> {
         let on = &self.flow.on;
         let selector = &self.flow.selector;
         let is_same_count = on.get_ref().is_single_task() && matches!(base.on.as_str(), "one" | "1");
@@ -330,10 +367,15 @@ impl FlowEntry<'_> {
         if (&count, selector.get_ref(), self.resolved.when_lost) == (&base.on, &base.selector, base.when_lost) {
             return Ok((count, base.selector.clone()));
         }
+        let has_canary = instance.rollout_options.as_ref().is_some_and(|stored| stored.canary.is_some())
+            || instance.upgrade.as_ref().is_some_and(|rollout| rollout.canary.is_some());
         let request = UpdateInstance {
             on: Some(Placement::Text(count.clone())),
             selector: Some(selector.get_ref().clone()),
             when_lost: Some(self.resolved.when_lost),
+            // The window and the canary are checked later, together with the rest of the update.
+            no_window: instance.window.is_some(),
+            rollout: StartRollout { canary: has_canary.then(String::new), ..StartRollout::default() },
             dry_run: true,
             ..UpdateInstance::default()
         };
@@ -348,43 +390,6 @@ fn conflict_error(file: &ApplyFile, offset: usize, message: &str) -> CliError {
     CliError::new(Exit::Conflict, format!("{}: {}", file.location(offset), output::sanitize(message)))
 }
 
-fn field_change(name: &str, from: impl Serialize, to: impl Serialize) -> FieldChange {
-    FieldChange { field: name.to_owned(), from: json!(from), to: json!(to) }
-}
-
-/// Removes the fields whose old and new values are equal.
-fn changed_fields(fields: impl IntoIterator<Item = FieldChange>) -> Vec<FieldChange> {
-    fields.into_iter().filter(|field| field.from != field.to).collect()
-}
-
-/// Returns the old and new value of every argument in either map, including unchanged ones.
-fn compare_args(from: &BTreeMap<String, Value>, to: &BTreeMap<String, Value>) -> Vec<FieldChange> {
-    let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
-    names.into_iter().map(|name| field_change(&format!("args.{name}"), from.get(name), to.get(name))).collect()
-}
-
 fn to_raw_args(args: &BTreeMap<String, Value>) -> serde_json::Result<BTreeMap<String, Box<RawValue>>> {
     args.iter().map(|(name, value)| Ok((name.clone(), to_raw_value(value)?))).collect()
-}
-
-/// Prints the plan as text: each change with its fields, then the totals.
-pub(super) fn print(report: &Report) -> anyhow::Result<()> {
-    for Change { action, kind, name, fields } in &report.changes {
-        let action = if *action == "wait" { "wait for" } else { action };
-        output::line(&output::sanitize(&format!("{action} {kind} {name}")))?;
-        for FieldChange { field, from, to } in fields {
-            let change = match (from, to) {
-                (Value::Null, to) => to.to_string(),
-                (from, Value::Null) => format!("{from} -> unset"),
-                (from, to) => format!("{from} -> {to}"),
-            };
-            output::line(&output::sanitize(&format!("    {field}: {change}")))?;
-        }
-    }
-    let changes = match report.changes.len() {
-        0 => "no changes".to_owned(),
-        1 => "1 change".to_owned(),
-        count => format!("{count} changes"),
-    };
-    output::line(&format!("{changes}, {} unchanged", report.unchanged))
 }

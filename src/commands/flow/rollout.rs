@@ -1,53 +1,94 @@
-//! Starts upgrades, updates and rollbacks, and reports their progress. The cluster runs the rollout; the CLI only
-//! polls.
+//! The commands that start or continue a rollout: upgrade, update, rollback and promote.
 
-use super::{Remote, arguments, display_text, parse_when_lost, specifications, wait};
-use crate::args::flow::{RolloutOptions, Update};
+use super::follow::follow;
+use super::progress::{self, has_failed, spec_rollout};
+use super::{Remote, arguments, display_text, options, parse_when_lost, plan, specifications, wait, warn, warnings};
+use crate::args::flow::{Promote, Rollback, Update, Upgrade};
+use crate::args::rollout::RolloutOptions;
 use crate::error::{CliError, Exit};
-use crate::output;
+use crate::output::{self, format_names};
 use longshore_api::Client;
 use longshore_api::apps::Deployed;
 use longshore_api::instances::{
-    self, FailedRollout, Instance, InstanceState, Placement, Rollout, RolloutState, StartRollout, UpdateInstance,
+    self, Instance, InstanceState, Placement, PromoteRollout, Rollout, StartRollout, UpdateInstance,
 };
-use longshore_api::requests::Batch;
 use longshore_api::tasks::TaskState;
 use std::time::Instant;
 
-/// Whether a rollout upgrades an instance to another app version, or rolls back its last change.
-pub(super) enum RolloutKind {
-    /// Upgrade to the given version, or to the newest.
-    Upgrade(Option<u32>),
-    Rollback,
-}
-
-/// Converts the command-line rollout options to an API request without a target version.
-pub(in crate::commands) fn options(waves: &RolloutOptions) -> StartRollout {
-    StartRollout {
-        to: None,
-        batch: waves.batch.clone().map(Batch::Text),
-        max_failures: waves.max_failures.map(|count| count as usize),
-        deadline_ms: waves.deadline.map(|deadline| u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX)),
-        auto_rollback: waves.auto_rollback.then_some(true),
+/// Runs `longshore flow upgrade`.
+pub(super) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
+    let name = &args.instance.instance;
+    if args.dry_run {
+        let request = StartRollout { to: args.to, dry_run: true, ..options::to_request(&args.waves) };
+        let planned = remote.api.call(instances::UPGRADE, [name]).body(&request).await?;
+        return print_dry_run(remote, &planned, &plan::describe_gates(&planned, request.now));
     }
+    remote.print(&upgrade_instance(&remote.api, name, args.to, &args.waves).await?, |_| Ok(()))
 }
 
-/// Starts an upgrade or rollback of the named instance, and follows it to the end unless `--detach` is set.
-pub(super) async fn run_rollout(
+/// Upgrades an instance to a version, by default the newest, and follows the rollout unless `--detach` is set.
+async fn upgrade_instance(
     client: &Client,
     name: &str,
-    kind: RolloutKind,
+    to: Option<u32>,
     waves: &RolloutOptions,
 ) -> anyhow::Result<Instance> {
-    let (route, verb, to, since) = match kind {
-        RolloutKind::Upgrade(to) => {
-            (instances::UPGRADE, "upgrade", to, client.call(instances::SHOW, [name]).await?.revision)
+    let before = client.call(instances::SHOW, [name]).await?;
+    let request = StartRollout { to, ..options::to_request(waves) };
+    let instance = client.call(instances::UPGRADE, [name]).body(&request).await?;
+    let rollout = spec_rollout(&instance).cloned();
+    if rollout.is_none() && !waves.detach {
+        output::message(&format!("{} is already at version {}", display_text(&name), instance.version));
+    }
+    announce_and_follow(client, instance, rollout, (before.revision, waves)).await
+}
+
+/// Upgrades the instances of a newly deployed app one by one. After a failure, the remaining instances are skipped.
+pub(in crate::commands) async fn upgrade_all(
+    client: &Client,
+    deployed: &Deployed,
+    waves: &RolloutOptions,
+) -> anyhow::Result<()> {
+    let mut result = Ok(());
+    let mut has_failed = false;
+    for instance in upgradable_instances(client, &deployed.app).await? {
+        let name = display_text(&instance.instance);
+        if has_failed {
+            output::message(&format!(
+                "{name} stays at version {}, because the upgrade of another instance failed",
+                instance.version
+            ));
+            warnings::print_outdated_secrets(&instance);
+        } else if let Err(error) = upgrade_instance(client, &name, Some(deployed.version), waves).await {
+            // A rollout that is merely waiting must not block the upgrades of the other instances.
+            has_failed = CliError::from_anyhow(&error).is_none_or(|failed| failed.exit_code() != Exit::TimedOut as u8);
+            result = Err(error);
         }
-        // The request may join an automatic rollback, which then counts as success rather than as a failed upgrade.
-        RolloutKind::Rollback => (instances::ROLLBACK, "rollback", None, u64::MAX),
-    };
-    let instance = client.call(route, [name]).body(&StartRollout { to, ..options(waves) }).await?;
-    announce_and_follow(client, instance, (verb, since), waves).await
+    }
+    result
+}
+
+/// Returns the instances that `app deploy --upgrade` upgrades, and says which ones it skips.
+pub(in crate::commands) async fn upgradable_instances(client: &Client, app: &str) -> anyhow::Result<Vec<Instance>> {
+    let mut instances = client.call(instances::LIST, []).await?;
+    instances.retain(|instance| instance.app == app && instance.wanted != InstanceState::Stopped);
+    if instances.is_empty() {
+        output::message("the app has no instance to upgrade; start one with `longshore flow start`");
+    }
+    let (finished, upgradable): (Vec<_>, Vec<_>) = instances.into_iter().partition(is_finished_job);
+    for instance in finished {
+        let name = display_text(&instance.instance);
+        output::message(&format!(
+            "{name} is complete and was not upgraded; `longshore flow upgrade {name}` would run it again"
+        ));
+    }
+    Ok(upgradable)
+}
+
+/// Whether all tasks are complete. After a failed upgrade, however, complete tasks may be servers that have exited.
+fn is_finished_job(instance: &Instance) -> bool {
+    let has_run = !instance.tasks.is_empty() || instance.completed != 0;
+    has_run && !has_failed(instance) && instance.tasks.iter().all(|task| task.state == TaskState::Complete)
 }
 
 /// Runs `longshore flow update`: changes an instance's specification, and follows the resulting rollout.
@@ -59,6 +100,7 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
             CliError::usage(format!("the argument {} is both set and unset", output::sanitize(name_in_both))).into()
         );
     }
+    let window = options::to_window(&args.window)?;
     let before = client.call(instances::SHOW, [name]).await?;
     let version = args.app_version.or(before.base_specification().map(|base| base.version));
     let request = UpdateInstance {
@@ -68,221 +110,191 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
         on: args.on.clone().map(Placement::Text),
         selector: args.selector.clone(),
         when_lost: args.when_lost.as_deref().map(parse_when_lost),
-        rollout: options(&args.waves),
+        rollout: options::to_request(&args.waves),
+        rollout_options: args.store_options.then(|| options::to_stored(&args.waves.storable).unwrap_or_default()),
+        window,
+        no_window: args.window.no_window,
         dry_run: args.dry_run,
         ..UpdateInstance::default()
     };
     let instance = client.call(instances::UPDATE, [name]).body(&request).await?;
+    let mut settings = compare_settings(&before, &instance);
+    warn(instance.plan.as_ref().and_then(plan::describe_ended_tasks).as_deref());
     if args.dry_run {
-        remote.print(&instance, specifications::print_table)?;
-        output::message("dry run: nothing was changed");
-        return Ok(());
+        if remote.format != output::Format::Json {
+            specifications::print_table(&instance)?;
+            output::line("")?;
+        }
+        settings.extend(plan::describe_gates(&instance, request.rollout.now));
+        return print_dry_run(remote, &instance, &settings);
     }
-    if instance.revision == before.revision && active_rollout(&instance).is_none() && !has_failed(&instance) {
+    for setting in &settings {
+        output::message(&format!("{}: {setting}", display_text(name)));
+    }
+    let is_new = |rollout: &&Rollout| before.upgrade.as_ref().is_none_or(|last| last.id < rollout.id);
+    let rollout = spec_rollout(&instance).filter(|rollout| is_new(rollout) || rollout.state.is_in_progress()).cloned();
+    if rollout.is_none() && settings.is_empty() {
         output::message(&format!("{} already has this specification", display_text(name)));
-        return remote.print(&instance, |_| Ok(()));
     }
-    if has_failed(&before) {
+    let has_rollout = rollout.is_some();
+    if has_rollout && has_failed(&before) {
         output::message("note: this update is based on the current specification, not on the one that failed");
     }
-    let mut instance = announce_and_follow(client, instance, ("update", before.revision), &args.waves).await?;
+    let mut instance = announce_and_follow(client, instance, rollout, (before.revision, &args.waves)).await?;
     // The rollout does not wait for tasks that have no worker yet, so wait for them here.
-    if !args.waves.detach && instance.pending > 0 {
+    if has_rollout && !args.waves.detach && instance.pending > 0 && progress::suspended_rollout(&instance).is_none() {
         instance =
             wait::until_settled_on_connected_workers(client, instance, Instant::now() + client.timeout()).await?;
     }
     remote.print(&instance, |_| Ok(()))
 }
 
-/// Upgrades the instances of a newly deployed app one by one. After a failure, the remaining instances are skipped.
-pub(in crate::commands) async fn upgrade_all(
-    client: &Client,
-    deployed: &Deployed,
-    waves: &RolloutOptions,
-) -> anyhow::Result<()> {
-    let mut instances = client.call(instances::LIST, []).await?;
-    instances.retain(|instance| instance.app == deployed.app && instance.wanted != InstanceState::Stopped);
-    if instances.is_empty() {
-        output::message("the app has no instance to upgrade; start one with `longshore flow start`");
+/// Describes the changes to an instance's window and stored options.
+fn compare_settings(before: &Instance, after: &Instance) -> Vec<String> {
+    let window = |instance: &Instance| instance.window.as_ref().map(options::describe_window);
+    let stored = |instance: &Instance| instance.rollout_options.as_ref().map(options::describe_stored);
+    let settings = [("window", window(before), window(after)), ("stored options", stored(before), stored(after))];
+    let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+    let changed = settings.into_iter().filter(|(_, old, new)| old != new);
+    changed.map(|(name, old, new)| format!("{name}: {} -> {}", or_none(old), or_none(new))).collect()
+}
+
+/// Runs `longshore flow rollback`, and says what it changes.
+pub(super) async fn rollback(remote: &Remote, args: &Rollback) -> anyhow::Result<()> {
+    let client = &remote.api;
+    let name = &args.instance.instance;
+    let before = client.call(instances::SHOW, [name]).await?;
+    let request = StartRollout { dry_run: args.dry_run, ..options::to_request(&args.waves) };
+    let instance = client.call(instances::ROLLBACK, [name]).body(&request).await?;
+    let changes = describe_rollback(&before, &instance);
+    if let Some(warning) = describe_older_secrets(&before, &instance) {
+        output::message(&format!("WARNING: {warning}"));
     }
-    let mut result = Ok(());
-    let mut has_failed = false;
-    for instance in instances {
-        let name = display_text(&instance.instance);
-        let tasks = &instance.tasks;
-        let has_run = !tasks.is_empty() || instance.completed != 0;
-        // Skip finished jobs. After a failed upgrade, however, complete tasks may be servers that have exited.
-        if has_run
-            && instance.upgrade.as_ref().is_none_or(|upgrade| upgrade.state != RolloutState::Failed)
-            && tasks.iter().all(|task| task.state == TaskState::Complete)
-        {
-            output::message(&format!(
-                "{name} is complete and was not upgraded; `longshore flow upgrade {name}` would run it again"
-            ));
-        } else if has_failed {
-            output::message(&format!(
-                "{name} stays at version {}, because the upgrade of another instance failed",
-                instance.version
-            ));
-        } else if let Err(error) = run_rollout(client, &name, RolloutKind::Upgrade(Some(deployed.version)), waves).await
-        {
-            // A rollout that is merely waiting must not block the upgrades of the other instances.
-            has_failed = CliError::from_anyhow(&error).is_none_or(|failed| failed.exit_code() != Exit::TimedOut as u8);
-            result = Err(error);
+    if args.dry_run {
+        return print_dry_run(remote, &instance, &changes);
+    }
+    if !changes.is_empty() {
+        output::message(&format!("{}: the rollback changes {}", display_text(name), changes.join("; ")));
+    }
+    // The request may join an automatic rollback, which then counts as success rather than as a failed upgrade.
+    let rollout = instance.upgrade.clone();
+    remote.print(&announce_and_follow(client, instance, rollout, (u64::MAX, &args.waves)).await?, |_| Ok(()))
+}
+
+/// Describes the settings that a rollback changes, and the secrets whose newest value it restores. `after` is the
+/// response to its request.
+fn describe_rollback(before: &Instance, after: &Instance) -> Vec<String> {
+    let mut changes = rollback_specs(before, after).map(|(from, to)| plan::compare_specs(from, to)).unwrap_or_default();
+    for secret in before.rollback.iter().flat_map(|preview| &preview.restored_secrets) {
+        changes.push(format!("secret {}: older value -> newest value", display_text(secret)));
+    }
+    changes
+}
+
+/// Returns the specification that a rollback leaves, and the one that it returns to.
+fn rollback_specs<'a>(
+    before: &'a Instance,
+    after: &'a Instance,
+) -> Option<(&'a instances::Specification, &'a instances::Specification)> {
+    let to = after.base_specification()?;
+    if let Some(preview) = &before.rollback {
+        return Some((&preview.from, to));
+    }
+    // Releases before 0.5 send no preview.
+    let failed = before.upgrade.as_ref().filter(|_| has_failed(before)).and_then(|failed| failed.specification);
+    let failed = before.specifications.iter().find(|spec| Some(spec.number) == failed);
+    Some((failed.or(before.base_specification())?, to))
+}
+
+/// Returns a warning if a rollback brings back an older value of a secret.
+fn describe_older_secrets(before: &Instance, after: &Instance) -> Option<String> {
+    let name = display_text(&after.instance);
+    let planned = after.plan.iter().flat_map(|plan| &plan.secrets).filter(|secret| secret.older);
+    let mut secrets: Vec<String> = planned.map(|secret| secret.secret.clone()).collect();
+    if secrets.is_empty() {
+        secrets.extend(before.rollback.iter().flat_map(|preview| preview.secrets.clone()));
+    }
+    if secrets.is_empty() {
+        // Releases before 0.5 send no plan, but their specifications record when the values were read.
+        let (from, to) = rollback_specs(before, after).filter(|_| after.plan.is_none())?;
+        return (to.secrets < from.secrets)
+            .then(|| format!("this rollback returns {name} to OLDER VALUES of the secrets that were changed last"));
+    }
+    let mut warning =
+        format!("this rollback returns {name} to an OLDER VALUE of the secret {}", format_names(&secrets));
+    if describe_rollback(before, after).is_empty() {
+        warning += &format!(
+            ", and keeps version {} (to change the version, use `longshore flow upgrade {name} --to N`)",
+            after.version
+        );
+    }
+    Some(format!(
+        "{warning}. If that value has leaked, run `longshore secret put {} --revoke`",
+        display_text(&secrets[0])
+    ))
+}
+
+/// Runs `longshore flow promote`: continues a rollout that is held after its canary.
+pub(super) async fn promote(remote: &Remote, args: &Promote) -> anyhow::Result<()> {
+    let client = &remote.api;
+    let name = &args.instance.instance;
+    let request = PromoteRollout { force: args.force, dry_run: args.dry_run };
+    let mut instance = client.call(instances::PROMOTE, [name]).body(&request).await?;
+    if args.dry_run {
+        return print_dry_run(remote, &instance, &plan::describe_gates(&instance, args.now));
+    }
+    let is_in_progress = spec_rollout(&instance).is_some_and(|rollout| rollout.state.is_in_progress());
+    if args.now && is_in_progress && instance.window.is_some() {
+        // An update without changes only sets the options of the running rollout.
+        let rollout = StartRollout { now: true, canary: Some(String::new()), ..StartRollout::default() };
+        let request = UpdateInstance { rollout, expected_revision: Some(instance.revision), ..Default::default() };
+        instance = Instance { plan: instance.plan, ..client.call(instances::UPDATE, [name]).body(&request).await? };
+    }
+    output::message(&format!("promoted the rollout of {}", display_text(name)));
+    let rollout = spec_rollout(&instance).cloned();
+    let since = rollout.as_ref().map_or(0, |rollout| rollout.id);
+    let mut waves = RolloutOptions::default();
+    waves.detach = args.detach;
+    remote.print(&announce_and_follow(client, instance, rollout, (since, &waves)).await?, |_| Ok(()))
+}
+
+/// Prints the plan of a dry run, followed by `details`.
+fn print_dry_run(remote: &Remote, planned: &Instance, details: &[String]) -> anyhow::Result<()> {
+    remote.print(planned, |planned| {
+        if let Some(plan) = &planned.plan {
+            plan::print(plan)?;
         }
-    }
-    result
+        details.iter().try_for_each(|detail| output::line(&format!("    {detail}")))
+    })?;
+    warnings::print_withdrawn_secrets(planned);
+    output::message("dry run: nothing was changed");
+    Ok(())
 }
 
-/// Returns the rollout in progress, if any.
-pub(in crate::commands) fn active_rollout(instance: &Instance) -> Option<&Rollout> {
-    instance.upgrade.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
-}
-
-/// Whether the last rollout failed and needs an operator's action.
-pub(in crate::commands) fn has_failed(instance: &Instance) -> bool {
-    instance.upgrade.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Failed)
-}
-
-/// Prints that the rollout has started, then follows it unless `--detach` is set.
+/// Follows a rollout unless `--detach` is set. Whatever the result, then warns about the tasks that are left behind.
+/// `since` is the instance's revision before this command.
 async fn announce_and_follow(
     client: &Client,
-    instance: Instance,
-    (verb, since): (&str, u64),
-    waves: &RolloutOptions,
-) -> anyhow::Result<Instance> {
-    if active_rollout(&instance).is_some() {
-        let name = display_text(&instance.instance);
-        output::message(&format!(
-            "the {verb} has started, and continues even if this command exits; see `longshore flow show {name}`"
-        ));
-    }
-    if waves.detach { Ok(instance) } else { follow(client, instance, since).await }
-}
-
-/// Prints the progress of a rollout, and of its automatic rollback, until it ends. Fails if it fails or stalls.
-/// `since` is the instance's revision before this command, so that older failures are not attributed to it.
-pub(in crate::commands) async fn follow(
-    client: &Client,
     mut instance: Instance,
-    since: u64,
+    rollout: Option<Rollout>,
+    (since, waves): (u64, &RolloutOptions),
 ) -> anyhow::Result<Instance> {
-    let name = display_text(&instance.instance);
-    let id = instance.upgrade.as_ref().map(|rollout| rollout.id);
-    let reverted_rollout =
-        |instance: &Instance| instance.upgrade.as_ref()?.undoes.clone().filter(|failed| failed.id >= since);
-    let mut last_line = String::new();
-    let mut last_change = Instant::now();
-    while let Some(rollout) = active_rollout(&instance) {
-        let failed = reverted_rollout(&instance).map(|failed| describe_failure(&instance, &failed));
-        let line = format!(
-            "{}{}",
-            if failed.is_some() { "rolling back to " } else { "" },
-            describe_progress(&instance, rollout)
-        );
-        if line != last_line {
-            output::message(&format!("{name}: {line}"));
-            last_line = line;
-            last_change = Instant::now();
+    let plan = instance.plan.take();
+    let mut result = Ok(());
+    if let Some(rollout) = rollout {
+        if rollout.state.is_in_progress() && progress::suspended_rollout(&instance).is_none() {
+            output::message(&format!(
+                "the {} has started, and continues even if this command exits; see `longshore flow show {}`",
+                progress::noun(&rollout),
+                display_text(&instance.instance)
+            ));
         }
-        if instance.wanted == InstanceState::Paused
-            || (rollout.waits.is_some() && last_change.elapsed() > client.timeout())
-        {
-            let advice = format!("is waiting, and will resume automatically; see `longshore flow show {name}`");
-            return Err(match failed {
-                Some(failed) => CliError::new(Exit::Failed, format!("{name}: {failed}. The rollback {advice}")),
-                None => CliError::new(Exit::TimedOut, format!("the upgrade of {name} {advice}")),
-            }
-            .into());
-        }
-        let detach_note = format!("the upgrade continues in the background; see `longshore flow show {name}`");
-        instance = wait::poll(client, &instance).await.inspect_err(|_| output::message(&detach_note))?;
-        if instance.upgrade.as_ref().map(|rollout| rollout.id) != id
-            && reverted_rollout(&instance).map(|failed| failed.id) != id
-        {
-            return Err(CliError::new(
-                Exit::Conflict,
-                format!("another command has superseded this upgrade of {name}"),
-            )
-            .into());
+        if waves.detach {
+            warn(warnings::describe_failing_tasks(&instance).as_deref());
+        } else {
+            result = follow(client, &mut instance, rollout, since).await;
         }
     }
-    match reverted_rollout(&instance) {
-        Some(failed) => Err(CliError::new(Exit::Failed, describe_rollback(&instance, &failed)).into()),
-        None => report_result(instance),
-    }
-}
-
-/// Describes a failed rollout and the result of its automatic rollback.
-fn describe_rollback(instance: &Instance, failed: &FailedRollout) -> String {
-    let name = display_text(&instance.instance);
-    let result = match &instance.upgrade {
-        Some(rollback) if rollback.state == RolloutState::Failed => {
-            format!("The rollback also failed: {}", describe_progress(instance, rollback))
-        }
-        _ => format!("It was rolled back to {}", describe_spec(instance, instance.version, instance.specification)),
-    };
-    format!("{name}: {}. {result}; `longshore task logs {name}` shows the output", describe_failure(instance, failed))
-}
-
-/// Prints the result of a finished rollout, or returns an error with advice if it failed.
-fn report_result(instance: Instance) -> anyhow::Result<Instance> {
-    let name = display_text(&instance.instance);
-    let version = instance.version;
-    let Some(rollout) = &instance.upgrade else {
-        output::message(&format!("{name} is already at version {version}"));
-        return Ok(instance);
-    };
-    let line = format!("{name}: {}", describe_progress(&instance, rollout));
-    if rollout.state == RolloutState::Failed {
-        let rollback =
-            if rollout.to < version { format!("upgrade {name} --to {version}") } else { format!("rollback {name}") };
-        let current = describe_spec(&instance, version, instance.specification);
-        let advice =
-            format!("`longshore task logs {name}` shows the output; `longshore flow {rollback}` returns to {current}");
-        return Err(CliError::new(Exit::Failed, format!("{line}. {advice}")).into());
-    }
-    output::message(&line);
-    Ok(instance)
-}
-
-/// Names a specification by its version, adding its number only if several specifications share that version.
-fn describe_spec(instance: &Instance, version: u32, specification: Option<u32>) -> String {
-    let is_ambiguous = instance.specifications.iter().filter(|spec| spec.version == version).count() > 1;
-    match specification {
-        Some(number) if is_ambiguous => format!("specification {number} of version {version}"),
-        _ => format!("version {version}"),
-    }
-}
-
-/// Describes the failure that triggered an automatic rollback.
-pub(super) fn describe_failure(instance: &Instance, failed: &FailedRollout) -> String {
-    let target = describe_spec(instance, failed.to, Some(failed.specification));
-    format!("the rollout of {target} stopped in wave {} ({})", failed.wave, display_text(&failed.reason))
-}
-
-/// Describes the progress of a rollout in one line.
-pub(super) fn describe_progress(instance: &Instance, upgrade: &Rollout) -> String {
-    let Rollout { state, to, wave, ready, complete, tasks, away, failures, .. } = *upgrade;
-    let target = describe_spec(instance, to, upgrade.specification);
-    let mut line = match state {
-        RolloutState::Running if upgrade.waits.is_some() => {
-            format!("{target} is waiting because {}", display_text(&upgrade.waits))
-        }
-        RolloutState::Running => format!("{target}, wave {wave}"),
-        RolloutState::Failed => format!("{target} stopped in wave {wave}"),
-        _ => format!("{target} is rolled out"),
-    };
-    // The API counts complete tasks as ready.
-    line += &format!(": {} of {tasks} tasks ready", ready.saturating_sub(complete));
-    if complete != 0 {
-        line += &format!(", {complete} complete");
-    }
-    if away != 0 && state != RolloutState::Failed {
-        line += &format!(", {away} will follow when their workers connect");
-    }
-    if failures != 0 {
-        line += &format!(", {failures} failed ({})", display_text(&upgrade.reason));
-    }
-    line
+    warnings::print_after_change(&instance);
+    result.map(|()| Instance { plan, ..instance })
 }

@@ -1,12 +1,13 @@
 //! Polls an instance until its tasks have reached the desired state.
 
-use super::display_text;
+use super::{display_text, progress};
+use crate::commands::task;
 use crate::error::{CliError, Exit};
 use crate::legacy::has_no_eligible_worker;
 use crate::output;
 use longshore_api::instances::{self, Instance, InstanceState};
 use longshore_api::nodes::NodeState;
-use longshore_api::tasks::{Task, TaskState};
+use longshore_api::tasks::{ChangePhase, Task, TaskState};
 use longshore_api::{Client, Error};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL_PER_TASK: Duration = Duration::from_micros(300);
 /// A task that is not ready after this many restarts counts as failed, although its worker keeps restarting it.
 const FAILURE_RESTART_THRESHOLD: u32 = 3;
+
+/// What a command waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// All tasks, until a fixed deadline.
+    AllWorkers,
+    /// The tasks on connected workers. A download that advances extends the deadline.
+    ConnectedWorkers,
+}
 
 /// Fetches the instance again after one polling interval. Retries temporary errors, such as during a leader election.
 pub(super) async fn poll(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
@@ -37,7 +47,7 @@ async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instanc
 
 /// Waits until every task has reached the desired state or exited. Fails if a task has failed.
 pub(super) async fn until_settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
-    poll_until_settled(client, instance, Instant::now() + client.timeout(), first_blocker).await
+    poll_until_settled(client, instance, Instant::now() + client.timeout(), Scope::AllWorkers).await
 }
 
 /// Like [`until_settled`], but does not wait for disconnected workers, or for a first worker to match `--on all`.
@@ -46,15 +56,17 @@ pub(in crate::commands) async fn until_settled_on_connected_workers(
     instance: Instance,
     deadline: Instant,
 ) -> anyhow::Result<Instance> {
-    let blocker_on_connected_workers = |instance: &Instance| {
-        let mut instance = instance.clone();
-        instance.tasks.retain(|task| !is_offline(task));
-        if instance.on == "all" && has_no_eligible_worker(&instance) {
-            instance.reason = None;
-        }
-        first_blocker(&instance)
-    };
-    poll_until_settled(client, instance, deadline, blocker_on_connected_workers).await
+    poll_until_settled(client, instance, deadline, Scope::ConnectedWorkers).await
+}
+
+/// Like [`first_blocker`], but ignores disconnected workers and the lack of a first worker for `--on all`.
+fn first_blocker_on_connected_workers(instance: &Instance) -> Option<String> {
+    let mut instance = instance.clone();
+    instance.tasks.retain(|task| !is_offline(task));
+    if instance.on == "all" && has_no_eligible_worker(&instance) {
+        instance.reason = None;
+    }
+    first_blocker(&instance)
 }
 
 /// Whether the task's worker is disconnected.
@@ -62,18 +74,33 @@ pub(in crate::commands) fn is_offline(task: &Task) -> bool {
     task.node_state == Some(NodeState::NotConnected)
 }
 
-/// Polls until `find_blocker` returns `None`. Fails at the deadline, if the desired state changes, or if a task failed.
+/// Polls until the tasks in `scope` are settled. Fails at the deadline, if the desired state changes, or if a task failed.
 async fn poll_until_settled(
     client: &Client,
     mut instance: Instance,
-    deadline: Instant,
-    find_blocker: fn(&Instance) -> Option<String>,
+    mut deadline: Instant,
+    scope: Scope,
 ) -> anyhow::Result<Instance> {
     let name = display_text(&instance.instance);
     let desired = instance.wanted;
     // The caller's copy may be stale: it may have waited for other instances since reading this one.
     let mut is_fresh = false;
+    let mut last_downloads = None;
+    let find_blocker = if scope == Scope::AllWorkers { first_blocker } else { first_blocker_on_connected_workers };
     while let Some(blocker) = find_blocker(&instance) {
+        // Only a download that has reported bytes is shown, since most finish at once.
+        let has_download =
+            instance.tasks.iter().any(|task| task::download(task).is_some_and(|download| download.bytes > 0));
+        if has_download
+            && let Some(downloads) = progress::describe_downloads(&instance)
+            && last_downloads.as_ref() != Some(&downloads)
+        {
+            output::message(&format!("{name}: {downloads}"));
+            last_downloads = Some(downloads);
+            if scope == Scope::ConnectedWorkers {
+                deadline = deadline.max(Instant::now() + client.timeout());
+            }
+        }
         if is_fresh && Instant::now() > deadline {
             check_failed(&instance)?;
             let message =
@@ -102,7 +129,10 @@ fn first_blocker(instance: &Instance) -> Option<String> {
     };
     let is_unsettled = |task: &&Task| {
         let is_relevant = task.assigned || desired == TaskState::Stopped;
-        let is_settled = if awaits_next_run(task) { desired == TaskState::Running } else { task.state.is_final() };
+        // A scheduled task may still turn out to be unable to run.
+        let is_preparing = matches!(task::phase(task), Some(ChangePhase::Downloading | ChangePhase::Preparing));
+        let is_settled =
+            if awaits_next_run(task) { desired == TaskState::Running && !is_preparing } else { task.state.is_final() };
         is_relevant && task.state != desired && !is_settled && !has_failed(task)
     };
     // Pausing does not wait for work that no worker can take.
@@ -117,8 +147,14 @@ fn awaits_next_run(task: &Task) -> bool {
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
 }
 
-/// Whether an assigned task has failed or is in a crash loop. A task that awaits its next scheduled run has not.
-fn has_failed(task: &Task) -> bool {
+/// Whether an assigned task has failed, is in a crash loop, or cannot be prepared and has no process. A failed run of a
+/// scheduled task does not count.
+pub(super) fn has_failed(task: &Task) -> bool {
+    let is_idle =
+        matches!(task.state, TaskState::Pending | TaskState::Fetching | TaskState::Scheduled | TaskState::Failed);
+    if task.assigned && is_idle && task::phase(task) == Some(ChangePhase::PrepareFailed) {
+        return true;
+    }
     let keeps_failing =
         task.restarts >= FAILURE_RESTART_THRESHOLD && (task.exit_code != Some(0) || task.health_reason.is_some());
     task.assigned
@@ -155,6 +191,7 @@ pub(super) fn describe_task(task: &Task) -> String {
 mod tests {
     use super::*;
     use TaskState::{Complete, Failed, Running, Starting, Stopping};
+    use longshore_api::tasks::TaskChange;
 
     #[test]
     fn waiting_ends_when_tasks_are_ready_complete_or_failed() {
@@ -168,6 +205,9 @@ mod tests {
         assert_eq!(outcome(instance(InstanceState::Running, &[Running, Starting])), None);
         assert_eq!(outcome(instance(InstanceState::Stopped, &[Stopping])), None);
         assert_eq!(outcome(instance(InstanceState::Stopped, &[Failed])), Some(true));
+        let mut job = instance(InstanceState::Running, &[TaskState::Pending]);
+        job.tasks[0].change = Some(TaskChange { phase: ChangePhase::PrepareFailed, ..TaskChange::default() });
+        assert_eq!(outcome(job), Some(false));
         let reason = Some("no worker fits".to_owned());
         assert_eq!(outcome(Instance { reason, ..instance(InstanceState::Running, &[]) }), None);
     }

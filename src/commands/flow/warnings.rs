@@ -1,8 +1,14 @@
-//! Warnings about an instance: matching workers that got no task, missing topics, and a version that failed before.
+//! Warnings about an instance: matching workers that got no task, missing topics, a version that failed before, and
+//! tasks that a change or a secret value has not reached.
 
-use super::display_text;
+use super::{display_text, wait, warn};
+use crate::commands::task;
+use crate::output::{format_count, format_names};
 use longshore_api::apps::VersionWarning;
-use longshore_api::instances::{Instance, SkipReason, SkippedWorkers};
+use longshore_api::instances::{
+    Instance, OutdatedSecret, Protection, Rollout, RolloutState, SkipReason, SkippedWorkers,
+};
+use longshore_api::tasks::{Task, TaskState};
 use longshore_api::{Client, apps, topics};
 
 /// Returns the instance's warnings as pairs of heading and text.
@@ -34,13 +40,15 @@ fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
         SkipReason::Standby => "on standby".to_owned(),
         other => other.to_string().replace('_', " "),
     };
-    let names: Vec<String> = group.nodes.iter().map(display_text).collect();
-    let count = group.count;
-    let more = match count.saturating_sub(names.len()) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    format!("{count} {reason}: {}{more}", names.join(", "))
+    format!("{} {reason}: {}", group.count, format_first(&group.nodes, group.count))
+}
+
+/// Formats the first names of a list that has `count` in total.
+fn format_first(names: &[String], count: usize) -> String {
+    match count.saturating_sub(names.len()) {
+        0 => format_names(names),
+        more => format!("{} and {more} more", format_names(names)),
+    }
 }
 
 /// Returns a warning if the instance's app version has previously failed an upgrade or been rolled back.
@@ -54,6 +62,131 @@ fn version_warning(instance: &Instance) -> Option<String> {
     Some(format!(
         "version {version} of {app} {problem}; select another with `flow start --app-version N` or `flow upgrade --to N`"
     ))
+}
+
+/// Warns about everything that a change has left behind. Every command that changes an instance ends with this.
+pub(in crate::commands) fn print_after_change(instance: &Instance) {
+    let name = display_text(&instance.instance);
+    for warning in describe_failed_changes(instance).into_iter().chain(describe_unprotected(instance)) {
+        warn(Some(&format!("{name}: {warning}")));
+    }
+    print_outdated_secrets(instance);
+}
+
+/// Warns about each secret whose newest value some tasks lack.
+pub(in crate::commands) fn print_outdated_secrets(instance: &Instance) {
+    for warning in describe_outdated_secrets(instance) {
+        warn(Some(&format!("{}: {warning}", instance.instance)));
+    }
+}
+
+/// Warns about each secret whose newest value a rollback has withdrawn, and which no rollout will therefore deliver.
+pub(in crate::commands) fn print_withdrawn_secrets(instance: &Instance) {
+    for outdated in instance.outdated_secrets.iter().filter(|outdated| outdated.withdrawn) {
+        warn(Some(&format!("{}: {}", instance.instance, describe_outdated_secret(instance, outdated))));
+    }
+}
+
+/// Describes each secret whose newest value some tasks lack.
+pub(super) fn describe_outdated_secrets(instance: &Instance) -> Vec<String> {
+    instance.outdated_secrets.iter().map(|outdated| describe_outdated_secret(instance, outdated)).collect()
+}
+
+/// Says which tasks lack the newest value of a secret, and why.
+fn describe_outdated_secret(instance: &Instance, outdated: &OutdatedSecret) -> String {
+    let secret = display_text(&outdated.secret);
+    let tasks: Vec<&Task> =
+        instance.tasks.iter().filter(|task| task.outdated_secrets.contains(&outdated.secret)).collect();
+    let rollout = instance.secret_rollout.as_ref().filter(|rollout| rollout.secrets.contains(&outdated.secret));
+    let put = format!("`longshore secret put {secret}`");
+    let cause = match rollout.map(|rollout| rollout.state) {
+        _ if outdated.withdrawn => format!("a rollback withdrew the newest one; {put} rolls out a value again"),
+        Some(RolloutState::Failed) => format!("its rollout failed; {put} tries again"),
+        Some(RolloutState::Running) => "its rollout is in progress".to_owned(),
+        _ if !tasks.is_empty() && tasks.iter().all(|task| wait::is_offline(task)) => {
+            "the newest one arrives when the worker reconnects".to_owned()
+        }
+        _ => format!("see `longshore task list --instance {}`", display_text(&instance.instance)),
+    };
+    let workers: Vec<String> = tasks.iter().map(|task| task::worker_name(task)).collect();
+    let workers = if workers.is_empty() { String::new() } else { format!(" ({})", format_names(&workers)) };
+    let verb = if outdated.tasks == 1 { "has" } else { "have" };
+    format!("{}{workers} {verb} an older value of the secret {secret}: {cause}", format_count(outdated.tasks, "task"))
+}
+
+/// Describes each worker on which the latest change failed.
+pub(super) fn describe_failed_changes(instance: &Instance) -> Vec<String> {
+    let Some(failed) = &instance.failed_changes else { return Vec::new() };
+    let mut lines = Vec::new();
+    for change in &failed.tasks {
+        let [worker, task, reason] = [&change.node, &change.task, &change.reason].map(display_text);
+        lines.push(format!("{worker} (task {task}, version {}): {reason}", change.version));
+    }
+    if failed.count > lines.len() {
+        let workers = format_count(failed.count - lines.len(), "more worker");
+        let name = display_text(&instance.instance);
+        lines.push(format!("the change failed on {workers}; see `longshore task list --instance {name}`"));
+    }
+    lines
+}
+
+/// Describes the protections that workers lack because of their release or the cluster's feature level.
+pub(super) fn describe_unprotected(instance: &Instance) -> Option<String> {
+    let unprotected = instance.unprotected.as_ref()?;
+    let describe = |protection: &Protection| match protection {
+        Protection::Prepare => "preparation before the old process stops",
+        Protection::LocalRollback => "local rollback",
+        Protection::Window => "the maintenance window",
+        Protection::RunToCompletion => "finishing a run before a secret changes",
+        Protection::Other => "another protection",
+    };
+    let lacks: Vec<&str> = unprotected.lacks.iter().map(describe).collect();
+    let (cause, advice) = if unprotected.cluster_level {
+        ("the cluster's feature level", "see `longshore cluster level`")
+    } else {
+        ("an older release", "see `longshore node upgrade`")
+    };
+    Some(format!(
+        "because of {cause}, {} ({}) {}: {}; {advice}",
+        format_count(unprotected.count, "worker"),
+        format_first(&unprotected.nodes, unprotected.count),
+        if unprotected.count == 1 { "lacks" } else { "lack" },
+        lacks.join(", ")
+    ))
+}
+
+/// Names the tasks that are failing when a rollout starts, for commands that do not wait for its result.
+pub(in crate::commands) fn describe_failing_tasks(instance: &Instance) -> Option<String> {
+    let failing: Vec<String> = instance.tasks.iter().filter(|task| wait::has_failed(task)).map(name_task).collect();
+    (!failing.is_empty()).then(|| format!("already failing before this change: {}", format_names(&failing)))
+}
+
+/// Describes the tasks that were failing before a rollout and still are. The API only counts them, so they are named
+/// unless other tasks are failing too.
+pub(super) fn describe_excused(instance: &Instance, rollout: &Rollout) -> Option<String> {
+    if rollout.excused == 0 {
+        return None;
+    }
+    let is_working = |task: &Task| match task.state {
+        TaskState::Running | TaskState::Starting => task.restarts == 0,
+        state => !matches!(state, TaskState::Pending | TaskState::Failed),
+    };
+    let is_candidate =
+        |task: &&Task| task.assigned && !is_working(task) && rollout.failed_task.as_ref() != Some(&task.task);
+    let names: Vec<String> = instance.tasks.iter().filter(is_candidate).map(name_task).collect();
+    let details = if names.len() == rollout.excused {
+        format_names(&names)
+    } else {
+        format!("see `longshore task list --instance {}`", display_text(&instance.instance))
+    };
+    let verb = if rollout.excused == 1 { "was" } else { "were" };
+    let tasks = format_count(rollout.excused, "task");
+    Some(format!("{tasks} {verb} already failing before the rollout, and did not count against it: {details}"))
+}
+
+/// Names a task and its worker.
+fn name_task(task: &Task) -> String {
+    format!("{} on {}", display_text(&task.task), task::worker_name(task))
 }
 
 #[cfg(test)]

@@ -2,9 +2,10 @@
 
 use crate::args::node::{Label, Targets};
 use crate::commands::Remote;
+use crate::commands::flow::plan;
 use crate::error::CliError;
 use crate::output::{self, cell, sanitize};
-use longshore_api::nodes::{self, Node, NodeSelector, NodeState, NodeUpdate, WantedState};
+use longshore_api::nodes::{self, LabelTarget, Node, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
 use std::collections::BTreeMap;
 
@@ -42,7 +43,7 @@ pub(super) async fn set_state(remote: &Remote, targets: &Targets, state: WantedS
 
 /// Runs `longshore node label`: sets and removes labels on the target nodes.
 pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
-    let Label { mut words, selector } = args;
+    let Label { mut words, selector, dry_run } = args;
     let nodes = if selector.is_some() { Vec::new() } else { vec![words.remove(0)] };
     if words.is_empty() {
         return Err(CliError::usage("no labels given; for example: rack=7 gpu old-").into());
@@ -59,6 +60,9 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
             return Err(CliError::usage(reason).into());
         }
     }
+    if dry_run {
+        return print_label_plan(remote, &LabelTarget { node: nodes.into_iter().next(), selector }, &update).await;
+    }
     let changed = update_nodes(remote, &Targets { nodes, selector }, &update).await?;
     remote.print(&changed, |nodes| {
         for node in nodes {
@@ -67,6 +71,17 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
         warn_of_remaining_labels(nodes, &labels);
         Ok(())
     })
+}
+
+/// Prints what a change of labels would do to tasks.
+async fn print_label_plan(remote: &Remote, target: &LabelTarget, update: &NodeUpdate) -> anyhow::Result<()> {
+    let planned = remote.api.call(nodes::PLAN_LABELS, []).query(target).body(update).await?;
+    remote.print(&planned, |planned| {
+        output::line(&format!("would label {}", output::format_names(&planned.nodes)))?;
+        plan::print_all(&planned.plan)
+    })?;
+    output::message("dry run: nothing was changed");
+    Ok(())
 }
 
 /// A change to one label. `Set(None)` sets a label without a value, such as `gpu`.

@@ -2,8 +2,8 @@
 
 use super::secrets;
 use crate::args::apply::Apply;
-use crate::args::flow::RolloutOptions;
 use crate::args::local::Dev;
+use crate::args::rollout::RolloutOptions;
 use crate::commands::Remote;
 use crate::commands::apply::{ApplyFile, Apps, apply};
 use crate::output::{self, Format};
@@ -13,8 +13,8 @@ use longshore_api::topics::{self, NewTopic};
 use longshore_wire::topic::EVENTS;
 use std::collections::BTreeSet;
 
-/// Applies the file and returns the names of its instances. Selectors that match no worker are dropped, and missing
-/// topics and secrets are created.
+/// Applies the file and returns the names of its instances. Canaries, windows and selectors that match no worker are
+/// dropped, and missing topics and secrets are created.
 pub(super) async fn launch(
     client: &Client,
     args: &Dev,
@@ -30,6 +30,12 @@ pub(super) async fn launch(
             ));
         }
     }
+    for (name, flow) in &mut file.flows {
+        let canary = flow.rollout.as_mut().and_then(|stored| stored.canary.take());
+        if flow.window.take().is_some() || canary.is_some() {
+            output::message(&format!("Changes to {name} take effect at once: `dev` uses no canary or window."));
+        }
+    }
     let declared: BTreeSet<&String> = apps.flows().flat_map(|(_, flow)| &flow.topics).collect();
     for topic in declared.into_iter().filter(|topic| *topic != EVENTS && !file.topics.contains_key(*topic)) {
         client.call(topics::CREATE, [topic]).body(&NewTopic::default()).await?;
@@ -40,7 +46,8 @@ pub(super) async fn launch(
         .flat_map(|(app, flow)| secrets::declared_secrets(app, &flow.secrets, flow.settings.registry_login.as_ref()));
     secrets::put(client, args, declared.collect()).await?;
     let mut waves = RolloutOptions::default();
-    waves.batch = Some("100%".to_owned());
+    waves.storable.batch = Some("100%".to_owned());
+    waves.no_canary = true;
     waves.detach = true;
     let remote = Remote { api: client.clone(), format: Format::Table };
     apply(&remote, &file, apps, &Apply { prune: file.name.is_some(), waves, ..Apply::default() }).await?;

@@ -2,6 +2,7 @@
 
 use crate::args::local::Dev;
 use crate::commands::task::logs::{Layout, print};
+use crate::commands::task::worker_name;
 use crate::error::CliError;
 use crate::legacy::has_no_eligible_worker;
 use crate::output;
@@ -58,12 +59,13 @@ async fn watch_tasks(client: &Client, instance: &str, layout: Layout, args: &Dev
         }
         for task in &tasks {
             let message = match task.state {
+                _ if let Some(failure) = &task.change_failure => failure,
                 TaskState::Pending | TaskState::Failed => task.message.as_deref().unwrap_or_default(),
                 _ => "",
             };
-            let previous = last_messages.insert(node_name(task), message.to_owned()).unwrap_or_default();
+            let previous = last_messages.insert(worker_name(task), message.to_owned()).unwrap_or_default();
             if previous != message && !message.is_empty() {
-                let name = if layout == Layout::TaskPrefix { output::sanitize(&task.task) } else { node_name(task) };
+                let name = if layout == Layout::TaskPrefix { output::sanitize(&task.task) } else { worker_name(task) };
                 output::message(&format!("{name}: {}", output::sanitize(message)));
             }
         }
@@ -78,11 +80,6 @@ async fn watch_tasks(client: &Client, instance: &str, layout: Layout, args: &Dev
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns the name of the task's node, or its id if it has no name.
-fn node_name(task: &Task) -> String {
-    output::sanitize(task.node_name.as_ref().unwrap_or(&task.node))
 }
 
 /// Returns the first non-zero exit code, or 0, once at least `expected_count` tasks exist and all have exited.

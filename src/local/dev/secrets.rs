@@ -5,6 +5,7 @@ use crate::commands::secret::read_file;
 use crate::error::CliError;
 use crate::output;
 use longshore_api::{Client, secrets};
+use longshore_wire::secret::split_declared;
 use std::collections::BTreeSet;
 use std::path::Path;
 use ulid::Ulid;
@@ -24,8 +25,10 @@ pub(super) fn declared_secrets<'a>(
     names: impl IntoIterator<Item = &'a String>,
     login: Option<&String>,
 ) -> Vec<DeclaredSecret> {
-    let secret =
-        |name: &String| DeclaredSecret { app: app.to_owned(), name: name.clone(), is_login: Some(name) == login };
+    let secret = |declared: &String| {
+        let (app, name) = split_declared(app, declared);
+        DeclaredSecret { app: app.to_owned(), name: name.to_owned(), is_login: Some(declared) == login }
+    };
     names.into_iter().map(secret).chain(login.map(secret)).collect()
 }
 

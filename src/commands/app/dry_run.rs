@@ -1,0 +1,83 @@
+//! `longshore app deploy --dry-run`: shows what a deployment and its upgrades would do, without uploading anything.
+
+use super::open_archive;
+use crate::args::app::Deploy;
+use crate::args::rollout::RolloutOptions;
+use crate::commands::Remote;
+use crate::commands::flow::{options, plan, rollout, warnings};
+use crate::error::CliError;
+use crate::output;
+use anyhow::Context as _;
+use longshore_api::instances::{self, Instance, InstancePlan, StartRollout};
+use longshore_api::{Client, apps};
+use longshore_archive::Limits;
+use longshore_wire::app::Manifest;
+use serde::Serialize;
+use std::io::BufReader;
+
+/// The JSON output of a dry run.
+#[derive(Serialize)]
+struct DryRun {
+    app: String,
+    sha256: String,
+    /// The app's newest version if it has the same archive, in which case a deployment adds no version.
+    version: Option<u32>,
+    /// The effect of `--upgrade` on each instance.
+    plan: Vec<InstancePlan>,
+    dry_run: bool,
+}
+
+/// Packs the app and prints the plan. `upgrade` has the rollout options if `--upgrade` is set.
+pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&RolloutOptions>) -> anyhow::Result<()> {
+    let client = &remote.api;
+    let archive = longshore_archive::inspect(BufReader::new(open_archive(source).await?), &Limits::default())
+        .with_context(|| format!("{} is not a valid archive", source.path.display()))?;
+    let app = archive.manifest.name.clone();
+    let sha256 = archive.digest.to_string();
+    let deployed = client.call(apps::LIST, []).await?;
+    let version = deployed.iter().find(|newest| newest.app == app && newest.sha256 == sha256).map(|same| same.version);
+    let mut plans = Vec::new();
+    if let Some(waves) = upgrade {
+        for instance in rollout::upgradable_instances(client, &app).await? {
+            let request = StartRollout { to: version, dry_run: true, ..options::to_request(waves) };
+            plans.extend(match version {
+                Some(_) => client.call(instances::UPGRADE, [&instance.instance]).body(&request).await?.plan,
+                None => Some(plan_new_version(client, &instance, &archive.manifest, &request).await?),
+            });
+            warnings::print_withdrawn_secrets(&instance);
+        }
+    }
+    remote.print(
+        &DryRun { app, sha256, version, plan: plans, dry_run: true },
+        |DryRun { app, sha256, plan, .. }| {
+            output::line(&match version {
+                Some(version) => format!("{app} version {version} ({sha256}) is already deployed"),
+                None => format!("would deploy a new version of {app} ({sha256})"),
+            })?;
+            plan.iter().try_for_each(plan::print)
+        },
+    )?;
+    output::message("dry run: nothing was changed");
+    Ok(())
+}
+
+/// Plans the upgrade of an instance to an archive that is not deployed.
+async fn plan_new_version(
+    client: &Client,
+    instance: &Instance,
+    manifest: &Manifest,
+    request: &StartRollout,
+) -> anyhow::Result<InstancePlan> {
+    if !manifest.flows.contains_key(&instance.flow) {
+        let message = format!("the new version has no flow '{}', which {} runs", instance.flow, instance.instance);
+        return Err(CliError::usage(output::sanitize(&message)).into());
+    }
+    let stored_canary = instance.rollout_options.as_ref().and_then(|stored| stored.canary.as_ref());
+    if let Some(canary) = request.canary.as_ref().or(stored_canary) {
+        plan::check_canary(client, canary).await?;
+    }
+    let args = instance.base_specification().map(|base| base.args.clone()).unwrap_or_default();
+    let mut plan = plan::without_changes(instance);
+    plan::add_new_archive(client, &mut plan, instance, (manifest, &args)).await?;
+    Ok(plan)
+}

@@ -1,0 +1,62 @@
+//! Determines which tasks the steps of `apply` restart, end and start, by dry runs where the cluster has the archive.
+
+use super::plan::FlowEntry;
+use crate::commands::flow::plan;
+use longshore_api::instances::{self, Instance, InstancePlan, StartFlow, StartRollout, UpdateInstance};
+use longshore_api::{Client, Code};
+use longshore_control::PlacementSpec;
+
+/// Plans the start of an instance. Returns `None` if its workers are not known in advance.
+pub(super) async fn start(client: &Client, entry: &FlowEntry<'_>, request: &StartFlow) -> Option<InstancePlan> {
+    let archive = entry.archive();
+    let mut plan = InstancePlan { instance: entry.name.clone(), ..InstancePlan::default() };
+    if let Some(&version) = archive.versions.last() {
+        let request = StartFlow { version: Some(version), dry_run: true, ..request.clone() };
+        let path = [archive.manifest.name.as_str(), entry.flow.flow.get_ref()];
+        // The start may depend on an earlier step, such as the creation of a topic, so a rejection is no error yet.
+        plan.start = plan::assigned_workers(&client.call(instances::START, path).body(&request).await.ok()?);
+        plan.to_version = version;
+    } else if *entry.flow.on.get_ref() == PlacementSpec::ALL {
+        plan.start = plan::ready_workers(client, entry.flow.selector.get_ref()).await.ok()?;
+    }
+    (!plan.start.is_empty()).then_some(plan)
+}
+
+/// Plans an update, and fails if the cluster would reject it. Returns `None` if the control node is too old to plan, or
+/// the token may only read.
+pub(super) async fn update(
+    client: &Client,
+    entry: &FlowEntry<'_>,
+    instance: &Instance,
+    request: &UpdateInstance,
+) -> anyhow::Result<Option<InstancePlan>> {
+    let archive = entry.archive();
+    let version = request.version.or(archive.versions.last().copied());
+    let mut dry_run = UpdateInstance { version, dry_run: true, ..request.clone() };
+    if version.is_none() {
+        let stored_canary = entry.flow.rollout.as_ref().and_then(|stored| stored.canary.as_ref());
+        if let Some(canary) = request.rollout.canary.as_ref().or(stored_canary) {
+            plan::check_canary(client, canary).await?;
+        }
+        // The deployed versions may not accept the new arguments, so the cluster plans only the placement.
+        dry_run.args.clear();
+        dry_run.unset_args.clear();
+        dry_run.rollout = StartRollout::default();
+    }
+    let mut plan = match client.call(instances::UPDATE, [entry.name]).body(&dry_run).await {
+        Ok(planned) => planned.plan,
+        Err(error) if error.code() == Code::Forbidden => None,
+        Err(error) => return Err(error.into()),
+    };
+    if let Some(plan) = &mut plan
+        && version.is_none()
+    {
+        plan::add_new_archive(client, plan, instance, (&archive.manifest, &entry.resolved.args)).await?;
+    }
+    Ok(plan)
+}
+
+/// Plans the stop of an instance.
+pub(super) fn stop(instance: &Instance) -> InstancePlan {
+    InstancePlan { end: plan::assigned_workers(instance), unchanged: 0, ..plan::without_changes(instance) }
+}

@@ -1,0 +1,114 @@
+//! The changes that `apply` will make, in the form in which they are printed.
+
+use crate::commands::flow::{options, plan};
+use crate::output;
+use longshore_api::instances::{InstancePlan, RolloutOptions, Window};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The plan as it is printed.
+#[derive(Default, Serialize)]
+pub(super) struct Report {
+    pub(super) name: Option<String>,
+    pub(super) dry_run: bool,
+    pub(super) changes: Vec<Change>,
+    /// The number of instances and topics that already match the file.
+    pub(super) unchanged: usize,
+    /// The unchanged instances whose rollout is held or waits for its window.
+    pub(super) waiting: Vec<WaitingRollout>,
+}
+
+/// One printed entry of the plan: an `action`, such as `start`, on a resource of some `kind`, such as `instance`.
+#[derive(Serialize)]
+pub(super) struct Change {
+    pub(super) action: &'static str,
+    pub(super) kind: &'static str,
+    pub(super) name: String,
+    pub(super) fields: Vec<FieldChange>,
+    /// What the change does to the tasks of an instance, if that is known in advance.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) plan: Option<InstancePlan>,
+}
+
+/// A changed field. `null` means that the value is unset.
+#[derive(Serialize)]
+pub(super) struct FieldChange {
+    field: String,
+    from: Value,
+    to: Value,
+}
+
+/// A rollout to the specification in the file that `apply` does not advance.
+#[derive(Serialize)]
+pub(super) struct WaitingRollout {
+    pub(super) instance: String,
+    /// What the rollout waits for: `promotion` or `window`.
+    pub(super) waits_for: &'static str,
+}
+
+impl Report {
+    /// Prints each change with its fields and its effect on tasks, then the totals.
+    pub(super) fn print(&self) -> anyhow::Result<()> {
+        for Change { action, kind, name, fields, plan } in &self.changes {
+            let action = if *action == "wait" { "wait for" } else { action };
+            output::line(&output::sanitize(&format!("{action} {kind} {name}")))?;
+            for FieldChange { field, from, to } in fields {
+                let change = match (from, to) {
+                    (Value::Null, to) => to.to_string(),
+                    (from, Value::Null) => format!("{from} -> unset"),
+                    (from, to) => format!("{from} -> {to}"),
+                };
+                output::line(&output::sanitize(&format!("    {field}: {change}")))?;
+            }
+            if let Some(plan) = plan {
+                plan::print_effects(plan)?;
+            }
+        }
+        for WaitingRollout { instance, waits_for } in &self.waiting {
+            let state = if *waits_for == "window" { "is waiting for its window" } else { "is held" };
+            output::line(&output::sanitize(&format!("the rollout of {instance} {state}")))?;
+        }
+        let changes = match self.changes.len() {
+            0 => "no changes".to_owned(),
+            count => output::format_count(count, "change"),
+        };
+        output::line(&format!("{changes}, {} unchanged", self.unchanged))
+    }
+}
+
+pub(super) fn field_change(name: &str, from: impl Serialize, to: impl Serialize) -> FieldChange {
+    FieldChange { field: name.to_owned(), from: json!(from), to: json!(to) }
+}
+
+/// Removes the fields whose old and new values are equal.
+pub(super) fn changed_fields(fields: impl IntoIterator<Item = FieldChange>) -> Vec<FieldChange> {
+    fields.into_iter().filter(|field| field.from != field.to).collect()
+}
+
+/// Returns the old and new value of every argument in either map, including unchanged ones.
+pub(super) fn compare_args(from: &BTreeMap<String, Value>, to: &BTreeMap<String, Value>) -> Vec<FieldChange> {
+    let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
+    names.into_iter().map(|name| field_change(&format!("args.{name}"), from.get(name), to.get(name))).collect()
+}
+
+/// Returns the stored rollout options that differ.
+pub(super) fn compare_options(from: Option<&RolloutOptions>, to: Option<&RolloutOptions>) -> Vec<FieldChange> {
+    let values = |stored: Option<&RolloutOptions>| {
+        let stored = stored.cloned().unwrap_or_default();
+        [
+            ("rollout.batch", json!(stored.batch.map(|batch| batch.to_string()))),
+            ("rollout.max_failures", json!(stored.max_failures)),
+            ("rollout.deadline", json!(stored.deadline_ms.map(options::format_millis))),
+            ("rollout.auto_rollback", json!(stored.auto_rollback)),
+            ("rollout.canary", json!(stored.canary)),
+        ]
+    };
+    let pairs = values(from).into_iter().zip(values(to));
+    changed_fields(pairs.map(|((name, from), (_, to))| field_change(name, from, to)))
+}
+
+/// Returns the change of the window, if it differs.
+pub(super) fn compare_windows(from: Option<&Window>, to: Option<&Window>) -> Vec<FieldChange> {
+    changed_fields([field_change("window", from.map(options::describe_window), to.map(options::describe_window))])
+}

@@ -1,0 +1,87 @@
+//! Converts rollout options and maintenance windows from the command line to the API's types, and describes them.
+
+use crate::args::rollout::{RolloutOptions, StorableOptions, WindowOptions};
+use crate::error::CliError;
+use crate::output;
+use longshore_api::instances::{self, StartRollout, Window};
+use longshore_api::requests::Batch;
+use longshore_wire::deployment;
+use std::time::Duration;
+
+/// The time zone of a window that names none.
+const DEFAULT_TIME_ZONE: &str = "UTC";
+
+/// Converts the options of one rollout to an API request without a target version.
+pub(in crate::commands) fn to_request(waves: &RolloutOptions) -> StartRollout {
+    let given = to_stored(&waves.storable).unwrap_or_default();
+    StartRollout {
+        batch: given.batch,
+        max_failures: given.max_failures,
+        deadline_ms: given.deadline_ms,
+        auto_rollback: if waves.no_auto_rollback { Some(false) } else { given.auto_rollback },
+        canary: if waves.no_canary { Some(String::new()) } else { given.canary },
+        now: waves.now,
+        ..StartRollout::default()
+    }
+}
+
+/// Converts options to the form in which an instance stores them. Returns `None` if no option is set.
+pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instances::RolloutOptions> {
+    let stored = instances::RolloutOptions {
+        batch: options.batch.clone().map(Batch::Text),
+        max_failures: options.max_failures.map(|count| count as usize),
+        deadline_ms: options.deadline.map(to_millis),
+        auto_rollback: options.auto_rollback.then_some(true),
+        canary: options.canary.clone(),
+    };
+    (stored != instances::RolloutOptions::default()).then_some(stored)
+}
+
+/// Returns the window that the command line sets, if any.
+pub(super) fn to_window(options: &WindowOptions) -> Result<Option<Window>, CliError> {
+    let (Some(cron), Some(length)) = (&options.window, options.window_length) else { return Ok(None) };
+    let window = build_window(cron, length, options.time_zone.as_deref());
+    window.map(Some).map_err(|reason| CliError::usage(output::sanitize(&reason)))
+}
+
+/// Builds a window. Fails with a message for the operator if it is invalid or never opens.
+pub(in crate::commands) fn build_window(
+    cron: &str,
+    length: Duration,
+    time_zone: Option<&str>,
+) -> Result<Window, String> {
+    let window = deployment::Window {
+        cron: cron.trim().to_owned(),
+        length_ms: to_millis(length),
+        time_zone: time_zone.unwrap_or(DEFAULT_TIME_ZONE).trim().to_owned(),
+    };
+    longshore_archive::window::check(&window)?;
+    Ok(Window { cron: window.cron, length_ms: window.length_ms, time_zone: Some(window.time_zone) })
+}
+
+/// Describes a window as `0 2 * * * (UTC) for 3h`.
+pub(in crate::commands) fn describe_window(window: &Window) -> String {
+    let zone = window.time_zone.as_deref().unwrap_or(DEFAULT_TIME_ZONE);
+    output::sanitize(&format!("{} ({zone}) for {}", window.cron, format_millis(window.length_ms)))
+}
+
+/// Describes stored options as the flags that set them.
+pub(super) fn describe_stored(options: &instances::RolloutOptions) -> String {
+    let flags = [
+        options.batch.as_ref().map(|batch| format!("--batch {batch}")),
+        options.max_failures.map(|count| format!("--max-failures {count}")),
+        options.deadline_ms.map(|millis| format!("--deadline {}", format_millis(millis).replace(' ', ""))),
+        options.auto_rollback.map(|is_on| if is_on { "--auto-rollback" } else { "--no-auto-rollback" }.to_owned()),
+        options.canary.as_ref().map(|canary| format!("--canary '{canary}'")),
+    ];
+    output::sanitize(&flags.into_iter().flatten().collect::<Vec<_>>().join(" "))
+}
+
+/// Formats a duration without rounding, so that different settings never look the same.
+pub(in crate::commands) fn format_millis(millis: u64) -> String {
+    humantime::format_duration(Duration::from_millis(millis)).to_string()
+}
+
+fn to_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
