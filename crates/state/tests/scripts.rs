@@ -188,3 +188,15 @@ fn restore() {
 fn update_limits() {
     check("update_limits");
 }
+
+/// Runs the script that tests downloads, canaries and windows in rollouts.
+#[test]
+fn safe_changes() {
+    check("safe_changes");
+}
+
+/// Runs the script that tests secret rollouts, and the conversion of pinned secrets at feature level 9.
+#[test]
+fn secret_rollouts() {
+    check("secret_rollouts");
+}

@@ -261,8 +261,12 @@ fn instance_that_becomes_pinned_waits_for_its_data() {
     let mut fixture = Fixture::new("keep");
     fixture.run(start("db", "one", ""));
     fixture.deploy("pinned");
-    let upgrade =
-        Command::Upgrade { instance: "db".into(), to: UpgradeTarget::Newest, options: UpgradeOptions::default() };
+    let upgrade = Command::Upgrade {
+        instance: "db".into(),
+        to: UpgradeTarget::Newest,
+        options: UpgradeOptions::default(),
+        gates: Default::default(),
+    };
     assert_eq!(commit(&mut fixture.state, upgrade).unwrap_err().code, Code::Conflict);
     fixture.stop("db");
     fixture.run(connected(0, NodeState::NotConnected));

@@ -84,6 +84,7 @@ impl Simulation {
                 instance,
                 to: UpgradeTarget::Version([1, 2][random % 2]),
                 options: UpgradeOptions::default(),
+                gates: Default::default(),
             }),
             6 => {
                 if let Some(task) = task {
@@ -102,6 +103,7 @@ impl Simulation {
                 instance,
                 to: UpgradeTarget::Previous,
                 options: UpgradeOptions::default(),
+                gates: Default::default(),
             }),
             _ if self.partitioned[worker] => (),
             28..36 => self.reconcile_worker(worker, random),
@@ -201,6 +203,7 @@ impl Simulation {
                 message: None,
                 health: None,
                 schedule: None,
+                deployment: None,
                 partitions: BTreeSet::from_iter(spec.partitions.keys().chain(unreleased).copied())
                     .into_iter()
                     .collect(),

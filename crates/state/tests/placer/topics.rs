@@ -74,7 +74,12 @@ fn replaced_process_retains_topic_access_until_it_exits() {
     assert_eq!(allowed(&state), [true, false, false]);
     run(
         &mut state,
-        Command::Upgrade { instance: "i".into(), to: UpgradeTarget::Newest, options: UpgradeOptions::default() },
+        Command::Upgrade {
+            instance: "i".into(),
+            to: UpgradeTarget::Newest,
+            options: UpgradeOptions::default(),
+            gates: Default::default(),
+        },
     );
     assert_eq!(allowed(&state), [true, true, false]);
     report(&mut state);

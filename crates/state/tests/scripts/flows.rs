@@ -1,14 +1,17 @@
 //! Script commands for instances, tasks, the placer and the leader's clock.
 
 use super::{Line, Runner, task_state};
-use longshore_state::{Assignment, Command, DesiredInstanceState, Move, Update, UpgradeOptions, UpgradeTarget};
+use longshore_state::{
+    Assignment, Command, DesiredInstanceState, Move, RolloutGates, Update, UpgradeOptions, UpgradeTarget, WindowChange,
+};
 use longshore_wire::TaskId;
+use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Download, Window};
 use longshore_wire::kv::KvRequest;
 use longshore_wire::schedule::{Schedule, TickClaim};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Fence;
 
-/// `update INSTANCE [version=N] [arg=NAME:VALUE] [unset=NAME] [on=…] [where=…] [expect=REVISION]`
+/// `update INSTANCE [version=N] [arg=NAME:VALUE] [unset=NAME] [on=…] [where=…] [expect=REVISION] [window=CRON]`
 fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
     let text = |name| Some(line.option(name).to_owned()).filter(|text| !text.is_empty());
     let arg = line.option("arg").split_once(':').map(|(name, value)| (name.to_owned(), value.into()));
@@ -21,6 +24,8 @@ fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
         on: text("on"),
         selector: text("where"),
         options,
+        gates: gates(line),
+        window: text("window").map(|cron| WindowChange::Set(Window { cron, length_ms: 1000, time_zone: "UTC".into() })),
         ..Update::default()
     }))
 }
@@ -28,6 +33,32 @@ fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
 /// Parses the `cron` option of `install`.
 pub(super) fn schedule(line: &Line) -> Option<Schedule> {
     line.options.get("cron").map(|cron| Schedule { cron: cron.clone(), time_zone: "UTC".into(), timeout_ms: None })
+}
+
+/// Parses the options `canary=SELECTOR|N` and `now=yes`.
+fn gates(line: &Line) -> RolloutGates {
+    RolloutGates {
+        canary: line.options.get("canary").map(|text| text.parse().unwrap()),
+        now: line.option("now") == "yes",
+    }
+}
+
+/// Parses the deployment part of a status: `new` if the task has restarted for its revision, `kept` if it has not, or
+/// the phase of a change that is pending while version 1 runs. `bytesN` is the progress of a download.
+fn deployment_status(deployment: &Deployment, parts: &[&str]) -> Option<Box<DeploymentStatus>> {
+    let kind = *parts.get(2)?;
+    let bytes = parts.iter().find_map(|part| part.strip_prefix("bytes")?.parse().ok());
+    let download = bytes.map(|bytes| Download { bytes, size: 8 << 20, bytes_per_second: 1024 });
+    let change = serde_json::from_value(kind.into()).ok().map(|phase| Change { phase, download, ..Change::default() });
+    if change.is_none() && !["new", "kept"].contains(&kind) {
+        return None;
+    }
+    Some(Box::new(DeploymentStatus {
+        version: if change.is_some() { 1 } else { deployment.spec.version },
+        started_revision: if kind == "new" { deployment.spec.revision } else { deployment.restart_revision },
+        change,
+        ..DeploymentStatus::default()
+    }))
 }
 
 impl Runner {
@@ -51,8 +82,10 @@ impl Runner {
                 instance,
                 to: line.option("to").parse().map_or(UpgradeTarget::Newest, UpgradeTarget::Version),
                 options,
+                gates: gates(line),
             },
-            "rollback" => Command::Upgrade { instance, to: UpgradeTarget::Previous, options },
+            "rollback" => Command::Upgrade { instance, to: UpgradeTarget::Previous, options, gates: gates(line) },
+            "promote" => Command::Promote { instance, force: line.option("force") == "yes" },
             "update" => update(instance, line, options),
             "worker-level" => Command::SetWorkerLevel {
                 node: self.id(line.word(1)),
@@ -106,6 +139,7 @@ impl Runner {
             message: None,
             health: None,
             schedule: None,
+            deployment: record.and_then(|task| deployment_status(&self.state.task_deployment(task)?, &parts)),
             partitions: parts.iter().filter_map(|part| part.parse().ok()).collect(),
         }
     }
@@ -205,7 +239,14 @@ impl Runner {
         }
         for task in state.tasks_of_instance(name) {
             let held: String = task.partitions.iter().map(|(number, fence)| format!(" {number}@{fence}")).collect();
-            self.print(&format!("{}@{} version {} {}{held}", task.id, task.revision, task.version, task.state()));
+            let staged = if task.is_staged() { " staged" } else { "" };
+            self.print(&format!(
+                "{}@{} version {} {}{held}{staged}",
+                task.id,
+                task.revision,
+                task.version,
+                task.state()
+            ));
         }
     }
 }

@@ -3,12 +3,13 @@
 use super::{Line, Runner};
 use longshore_state::{Command, Sealed, SecretCommand, SecretName, SecretVersion};
 
-/// `secret put APP NAME VALUE [where=SELECTOR]`, `secret remove APP NAME [where=SELECTOR]`
+/// `secret put|revoke APP NAME VALUE [where=SELECTOR]`, `secret remove APP NAME [where=SELECTOR]`
 pub(super) fn command(line: &Line) -> Command {
     let secret =
         SecretName { app: line.word(2).into(), name: line.word(3).into(), selector: line.option("where").into() };
     Command::Secret(match line.word(1) {
         "put" => SecretCommand::Put { secret, value: Sealed { key: 1, bytes: line.word(4).into() } },
+        "revoke" => SecretCommand::Revoke { secret, value: Sealed { key: 1, bytes: line.word(4).into() } },
         _ => SecretCommand::Remove(secret),
     })
 }
