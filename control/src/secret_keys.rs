@@ -4,6 +4,8 @@
 //! and all other nodes fetch it. Between nodes it is encrypted with the session key. It must never appear in the Raft
 //! log, a snapshot, or a log or error message.
 
+mod rotation;
+
 use crate::consensus::Group;
 use crate::peers::Peers;
 use futures_util::StreamExt as _;
@@ -44,7 +46,7 @@ struct Inner {
     write_lock: Arc<Mutex<()>>,
     /// A pregenerated key that becomes the cluster's encryption key if a new one is needed. All attempts use the same
     /// candidate, so that failed attempts do not fill the key file.
-    candidate_key: SecretKey,
+    candidate_key: RwLock<SecretKey>,
     /// Limits the warning about a failed fetch to one, because a full disk makes every retry fail.
     has_warned: AtomicBool,
 }
@@ -56,7 +58,7 @@ impl SecretKeys {
             .inspect_err(|error| tracing::error!(%error, "cannot read secret.key in the data directory"));
         let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect());
         let write_lock = Arc::default();
-        let candidate_key = SecretKey(rand::random());
+        let candidate_key = RwLock::new(SecretKey(rand::random()));
         Self(Arc::new(Inner {
             node_id,
             group,
@@ -87,15 +89,16 @@ impl SecretKeys {
     /// # Errors
     /// [`Code::NoQuorum`], or [`Code::Unsupported`] if the feature level is too low.
     pub(crate) async fn seal(&self, plain: &[u8]) -> Result<Sealed, Failure> {
-        let Inner { group, candidate_key, .. } = &*self.0;
+        let group = &self.0.group;
         group.read_index().await?;
         self.check_level()?;
         let current = group.state().secrets().key();
+        let candidate_key = self.candidate_key();
         let create_key = Command::Secret(SecretCommand::UseKey { key: candidate_key.id(), replaces: current });
         let key = match self.get_or_fetch(current).await? {
             Some(key) => key,
             None => {
-                self.replicate(candidate_key).await?;
+                self.replicate(&candidate_key).await?;
                 // Whether or not the key was committed, the caller's own write was not, so report "not done".
                 group.propose_one(create_key).await.map_err(|failure| Failure::new(failure.code, failure.message))?;
                 group.read_index().await?;
@@ -188,6 +191,15 @@ impl SecretKeys {
         let key = decode(id).ok().and_then(|id| self.get(id));
         let key = key.ok_or_else(|| Failure::new(Code::NotFound, "this control node does not have that secret key"))?;
         Ok(session.seal(&key.0))
+    }
+
+    /// Returns the candidate for a new key. One that was in use is replaced, because it may have been rotated out.
+    fn candidate_key(&self) -> SecretKey {
+        let mut candidate = self.0.candidate_key.write().unwrap_or_else(PoisonError::into_inner);
+        if self.0.group.state().secrets().keys().contains(&candidate.id()) {
+            *candidate = SecretKey(rand::random());
+        }
+        candidate.clone()
     }
 
     /// Returns the ids of the keys that the state refers to and this node lacks.

@@ -7,5 +7,6 @@ mod encrypted_keys;
 mod handshake_attacks;
 mod join_tokens;
 mod rejected_nodes;
+mod secret_key;
 mod secrets;
 mod site_tokens;

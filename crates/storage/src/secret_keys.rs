@@ -1,7 +1,7 @@
 //! The file with the keys that encrypt secrets. It is stored next to the log and the snapshots, but is part of neither.
 //!
-//! The file has one key per line, in the format that `secret key save` also writes. It holds several keys only after a
-//! lost key has been restored.
+//! The file has one key per line, in the format that `secret key save` also writes. It holds several keys after a
+//! rotation, or after a lost key has been restored. None is ever removed, because earlier snapshots need it.
 
 use crate::durable;
 use longshore_wire::Digest;

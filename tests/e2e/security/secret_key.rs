@@ -1,0 +1,119 @@
+//! The key that encrypts secrets can be rotated, and its backup never loses a key.
+
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::process::{Cli, Process, stderr, wait_for};
+use crate::harness::secrets::{put, wait_task};
+use serde_json::{Value, json};
+use std::fs;
+
+/// Returns the path of a file in the cluster's temporary directory.
+fn path(cluster: &Cluster, name: &str) -> String {
+    cluster.dir.path().join(name).to_str().unwrap().to_owned()
+}
+
+/// Replaces the cluster with one control node that is restored from a snapshot, and has no keys.
+fn restore(cluster: &mut Cluster, snapshot: &str) {
+    cluster.controls.iter_mut().for_each(Process::kill);
+    let data = path(cluster, "control-1");
+    fs::remove_dir_all(&data).unwrap();
+    let cli = cluster.cli(0);
+    cli.text(&["snapshot", "restore", snapshot, "--data", &data]);
+    cluster.controls[0].start(&[]);
+    wait_for("the restored node", || cli.try_json(&["secret", "list"]));
+}
+
+/// Returns one field of every secret.
+fn list(cli: &Cli, field: &str) -> Vec<Value> {
+    cli.json(&["secret", "list"]).as_array().unwrap().iter().map(|secret| secret[field].clone()).collect()
+}
+
+fn add_webhook(cluster: &Cluster) {
+    let url = format!("http://{}:9/", cluster.subnet.host(9));
+    cluster.cli(0).text(&["webhook", "add", "ops", &url, "--kind", "kv"]);
+}
+
+fn is_webhook_key_missing(cli: &Cli) -> bool {
+    stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load")
+}
+
+/// Starts the app `shop`, which prints the secret `db`.
+fn start_shop(cluster: &Cluster) {
+    let dir = cluster.dir.path().join("shop");
+    apps::write(&dir, "shop", "#!/bin/sh\necho \"has $DB\"\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n");
+    let toml = fs::read_to_string(dir.join("app.toml")).unwrap();
+    fs::write(dir.join("app.toml"), toml + "secrets = ['db']\nenv.DB = '{{ secrets.db }}'\n").unwrap();
+    cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
+    cluster.cli(0).text(&["flow", "start", "shop", "--name", "shop", "--on", "all"]);
+}
+
+#[test]
+fn rotation_restarts_nothing_and_the_old_key_opens_no_later_snapshot() {
+    let mut cluster = Cluster::start(1, Reachability::All);
+    let cli = cluster.cli(0);
+    let [leaked, backup, snapshot] = ["leaked.key", "backup.key", "saved.snap"].map(|name| path(&cluster, name));
+    put(&cli, &["shop/db"], "password");
+    // These values need several batches.
+    for site in 0..6 {
+        put(&cli, &["other/certificate", "--where", &format!("site={site}")], &"x".repeat(60_000));
+    }
+    add_webhook(&cluster);
+    start_shop(&cluster);
+    let task = wait_task(&cli, "shop", "worker-1", |task| task["state"] == "running");
+    let task_name = task["task"].as_str().unwrap();
+    let versions = list(&cli, "version");
+    cli.text(&["secret", "key", "save", &leaked]);
+
+    // A directory in place of the key's temporary file prevents a control node from storing it.
+    let blockers = [1, 3].map(|number| path(&cluster, &format!("control-{number}/secret.key.tmp")));
+    for blocker in &blockers {
+        fs::create_dir(blocker).unwrap();
+    }
+    let rejected = cluster.cli(1).run(&["secret", "key", "rotate"]);
+    assert!(!rejected.status.success() && stderr(&rejected).contains("to only 1 of the required 2"), "{rejected:?}");
+    for blocker in &blockers {
+        fs::remove_dir(blocker).unwrap();
+    }
+
+    let rotated = cluster.cli(1).json(&["secret", "key", "rotate"]);
+    assert_eq!([&rotated["reencrypted"], &rotated["remaining"]], [8, 0], "{rotated}");
+    assert_eq!(list(&cli, "version"), versions);
+    assert_eq!(put(&cli, &["shop/db"], "password")["changed"], false);
+    assert_eq!(cli.text(&["events", "--kind", "secret.key_rotated", "-o", "json"]).lines().count(), 1);
+    // A new task shows that the value is intact, and that the worker has caught up.
+    cli.text(&["flow", "start", "shop", "--name", "new", "--on", "all", "--wait"]);
+    apps::wait_logs(&cli, &["new"], "has password");
+    assert_eq!(cli.text(&["task", "logs", task_name]).matches("has password").count(), 1);
+    assert_eq!(cli.json(&["secret", "key", "save", &backup])["keys"], 2);
+    cli.text(&["snapshot", "save", &snapshot]);
+
+    restore(&mut cluster, &snapshot);
+    assert_eq!(cli.json(&["secret", "key", "load", &leaked])["key_missing"], 7);
+    assert!(is_webhook_key_missing(&cli));
+    assert_eq!(cli.json(&["secret", "key", "load", &backup])["key_missing"], 0);
+    assert!(!is_webhook_key_missing(&cli));
+}
+
+#[test]
+fn rotation_reports_missing_keys_and_save_keeps_them_in_the_file() {
+    let mut cluster = Cluster::start(0, Reachability::All);
+    let cli = cluster.cli(0);
+    let [backup, snapshot] = ["backup.key", "saved.snap"].map(|name| path(&cluster, name));
+    put(&cli, &["shop/db"], "password");
+    add_webhook(&cluster);
+    cli.text(&["secret", "key", "save", &backup]);
+    let first_key = fs::read_to_string(&backup).unwrap();
+    cli.text(&["snapshot", "save", &snapshot]);
+    restore(&mut cluster, &snapshot);
+
+    let incomplete = cli.run(&["secret", "key", "rotate"]);
+    assert_eq!(incomplete.status.code(), Some(1), "{incomplete:?}");
+    assert!(stderr(&incomplete).contains("secret shop/db, webhook ops"), "{incomplete:?}");
+    assert_eq!(cli.json(&["secret", "key", "save", &backup])["keys"], 2);
+    assert!(fs::read_to_string(&backup).unwrap().starts_with(&first_key));
+
+    cli.text(&["secret", "key", "load", &backup]);
+    let resumed = cli.json(&["secret", "key", "rotate", "--resume"]);
+    assert_eq!((&resumed["reencrypted"], &resumed["unreadable_secrets"]), (&json!(2), &json!([])), "{resumed}");
+    assert_eq!(cli.json(&["secret", "key", "save", &backup])["keys"], 2, "resuming generates no key");
+}
