@@ -6,6 +6,7 @@ import http.client
 import itertools
 import signal
 import threading
+import time
 import unittest
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from tour import Tour, recorded_shapes
 
 OLD, NEW = binary_from_env("OLD"), binary_from_env("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
+SECRETS_LEVEL, DEPLOYMENTS_LEVEL = 6, 9
 SHAPES = recorded_shapes(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 
@@ -267,3 +269,89 @@ class Upgrades(unittest.TestCase):
                 control.wait_up()
             control.restart(NEW)
             cluster.wait_voters(3)
+
+
+def closed_window():
+    return f"--window '0 {(time.gmtime().tm_hour + 12) % 24} * * *' --window-length 1h"
+
+
+def running(cluster, variable="LONGSHORE_VERSION"):
+    """Returns an environment variable of each running task of apps/ledger, sorted by worker. Needs no control node."""
+    values = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (process / "cwd").readlink().is_relative_to(cluster.dir):
+                env = dict(entry.partition("=")[::2] for entry in (process / "environ").read_text().split("\0"))
+                if "LONGSHORE_RUN_ID" in env and variable in env:
+                    values[env["LONGSHORE_NODE"]] = env[variable]
+    return [values[node] for node in sorted(values)]
+
+
+@unittest.skipIf(OLD_LEVEL >= DEPLOYMENTS_LEVEL, "the old release prepares changes too")
+class Changes(unittest.TestCase):
+    def test_old_workers_take_part_in_rollouts(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [OLD, NEW])
+            wait_new_level(cluster)
+            cluster.deploy("first")
+            cluster.text("flow start ledger --batch 100% --auto-rollback --wait")
+
+            cluster.deploy("second")
+            cluster.text("flow upgrade ledger --canary name=w1")
+            self.assertEqual(cluster.json("flow show ledger")["upgrade"]["state"], "held")
+            self.assertEqual(running(cluster), ["2", "1"])
+            cluster.text("flow promote ledger")
+            self.assertEqual(running(cluster), ["2", "2"])
+
+            cluster.deploy("third")
+            cluster.text(f"flow update ledger --app-version 3 {closed_window()}")
+            wait_for("the old worker to ignore the window", lambda: running(cluster) == ["3", "2"])
+            unprotected = cluster.json("flow show ledger")["unprotected"]
+            self.assertEqual(unprotected["nodes"], ["w1"])
+            self.assertLessEqual({"prepare", "local_rollback", "window"}, set(unprotected["lacks"]))
+            self.assertRegex(cluster.text("flow show ledger"), r"w1.*window|window.*w1")
+            cluster.text("flow rollback ledger")
+            self.assertEqual(running(cluster), ["2", "2"])
+
+    @unittest.skipIf(OLD_LEVEL < SECRETS_LEVEL, "the old release has no secrets")
+    def test_old_workers_get_new_secret_values(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [OLD, OLD])
+            wait_new_level(cluster)
+            manifest = cluster.dir / "apps/ledger/app.toml"
+            flow = '[flows.main]\nsecrets = ["db"]\nenv.DB = "{{ secrets.db }}"\n'
+            manifest.write_text(manifest.read_text().replace("[flows.main]\n", flow))
+            cluster.text("secret put ledger/db", stdin="old")
+            cluster.deploy("first")
+            cluster.text("flow start ledger --batch 100% --wait")
+            cluster.deploy("second")
+            cluster.text("flow upgrade ledger --canary name=w1")
+
+            cluster.text("secret put ledger/db --wait", stdin="new")
+            self.assertEqual(running(cluster) + running(cluster, "DB"), ["2", "1", "new", "new"])
+            cluster.text("flow rollback ledger")
+            self.assertEqual(running(cluster) + running(cluster, "DB"), ["1", "1", "new", "new"])
+
+    def test_a_downgraded_worker_does_not_start_a_staged_version(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [NEW])
+            wait_new_level(cluster)
+            cluster.deploy("first")
+            cluster.text(f"flow start ledger {closed_window()} --wait")
+            cluster.deploy("second")
+            cluster.text("flow upgrade ledger")
+            self.assertEqual(cluster.json("task list")[0]["change"]["phase"], "staged")
+
+            # After a reboot without a control node, the old release has only what the new one stored.
+            control, worker = cluster.nodes["c1"], cluster.nodes["w1"]
+            cluster.kill_all()
+            wait_for("the task to exit", lambda: not running(cluster))
+            worker.binary = OLD
+            worker.start()
+            self.assertEqual(wait_for("the task to start", lambda: running(cluster)), ["1"])
+
+            # An old worker ignores the window, so the rollout then finishes.
+            control.start()
+            control.wait_up()
+            wait_for("the rollout", lambda: cluster.json("flow show ledger")["upgrade"]["state"] == "complete")
+            self.assertEqual(running(cluster), ["2"])

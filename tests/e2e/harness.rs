@@ -20,6 +20,7 @@ pub(crate) mod process;
 pub(crate) mod raw_client;
 pub(crate) mod rng;
 pub(crate) mod scale;
+pub(crate) mod schedule;
 pub(crate) mod secrets;
 pub(crate) mod single;
 pub(crate) mod small_disk;

@@ -5,6 +5,7 @@
 mod acceptance;
 mod api;
 mod apps;
+mod changes;
 mod chaos;
 mod cli;
 mod dashboard;

@@ -2,10 +2,11 @@
 //!
 //! An `sh` block is executed. A `console` block is meant for other machines, so only its commands and flags are
 //! checked, although a test may pick commands from it. Any other block is written to a file if its first line is a
-//! comment with the path.
+//! comment with the path. A command that ends in `# exits with 1` must fail.
 
 use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
 use longshore_testkit::{has_executables, has_root, or_skip};
+use serde_json::Value;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::symlink;
@@ -113,9 +114,16 @@ impl Machine {
         }
     }
 
-    /// Starts a `longshore run` line in the background, and retries any other line until it succeeds.
+    /// Starts a node in the background. Runs a line that must fail once, and retries any other until it succeeds.
     fn execute(&mut self, line: &str) {
-        if line.starts_with("longshore run ") { self.start(line) } else { drop(self.retry(line)) }
+        if line.starts_with("longshore run ") || line.starts_with("longshore dev ") {
+            self.start(line);
+        } else if line.ends_with("# exits with 1") {
+            let output = self.run(line);
+            assert_eq!(output.status.code(), Some(1), "{line}: {output:?}");
+        } else {
+            println!("$ {line}\n{}", self.retry(line));
+        }
     }
 
     /// Asserts that the command and flags of a `longshore` line parse, by running it with `--help`.
@@ -177,6 +185,20 @@ fn the_database_guide_works_as_written() {
     let Some(mut machine) = Machine::with_cluster() else { return };
     machine.follow_guide("database.md");
     machine.retry("find prod/data/worker-1 -name '???.rdb' -size +0 | grep rdb");
+}
+
+#[test]
+fn the_guide_to_changing_a_fleet_works_as_written() {
+    let Some(mut machine) = Machine::new() else { return };
+    machine.follow_guide("changing-a-fleet.md");
+    let logs = machine.retry("longshore task logs till");
+    assert!(logs.contains("till 2 is open"), "{logs}");
+    for kind in ["rollout.failed", "rollout.held", "rollout.promoted"] {
+        machine.retry(&format!("longshore events --kind {kind} | grep till"));
+    }
+    let tasks: Value = serde_json::from_str(&machine.retry("longshore task list -o json")).unwrap();
+    let is_current = |task: &&Value| task["version"] == 3 && task["outdated_secrets"][0].is_null();
+    assert_eq!(tasks.as_array().unwrap().iter().filter(is_current).count(), 3, "{tasks:#}");
 }
 
 /// Runs on one machine, without systemd or DNS records. The control node's machine also joins as a worker, in the

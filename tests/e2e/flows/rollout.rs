@@ -76,10 +76,10 @@ fn a_good_version_rolls_out_and_a_bad_one_is_stopped() {
     under_load(&cli, || assert!(run(&cli, &upgrade, 0).contains("2 will follow when their workers connect")));
 
     let stopped = run(&cli, &format!("app deploy {} --upgrade", write_version(&cluster, 3)), 1);
-    assert!(stopped.contains("stopped in wave 1") && stopped.contains("code 7"));
+    assert!(stopped.contains("failed in wave 1") && stopped.contains("code 7"));
     cluster.workers[0].start(&[]);
     assert_eq!(with_version(&wait_running(2, workers - 1 - batch), 3).count(), batch);
-    assert!(run(&cli, "flow show shop", 0).contains("version 3 stopped"));
+    assert!(run(&cli, "flow show shop", 0).contains("version 3 failed"));
 
     // The rollback continues without the CLI process and the leader that started it.
     run(&cli, "flow rollback shop --detach", 0);

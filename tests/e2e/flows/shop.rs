@@ -1,7 +1,9 @@
 //! Runs `examples/shop` on three sites through changes, faults and an outage.
 
+mod outages;
+
 use crate::harness::apps::example;
-use crate::harness::blackhole_proxy::start_blackhole_proxy;
+use crate::harness::blackhole_proxy::start_throttled_proxy;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
 use crate::harness::secrets::{put, wait_task};
 use crate::harness::single::SingleNode;
@@ -29,7 +31,8 @@ struct Site {
 
 impl Site {
     /// Joins a worker with a token and starts it. `host` is the host number of its web server in the subnet.
-    fn join(single: &SingleNode, name: &'static str, host: u8) -> Self {
+    /// `bytes_per_second` limits its link to the cluster.
+    fn join(single: &SingleNode, name: &'static str, host: u8, bytes_per_second: Option<u32>) -> Self {
         let address = format!("{}:8080", single.subnet.host(host));
         let dir = single.dir.path().join(name);
         let labels = ["kind=shop".to_owned(), format!("site={name}"), format!("listen={address}")];
@@ -42,7 +45,7 @@ impl Site {
         assert!(joined.status.success(), "{}", stderr(&joined));
         let is_cut = Arc::default();
         let mut worker = Process::new(name, dir.join("worker.toml"))
-            .with_env("LONGSHORE_PROXY__URL", &start_blackhole_proxy(single.subnet, &is_cut));
+            .with_env("LONGSHORE_PROXY__URL", &start_throttled_proxy(single.subnet, &is_cut, bytes_per_second));
         worker.start(&[]);
         Self { name, worker, dir, address, is_cut }
     }
@@ -99,6 +102,20 @@ impl Site {
     }
 }
 
+/// Copies `examples/shop` into the test's directory, and returns the copy.
+fn copy_example(single: &SingleNode) -> PathBuf {
+    let copy = single.dir.path().join("example");
+    assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
+    copy
+}
+
+fn wait_shops_ready(cli: &Cli) {
+    wait_for("three shops", || {
+        let ready = cli.try_json(&["node", "list", "--where", "kind=shop && state=ready"])?;
+        if ready.as_array().map(Vec::len) == Some(3) { Ok(()) } else { Err(ready.to_string()) }
+    });
+}
+
 /// Replaces every `from` in the file with `to`. Panics if there is none.
 fn edit(file: &Path, from: &str, to: &str) {
     let text = fs::read_to_string(file).unwrap();
@@ -106,7 +123,7 @@ fn edit(file: &Path, from: &str, to: &str) {
     fs::write(file, text.replace(from, to)).unwrap();
 }
 
-/// Rolls out a version that never listens on its port. Checks that the first wave is rolled back and that the other
+/// Rolls out a version that never listens on its port. Checks that the canary is rolled back and that the other
 /// sites never get the version.
 fn roll_out_a_version_that_never_listens(cli: &Cli, app: &Path) {
     let changes = [
@@ -120,7 +137,7 @@ fn roll_out_a_version_that_never_listens(cli: &Cli, app: &Path) {
     for (file, from, to) in &changes {
         edit(file, to, from);
     }
-    let upgrade = cli.run(&["flow", "upgrade", "web", "--batch", "1", "--auto-rollback"]);
+    let upgrade = cli.run(&["flow", "upgrade", "web"]);
     assert_eq!(upgrade.status.code(), Some(1), "{}", stderr(&upgrade));
     let unhealthy = cli.text(&["events", "--kind", "task.unhealthy", "-o", "json"]);
     assert_eq!(unhealthy.lines().count(), 2, "expected the hung task and one site with the new version: {unhealthy}");
@@ -148,18 +165,16 @@ fn shops_are_updated_recover_from_faults_and_work_offline() {
     }
     let single = SingleNode::start();
     let cli = single.cli();
-    let copy = single.dir.path().join("example");
-    assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
+    let copy = copy_example(&single);
     let file = copy.join("apply.toml");
     let app = copy.join("shop");
     edit(&app.join("app.toml"), "\"0 3 * * *\"", "\"*/10 * * * * *\"");
-    let apply =
-        |flags: &[&str]| cli.text(&[&["apply", "-f", file.to_str().unwrap(), "--batch", "100%"], flags].concat());
-    let mut sites = [("aalen", 71), ("bonn", 72), ("ulm", 73)].map(|(name, host)| Site::join(&single, name, host));
-    wait_for("three shops", || {
-        let ready = cli.try_json(&["node", "list", "--where", "kind=shop && state=ready"])?;
-        if ready.as_array().map(Vec::len) == Some(3) { Ok(()) } else { Err(ready.to_string()) }
-    });
+    let apply = |flags: &[&str]| {
+        cli.text(&[&["apply", "-f", file.to_str().unwrap(), "--batch", "100%", "--no-canary"], flags].concat())
+    };
+    let mut sites =
+        [("aalen", 71), ("bonn", 72), ("ulm", 73)].map(|(name, host)| Site::join(&single, name, host, None));
+    wait_shops_ready(&cli);
 
     put(&cli, &["shop/till"], "first");
     apply(&[]);

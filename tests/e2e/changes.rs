@@ -1,0 +1,8 @@
+//! Changes to running instances must not take a site down: preparation, local rollback, canaries, windows and secrets.
+
+mod canaries;
+mod catching_up;
+mod fleet;
+mod preparation;
+mod secrets;
+mod windows;
