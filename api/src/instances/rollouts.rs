@@ -82,6 +82,8 @@ responses! {
         pub wave: u32,
         /// A description of the last failure.
         pub reason: Option<String>,
+        /// The id of the task that failed last, whose log may show why.
+        pub failed_task: Option<String>,
     }
 
     /// The progress of an upgrade, update or rollback, or of a change of secrets.
@@ -136,7 +138,7 @@ responses! {
         /// The number of tasks that were failing before the rollout and still are. They do not count as failures.
         #[serde(default)]
         pub excused: usize,
-        /// The id of a task that failed in this rollout, whose log may show why.
+        /// The id of the task that failed last in this rollout, or else in the one that it undoes.
         pub failed_task: Option<String>,
     }
 }

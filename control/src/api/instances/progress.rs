@@ -71,25 +71,9 @@ fn spec_rollout_kind(instance: &Instance, rollout: &Rollout) -> api::RolloutKind
     }
 }
 
-/// Finds a task that shows why a rollout has failures: one that could not follow it, or else one that has followed it
-/// and does not work.
-fn failed_task<'a>(
-    state: &'a State,
-    instance: &Instance,
-    rollout: &Rollout,
-    has_target: impl Fn(&Task) -> bool,
-) -> Option<&'a Task> {
-    if rollout.failures == 0 {
-        return None;
-    }
-    let tasks = || state.tasks_of_instance(&instance.name).filter(|task| task.assigned && !task.is_done());
-    let is_broken = |task: &Task| {
-        let has_restarted = task.current_status().is_some_and(|status| status.restarts > 0);
-        has_restarted || !(task.state() == TaskState::Running || task.is_on_schedule())
-    };
-    tasks()
-        .find(|task| task.change_failure().is_some())
-        .or_else(|| tasks().find(|task| has_target(task) && is_broken(task)))
+/// Returns the id of the task that last failed in a rollout, unless the task is gone or hidden from a site token.
+fn failed_task(state: &State, rollout: &Rollout) -> Option<String> {
+    Some(state.task(rollout.failed_task.as_ref()?)?.id.to_string())
 }
 
 /// Describes what all kinds of rollouts have in common. `has_target` says whether the change has taken effect on a task.
@@ -103,7 +87,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         failures: rollout.failures,
         excused: rollout.excused,
         reason: rollout.reason.clone(),
-        failed_task: failed_task(state, instance, rollout, &has_target).map(|task| task.id.to_string()),
+        failed_task: failed_task(state, rollout).or_else(|| failed_task(state, rollout.undoes.as_ref()?)),
         waits: state.rollout_wait_reason(instance, rollout).map(Into::into),
         undoes: rollout.undoes.as_ref().map(|failed| api::FailedRollout {
             id: failed.revision,
@@ -111,6 +95,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
             specification: failed.spec(),
             wave: failed.wave,
             reason: failed.reason.clone(),
+            failed_task: failed_task(state, failed),
         }),
         ..api::Rollout::default()
     };
