@@ -1,14 +1,22 @@
 //! The dashboard: its sessions and queries over HTTP, and its page in Chromium.
 
+mod changes;
 mod operate;
 mod queries;
 mod sessions;
 mod views;
 
 use crate::harness::apps;
+use crate::harness::browser::Page;
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::Cli;
+use longshore_testkit::or_skip;
+use serde_json::json;
 use std::fs;
+use std::path::Path;
+
+/// Text that looks like HTML, which the dashboard must display literally.
+const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
 
 /// Starts three control nodes and two workers that allow any `exec` command. Both workers run version 1 of the app
 /// `shop`, which prints `greeting`.
@@ -50,4 +58,30 @@ fn link_with_token(cluster: &Cluster, arguments: &[&str]) -> String {
     fs::write(&file, cluster.cli(0).text(&[&["token", "create"], arguments].concat())).unwrap();
     let remote = Cli::new(&format!("http://{}:8138", cluster.subnet.host(1)));
     remote.text(&["--token-file", file.to_str().unwrap(), "dashboard"]).trim().to_owned()
+}
+
+/// Returns the source of axe-core, or `None` if it is not installed, in which case the test is skipped.
+fn axe_script() -> Option<String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/javascript-tools/node_modules/axe-core/axe.min.js");
+    or_skip(fs::read_to_string(path).map_err(|_| "axe-core, which .ci/javascript installs"))
+}
+
+/// Asserts that the page has no axe accessibility violations or horizontal overflow. Saves screenshots if enabled.
+fn audit_page(page: &Page<'_>, name: &str) {
+    let screenshot_dir = std::env::var_os("LONGSHORE_SCREENSHOTS");
+    let variants = [("dark", 400), ("light", 1600), ("light", 400), ("dark", 1600)];
+    for (theme, width) in &variants[..if screenshot_dir.is_some() { 4 } else { 2 }] {
+        page.emulate(theme, *width);
+        let violations = page.run(
+            "return axe.run({resultTypes: ['violations']}).then(({violations}) =>
+               violations.flatMap(({id, nodes}) => nodes.map(({html}) => `${id}: ${html}`)))",
+        );
+        assert_eq!(violations, json!([]), "{name}, {theme}, {width}");
+        let overflow_script =
+            "return [...document.querySelectorAll('html, .panel')].some((e) => e.scrollWidth > e.clientWidth)";
+        assert_eq!(page.run(overflow_script), false, "{name} is wider than {width}");
+        if let Some(dir) = &screenshot_dir {
+            fs::write(Path::new(dir).join(format!("{name}-{theme}-{width}.png")), page.screenshot()).unwrap();
+        }
+    }
 }

@@ -62,7 +62,7 @@ function rolloutCounts({ kind, state, wave, tasks, ready, away, failures, specif
     `${formatNumber(tasks)} ready`,
     kind !== "secrets" && specification && `specification ${specification}`,
     state !== "complete" && wave > 0 && `wave ${wave}`,
-    ...counts.map(([count, text]) => count > 0 && `${formatNumber(count)} ${text}`),
+    ...counts.map(([count, text]) => count > 0 && `${formatNumber(count)}\u00a0${text}`),
   ];
   const remaining = Math.max(0, tasks - ready - away - failures);
   const inProgress = Math.min(remaining, staged + downloading);

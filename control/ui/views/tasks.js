@@ -64,7 +64,7 @@ const describe = (task) => `${task.instance} on ${task.node_name ?? task.node}`;
  * @param {string} target What the task is changing to, such as `version 2`.
  */
 function describeChange({ phase, bytes, size, bytes_per_second: rate, opens }, target) {
-  const progress = size ? `: ${formatSize(bytes ?? 0)} of ${formatSize(size)} at ${formatSize(rate ?? 0)}/s` : "";
+  const progress = bytes && size ? `: ${formatSize(bytes ?? 0)} of ${formatSize(size)} at ${formatSize(rate ?? 0)}/s` : "";
   /** @type {Record<string, string>} */
   const texts = {
     downloading: `downloading ${target}${progress}`,
@@ -87,12 +87,12 @@ function changeStatus({ version, wanted_version: wanted, change, change_failure:
   const isOtherVersion = Boolean(wanted) && wanted !== version;
   const target = isOtherVersion ? `version ${wanted}` : "the change";
   const text = change ? describeChange(change, target) : failure ? `${target} failed` : isOtherVersion && `should run ${target}`;
-  const cause = change?.reason ?? failure;
+  const cause = change ? change.reason : failure !== reason && failure;
   return html`
     ${text && html`
       <div class="change">
         <${State} tone=${failure ? "bad" : "busy"}>${text}<//>
-        ${cause !== reason && detail(cause)}
+        ${cause && detail(cause)}
         ${change?.size ? html`<${Bar} counts=${{ fetching: change.bytes ?? 0, stopped: change.size - (change.bytes ?? 0) }} />` : null}
       </div>`}
     ${secrets.length > 0 && html`<div class="change"><${State} tone="warn">older value of ${secrets.join(", ")}<//></div>`}`;
@@ -102,8 +102,18 @@ function changeStatus({ version, wanted_version: wanted, change, change_failure:
 const versionCell = ({ version, wanted_version: wanted }) =>
   (wanted && wanted !== version ? html`${version}${detail(`wants ${wanted}`)}` : version);
 
+/**
+ * Whether a task's `reason` only repeats its `change`. It says more for a task that is down, has older secret values,
+ * or whose download is stuck.
+ * @param {Task} task
+ */
+const reasonRepeatsChange = ({ state, change, outdated_secrets: secrets }) =>
+  change && ["running", "scheduled"].includes(state) && !secrets?.length && (change.phase !== "downloading" || change.bytes_per_second);
+
 /** @param {Task} task */
-function statusCell({ state, health, health_reason: healthReason, reason, message, schedule, data_note: note }) {
+function statusCell(task) {
+  const { state, health, health_reason: healthReason, message, schedule, data_note: note } = task;
+  const reason = reasonRepeatsChange(task) ? null : task.reason;
   const isUnhealthy = health === "unhealthy";
   const text = isUnhealthy || health === "healthy" ? `${state}, ${health}` : state;
   const details = [reason ?? (isUnhealthy ? healthReason : message), note, schedule?.next_run ? `next run ${formatDateTime(schedule.next_run)}` : null];

@@ -1,16 +1,10 @@
 //! Renders every view in Chromium, with data that looks like HTML markup.
 
-use super::{link, link_with_scope, link_with_token};
+use super::{MARKUP, audit_page, axe_script, link, link_with_scope, link_with_token};
 use crate::harness::browser::{Browser, Page};
 use crate::harness::cluster::Cluster;
 use crate::harness::http;
-use longshore_testkit::or_skip;
 use serde_json::json;
-use std::fs;
-use std::path::Path;
-
-/// Text that looks like HTML, which the dashboard must display literally.
-const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
 
 /// Each view's URL fragment, and the selector of the element in which the markup must appear as text.
 const VIEWS: [(&str, Option<&str>); 12] = [
@@ -126,10 +120,7 @@ fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
 /// With `LONGSHORE_SCREENSHOTS=DIR`, this test also saves screenshots in both themes at both widths.
 #[test]
 fn every_view_passes_axe_and_fits_the_screen() {
-    let axe = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/javascript-tools/node_modules/axe-core/axe.min.js");
-    let Some(axe) = or_skip(fs::read_to_string(axe).map_err(|_| "axe-core, which .ci/javascript installs")) else {
-        return;
-    };
+    let Some(axe) = axe_script() else { return };
     let Some(browser) = Browser::start() else { return };
     let mut cluster = start_cluster_with_markup();
     cluster.workers[1].kill();
@@ -150,24 +141,4 @@ fn every_view_passes_axe_and_fits_the_screen() {
     page.click("button", "Sign out");
     page.wait_texts("h1", &["Sign in"]);
     audit_page(&page, "signed-out");
-}
-
-/// Asserts that the page has no axe accessibility violations or horizontal overflow. Saves screenshots if enabled.
-fn audit_page(page: &Page<'_>, name: &str) {
-    let screenshot_dir = std::env::var_os("LONGSHORE_SCREENSHOTS");
-    let variants = [("dark", 400), ("light", 1600), ("light", 400), ("dark", 1600)];
-    for (theme, width) in &variants[..if screenshot_dir.is_some() { 4 } else { 2 }] {
-        page.emulate(theme, *width);
-        let violations = page.run(
-            "return axe.run({resultTypes: ['violations']}).then(({violations}) =>
-               violations.flatMap(({id, nodes}) => nodes.map(({html}) => `${id}: ${html}`)))",
-        );
-        assert_eq!(violations, json!([]), "{name}, {theme}, {width}");
-        let overflow_script =
-            "return [...document.querySelectorAll('html, .panel')].some((e) => e.scrollWidth > e.clientWidth)";
-        assert_eq!(page.run(overflow_script), false, "{name} is wider than {width}");
-        if let Some(dir) = &screenshot_dir {
-            fs::write(Path::new(dir).join(format!("{name}-{theme}-{width}.png")), page.screenshot()).unwrap();
-        }
-    }
 }
