@@ -121,7 +121,8 @@ fn describe_automatic_rollback(instance: &Instance, rollback: &Rollout, failed: 
     } else {
         format!("It was rolled back to {}", describe_spec(instance, instance.version, instance.specification))
     };
-    format!("{name}: {}. {result}; `longshore task logs {name}` shows the output", describe_failure(instance, failed))
+    let task = display_text(failed.failed_task.as_ref().unwrap_or(&instance.instance));
+    format!("{name}: {}. {result}; `longshore task logs {task}` shows the output", describe_failure(instance, failed))
 }
 
 /// Prints the result of a rollout that is no longer advancing, or returns an error with advice if it failed.

@@ -5,7 +5,7 @@ use super::{display_text, options, progress};
 use crate::commands::task;
 use crate::error::{CliError, Exit};
 use crate::output::{self, format_count, format_names};
-use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification};
+use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout};
 use longshore_api::nodes::{self, NodeQuery, NodeState};
 use longshore_api::{Client, apps};
 use longshore_wire::app::Manifest;
@@ -56,16 +56,20 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
 }
 
 /// Describes the canary and the window for which a planned rollout would wait. `planned` is the result of a dry run.
-pub(super) fn describe_gates(planned: &Instance, is_immediate: bool) -> Vec<String> {
+pub(super) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<String> {
     let Some(rollout) = progress::spec_rollout(planned).filter(|rollout| rollout.state.is_in_progress()) else {
         return Vec::new();
     };
+    if planned.plan.as_ref().is_some_and(|plan| plan.restart.is_empty() && plan.end.is_empty() && plan.start.is_empty())
+    {
+        return Vec::new();
+    }
     let canary = rollout.canary.as_ref().map(|canary| {
         format!("holds the rollout after its canary ({}) until `longshore flow promote`", display_text(canary))
     });
     let mut gates = Vec::from_iter(canary);
     if let Some(window) = &planned.window
-        && !is_immediate
+        && !request.now
         && rollout.kind != Some(RolloutKind::Rollback)
     {
         gates.push(format!("waits for the window {}", options::describe_window(window)));

@@ -6,6 +6,9 @@ use crate::output;
 use longshore_api::instances::{FailedRollout, Instance, Rollout, RolloutKind, RolloutState, SecretOperation};
 use longshore_api::tasks::ChangePhase;
 
+/// The progress of a smaller archive would be printed as `0.0 of 0.0 MiB`.
+const MIN_DETAILED_DOWNLOAD_BYTES: u64 = 100 << 10;
+
 /// Whether a rollout changes secret values rather than the specification.
 pub(in crate::commands) fn is_of_secrets(rollout: &Rollout) -> bool {
     rollout.kind == Some(RolloutKind::Secrets)
@@ -46,6 +49,7 @@ pub(super) fn noun(rollout: &Rollout) -> &'static str {
         Some(RolloutKind::Update) => "update",
         Some(RolloutKind::Rollback) => "rollback",
         None if rollout.undoes.is_some() => "rollback",
+        _ if rollout.secret_operation == Some(SecretOperation::Rollback) => "rollback",
         _ => "rollout",
     }
 }
@@ -137,6 +141,8 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     }
     if failures != 0 {
         text += &format!(", {failures} failed ({})", display_text(&rollout.reason));
+    } else if state == RolloutState::Failed && rollout.reason.is_some() {
+        text += &format!(" ({})", display_text(&rollout.reason));
     }
     text
 }
@@ -150,8 +156,10 @@ pub(super) fn describe_downloads(instance: &Instance) -> Option<String> {
     }
     let downloads = tasks.iter().filter_map(|task| Some((task, task::download(task)?)));
     Some(match downloads.max_by_key(|(_, download)| download.size.saturating_sub(download.bytes)) {
-        Some((task, download)) => format!("{} downloading ({}: {download})", tasks.len(), task::worker_name(task)),
-        None => format!("{} downloading", tasks.len()),
+        Some((task, download)) if download.size >= MIN_DETAILED_DOWNLOAD_BYTES => {
+            format!("{} downloading ({}: {download})", tasks.len(), task::worker_name(task))
+        }
+        _ => format!("{} downloading", tasks.len()),
     })
 }
 

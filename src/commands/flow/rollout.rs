@@ -21,7 +21,7 @@ pub(super) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
     if args.dry_run {
         let request = StartRollout { to: args.to, dry_run: true, ..options::to_request(&args.waves) };
         let planned = remote.api.call(instances::UPGRADE, [name]).body(&request).await?;
-        return print_dry_run(remote, &planned, &plan::describe_gates(&planned, request.now));
+        return print_dry_run(remote, &planned, &plan::describe_gates(&planned, &request));
     }
     remote.print(&upgrade_instance(&remote.api, name, args.to, &args.waves).await?, |_| Ok(()))
 }
@@ -125,7 +125,7 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
             specifications::print_table(&instance)?;
             output::line("")?;
         }
-        settings.extend(plan::describe_gates(&instance, request.rollout.now));
+        settings.extend(plan::describe_gates(&instance, &request.rollout));
         return print_dry_run(remote, &instance, &settings);
     }
     for setting in &settings {
@@ -240,13 +240,14 @@ pub(super) async fn promote(remote: &Remote, args: &Promote) -> anyhow::Result<(
     let name = &args.instance.instance;
     let request = PromoteRollout { force: args.force, dry_run: args.dry_run };
     let mut instance = client.call(instances::PROMOTE, [name]).body(&request).await?;
+    let rollout = StartRollout { now: args.now, canary: Some(String::new()), ..StartRollout::default() };
     if args.dry_run {
-        return print_dry_run(remote, &instance, &plan::describe_gates(&instance, args.now));
+        return print_dry_run(remote, &instance, &plan::describe_gates(&instance, &rollout));
     }
     let is_in_progress = spec_rollout(&instance).is_some_and(|rollout| rollout.state.is_in_progress());
     if args.now && is_in_progress && instance.window.is_some() {
         // An update without changes only sets the options of the running rollout.
-        let rollout = StartRollout { now: true, canary: Some(String::new()), ..StartRollout::default() };
+
         let request = UpdateInstance { rollout, expected_revision: Some(instance.revision), ..Default::default() };
         instance = Instance { plan: instance.plan, ..client.call(instances::UPDATE, [name]).body(&request).await? };
     }
@@ -284,7 +285,7 @@ async fn announce_and_follow(
     if let Some(rollout) = rollout {
         if rollout.state.is_in_progress() && progress::suspended_rollout(&instance).is_none() {
             output::message(&format!(
-                "the {} has started, and continues even if this command exits; see `longshore flow show {}`",
+                "the {} is in progress, and continues even if this command exits; see `longshore flow show {}`",
                 progress::noun(&rollout),
                 display_text(&instance.instance)
             ));

@@ -162,26 +162,27 @@ pub(in crate::commands) fn describe_failing_tasks(instance: &Instance) -> Option
 }
 
 /// Describes the tasks that were failing before a rollout and still are. The API only counts them, so they are named
-/// unless other tasks are failing too.
+/// only if they can be told apart from the tasks that failed in the rollout.
 pub(super) fn describe_excused(instance: &Instance, rollout: &Rollout) -> Option<String> {
     if rollout.excused == 0 {
         return None;
     }
-    let is_working = |task: &Task| match task.state {
-        TaskState::Running | TaskState::Starting => task.restarts == 0,
-        state => !matches!(state, TaskState::Pending | TaskState::Failed),
+    let is_failing = |task: &&Task| match task.state {
+        _ if task.change_failure.is_some() => true,
+        TaskState::Running | TaskState::Starting => task.restarts > 0,
+        state => matches!(state, TaskState::Pending | TaskState::Failed),
     };
-    let is_candidate =
-        |task: &&Task| task.assigned && !is_working(task) && rollout.failed_task.as_ref() != Some(&task.task);
-    let names: Vec<String> = instance.tasks.iter().filter(is_candidate).map(name_task).collect();
-    let details = if names.len() == rollout.excused {
-        format_names(&names)
+    let mut failing: Vec<&Task> = instance.tasks.iter().filter(|task| task.assigned).filter(is_failing).collect();
+    if rollout.failures > 0 {
+        failing.retain(|task| rollout.failed_task.as_ref() != Some(&task.task));
+    }
+    let details = if failing.len() == rollout.excused {
+        format_names(&failing.into_iter().map(name_task).collect::<Vec<_>>())
     } else {
         format!("see `longshore task list --instance {}`", display_text(&instance.instance))
     };
     let verb = if rollout.excused == 1 { "was" } else { "were" };
-    let tasks = format_count(rollout.excused, "task");
-    Some(format!("{tasks} {verb} already failing before the rollout, and did not count against it: {details}"))
+    Some(format!("{} {verb} already failing before the rollout: {details}", format_count(rollout.excused, "task")))
 }
 
 /// Names a task and its worker.
