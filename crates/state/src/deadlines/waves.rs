@@ -95,11 +95,10 @@ impl Deadlines {
         let mut lost_worker = None;
         for task in state.tasks_of_instance(&instance.name) {
             let Some(node) = state.node(task.node) else { continue };
-            let was_failing = task.deployment.as_ref().is_some_and(|record| record.was_failing);
+            let was_failing = task.is_excused();
             // A staged task delays no wave, but its failure is known long before its window opens.
             if rollout.has_staged(task)
-                && let Some(change) = task.change()
-                && let Some(Verdict::Failed(reason)) = self.judge_change(&criteria, task, node, change)
+                && let Some(Verdict::Failed(reason)) = self.judge_staged_task(&criteria, task, node)
             {
                 result.add_failure(state, task, &reason, was_failing);
                 result.failed_staged.push(node.id);
@@ -182,6 +181,15 @@ impl Deadlines {
             return Verdict::Succeeded;
         }
         self.judge_process(criteria, task, node)
+    }
+
+    /// Evaluates a task that waits for its wave. Its worker must acknowledge the deployment within the deadline.
+    fn judge_staged_task(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Option<Verdict> {
+        match task.change() {
+            Some(change) => self.judge_change(criteria, task, node, change),
+            None if node.is_disconnected() => None,
+            None => Some(self.judge_process(criteria, task, node)),
+        }
     }
 
     /// Evaluates a task that was sent new secret values under `revision`.

@@ -40,6 +40,9 @@ pub(crate) struct DeploymentRecord {
     /// Whether the task was already failing before the rollout, in which case its failure does not stop the rollout.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) was_failing: bool,
+    /// Whether the task's previous change had failed. That excuses another failed change, but not a lost process.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) was_behind: bool,
     /// Whether the rollout has counted a failure of this task while it was staged.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failure_counted: bool,
@@ -157,17 +160,30 @@ impl Task {
 
     /// Whether the last status shows a task that has failed, is crashing, or could not follow its last rollout.
     pub(crate) fn is_failing(&self) -> bool {
+        self.is_down() || self.phase().is_some_and(Phase::is_failure)
+    }
+
+    /// Like [`Task::is_failing`], but false for a task that still works at an earlier specification.
+    pub(crate) fn is_down(&self) -> bool {
         let Some(status) = &self.status else { return false };
-        let is_between_runs = match status.state {
+        let has_no_working_process = match status.state {
+            TaskState::Pending if self.phase() == Some(Phase::PrepareFailed) => true,
             TaskState::Pending => status.restarts > 0 || status.exit_code.is_some_and(|code| code != 0),
             TaskState::Starting => status.restarts > 0,
+            TaskState::Fetching => self.phase() == Some(Phase::PrepareFailed),
+            TaskState::Failed => true,
             _ => false,
         };
-        is_between_runs
-            || status.state == TaskState::Failed
+        has_no_working_process
             || status.health.as_ref().is_some_and(|health| health.reason.is_some())
             || self.deployment_status().is_some_and(|reported| reported.is_failing)
-            || self.phase().is_some_and(Phase::is_failure)
+    }
+
+    /// Whether a failure of the task is no news, and so does not count against the current rollout.
+    pub(crate) fn is_excused(&self) -> bool {
+        self.deployment
+            .as_ref()
+            .is_some_and(|record| record.was_failing || (record.was_behind && self.change().is_some()))
     }
 
     /// Why the task's desired specification does not work on its worker: it cannot be prepared, it was rolled back
@@ -224,8 +240,12 @@ impl Task {
         let in_use = [Some(self.version), reported.map(|it| it.version), reported.and_then(|it| it.last_good_version)];
         let has_switched = self.runs_desired_spec() && !self.was_not_restarted_since(self.attempt());
         let failure = self.is_failing().then(|| failure_message(status));
+        let is_switching = self.phase() == Some(Phase::Switching);
         let Some(record) = &mut self.deployment else { return };
-        record.versions.retain(|version| in_use.contains(&Some(*version)));
+        // During a switch, the report names the version that is stopping, and not the active one.
+        if !is_switching {
+            record.versions.retain(|version| in_use.contains(&Some(*version)));
+        }
         if has_switched && let Some(catch_up) = &mut record.catch_up {
             let switched_ms = *catch_up.switched_ms.get_or_insert(now_ms);
             if catch_up.failure.is_none() && now_ms.saturating_sub(switched_ms) <= CATCH_UP_WATCH_MS {
@@ -302,6 +322,7 @@ impl Flows {
         record.uses_window = is_protected && switch != Switch::Now;
         record.trial = trial;
         record.was_failing = false;
+        record.was_behind = false;
         record.failure_counted = false;
         record.catch_up = None;
         record

@@ -161,9 +161,10 @@ impl Flows {
         let is_ahead = |status: &TaskStatus, task: &Task| {
             (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.last_revision
         };
-        // A scheduled task reports revision 0 to request its specification again, but its results still count.
+        // A scheduled or deployed task reports revision 0 to request its specification again, but its results still count.
         let is_applicable = |status: &TaskStatus, task: &Task| {
-            task.may_run(status.revision) || (status.revision == 0 && status.schedule.is_some())
+            task.may_run(status.revision)
+                || (status.revision == 0 && (status.schedule.is_some() || status.deployment.is_some()))
         };
         let change = |task: &Task| match by_id.get(&task.id) {
             _ if task.is_done() => None,

@@ -253,7 +253,7 @@ impl Flows {
     pub(crate) fn instance_wait_reason(&self, instance: &Instance, needs_worker: bool) -> Option<&'static str> {
         let mut placed = self.placed_tasks(instance).peekable();
         if self.placed_tasks(instance).any(|(task, _)| self.restore_wait_reason(task).is_some()) {
-            Some("its tasks are waiting after a restore")
+            Some("its tasks are waiting for their workers to report after a restore")
         } else if instance.desired_state == DesiredInstanceState::Paused {
             Some("the instance is paused")
         } else if needs_worker && placed.peek().is_some() && placed.all(|(_, node)| node.is_disconnected()) {

@@ -4,7 +4,7 @@
 //! to have exited.
 
 use crate::flows::Flows;
-use crate::flows::deployments::DeploymentRecord;
+use crate::flows::deployments::{CatchUp, DeploymentRecord};
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::nodes::record::Node;
@@ -257,6 +257,7 @@ impl Flows {
             record.attempt = revision;
             record.hold = Hold::Released;
             record.uses_window = false;
+            record.catch_up = Some(CatchUp::default());
         } else {
             task.restart(revision);
         }

@@ -108,7 +108,9 @@ impl State {
         let restarts = |task: &Task| {
             let running = task.running_spec();
             let is_retried = task.is_failing() && task.attempt() >= rollout.first_revision && task.change().is_none();
-            is_retried || after.process_differs(instance, running, to)
+            // A worker below feature level 9 restarts a task for every new version, whatever the flow watches.
+            let is_replaced = !self.can_stage(task.node) && task.running_version() != rollout.to;
+            is_retried || is_replaced || after.process_differs(instance, running, to)
         };
         let staying = self.placed_tasks(instance).filter(|(_, node)| !ending.contains(&node.id));
         plan.restart = staying.filter(|(task, _)| restarts(task)).map(|(_, node)| node.id).collect();

@@ -8,6 +8,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome};
+use longshore_wire::deployment::Phase;
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -93,7 +94,7 @@ impl Flows {
         let is_canary = rollout.canary.as_ref().unwrap_or(&Canary::Off).matcher();
         let target = instance.specification(rollout.spec()).into_owned();
         let is_tested = move |task: &Task| {
-            let has_switched = task.runs_desired_spec() || task.is_on_schedule();
+            let has_switched = task.runs_desired_spec() || task.phase() == Some(Phase::AfterRun);
             has_switched && !task.is_staged() && !self.needs_restart(instance, task, &target)
         };
         self.placed_tasks(instance).filter(move |(task, node)| is_canary(node) && is_tested(task)).map(|(task, _)| task)
@@ -106,10 +107,7 @@ impl Flows {
             let message = format!("cannot promote '{name}': it has no held rollout; see `longshore flow show {name}`");
             return Err(Failure::new(Code::Conflict, message));
         };
-        let is_failing_canary = |task: &&Task| {
-            let was_failing = task.deployment.as_ref().is_some_and(|record| record.was_failing);
-            task.spec() == rollout.spec() && task.is_failing() && !was_failing
-        };
+        let is_failing_canary = |task: &&Task| task.spec() == rollout.spec() && task.is_failing() && !task.is_excused();
         if !force && let Some(task) = self.placed_tasks(instance).map(|(task, _)| task).find(is_failing_canary) {
             let message = format!(
                 "cannot promote '{name}': the canary task {} on '{}' is failing; run `longshore flow rollback {name}`, or promote with --force",

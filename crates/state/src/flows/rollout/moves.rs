@@ -179,13 +179,13 @@ impl Flows {
         leaving.into_iter().map(|(_, node)| node.id).collect()
     }
 
-    /// Iterates over the instance's tasks, except those that are unassigned and must stop.
     /// The workers that lose their tasks on the way to the specification `to`.
     pub(crate) fn workers_leaving(&self, instance: &Instance, to: u32) -> Vec<NodeId> {
         let placement = TargetPlacement::for_spec(self, instance, to);
         placement.map(|placement| self.workers_to_remove(instance, to, &placement)).unwrap_or_default()
     }
 
+    /// Iterates over the instance's tasks, except those that are unassigned and must stop.
     pub(super) fn assigned_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
         self.tasks_of_instance(&instance.name).filter(|task| task.assigned)
     }

@@ -91,6 +91,22 @@ impl Flows {
         wave
     }
 
+    /// Whether a task that needs a wave already runs the target's workload, so that its worker would restart nothing.
+    /// That includes a version which changes no watched file of one that this series of rollouts has not proved.
+    pub(super) fn must_force_restart(&self, instance: &Instance, rollout: &Rollout, task: &Task) -> bool {
+        let to = rollout.spec();
+        let is_unproved = || {
+            task.spec() != instance.spec()
+                && task.attempt() >= rollout.first_revision
+                && !task.was_not_restarted_since(task.attempt())
+                && (task.is_down()
+                    || task.status.as_ref().is_some_and(|it| it.restarts > 0 || it.state == TaskState::Starting))
+        };
+        task.runs_desired_spec()
+            && (!self.needs_restart(instance, task, &instance.specification(to))
+                || (is_unproved() && !self.process_differs(instance, task.spec(), to)))
+    }
+
     /// Whether ending the current wave would change nothing, because the rollout waits for a window or a canary.
     pub(crate) fn is_rollout_idle(&self, instance: &Instance, rollout: &Rollout) -> bool {
         if !instance.uses_window(rollout) && rollout.canary_phase != Some(CanaryPhase::Testing) {
@@ -153,13 +169,23 @@ impl<'a> Review<'a> {
         let rollout = self.rollout;
         if task.spec() == rollout.spec() && task.attempt() >= rollout.revision {
             // The window may have closed before the worker received its wave.
-            return rollout.has_staged(task) || (!task.is_on_hold() && task.phase() == Some(Phase::Staged));
+            let has_closed_window = task.phase() == Some(Phase::Staged);
+            return rollout.has_staged(task) || (!task.is_on_hold() && (has_closed_window || self.missed_wave(task)));
         }
         let is_retry = rollout.spec() == self.instance.spec() && !rollout.is_rollback;
         task.is_staged()
             || self.failed_before(task)
             || (is_retry && task.is_behind(rollout.ignores_window()))
             || (task.spec() != rollout.spec() && self.flows.needs_restart(self.instance, task, self.target))
+    }
+
+    /// Whether the task's worker was disconnected during its wave, and has not switched since. A local rollback is
+    /// retried only on a canary, without whose result the rollout cannot continue.
+    fn missed_wave(&self, task: &Task) -> bool {
+        let is_testing = self.rollout.canary_phase == Some(CanaryPhase::Testing);
+        task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some())
+            && task.is_before_switch()
+            && (is_testing || task.phase() != Some(Phase::RolledBack))
     }
 
     /// Whether an earlier rollout of the same series failed on this task. It must then be retried, rather than count as
@@ -179,6 +205,7 @@ impl<'a> Review<'a> {
             && !task.leased
             && self.flows.can_stage(task.node)
             && !is_due
+            && !self.flows.must_force_restart(self.instance, self.rollout, task)
     }
 }
 

@@ -8,7 +8,9 @@ use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
 use crate::flows::instances::check_settings;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{RolloutDefaults, RolloutGates, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange};
+use crate::flows::options::{
+    Canary, RolloutDefaults, RolloutGates, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
+};
 use crate::flows::record::{App, Instance};
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::data::is_default;
@@ -194,9 +196,14 @@ impl Flows {
         let Request { to, options, gates, is_rollback, retries_tasks } = *request;
         let has_tasks_to_retry =
             retries_tasks && self.placed_tasks(&instance).any(|(task, _)| task.is_behind(gates.now));
+        // Another canary starts the test again, for example if the worker of the first one does not return.
+        let requested = gates.canary.as_ref().filter(|canary| **canary != Canary::Off);
+        let changes_canary =
+            |rollout: &Rollout| rollout.pending_canary().zip(requested).is_some_and(|(old, new)| old != new);
         if let Some(rollout) = &mut instance.rollout
             && rollout.state == RolloutState::Running
             && rollout.spec() == to
+            && !changes_canary(rollout)
         {
             rollout.options = options;
             rollout.now |= gates.now;

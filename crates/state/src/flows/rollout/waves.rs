@@ -8,8 +8,9 @@ use crate::flows::deployments::{CatchUp, Switch};
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::deployment::Hold;
+use longshore_wire::deployment::{Hold, Phase};
 use longshore_wire::{Code, Failure, NodeId};
 
 impl Flows {
@@ -25,6 +26,7 @@ impl Flows {
         let Some(mut rollout) = instance.running_rollout().filter(is_evaluated).cloned() else {
             return Err(Failure::new(Code::Conflict, format!("this rollout wave of '{name}' has already finished")));
         };
+        self.record_missed_wave(name, &rollout);
         rollout.record_result(result, self.next_revision(ctx));
         for node in &result.failed_staged {
             self.modify_task(name, *node, |task| {
@@ -53,6 +55,24 @@ impl Flows {
         }
         self.modify_instance(name, |stored| *stored = instance);
         Ok(Reply::Done)
+    }
+
+    /// Marks the tasks whose workers have disconnected before their switch. No wave has evaluated them, so they join a
+    /// later one, or else are watched like any catch-up.
+    fn record_missed_wave(&mut self, name: &str, rollout: &Rollout) {
+        let has_missed_wave = |task: &&Task| {
+            rollout.is_in_wave(task)
+                && task.is_before_switch()
+                && matches!(task.phase(), None | Some(Phase::Downloading | Phase::Preparing))
+                && self.node(task.node).is_some_and(Node::is_disconnected)
+        };
+        for node in self.tasks_of_instance(name).filter(has_missed_wave).map(|task| task.node).collect::<Vec<_>>() {
+            self.modify_task(name, node, |task| {
+                if let Some(record) = &mut task.deployment {
+                    record.catch_up = Some(CatchUp::default());
+                }
+            });
+        }
     }
 
     /// Fails the rollout, holds it, starts its next wave, or completes it.
@@ -115,15 +135,17 @@ impl Flows {
         let revision = rollout.wave_revision;
         if self.has_deployments() {
             // A failure that this series of rollouts has caused excuses nothing.
-            let was_failing = if task.attempt() >= rollout.first_revision {
-                task.deployment.as_ref().is_some_and(|record| record.was_failing)
+            let (was_failing, was_behind) = if task.attempt() >= rollout.first_revision {
+                task.deployment.as_ref().map_or((false, false), |record| (record.was_failing, record.was_behind))
             } else {
-                task.is_failing()
+                (task.is_down(), task.phase().is_some_and(Phase::is_failure))
             };
-            let is_retry =
-                task.runs_desired_spec() && !self.needs_restart(instance, &task, &instance.specification(to));
+            let is_retry = self.must_force_restart(instance, rollout, &task);
             let record = self.deploy(instance, &mut task, (to, revision), switch);
             record.was_failing = was_failing;
+            record.was_behind = was_behind;
+            // The worker may switch alone while it is offline.
+            record.catch_up = (record.hold == Hold::WhileConnected).then(CatchUp::default);
             if is_retry {
                 record.restart_revision = revision;
             }
@@ -137,11 +159,11 @@ impl Flows {
     /// Decides about the tasks that have not switched yet. Those that have the instance's specification no longer wait
     /// for a wave once the rollout is complete. Those that have an abandoned or failed one must not switch to it.
     fn settle_pending_changes(&mut self, instance: &Instance, rollout: &Rollout) {
-        let pending =
-            self.tasks_of_instance(&instance.name).filter(|task| task.should_run() && task.is_before_switch());
+        let is_target = |task: &Task| task.spec() == rollout.spec() && rollout.state == RolloutState::Running;
+        let tasks = self.tasks_of_instance(&instance.name);
+        let pending = tasks.filter(|task| task.should_run() && task.is_before_switch() && !is_target(task));
         for mut task in pending.cloned().collect::<Vec<_>>() {
             let is_current = task.spec() == instance.spec();
-            let is_target = task.spec() == rollout.spec() && rollout.state == RolloutState::Running;
             let hold = task.deployment.as_ref().map(|record| record.hold);
             if is_current && rollout.state == RolloutState::Complete && task.is_on_hold() {
                 task.amend_deployment(rollout.wave_revision, |record| {
@@ -150,7 +172,6 @@ impl Flows {
                     record.catch_up = Some(CatchUp::default());
                 });
             } else if !is_current
-                && !is_target
                 && task.attempt() >= rollout.first_revision
                 && hold != Some(Hold::Always)
                 && self.can_stage(task.node)

@@ -76,7 +76,7 @@ impl Instance {
 impl Task {
     /// Sends the task its current secret values under a new revision.
     fn deliver_secrets(&mut self, revision: u64) {
-        let was_failing = self.is_failing();
+        let was_failing = self.is_down();
         self.reissue(revision).secret_delivery = Some(SecretDelivery { revision, was_failing });
     }
 
@@ -122,7 +122,10 @@ impl Flows {
                     self.modify_instance(&instance.name, |stored| stored.secret_rollout = Some(merged));
                 }
                 _ => {
-                    let rollout = self.new_secret_rollout(ctx, &instance);
+                    let mut rollout = self.new_secret_rollout(ctx, &instance);
+                    if let Some(last) = unfinished.filter(|_| kind == SecretRolloutKind::Put) {
+                        rollout.first_revision = last.rollout.first_revision;
+                    }
                     self.start_secret_rollout(
                         ctx,
                         instance,
@@ -201,6 +204,8 @@ impl Flows {
         for earlier in before.tasks_of_instance(&instance.name).filter(|task| task.should_run() && !task.is_done()) {
             let mut task = earlier.clone();
             task.previous_secrets = before.secret_versions(earlier);
+            // A task may still be waiting to give up an erased value, which no longer resolves.
+            task.previous_secrets.extend(earlier.previous_secrets.clone());
             task.previous_secrets.retain(|declared, version| *version != self.target_version(earlier, declared));
             let was_missing = task.previous_secrets.iter().any(|(declared, version)| {
                 *version == NO_SECRET_VALUE
@@ -244,7 +249,7 @@ impl Flows {
         let waiting =
             self.placed_tasks(&instance).filter(|(task, node)| !node.is_disconnected() && self.awaits_secrets(task));
         let mut wave: Vec<_> = waiting.collect();
-        wave.sort_by_key(|(task, node)| (!task.is_failing(), node.short_id));
+        wave.sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
         wave.truncate(rollout.options.batch.size_for(self.placed_tasks(&instance).count()));
         let wave: Vec<Task> = wave.into_iter().map(|(task, _)| task.clone()).collect();
         let has_failed = rollout.failures > rollout.options.max_failures
@@ -256,7 +261,14 @@ impl Flows {
         } else if !must_wait {
             rollout.wave += 1;
             for mut task in wave {
+                let earlier = task.deployment.as_ref().and_then(|record| record.secret_delivery);
                 self.release_secrets(&mut task, rollout.wave_revision);
+                // A failure that this series of rollouts has caused excuses nothing.
+                if let Some(earlier) = earlier.filter(|earlier| earlier.revision >= rollout.first_revision)
+                    && let Some(delivery) = task.deployment.as_mut().and_then(|record| record.secret_delivery.as_mut())
+                {
+                    delivery.was_failing = earlier.was_failing;
+                }
                 self.insert_task(task);
             }
         }
