@@ -19,6 +19,8 @@ pub(in crate::tasks) struct PrepareJob<'a> {
 pub(super) struct Preparation {
     /// The id of the job in progress.
     job: Option<u64>,
+    /// Whether the labels have changed since that job started, so that its result must be discarded.
+    is_stale: bool,
     /// When the preparation succeeded, unless its inputs have changed since.
     pub(super) prepared_at: Option<u64>,
     /// Why the latest finished attempt failed.
@@ -35,6 +37,16 @@ impl Preparation {
         *self = Self { failure: self.failure.take(), ..Self::default() };
     }
 
+    /// Like [`Preparation::invalidate`], but lets a job in progress finish, because Docker discards the partial layers
+    /// of a cancelled pull.
+    fn invalidate_after_job(&mut self) {
+        if self.job.is_some() {
+            self.is_stale = true;
+        } else {
+            self.invalidate();
+        }
+    }
+
     /// Starts a job with the id after `last_job`, if an attempt is due.
     fn start_if_due(&mut self, last_job: &mut u64, now: u64) {
         if self.job.is_none() && self.prepared_at.is_none() && self.retry_at <= now {
@@ -44,6 +56,9 @@ impl Preparation {
     }
 
     fn finish(&mut self, result: Result<(), String>, now: u64) {
+        if self.is_stale {
+            return self.invalidate();
+        }
         *self = match result {
             Ok(()) => Self { prepared_at: Some(now), ..Self::default() },
             Err(reason) => Self {
@@ -90,7 +105,7 @@ impl TaskMachine {
         let Some(state) = &mut self.deployment else { return };
         state.preparation.invalidate();
         if let Some(staged) = &mut state.staged {
-            staged.preparation.invalidate();
+            staged.preparation.invalidate_after_job();
         }
     }
 

@@ -15,7 +15,7 @@ const MAX_PREPARATION_AGE_MS: u64 = 600_000;
 pub(super) enum Gate {
     /// The window is closed.
     Window,
-    /// The task's rollout wave has not begun.
+    /// The task's rollout wave has not begun, or its process is paused and could not be replaced by a running one.
     Hold,
     /// A scheduled run is in progress.
     ScheduledRun,
@@ -59,7 +59,7 @@ impl TaskMachine {
         };
         if !is_window_open && is_working {
             Some(Gate::Window)
-        } else if is_held {
+        } else if is_held || (self.spec.paused && self.run.is_some()) {
             Some(Gate::Hold)
         } else if self.run.as_ref().is_some_and(|run| run.spec.settings.schedule.is_some()) {
             Some(Gate::ScheduledRun)

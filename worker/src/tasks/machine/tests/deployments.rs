@@ -206,6 +206,19 @@ fn switch_waits_for_the_window_and_then_for_the_wave_or_for_being_offline() {
 }
 
 #[test]
+fn paused_process_is_not_replaced_until_it_is_resumed() {
+    let mut site = Site::running(deployment(1, 1));
+    let mut paused = deployment(2, 5);
+    paused.spec.paused = true;
+    site.deploy(paused);
+    assert_eq!((site.phase(), site.progress().version), (Some(Phase::Due), 1));
+    let mut resumed = deployment(2, 5);
+    resumed.spec.update = 6;
+    site.deploy(resumed);
+    assert_eq!(site.starts, [1, 2]);
+}
+
+#[test]
 fn crash_loop_ignores_the_window_but_power_cuts_and_one_crash_do_not() {
     let mut site = Site::running(deployment(1, 1));
     site.deploy(in_window(deployment(2, 5)));
