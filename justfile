@@ -88,6 +88,14 @@ alias package-flow := package
 chaos minutes="30" seed="1":
     LONGSHORE_CHAOS_MINUTES={{minutes}} LONGSHORE_CHAOS_SEED={{seed}} cargo test --workspace --locked --test e2e chaos:: -- --nocapture
 
+# Simulates rollouts, secrets and faults with this range of seeds. A single seed, such as 17..18, prints its trace.
+simulate seeds="0..100000":
+    LONGSHORE_SIMULATION_SEEDS={{seeds}} cargo test --release --locked -p longshore-worker --lib tasks::simulation -- --nocapture
+
+# Changes examples/shop on three sites, one offline and one at 2 Mbit/s, and prints the outages. Requires PostgreSQL.
+test-shops:
+    cargo test --workspace --locked --test e2e flows::shop::outages:: -- --ignored --nocapture
+
 # Runs the word count (100,000 records) and the chat example under faults. The full-disk fault requires root.
 topic-faults:
     LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- topics::faults:: topics::chat:: --nocapture --test-threads 1

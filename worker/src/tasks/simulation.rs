@@ -1,0 +1,94 @@
+//! A seeded simulation of rollouts, secrets and faults. It joins the real replicated state, placer, deadlines,
+//! reconciliation and task machine. It has no processes, files or clocks, so a seed always repeats the same run.
+//!
+//! ```text
+//! operator ─▶ State ◀─▶ Placer, Deadlines
+//!             │   ▲
+//! Reconciliation  reports            cuts, reboots, slow downloads
+//!             ▼   │                   │
+//!          TaskMachine ◀─▶ process ◀──┘
+//! ```
+//!
+//! Each run has three parts. [`scenario`] mixes operator commands with faults, [`invariants`] are checked after every
+//! step, and [`convergence`] checks the result once the faults have ended.
+//!
+//! `just simulate FROM..TO` runs other seeds. A range of one seed prints every step.
+
+mod agenda;
+mod app;
+mod cluster;
+mod convergence;
+mod invariants;
+mod operator;
+mod random;
+mod scenario;
+mod site;
+mod task;
+mod trace;
+mod world;
+
+use cluster::Cluster;
+use longshore_state::State;
+use operator::Operator;
+use random::Random;
+use site::Site;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::thread;
+use world::World;
+
+/// The environment variable that selects the seeds, as `FROM..TO`.
+const SEEDS_VAR: &str = "LONGSHORE_SIMULATION_SEEDS";
+const DEFAULT_SEEDS: Range<u64> = 0..200;
+/// The test ends early once this many seeds have failed.
+const MAX_FAILED_SEEDS: usize = 20;
+const SITES: usize = 3;
+/// The wall-clock time at which each run starts.
+const START_UNIX_MS: u64 = 1_800_000_000_000;
+
+#[test]
+fn invariants_hold_and_sites_converge() {
+    let seeds = seeds();
+    let is_traced = seeds.end - seeds.start == 1;
+    let state = Cluster::bootstrap(SITES).state;
+    let remaining = Mutex::new(seeds.clone());
+    let failed = Mutex::new(BTreeSet::new());
+    let next_seed = || remaining.lock().unwrap().next();
+    let run_seeds = || {
+        while let Some(seed) = next_seed()
+            && failed.lock().unwrap().len() < MAX_FAILED_SEEDS
+        {
+            if catch_unwind(AssertUnwindSafe(|| simulate(seed, &state, is_traced))).is_err() {
+                println!("seed {seed} failed; `just simulate {seed}..{}` prints its steps", seed + 1);
+                failed.lock().unwrap().insert(seed);
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(run_seeds);
+        }
+    });
+    let failed = failed.into_inner().unwrap();
+    assert!(failed.is_empty(), "failed seeds: {failed:?}");
+    println!("seeds {seeds:?} passed");
+}
+
+fn seeds() -> Range<u64> {
+    let Ok(text) = std::env::var(SEEDS_VAR) else { return DEFAULT_SEEDS };
+    let range = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
+    range.filter(|range| !range.is_empty()).unwrap_or_else(|| panic!("{SEEDS_VAR} must be a range such as 0..1000"))
+}
+
+/// Runs one seed from this initial state. Panics if a check fails.
+fn simulate(seed: u64, state: &State, is_traced: bool) {
+    let mut random = Random::new(seed);
+    let sites = (0..SITES).map(|site| Site::new(site, &mut random)).collect();
+    let mut world = World::new(state.clone(), sites, random);
+    world.is_traced = is_traced;
+    let mut operator = Operator::new(&mut world);
+    scenario::run(&mut operator);
+    convergence::check(&mut operator);
+}

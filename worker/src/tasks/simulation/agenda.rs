@@ -1,0 +1,51 @@
+//! The events that are due, in order of time. The simulation jumps from one to the next.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One step of the simulation. The number is that of a site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Event {
+    /// The leader runs the placer and evaluates its deadlines.
+    Leader,
+    /// A site's proxy reconciles the state with the site's last report.
+    Proxy(usize),
+    /// The commands in flight reach a site.
+    Commands(usize),
+    /// A site's supervisor advances its tasks.
+    Supervisor(usize),
+    /// A site's report reaches its proxy.
+    Report(usize),
+    /// A site renews its leases.
+    Heartbeat(usize),
+}
+
+/// The scheduled events. Each is scheduled at most once, as repeated wakeups of a real loop coalesce.
+#[derive(Default)]
+pub(super) struct Agenda {
+    times: BTreeMap<Event, u64>,
+    queue: BTreeSet<(u64, Event)>,
+}
+
+impl Agenda {
+    /// Schedules an event, unless it is already due earlier.
+    pub(super) fn schedule(&mut self, event: Event, time: u64) {
+        if let Some(&scheduled) = self.times.get(&event) {
+            if scheduled <= time {
+                return;
+            }
+            self.queue.remove(&(scheduled, event));
+        }
+        self.times.insert(event, time);
+        self.queue.insert((time, event));
+    }
+
+    /// Removes and returns the next event, if it is due by `limit`.
+    pub(super) fn pop_until(&mut self, limit: u64) -> Option<(u64, Event)> {
+        if self.queue.first()?.0 > limit {
+            return None;
+        }
+        let (time, event) = self.queue.pop_first()?;
+        self.times.remove(&event);
+        Some((time, event))
+    }
+}

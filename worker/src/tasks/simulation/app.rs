@@ -1,0 +1,145 @@
+//! The simulated app: how each of its versions and secret values behaves. Only the simulation knows this. The code under
+//! test finds it out by trying.
+
+use longshore_state::{Command, SecretName};
+use longshore_wire::Digest;
+use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
+use longshore_wire::settings::TaskSettings;
+use longshore_wire::task::{Ready, RestartPolicy};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) const APP: &str = "shop";
+/// The name of the instance that runs on every site, and of its flow.
+pub(super) const TILL: &str = "till";
+/// The name of the exclusive instance, which runs on one site under a lease, and of its flow.
+pub(super) const LEDGER: &str = "ledger";
+/// The only argument of the flows. Its value makes no difference to a process.
+pub(super) const ARGUMENT: &str = "threads";
+/// The secrets. Every version declares the first, and some declare both.
+pub(super) const SECRETS: [&str; 2] = ["db", "api"];
+/// The label that some versions render into a template.
+pub(super) const PRINTER_LABEL: &str = "printer";
+/// The label that selects a site's own secret values.
+pub(super) const SITE_LABEL: &str = "site";
+
+/// What a process does once it has started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Behavior {
+    Works,
+    CrashesAtStart,
+    /// It becomes ready, and crashes a few seconds later.
+    CrashesWhenReady,
+    NeverReady,
+}
+
+/// The contents of an app version. Versions with equal contents differ only in files that the flows do not watch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Contents {
+    /// The first version that had these contents.
+    pub(super) first_version: u32,
+    /// The site on which the version misbehaves, and how.
+    pub(super) defect: Option<(usize, Behavior)>,
+    /// Whether its template renders only with [`PRINTER_LABEL`].
+    pub(super) needs_printer: bool,
+    /// How many of [`SECRETS`] it declares.
+    pub(super) secret_count: usize,
+}
+
+/// A value that the operator has put.
+#[derive(Debug)]
+pub(super) struct SecretValue {
+    pub(super) secret: SecretName,
+    /// Whether a process that gets this value crashes.
+    pub(super) is_wrong: bool,
+    /// Whether the value has since been revoked or removed.
+    pub(super) is_erased: bool,
+    /// The instances whose secrets the operator has explicitly rolled back since this value was put.
+    pub(super) rolled_back_on: BTreeSet<&'static str>,
+}
+
+/// Everything that the operator has deployed and put.
+#[derive(Debug, Default)]
+pub(super) struct App {
+    /// The contents of each version, starting with version 1.
+    pub(super) versions: Vec<Contents>,
+    /// The secret values by version.
+    pub(super) values: BTreeMap<u64, SecretValue>,
+}
+
+impl Contents {
+    /// Version 1, which works everywhere.
+    pub(super) const FIRST: Self = Self { first_version: 1, defect: None, needs_printer: false, secret_count: 1 };
+
+    pub(super) fn secrets(&self) -> &'static [&'static str] {
+        &SECRETS[..self.secret_count]
+    }
+
+    /// What a process does on this site, provided that its secret values are right.
+    pub(super) fn behavior(&self, site: usize) -> Behavior {
+        match self.defect {
+            Some((affected, behavior)) if affected == site => behavior,
+            _ => Behavior::Works,
+        }
+    }
+}
+
+impl App {
+    pub(super) fn contents(&self, version: u32) -> &Contents {
+        &self.versions[version as usize - 1]
+    }
+
+    pub(super) const fn newest_version(&self) -> u32 {
+        self.versions.len() as u32
+    }
+
+    /// Adds a version, and returns the command that installs it.
+    pub(super) fn add_version(&mut self, contents: Contents) -> Command {
+        self.versions.push(contents);
+        let digest = archive_digest(self.newest_version());
+        let settings = TaskSettings {
+            entry: vec!["./run".to_owned()],
+            ready: Ready::Socket,
+            restart: RestartPolicy::Always,
+            watch_digest: Some(archive_digest(contents.first_version)),
+            ..TaskSettings::default()
+        };
+        let secrets = contents.secrets().iter().map(|name| (*name).to_owned()).collect();
+        let args = [(ARGUMENT.to_owned(), 0.into())].into();
+        let flow = Flow { settings, args, secrets, ..Flow::default() };
+        let manifest = Manifest {
+            format: MANIFEST_FORMAT,
+            name: APP.to_owned(),
+            sha256: digest,
+            runtime: "exec".to_owned(),
+            flows: [TILL, LEDGER].map(|name| (name.to_owned(), flow.clone())).into(),
+            requests: BTreeMap::new(),
+            files: Vec::new(),
+        };
+        Command::InstallApp { manifest, digest, size: 1 }
+    }
+
+    /// The version of the newest value of a secret for a worker whose [`SITE_LABEL`] is `site`.
+    pub(super) fn newest_value(&self, name: &str, site: Option<&str>) -> Option<u64> {
+        let newest = |selector: &str| {
+            let is_match = |value: &SecretValue| value.secret.name == name && value.secret.selector == selector;
+            self.values.iter().rfind(|(_, value)| !value.is_erased && is_match(value)).map(|(version, _)| *version)
+        };
+        site.and_then(|site| newest(&format!("{SITE_LABEL}={site}"))).or_else(|| newest(""))
+    }
+
+    /// Records that all values of a secret's entry have been revoked or removed.
+    pub(super) fn erase_values(&mut self, secret: &SecretName) {
+        for value in self.values.values_mut().filter(|value| value.secret == *secret) {
+            value.is_erased = true;
+        }
+    }
+
+    /// Whether one of these secret versions makes a process crash.
+    pub(super) fn has_wrong_value(&self, secrets: &BTreeMap<String, u64>) -> bool {
+        secrets.values().any(|version| self.values.get(version).is_some_and(|value| value.is_wrong))
+    }
+}
+
+pub(super) const fn archive_digest(version: u32) -> Digest {
+    Digest([version as u8; 32])
+}

@@ -1,0 +1,271 @@
+//! The last part of a run: the faults end, and the sites must converge. This takes two phases.
+//!
+//! 1. Every site reconnects, and the operator does nothing. Every rollout must end or be held. Each task must then run
+//!    its desired version with the newest secrets, or the cluster must show why it does not.
+//! 2. The operator repairs what only an operator can, and every site must run the newest version that works there:
+//!    - A right value is put for each secret entry, if any value is wrong, missing or outdated.
+//!    - The till is upgraded to each version that is the newest to work on some site, oldest first, and then to the
+//!      newest version of all. Each upgrade uses `--auto-rollback --now --no-canary`, and tolerates every failure.
+//!    - The ledger, which has no local rollback, is upgraded to the newest version that works on its site.
+//!    - A rollout that was already held at one of these versions is promoted.
+//!
+//! The operator never restarts a task, and changes no label.
+
+use super::SITES;
+use super::app::{Behavior, LEDGER, SECRETS, SITE_LABEL, TILL};
+use super::cluster::worker_id;
+use super::operator::{DEADLINE_MS, Earlier, Operator, Value, secret_name};
+use super::site::{Host, Site};
+use super::task::Task as WorkerTask;
+use super::world::World;
+use longshore_state::{
+    Batch, Canary, Command, Instance, Rollout, RolloutGates, RolloutState, Task, UpgradeOptions, UpgradeTarget,
+};
+use longshore_wire::deployment::{Change, MIN_READY_TIME_MS, NO_SECRET_VALUE, Phase};
+use longshore_wire::kv::KvRequest;
+use longshore_wire::worker::Fence;
+use std::collections::BTreeSet;
+
+/// The world has settled if nothing is in progress at two checks this far apart. It is longer than a trial.
+const SETTLE_INTERVAL_MS: u64 = DEADLINE_MS + 2000;
+/// The world must settle within this time.
+const MAX_SETTLE_MS: u64 = 30 * 60_000;
+
+/// One task, as the cluster records it and as it is on its site.
+struct Placed<'a> {
+    world: &'a World,
+    instance: &'a Instance,
+    record: &'a Task,
+    host: &'a Host,
+    actual: &'a WorkerTask,
+}
+
+/// Ends the faults, and checks both phases. Panics if a check fails.
+pub(super) fn check(operator: &mut Operator) {
+    operator.world.trace(format_args!("the faults end"));
+    for site in 0..SITES {
+        operator.world.connect(site);
+    }
+    settle(operator.world);
+    for task in placed_tasks(operator.world) {
+        running_version_is_reported(&task);
+        missed_version_is_explained(&task);
+        outdated_secrets_are_reported(&task);
+        secrets_are_newest_unless_held_back(&task);
+        erased_values_are_gone(&task);
+        exclusive_process_may_write(&task);
+        if operator.always_rolls_back {
+            site_keeps_its_service(&task);
+        }
+    }
+    operator.world.trace(format_args!("the operator repairs"));
+    repair_secrets(operator);
+    upgrade_to_working_versions(operator);
+    for task in placed_tasks(operator.world) {
+        running_version_is_reported(&task);
+        exclusive_process_may_write(&task);
+        runs_newest_working_version(&task);
+    }
+}
+
+/// The cluster shows the version that a task's process runs, or one that differs only in unwatched files.
+fn running_version_is_reported(task: &Placed) {
+    let Some(process) = &task.actual.process else { return };
+    let (shown, actual) = (task.record.running_version(), process.spec.version);
+    let app = &task.world.app;
+    assert!(app.contents(shown) == app.contents(actual), "the wrong version is shown: {task}: {shown}, not {actual}");
+}
+
+/// After a complete rollout, a task runs its target, or the cluster says why not.
+fn missed_version_is_explained(task: &Placed) {
+    let is_complete = task.instance.rollout.as_ref().is_none_or(|rollout| rollout.state == RolloutState::Complete);
+    if is_complete && task.record.running_version() != task.instance.version {
+        assert!(task.record.change_failure().is_some(), "a missed version is not explained: {task}");
+    }
+}
+
+/// The cluster names every secret of which a process lacks the newest value.
+fn outdated_secrets_are_reported(task: &Placed) {
+    let reported = task.world.state().outdated_secrets(task.record);
+    for name in task.outdated_secrets() {
+        assert!(reported.iter().any(|it| it.declared == name), "an older secret is not reported: {task}: {name}");
+    }
+}
+
+/// A process has the newest values, unless their rollout has failed or was rolled back, or it cannot start with them.
+fn secrets_are_newest_unless_held_back(task: &Placed) {
+    let Some(name) = task.outdated_secrets().next() else { return };
+    let instance = task.instance;
+    let has_failed = instance.secret_rollout.as_ref().is_some_and(|last| last.rollout.state == RolloutState::Failed);
+    let newest = &task.world.app.values[&task.newest_value(name).unwrap()];
+    let was_rolled_back = newest.rolled_back_on.contains(instance.name.as_str());
+    let active = task.actual.machine.spec();
+    let can_restart = task.host.render(task.world.app.contents(active.version)).is_ok()
+        && active.secrets.values().all(|version| *version != NO_SECRET_VALUE);
+    assert!(has_failed || was_rolled_back || !can_restart, "an older secret stays without a rollback: {task}: {name}");
+}
+
+/// A worker stores no value that was revoked or removed, or is another site's.
+fn erased_values_are_gone(task: &Placed) {
+    let own_selector = task.site_label().map(|site| format!("{SITE_LABEL}={site}"));
+    for version in &task.actual.stored_values {
+        let value = &task.world.app.values[version];
+        let is_own = value.secret.selector.is_empty() || Some(&value.secret.selector) == own_selector.as_ref();
+        assert!(is_own && !value.is_erased, "a worker retains a value that it must erase: {task}: {version}");
+    }
+}
+
+/// The fence of a process that has outlived a deployment is still accepted.
+fn exclusive_process_may_write(task: &Placed) {
+    let Some(process) = task.actual.process.as_ref().filter(|_| task.record.leased) else { return };
+    let write = Box::new(Command::Kv(KvRequest::put("key", "value")));
+    let fence = Fence { revision: process.spec.revision, partition: None };
+    let mut cluster = super::Cluster::new(task.world.state().without_outcomes());
+    let outcome = cluster.apply(Command::Fenced { task: task.record.id.clone(), fence, write }, task.world.now);
+    assert!(outcome.is_ok() || !process.is_working(task.host.now), "a write is rejected: {task}: {outcome:?}");
+}
+
+/// Under auto-rollback, a till works for as long as the version that last worked on its site still can.
+fn site_keeps_its_service(task: &Placed) {
+    let Some(proven) = task.actual.proven_version.filter(|_| !task.record.leased) else { return };
+    let app = &task.world.app;
+    let has_right_values = app.contents(proven).secrets().iter().all(|name| task.newest_value(name).is_some())
+        && app.values.values().all(|value| !value.is_wrong);
+    if has_right_values && works(task.world, task.host, proven) {
+        assert!(task.is_working(), "a site has lost its service: {task}: version {proven} would work");
+    }
+}
+
+fn runs_newest_working_version(task: &Placed) {
+    let expected = newest_working_version(task.world, task.host);
+    assert!(task.is_working(), "a task does not work after the repair: {task}");
+    assert!(task.record.running_version() == expected, "a newer version would work: {task}: version {expected}");
+    assert!(task.outdated_secrets().next().is_none(), "a secret is outdated after the repair: {task}");
+}
+
+fn repair_secrets(operator: &mut Operator) {
+    let world = &*operator.world;
+    let needs_repair = world.app.values.values().any(|value| value.is_wrong || !value.rolled_back_on.is_empty())
+        || SECRETS.iter().any(|name| world.app.newest_value(name, None).is_none())
+        || placed_tasks(world).any(|task| task.outdated_secrets().next().is_some());
+    if !needs_repair {
+        return;
+    }
+    let site_entries = world.state().secrets().iter().map(|stored| &stored.secret);
+    let mut entries: Vec<_> = site_entries.filter(|secret| !secret.selector.is_empty()).cloned().collect();
+    entries.extend(SECRETS.map(|name| secret_name(name, None)));
+    for secret in entries {
+        operator.put(secret, Value::Right, Earlier::Revoke);
+    }
+    settle(operator.world);
+}
+
+fn upgrade_to_working_versions(operator: &mut Operator) {
+    let world = &*operator.world;
+    let mut versions: BTreeSet<u32> =
+        world.sites.iter().map(|site| newest_working_version(world, &site.host)).collect();
+    versions.insert(world.app.newest_version());
+    let ledger = placed_tasks(world).find(|task| task.instance.name == LEDGER);
+    if let Some(version) = ledger.map(|task| newest_working_version(world, task.host)) {
+        upgrade(operator, LEDGER, version);
+    }
+    for version in versions {
+        upgrade(operator, TILL, version);
+        settle(operator.world);
+    }
+}
+
+fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
+    let batch = Batch::Count(SITES);
+    assert!(operator.send(Command::Upgrade {
+        instance: instance.to_owned(),
+        to: UpgradeTarget::Version(version),
+        options: UpgradeOptions { batch, max_failures: usize::MAX, deadline_ms: DEADLINE_MS, auto_rollback: true },
+        gates: RolloutGates { canary: Some(Canary::Off), now: true },
+    }));
+    if operator.world.state().instance(instance).unwrap().rollout.as_ref().is_some_and(Rollout::is_held) {
+        assert!(operator.send(Command::Promote { instance: instance.to_owned(), force: true }));
+    }
+}
+
+/// Runs until no rollout, download, preparation or trial is in progress.
+fn settle(world: &mut World) {
+    let deadline = world.now + MAX_SETTLE_MS;
+    let mut was_settled = false;
+    loop {
+        world.run_for(SETTLE_INTERVAL_MS);
+        let is_settled = !world.is_rolling_out() && world.sites.iter().all(|site| is_settled(world, site));
+        if is_settled && was_settled {
+            return;
+        }
+        was_settled = is_settled;
+        assert!(world.now < deadline, "the cluster does not settle");
+    }
+}
+
+fn is_settled(world: &World, site: &Site) -> bool {
+    let records = || world.state().tasks_on(worker_id(site.host.site));
+    let is_task_settled = |record: &Task| {
+        let Some(actual) = site.tasks.get(&record.id) else { return world.state().secret_error(record).is_some() };
+        let Some(reported) = record.current_status().and_then(|status| status.deployment.as_ref()) else {
+            return false;
+        };
+        let is_in_progress = |change: &Change| match change.phase {
+            Phase::Staged => !record.is_staged(),
+            Phase::Downloading | Phase::Preparing | Phase::Switching => true,
+            _ => false,
+        };
+        let is_young = actual.process.as_ref().is_some_and(|process| {
+            process.behavior == Behavior::Works && site.host.now < process.started_at + MIN_READY_TIME_MS
+        });
+        !is_young && !reported.change.iter().chain(&reported.secrets_change).any(is_in_progress)
+    };
+    site.host.downloads.is_empty() && site.tasks.len() <= records().count() && records().all(is_task_settled)
+}
+
+/// Whether a version renders and runs on a site, given the right secret values.
+fn works(world: &World, host: &Host, version: u32) -> bool {
+    let contents = world.app.contents(version);
+    contents.behavior(host.site) == Behavior::Works && host.render(contents).is_ok()
+}
+
+fn newest_working_version(world: &World, host: &Host) -> u32 {
+    (1..=world.app.newest_version()).rfind(|version| works(world, host, *version)).unwrap()
+}
+
+/// The tasks that are both in the state and on their sites.
+fn placed_tasks(world: &World) -> impl Iterator<Item = Placed<'_>> {
+    world.sites.iter().flat_map(move |site| {
+        world.state().tasks_on(worker_id(site.host.site)).filter_map(move |record| {
+            let instance = world.state().instance(&record.instance)?;
+            Some(Placed { world, instance, record, host: &site.host, actual: site.tasks.get(&record.id)? })
+        })
+    })
+}
+
+impl Placed<'_> {
+    fn is_working(&self) -> bool {
+        self.actual.process.as_ref().is_some_and(|process| process.is_working(self.host.now))
+    }
+
+    fn site_label(&self) -> Option<&str> {
+        self.host.labels.get(SITE_LABEL).flatten()
+    }
+
+    fn newest_value(&self, name: &str) -> Option<u64> {
+        self.world.app.newest_value(name, self.site_label())
+    }
+
+    /// The secrets for which there is a newer value than the task's process has.
+    fn outdated_secrets(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.actual.process.iter().flat_map(|process| &process.spec.secrets);
+        let outdated = secrets.filter(|(name, version)| self.newest_value(name).is_some_and(|it| it != **version));
+        outdated.map(|(name, _)| name.as_str())
+    }
+}
+
+impl std::fmt::Display for Placed<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} on site {}", self.instance.name, self.host.site)
+    }
+}

@@ -1,0 +1,200 @@
+//! A simulated worker: its machine, its downloads and its tasks.
+
+use super::START_UNIX_MS;
+use super::app::{App, Contents, PRINTER_LABEL};
+use super::random::Random;
+use super::task::Task;
+use crate::tasks::guard::Lease;
+use crate::tasks::machine::Action;
+use crate::tasks::{STOP_GRACE_PERIOD, clock};
+use longshore_wire::deployment::Deployment;
+use longshore_wire::heartbeat::LeaseGrant;
+use longshore_wire::task::NodeState;
+use longshore_wire::worker::Report;
+use longshore_wire::{Digest, Labels, TaskId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The time that a download takes on a thin line. It exceeds the deadline of every rollout.
+const SLOW_DOWNLOAD_MS: u64 = 22_000;
+
+/// What a proxy sends to its worker.
+#[derive(Debug)]
+pub(super) enum Message {
+    Labels(Arc<Labels>),
+    /// A deployment, and the versions of the secret values that accompany it.
+    Deploy(Box<Deployment>, Vec<u64>),
+    Stop(TaskId),
+    Fetch(Digest),
+    DropArchives(Vec<Digest>),
+}
+
+/// The machine of a site, as its tasks see it.
+pub(super) struct Host {
+    /// The site's number.
+    pub(super) site: usize,
+    /// The boot clock, which restarts at each reboot.
+    pub(super) now: u64,
+    pub(super) unix_ms: u64,
+    /// Since when the worker has had no session, by the boot clock.
+    pub(super) offline_since: Option<u64>,
+    /// The labels that the worker has received.
+    pub(super) labels: Arc<Labels>,
+    pub(super) archives: BTreeSet<Digest>,
+    /// The bytes received of each archive that is being downloaded. One byte arrives per millisecond online.
+    pub(super) downloads: BTreeMap<Digest, u64>,
+    /// The size of every archive on this site's line, and thus the duration of a download.
+    pub(super) archive_size: u64,
+    /// The duration of a preparation.
+    pub(super) prepare_ms: u64,
+    /// The time that a process takes to exit after SIGTERM.
+    pub(super) stop_ms: u64,
+}
+
+/// A worker with its tasks.
+pub(super) struct Site {
+    pub(super) host: Host,
+    pub(super) tasks: BTreeMap<TaskId, Task>,
+}
+
+impl Host {
+    /// Renders the template of a version, if it has one.
+    pub(super) fn render(&self, contents: &Contents) -> Result<Option<String>, String> {
+        if !contents.needs_printer {
+            return Ok(None);
+        }
+        match self.labels.get(PRINTER_LABEL).flatten() {
+            Some(printer) => Ok(Some(printer.to_owned())),
+            None => Err(format!("the label '{PRINTER_LABEL}' is not set")),
+        }
+    }
+}
+
+impl Site {
+    /// Returns a connected site without tasks. Its line and its machine may be slow.
+    pub(super) fn new(site: usize, random: &mut Random) -> Self {
+        let host = Host {
+            site,
+            now: 0,
+            unix_ms: START_UNIX_MS,
+            offline_since: None,
+            labels: Arc::default(),
+            archives: BTreeSet::new(),
+            downloads: BTreeMap::new(),
+            archive_size: random.pick(&[50, 50, 1000, SLOW_DOWNLOAD_MS]),
+            prepare_ms: random.pick(&[1, 1, 3000]),
+            stop_ms: random.pick(&[1, 1, 2000, 60_000]),
+        };
+        Self { host, tasks: BTreeMap::new() }
+    }
+
+    pub(super) const fn is_online(&self) -> bool {
+        self.host.offline_since.is_none()
+    }
+
+    /// Advances the site's clocks and downloads to this time of the simulation.
+    pub(super) fn set_time(&mut self, now: u64) {
+        let elapsed = START_UNIX_MS + now - self.host.unix_ms;
+        self.host.unix_ms += elapsed;
+        self.host.now += elapsed;
+        for bytes in self.host.downloads.values_mut() {
+            *bytes += elapsed;
+        }
+    }
+
+    pub(super) fn receive(&mut self, message: Message) {
+        let now = self.host.now;
+        match message {
+            Message::Labels(labels) if labels == self.host.labels => {}
+            Message::Labels(labels) => {
+                self.host.labels = labels;
+                self.tasks.values_mut().for_each(Task::labels_changed);
+            }
+            Message::Deploy(deployment, values) => {
+                let id = deployment.spec.task.clone();
+                let task = self.tasks.entry(id).or_insert_with(|| Task::new((*deployment).clone()));
+                task.stored_values.extend(values);
+                task.deploy(*deployment, now);
+            }
+            Message::Stop(id) => {
+                if let Some(task) = self.tasks.get_mut(&id) {
+                    task.machine.stop(clock::millis(STOP_GRACE_PERIOD), now);
+                }
+            }
+            Message::Fetch(digest) if self.host.archives.contains(&digest) => {}
+            Message::Fetch(digest) => {
+                self.host.downloads.entry(digest).or_default();
+            }
+            Message::DropArchives(digests) => {
+                let specs = || self.tasks.values().flat_map(|task| task.machine.startable_specs());
+                self.host
+                    .archives
+                    .retain(|digest| !digests.contains(digest) || specs().any(|spec| spec.digest == *digest));
+            }
+        }
+    }
+
+    pub(super) fn grant_leases(&mut self, grants: Vec<LeaseGrant>) {
+        for (id, revision, length) in grants {
+            if let Some(task) = self.tasks.get_mut(&id) {
+                task.machine.grant_lease(revision, Lease { requested_at: self.host.now, length });
+            }
+        }
+    }
+
+    pub(super) fn needs_leases(&self) -> bool {
+        self.tasks.values().any(|task| task.machine.needs_lease())
+    }
+
+    /// Advances the downloads and the tasks. Returns the delay until this must be called again.
+    pub(super) fn supervise(&mut self, app: &App) -> Option<u64> {
+        let host = &mut self.host;
+        for (digest, _) in host.downloads.extract_if(.., |_, bytes| *bytes >= host.archive_size) {
+            host.archives.insert(digest);
+        }
+        self.tasks.retain(|_, task| task.advance(host, app) != Some(Action::Remove));
+        let download_ends = host.downloads.values().map(|bytes| host.archive_size - bytes);
+        let deadlines = self.tasks.values().filter_map(|task| task.deadline(host.now));
+        deadlines.map(|deadline| deadline.saturating_sub(host.now).max(1)).chain(download_ends).min()
+    }
+
+    pub(super) fn report(&self) -> Report {
+        Report {
+            state: NodeState::Ready,
+            tasks: self.tasks.values().map(|task| task.machine.status(self.host.now)).collect(),
+            archives: self.host.archives.iter().copied().collect(),
+        }
+    }
+
+    /// Ends the session. Downloads start again from the beginning.
+    pub(super) fn disconnect(&mut self) {
+        self.host.offline_since.get_or_insert(self.host.now);
+        self.host.downloads.clear();
+    }
+
+    pub(super) fn lose_archive(&mut self, digest: Digest) {
+        self.host.archives.remove(&digest);
+    }
+
+    /// Restarts the worker process, whose tasks keep running.
+    pub(super) fn restart_worker(&mut self) {
+        self.host.offline_since = Some(self.host.now);
+        for task in self.tasks.values_mut() {
+            task.reload(self.host.now);
+        }
+    }
+
+    /// Cuts the power, and boots again.
+    pub(super) fn reboot(&mut self) {
+        self.host.now = 0;
+        for task in self.tasks.values_mut() {
+            task.process = None;
+        }
+        self.restart_worker();
+    }
+
+    /// The site's task of an instance.
+    pub(super) fn task(&self, instance: &str) -> Option<&Task> {
+        self.tasks.values().find(|task| task.machine.spec().instance == instance)
+    }
+}

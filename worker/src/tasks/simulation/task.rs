@@ -1,0 +1,274 @@
+//! A task on a simulated worker: the real state machine, driven as the supervisor drives it, and a simulated process.
+
+use super::app::{App, Behavior};
+use super::site::Host;
+use crate::tasks::guard::{DesiredState, RunOutcome, StopCause};
+use crate::tasks::machine::{Action, Environment, SocketActivity, StoredTask, TaskMachine};
+use longshore_archive::window;
+use longshore_wire::deployment::{Deployment, MIN_READY_TIME_MS};
+use longshore_wire::task::TaskSpec;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The time from the start of a process until it is ready, or crashes at its start.
+const STARTUP_MS: u64 = 200;
+/// The lifetime of a process that crashes when it is ready. It is too short to count as working.
+const CRASH_AFTER_MS: u64 = MIN_READY_TIME_MS / 2;
+/// The interval at which a download's progress is read. The supervisor reads it more often, but reports no more.
+const DOWNLOAD_POLL_INTERVAL_MS: u64 = longshore_wire::deployment::PROGRESS_INTERVAL_MS;
+
+/// A task and the resources that the supervisor holds for it. Times are those of the worker's boot clock.
+pub(super) struct Task {
+    pub(super) machine: TaskMachine,
+    pub(super) process: Option<Process>,
+    /// The versions of the secret values on the worker's disk.
+    pub(super) stored_values: BTreeSet<u64>,
+    /// The last version whose process has worked for longer than a trial takes.
+    pub(super) proven_version: Option<u32>,
+    /// What has happened to the process since the invariants were last checked.
+    pub(super) transitions: VecDeque<Transition>,
+    /// The latest [`Deployment::restart_revision`].
+    restart_revision: u64,
+    /// The preparations in progress by id, each with the time at which it ends and its result.
+    jobs: BTreeMap<u64, (u64, Result<(), String>)>,
+    /// Whether the process has yet to be compared with the worker's labels.
+    has_label_change: bool,
+}
+
+/// A running process and its guard.
+pub(super) struct Process {
+    /// The specification that the process was started with.
+    pub(super) spec: TaskSpec,
+    pub(super) behavior: Behavior,
+    pub(super) started_at: u64,
+    /// The process's rendered template.
+    rendered: Option<String>,
+    /// What the worker has last requested of the guard.
+    desired: DesiredState,
+    /// When the process exits, once it has been signaled.
+    exits_at: Option<u64>,
+    /// Set if the guard has signaled the process on its own initiative.
+    cause: Option<StopCause>,
+}
+
+/// A change of a task's process that an invariant must examine.
+#[derive(Debug)]
+pub(super) enum Transition {
+    /// A process has started with these secret versions.
+    Started(BTreeMap<String, u64>),
+    /// The worker has begun to replace a working process of its own accord. The result says whether the successor could
+    /// start at that moment.
+    Replacing(Result<(), String>),
+    /// The guard has signaled the process, because its lease has expired.
+    LeaseExpired,
+}
+
+impl Process {
+    /// Whether the process is ready, and keeps running.
+    pub(super) fn is_working(&self, now: u64) -> bool {
+        self.behavior == Behavior::Works && self.is_ready(now) && self.exits_at.is_none() && self.desired.stop.is_none()
+    }
+
+    fn is_ready(&self, now: u64) -> bool {
+        matches!(self.behavior, Behavior::Works | Behavior::CrashesWhenReady) && now >= self.started_at + STARTUP_MS
+    }
+
+    /// Returns when the process exits, and its exit code.
+    fn exit(&self) -> Option<(u64, i32)> {
+        let crash = match self.behavior {
+            Behavior::CrashesAtStart => Some((self.started_at + STARTUP_MS, 1)),
+            Behavior::CrashesWhenReady => Some((self.started_at + CRASH_AFTER_MS, 1)),
+            Behavior::Works | Behavior::NeverReady => None,
+        };
+        crash.into_iter().chain(self.exits_at.map(|time| (time, 0))).min()
+    }
+}
+
+impl Task {
+    pub(super) fn new(deployment: Deployment) -> Self {
+        Self {
+            restart_revision: deployment.restart_revision,
+            machine: TaskMachine::deployed(deployment),
+            process: None,
+            stored_values: BTreeSet::new(),
+            proven_version: None,
+            transitions: VecDeque::new(),
+            jobs: BTreeMap::new(),
+            has_label_change: false,
+        }
+    }
+
+    pub(super) fn deploy(&mut self, deployment: Deployment, now: u64) {
+        let is_forced_restart = deployment.restart_revision > self.restart_revision;
+        self.restart_revision = deployment.restart_revision;
+        self.machine.deploy(deployment, now);
+        // The operator has asked for this stop, so it is not recorded as the worker's decision.
+        if is_forced_restart && let Some((process, run)) = self.process.as_mut().zip(self.machine.run()) {
+            process.desired.stop = run.desired_state().stop;
+        }
+    }
+
+    pub(super) fn labels_changed(&mut self) {
+        self.has_label_change = true;
+        self.machine.labels_changed();
+    }
+
+    /// Reloads the task from its stored form, as a restarted worker does. A process that has survived is adopted.
+    pub(super) fn reload(&mut self, now: u64) {
+        let stored = serde_json::to_vec(&StoredTask::from(self.machine.clone())).unwrap();
+        self.machine = serde_json::from_slice::<StoredTask>(&stored).unwrap().into();
+        self.jobs.clear();
+        self.has_label_change = self.process.is_some();
+        let Some(run) = self.machine.run_mut() else { return };
+        match &self.process {
+            Some(process) => run.record_guard_status(process.cause, now),
+            None => {
+                run.mark_guard_lost();
+                self.machine
+                    .finish_run(RunOutcome::Exited { code: None, cause: None, description: "lost".into() }, now);
+            }
+        }
+    }
+
+    /// Takes every step that is possible now. Returns [`Action::Remove`] if the task has ended.
+    pub(super) fn advance(&mut self, host: &Host, app: &App) -> Option<Action> {
+        let now = host.now;
+        self.observe(host);
+        self.reap_process(now);
+        for (id, (_, result)) in self.jobs.extract_if(.., |_, (ends_at, _)| *ends_at <= now) {
+            self.machine.finish_preparation(id, result, now);
+        }
+        self.handle_label_change(host, app);
+        if let Some(bytes) = self.machine.awaited_archive().and_then(|digest| host.downloads.get(&digest)) {
+            self.machine.record_download(*bytes, host.archive_size, now);
+        }
+        let ready = self.process.as_ref().is_some_and(|process| process.is_ready(now));
+        let activity = SocketActivity { ready, drained: true, ..SocketActivity::default() };
+        let mut action = self.machine.tick(activity.clone(), now);
+        // A failed start can cause a local rollback, after which the task starts again at once.
+        while action == Some(Action::Start) {
+            self.start(host, app);
+            self.observe(host);
+            action = self.machine.tick(SocketActivity::default(), now);
+        }
+        // The process has no requests to drain, so a stop that this tick has decided takes effect with the next.
+        if self.machine.run().is_some_and(|run| run.desired_state().stop.is_some()) {
+            self.machine.tick(activity, now);
+        }
+        self.update_jobs(host, app);
+        self.update_guard(host, app);
+        let needed = self.machine.specs_with_secrets();
+        self.stored_values
+            .retain(|stored| needed.iter().any(|spec| spec.secrets.values().any(|version| version == stored)));
+        action
+    }
+
+    /// Returns when [`Task::advance`] must next be called.
+    pub(super) fn deadline(&self, now: u64) -> Option<u64> {
+        let earliest = if self.machine.awaited_archive().is_some() { now + DOWNLOAD_POLL_INTERVAL_MS } else { now };
+        let machine = self.machine.deadline(now).map(|deadline| deadline.max(earliest));
+        let job = self.jobs.values().map(|(ends_at, _)| *ends_at).min();
+        let process = self.process.as_ref().and_then(|process| {
+            let ready_at = Some(process.started_at + STARTUP_MS);
+            let signal_at = process.desired.deadlines().map(|deadlines| deadlines.term);
+            let pending = [ready_at, signal_at].into_iter().flatten().filter(|time| *time > now);
+            pending.chain(process.exit().map(|(time, _)| time)).min()
+        });
+        [machine, job, process].into_iter().flatten().min()
+    }
+
+    fn observe(&mut self, host: &Host) {
+        let &Host { offline_since, unix_ms, .. } = host;
+        let window = self.machine.window().map(|window| window::state(window, unix_ms));
+        self.machine.observe(Environment { archives: &host.archives, offline_since, window, unix_ms });
+    }
+
+    /// Finishes the run if its process has exited.
+    fn reap_process(&mut self, now: u64) {
+        let Some(process) = &self.process else { return };
+        if process.is_working(now) && now > process.started_at + 2 * MIN_READY_TIME_MS {
+            self.proven_version = Some(process.spec.version);
+        }
+        if let Some((_, code)) = process.exit().filter(|(time, _)| *time <= now) {
+            let description = format!("exited with code {code}");
+            self.machine.finish_run(RunOutcome::Exited { code: Some(code), cause: process.cause, description }, now);
+            self.process = None;
+        }
+    }
+
+    /// Restarts the process if its template renders differently with the worker's new labels.
+    fn handle_label_change(&mut self, host: &Host, app: &App) {
+        if !self.has_label_change || self.machine.defers_label_change() {
+            return;
+        }
+        self.has_label_change = false;
+        let Some(process) = &self.process else { return self.machine.retry_now() };
+        let Some(spec) = self.machine.spec_to_render_again() else { return };
+        if host.render(app.contents(spec.version)).is_ok_and(|rendered| rendered != process.rendered) {
+            self.machine.restart_for_labels(host.now);
+        }
+    }
+
+    /// Checks everything that a process needs to start, and returns its rendered template.
+    fn prepare(&self, spec: &TaskSpec, host: &Host, app: &App) -> Result<Option<String>, String> {
+        if !host.archives.contains(&spec.digest) {
+            return Err(format!("the archive of version {} is missing", spec.version));
+        }
+        if let Some((name, _)) = spec.secrets.iter().find(|(_, version)| !self.stored_values.contains(version)) {
+            return Err(format!("the secret '{name}' is missing"));
+        }
+        host.render(app.contents(spec.version))
+    }
+
+    fn start(&mut self, host: &Host, app: &App) {
+        let now = host.now;
+        let desired = self.machine.start_run(now).desired_state();
+        let spec = self.machine.spec().clone();
+        let rendered = match self.prepare(&spec, host, app) {
+            Ok(rendered) => rendered,
+            Err(reason) => return self.machine.finish_run(RunOutcome::NotStarted { reason, permanent: false }, now),
+        };
+        let behavior = if app.has_wrong_value(&spec.secrets) {
+            Behavior::CrashesAtStart
+        } else {
+            app.contents(spec.version).behavior(host.site)
+        };
+        self.machine.run_mut().unwrap().record_guard_status(None, now);
+        self.transitions.push_back(Transition::Started(spec.secrets.clone()));
+        self.process =
+            Some(Process { spec, behavior, started_at: now, rendered, desired, exits_at: None, cause: None });
+    }
+
+    /// Starts the preparations that the machine asks for, and cancels all others. A job reads its inputs at its start.
+    fn update_jobs(&mut self, host: &Host, app: &App) {
+        let mut previous = std::mem::take(&mut self.jobs);
+        for job in self.machine.prepare_jobs() {
+            let start = || (host.now + host.prepare_ms, self.prepare(job.spec, host, app).map(drop));
+            let job_state = previous.remove(&job.id).unwrap_or_else(start);
+            self.jobs.insert(job.id, job_state);
+        }
+    }
+
+    /// Passes the desired state to the guard, which signals the process when a deadline has passed.
+    fn update_guard(&mut self, host: &Host, app: &App) {
+        let now = host.now;
+        let Some((process, run)) = self.process.as_ref().zip(self.machine.run()) else { return };
+        let mut desired = run.desired_state();
+        // A guard retains its lease when a restarted worker has none.
+        desired.lease = desired.lease.max(process.desired.lease);
+        if process.is_working(now) && desired.stop.is_some() && !self.machine.is_finished() {
+            let successor = self.prepare(self.machine.spec(), host, app);
+            self.transitions.push_back(Transition::Replacing(successor.map(drop)));
+        }
+        let Some((process, run)) = self.process.as_mut().zip(self.machine.run_mut()) else { return };
+        process.desired = desired;
+        let Some(deadlines) = desired.deadlines().filter(|deadlines| deadlines.term <= now) else { return };
+        if process.exits_at.is_none() {
+            process.exits_at = Some(deadlines.kill.min(now + host.stop_ms));
+            if desired.stop.is_none() {
+                process.cause = Some(StopCause::Lease);
+                run.record_guard_status(process.cause, now);
+                self.transitions.push_back(Transition::LeaseExpired);
+            }
+        }
+    }
+}

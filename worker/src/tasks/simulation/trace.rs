@@ -1,0 +1,68 @@
+//! Describes the steps of a run, for the developer who investigates a failed seed.
+
+use super::site::Message;
+use super::world::World;
+use longshore_state::{Outcome, Rollout, State};
+use longshore_wire::deployment::Deployment;
+use longshore_wire::task::TaskStatus;
+use std::fmt;
+
+/// Prints a rejection, or the rollouts that a command has changed.
+pub(super) fn print_changes(world: &World, before: &State, outcome: &Outcome) {
+    if let Err(failure) = outcome {
+        world.trace(format_args!("  rejected: {failure}"));
+    }
+    for instance in world.state().instances() {
+        let Some(earlier) = before.instance(&instance.name) else { continue };
+        let name = &instance.name;
+        if let Some(rollout) = instance.rollout.as_ref().filter(|_| earlier.rollout != instance.rollout) {
+            let (spec, version) = (rollout.spec(), rollout.to);
+            world.trace(format_args!("  {name}: to specification {spec}, version {version}: {}", describe(rollout)));
+        }
+        if let Some(last) =
+            instance.secret_rollout.as_ref().filter(|_| earlier.secret_rollout != instance.secret_rollout)
+        {
+            world.trace(format_args!("  {name}: {:?} of secrets: {}", last.kind, describe(&last.rollout)));
+        }
+    }
+}
+
+/// Prints the statuses of a site's tasks that differ from `before`.
+pub(super) fn print_statuses(world: &World, site: usize, before: &[TaskStatus], after: &[TaskStatus]) {
+    for status in after.iter().filter(|status| !before.contains(status)) {
+        let TaskStatus { task, revision, state, restarts, .. } = status;
+        let Some(deployment) = &status.deployment else { continue };
+        let changes = [&deployment.change, &deployment.secrets_change].map(|change| Some(change.as_ref()?.phase));
+        world.trace(format_args!(
+            "site {site}: {task}@{revision} {state} v{} good {:?} {:?} restarts {restarts} {changes:?} {}",
+            deployment.version,
+            deployment.last_good_version,
+            deployment.secrets,
+            status.message.as_ref().map(ToString::to_string).unwrap_or_default(),
+        ));
+    }
+}
+
+fn describe(rollout: &Rollout) -> String {
+    let Rollout { state, wave, succeeded, failures, excused, reason, .. } = rollout;
+    let held = if rollout.is_held() { ", held" } else { "" };
+    let rollback = if rollout.is_rollback() { ", rollback" } else { "" };
+    let reason = reason.as_deref().unwrap_or_default();
+    format!("{state:?}{held}{rollback}, wave {wave}, {succeeded} good, {failures} failed, {excused} excused {reason}")
+}
+
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Deploy(deployment, _) => {
+                let Deployment { spec, attempt, restart_revision, secrets, hold, window, trial } = &**deployment;
+                write!(f, "{}@{} v{} {:?} {secrets:?} ", spec.task, spec.revision, spec.version, spec.args)?;
+                write!(f, "attempt {attempt} restart {restart_revision} {hold:?}")?;
+                write!(f, "{}", if window.is_some() { ", window" } else { "" })?;
+                write!(f, "{}", if trial.is_some() { ", trial" } else { "" })
+            }
+            Self::Fetch(digest) => write!(f, "a request to download version {}", digest.0[0]),
+            other => write!(f, "{other:?}"),
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! The event loop that joins the cluster, the proxies and the sites. Every message takes a random time.
+
+use super::agenda::{Agenda, Event};
+use super::app::App;
+use super::cluster::{Cluster, EPOCH, set_connected, worker_id};
+use super::invariants::{self, Memory};
+use super::random::Random;
+use super::site::{Message, Site};
+use super::trace;
+use longshore_state::reconcile::{Reconciliation, Step, StepKey};
+use longshore_state::{Command, Outcome, Rollout, RolloutState, State};
+use longshore_wire::level::CURRENT;
+use longshore_wire::task::{NodeState, TaskStatus};
+use longshore_wire::worker::Report;
+use std::fmt;
+
+/// The longest delay of a message or a wakeup.
+const MAX_DELAY_MS: u64 = 400;
+/// How often the leader evaluates its deadlines while one may be running.
+const LEADER_INTERVAL_MS: u64 = 3500;
+/// How often a worker renews its leases.
+const HEARTBEAT_INTERVAL_MS: u64 = 10_000;
+/// The longest time that a proxy takes to notice that its worker is gone.
+const MAX_DETECTION_MS: u64 = 20_000;
+
+/// A cluster, its sites, and everything that is in flight between them.
+pub(super) struct World {
+    /// Milliseconds since the start of the simulation.
+    pub(super) now: u64,
+    pub(super) random: Random,
+    pub(super) app: App,
+    pub(super) cluster: Cluster,
+    pub(super) sites: Vec<Site>,
+    pub(super) proxies: Vec<Proxy>,
+    pub(super) memory: Memory,
+    /// Whether every step is printed.
+    pub(super) is_traced: bool,
+    /// The statuses that were last printed for each site.
+    traced_statuses: Vec<Vec<TaskStatus>>,
+    agenda: Agenda,
+}
+
+/// What a site's proxy knows, and what it has sent.
+pub(super) struct Proxy {
+    /// The worker's last report.
+    pub(super) report: Report,
+    /// When the proxy notices, or has noticed, the end of the worker's latest lost session.
+    lost_at: u64,
+    /// When the worker's current or last session began.
+    pub(super) attached_at: u64,
+    in_flight: Vec<Message>,
+    /// The steps whose effect the last report may not show.
+    pending_steps: Vec<StepKey>,
+}
+
+impl World {
+    /// Returns a world with these connected sites, in which nothing is deployed.
+    pub(super) fn new(state: State, sites: Vec<Site>, random: Random) -> Self {
+        let proxy = |site: &Site| Proxy {
+            report: site.report(),
+            lost_at: 0,
+            attached_at: 0,
+            in_flight: Vec::new(),
+            pending_steps: Vec::new(),
+        };
+        Self {
+            now: 0,
+            random,
+            app: App::default(),
+            cluster: Cluster::new(state),
+            traced_statuses: vec![Vec::new(); sites.len()],
+            proxies: sites.iter().map(proxy).collect(),
+            sites,
+            memory: Memory::default(),
+            is_traced: false,
+            agenda: Agenda::default(),
+        }
+    }
+
+    pub(super) const fn state(&self) -> &State {
+        &self.cluster.state
+    }
+
+    pub(super) fn trace(&self, line: fmt::Arguments) {
+        if self.is_traced {
+            println!("{:8.3} {line}", self.now as f64 / 1000.0);
+        }
+    }
+
+    /// Executes the events of the next `duration` milliseconds, and checks the invariants after each.
+    pub(super) fn run_for(&mut self, duration: u64) {
+        let end = self.now + duration;
+        while let Some((time, event)) = self.agenda.pop_until(end) {
+            self.set_time(time);
+            match event {
+                Event::Leader => self.run_leader(),
+                Event::Proxy(site) => self.run_proxy(site),
+                Event::Commands(site) => self.deliver_commands(site),
+                Event::Supervisor(site) => self.run_supervisor(site),
+                Event::Report(site) => self.deliver_report(site),
+                Event::Heartbeat(site) => self.renew_leases(site),
+            }
+            invariants::check(self);
+        }
+        self.set_time(end);
+    }
+
+    /// Applies a command, and wakes the leader and the affected proxies.
+    pub(super) fn commit(&mut self, command: Command) -> Outcome {
+        let before = self.state().without_outcomes();
+        let outcome = self.cluster.apply(command, self.now);
+        if self.is_traced {
+            trace::print_changes(self, &before, &outcome);
+        }
+        let changed = self.state().changed_workers(&before);
+        for site in 0..self.sites.len() {
+            if changed.as_ref().is_none_or(|changed| changed.contains(&worker_id(site))) {
+                self.wake(Event::Proxy(site));
+            }
+        }
+        self.wake(Event::Leader);
+        outcome
+    }
+
+    /// Ends a site's session. The commands in flight are lost.
+    pub(super) fn disconnect(&mut self, site: usize) {
+        if !self.sites[site].is_online() {
+            return;
+        }
+        self.sites[site].disconnect();
+        let proxy = &mut self.proxies[site];
+        proxy.in_flight.clear();
+        proxy.lost_at = self.now + self.random.below(MAX_DETECTION_MS);
+        self.wake(Event::Proxy(site));
+        self.wake(Event::Supervisor(site));
+    }
+
+    /// Gives a site a session, unless it has one.
+    pub(super) fn connect(&mut self, site: usize) {
+        if self.sites[site].host.offline_since.take().is_some() {
+            self.proxies[site].attached_at = self.now;
+            self.run_supervisor(site);
+            self.deliver_report(site);
+            self.wake(Event::Proxy(site));
+        }
+    }
+
+    /// Schedules an event after a short random delay.
+    pub(super) fn wake(&mut self, event: Event) {
+        self.agenda.schedule(event, self.now + 1 + self.random.below(MAX_DELAY_MS));
+    }
+
+    /// Whether a rollout is making progress, or waiting for a window.
+    pub(super) fn is_rolling_out(&self) -> bool {
+        let is_in_progress = |rollout: &Rollout| rollout.state == RolloutState::Running && !rollout.is_held();
+        self.state().instances().any(|instance| {
+            instance.rollout.as_ref().is_some_and(is_in_progress)
+                || instance.secret_rollout.as_ref().is_some_and(|secrets| is_in_progress(&secrets.rollout))
+        })
+    }
+
+    fn set_time(&mut self, now: u64) {
+        self.now = now;
+        for site in &mut self.sites {
+            site.set_time(now);
+        }
+    }
+
+    fn run_leader(&mut self) {
+        for command in self.cluster.due_commands(self.now) {
+            self.trace(format_args!("leader: {command:?}"));
+            // An earlier command of the same round may have made this one obsolete.
+            let _ = self.commit(command);
+        }
+        if self.is_rolling_out() || self.state().workers().any(|worker| worker.closing.is_some()) {
+            self.agenda.schedule(Event::Leader, self.now + LEADER_INTERVAL_MS);
+        }
+    }
+
+    /// Proposes what has changed on a site, and sends it the commands that it lacks.
+    fn run_proxy(&mut self, site: usize) {
+        let worker = worker_id(site);
+        let is_online = self.sites[site].is_online();
+        let lost_at = self.proxies[site].lost_at;
+        if !is_online && self.now < lost_at {
+            return self.agenda.schedule(Event::Proxy(site), lost_at);
+        }
+        let state = if is_online { NodeState::Ready } else { NodeState::NotConnected };
+        if self.state().node(worker).unwrap().state != state {
+            self.trace(format_args!("proxy {site}: {state}"));
+            self.commit(set_connected(site, state, self.now)).unwrap();
+            // The report is a separate proposal, so the leader may act in between.
+            return;
+        }
+        if !is_online {
+            return;
+        }
+        let Proxy { report, pending_steps, .. } = &self.proxies[site];
+        let ended = if pending_steps.is_empty() { self.state().ended_tasks(worker, &report.tasks) } else { Vec::new() };
+        let proposal = self.state().report_command(worker, EPOCH, &report.tasks, ended);
+        // The proposal and the commands race, so either may take effect first.
+        if proposal.is_none() || self.random.one_in(4) {
+            self.send_commands(site);
+        }
+        if let Some(command) = proposal {
+            self.commit(command).unwrap();
+            self.wake(Event::Proxy(site));
+        }
+    }
+
+    fn send_commands(&mut self, site: usize) {
+        let state = &self.cluster.state;
+        let node = state.node(worker_id(site)).unwrap();
+        let host = &self.sites[site].host;
+        let Proxy { report, in_flight, pending_steps, .. } = &mut self.proxies[site];
+        if node.set_labels != host.labels || in_flight.iter().any(|message| matches!(message, Message::Labels(_))) {
+            in_flight.push(Message::Labels(node.set_labels.clone()));
+        }
+        let reconciliation = Reconciliation::new(state, node.id, CURRENT, report).unwrap();
+        for step in reconciliation.steps(|task| pending_steps.contains(&StepKey::Stop(task.clone()))) {
+            let key = step.key();
+            let message = match step {
+                _ if pending_steps.contains(&key) => continue,
+                Step::Push(digest) if host.downloads.contains_key(&digest) => continue,
+                Step::Push(digest) => Message::Fetch(digest),
+                Step::Deploy(deployment) => {
+                    let values = state.deployment_secrets(&deployment, node.id, &node.credential).unwrap();
+                    Message::Deploy(deployment, values.iter().map(|(_, value)| value.version).collect())
+                }
+                Step::Stop(task, _) => Message::Stop(task),
+                Step::DropArchives(digests) => Message::DropArchives(digests),
+                Step::Start(_) | Step::SetState(_) => panic!("unexpected step for a current worker: {step:?}"),
+            };
+            invariants::erased_value_is_not_sent(&message, &self.app);
+            pending_steps.push(key);
+            in_flight.push(message);
+        }
+        if !in_flight.is_empty() {
+            self.wake(Event::Commands(site));
+        }
+    }
+
+    fn deliver_commands(&mut self, site: usize) {
+        for message in std::mem::take(&mut self.proxies[site].in_flight) {
+            self.trace(format_args!("site {site} receives {message}"));
+            self.sites[site].receive(message);
+        }
+        self.run_supervisor(site);
+    }
+
+    pub(super) fn run_supervisor(&mut self, site: usize) {
+        if let Some(delay) = self.sites[site].supervise(&self.app) {
+            self.agenda.schedule(Event::Supervisor(site), self.now + delay);
+        }
+        if self.is_traced {
+            let statuses = self.sites[site].report().tasks;
+            trace::print_statuses(self, site, &self.traced_statuses[site], &statuses);
+            self.traced_statuses[site] = statuses;
+        }
+        if self.sites[site].is_online() {
+            self.wake(Event::Report(site));
+        }
+    }
+
+    fn deliver_report(&mut self, site: usize) {
+        if !self.sites[site].is_online() {
+            return;
+        }
+        let report = self.sites[site].report();
+        let proxy = &mut self.proxies[site];
+        let acknowledges_steps = proxy.in_flight.is_empty() && !proxy.pending_steps.is_empty();
+        if acknowledges_steps {
+            proxy.pending_steps.clear();
+        }
+        if acknowledges_steps || proxy.report != report || proxy.attached_at == self.now {
+            proxy.report = report;
+            self.wake(Event::Proxy(site));
+            if self.sites[site].needs_leases() {
+                self.wake(Event::Heartbeat(site));
+            }
+        }
+    }
+
+    fn renew_leases(&mut self, site: usize) {
+        if self.sites[site].is_online() && self.sites[site].needs_leases() {
+            let grants = self.cluster.state.lease_grants(worker_id(site), &self.proxies[site].report.tasks);
+            self.sites[site].grant_leases(grants);
+            self.run_supervisor(site);
+            self.agenda.schedule(Event::Heartbeat(site), self.now + HEARTBEAT_INTERVAL_MS);
+        }
+    }
+}
