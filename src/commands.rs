@@ -6,6 +6,7 @@ mod cluster;
 mod credential;
 mod dashboard;
 pub(crate) mod events;
+mod failures;
 mod file;
 mod fleet;
 pub(crate) mod flow;

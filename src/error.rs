@@ -1,9 +1,6 @@
 //! Command errors: a one-sentence message on standard error, and an exit code that scripts can rely on.
 
 mod certificate;
-mod failures;
-
-pub(crate) use failures::Failures;
 
 use longshore_api::{self as api, ConnectErrorKind, ErrorKind};
 use longshore_wire::{Code, Failure, Outcome};
@@ -180,6 +177,9 @@ pub(crate) fn explain(error: &api::Error) -> String {
         }
         ErrorKind::Connect => format!("{error}; {hint}"),
         ErrorKind::Timeout => error.clone().with_message(format!("{} (see --timeout)", error.message())).to_string(),
+        ErrorKind::Api if crate::legacy::is_unknown_field(error) => {
+            format!("{error}; the control node may run an older release, which lacks this option")
+        }
         _ => error.to_string(),
     }
 }

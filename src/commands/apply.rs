@@ -16,12 +16,13 @@ pub(crate) use apps::Apps;
 pub(crate) use file::ApplyFile;
 
 use super::Remote;
+use super::failures::Failures;
 use super::flow::follow::follow;
 use super::flow::{progress, wait, warn, warnings};
 use crate::args::Globals;
 use crate::args::apply::Apply;
 use crate::args::rollout::RolloutOptions;
-use crate::error::{CliError, Exit, Failures};
+use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::instances::{self, Instance, InstanceState, Rollout};
 use longshore_api::topics::{self, Retention};

@@ -98,7 +98,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ("src", "main local commands run client running args output logging legacy error"),
     (
         "crates/state/src",
-        "lib proposals snapshot placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",
+        "lib proposals snapshot reconcile plan placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",
     ),
     (
         "transport/src",

@@ -109,7 +109,7 @@ responses! {
         pub away: usize,
         /// The number of failed tasks.
         pub failures: usize,
-        /// A description of the last failure.
+        /// A description of the last failure. While the rollout is held: why its canaries no longer work, if they do not.
         pub reason: Option<String>,
         /// Why the rollout is not making progress.
         pub waits: Option<String>,

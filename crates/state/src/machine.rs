@@ -9,14 +9,13 @@ mod key_rotation;
 mod kv;
 mod level;
 mod membership;
-mod plan;
+
 mod platform;
 mod reports;
 mod restore;
 mod site;
 mod topics;
 
-pub use plan::{InstancePlan, SecretPlan};
 pub use restore::Counts;
 
 use crate::command::{Command, Proposal};

@@ -139,22 +139,15 @@ fn report_result(instance: &Instance, rollout: &Rollout) -> Result<(), CliError>
     }
     output::message(&line);
     if rollout.state == RolloutState::Held
-        && let Some(canary) = find_failing_canary(instance, rollout)
+        && let Some(problem) = &rollout.reason
     {
         let advice = format!("`longshore flow rollback {name}` undoes the change");
-        return Err(CliError::new(Exit::Failed, format!("{name}: a canary has failed: {canary}; {advice}")));
+        return Err(CliError::new(Exit::Failed, format!("{name}: {}; {advice}", display_text(problem))));
     }
     if rollout.state.is_in_progress() {
         output::message(&progress::describe_next_step(instance, rollout));
     }
     Ok(())
-}
-
-/// Describes a canary that has begun to fail after its wave, unless the rollout tolerates that failure.
-fn find_failing_canary(instance: &Instance, rollout: &Rollout) -> Option<String> {
-    let canaries = instance.tasks.iter().filter(|task| runs_target(task, rollout));
-    let failing: Vec<&Task> = canaries.filter(|task| wait::has_failed(task)).collect();
-    (failing.len() > rollout.failures + rollout.excused).then(|| wait::describe_task(failing[0]))
 }
 
 /// Says what the operator can do after a rollout has failed.

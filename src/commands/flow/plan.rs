@@ -60,8 +60,7 @@ pub(super) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<
     let Some(rollout) = progress::spec_rollout(planned).filter(|rollout| rollout.state.is_in_progress()) else {
         return Vec::new();
     };
-    if planned.plan.as_ref().is_some_and(|plan| plan.restart.is_empty() && plan.end.is_empty() && plan.start.is_empty())
-    {
+    if planned.plan.as_ref().is_some_and(|plan| plan.restart.is_empty()) {
         return Vec::new();
     }
     let canary = rollout.canary.as_ref().map(|canary| {

@@ -141,7 +141,7 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     }
     if failures != 0 {
         text += &format!(", {failures} failed ({})", display_text(&rollout.reason));
-    } else if state == RolloutState::Failed && rollout.reason.is_some() {
+    } else if matches!(state, RolloutState::Failed | RolloutState::Held) && rollout.reason.is_some() {
         text += &format!(" ({})", display_text(&rollout.reason));
     }
     text
@@ -167,6 +167,9 @@ pub(super) fn describe_downloads(instance: &Instance) -> Option<String> {
 pub(in crate::commands) fn describe_next_step(instance: &Instance, rollout: &Rollout) -> String {
     let name = display_text(&instance.instance);
     let undo = format!("`longshore flow rollback {name}` undoes it");
+    if rollout.state == RolloutState::Held && rollout.reason.is_some() {
+        return format!("{undo}, and `longshore flow promote {name} --force` continues the rollout anyway");
+    }
     if rollout.state == RolloutState::Held {
         return format!("`longshore flow promote {name}` continues the rollout, and {undo}");
     }

@@ -3,9 +3,9 @@
 use super::{format_label, parse_target, read_value};
 use crate::args::secret::{Put, Remove};
 use crate::commands::Remote;
+use crate::commands::failures::Failures;
 use crate::commands::flow::follow::follow;
 use crate::commands::flow::{plan, warn, warnings};
-use crate::error::Failures;
 use crate::output::{self, format_count, format_names, sanitize};
 use longshore_api::instances::{self, Instance, InstancePlan, Rollout};
 use longshore_api::secrets::{self, Secret, SecretScope, SecretStored};

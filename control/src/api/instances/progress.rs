@@ -49,6 +49,9 @@ fn spec_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::R
         waiting_for_window: state.is_waiting_for_window(instance),
         ..describe(state, instance, rollout, has_target)
     };
+    if rollout.is_held() {
+        described.reason = state.canary_problem(instance, rollout);
+    }
     let connected = state.placed_tasks(instance).filter(|(_, node)| !node.is_disconnected());
     for change in connected.filter_map(|(task, _)| task.change()) {
         described.staged += usize::from(matches!(change.phase, Phase::Staged | Phase::Due));

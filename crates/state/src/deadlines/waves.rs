@@ -177,7 +177,14 @@ impl Deadlines {
             let verdict = self.judge_change(criteria, task, node, change);
             return verdict.unwrap_or_else(|| self.await_switch(criteria, task, node));
         }
-        if task.runs_desired_spec() && task.was_not_restarted_since(task.attempt()) && !is_restarting(task) {
+        // A process that a failed rollout has just made the worker return to must prove itself like any other.
+        let is_unproved =
+            task.deployment.as_ref().is_some_and(|record| record.follows_local_rollback && !record.was_behind);
+        if task.runs_desired_spec()
+            && task.was_not_restarted_since(task.attempt())
+            && !is_restarting(task)
+            && !is_unproved
+        {
             return Verdict::Succeeded;
         }
         self.judge_process(criteria, task, node)
@@ -217,10 +224,11 @@ impl Deadlines {
         Some(match change.phase {
             Phase::PrepareFailed | Phase::RolledBack => Verdict::Failed(task.recorded_change_failure()?),
             Phase::AfterRun => Verdict::Succeeded,
-            Phase::Staged | Phase::Due => Verdict::Skipped,
-            Phase::Downloading | Phase::Preparing if node.is_disconnected() => Verdict::Skipped,
+            Phase::Staged => Verdict::Skipped,
+            Phase::Downloading | Phase::Preparing | Phase::Due if node.is_disconnected() => Verdict::Skipped,
             Phase::Downloading => self.judge_download(criteria, task, change),
-            Phase::Preparing => Verdict::Undecided,
+            // A released task is due only until its worker learns that the instance was resumed.
+            Phase::Preparing | Phase::Due => Verdict::Undecided,
             Phase::Switching => return None,
         })
     }

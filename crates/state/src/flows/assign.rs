@@ -67,6 +67,9 @@ impl Flows {
                 _ => continue,
             };
             match change {
+                Move::Add if task.revision == new_revision && instance.moving_rollout().is_none() => {
+                    task.set_spec(&instance, instance.spec_for_new_task(node.id))
+                }
                 Move::Drop if !task.is_done() => task.assigned = false,
                 Move::CatchUp => {
                     if self.must_catch_up_secrets(&instance, &task, node) {

@@ -43,6 +43,9 @@ pub(crate) struct DeploymentRecord {
     /// Whether the task's previous change had failed. That excuses another failed change, but not a lost process.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) was_behind: bool,
+    /// Whether the worker had rolled back locally when this deployment was sent, so that its process is unproved.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) follows_local_rollback: bool,
     /// Whether the rollout has counted a failure of this task while it was staged.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failure_counted: bool,
@@ -307,6 +310,7 @@ impl Flows {
             }
             _ => None,
         };
+        let follows_local_rollback = task.phase() == Some(Phase::RolledBack);
         task.reissue(revision);
         task.set_spec(instance, to);
         let record = task.reissue(revision);
@@ -323,6 +327,7 @@ impl Flows {
         record.trial = trial;
         record.was_failing = false;
         record.was_behind = false;
+        record.follows_local_rollback = follows_local_rollback;
         record.failure_counted = false;
         record.catch_up = None;
         record

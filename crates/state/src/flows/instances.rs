@@ -83,6 +83,7 @@ impl Flows {
             window: spec.window.clone(),
             secret_rollout: None,
             withdrawn_secrets: BTreeSet::new(),
+            started_specs: BTreeMap::new(),
         };
         if self.level() >= TASK_CONFIG {
             let first = Specification { secrets: revision, ..instance.specification(version).into_owned() };

@@ -5,11 +5,11 @@ use crate::flows::options::{Distribution, RolloutDefaults, WhenLost};
 use crate::flows::rollout::{Rollout, VersionWarning};
 use crate::flows::schedules::TickClaims;
 use crate::flows::secrets::SecretRollout;
-use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::Window;
 use longshore_wire::lease::LeaseLength;
+use longshore_wire::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -137,4 +137,8 @@ pub struct Instance {
     /// The secret versions that a rollback has withdrawn. The instance's tasks get the values before them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) withdrawn_secrets: BTreeSet<u64>,
+    /// For each worker whose task has ended during the running rollout, the newer specification that it had started.
+    /// The next task there starts with it, because it may have migrated the data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) started_specs: BTreeMap<NodeId, u32>,
 }

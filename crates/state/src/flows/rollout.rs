@@ -80,6 +80,9 @@ pub struct Rollout {
     /// The number of tasks that were failing before the rollout and still are. They do not count as failures.
     #[serde(default, skip_serializing_if = "is_default")]
     pub excused: usize,
+    /// Whether the rollout only retries tasks that could not switch to the instance's specification.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_retry: bool,
     /// The task that `reason` is about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_task: Option<TaskId>,
@@ -201,6 +204,16 @@ impl Instance {
         self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
     }
 
+    /// The number of the specification with which a task starts on this worker.
+    pub(crate) fn spec_for_new_task(&self, worker: NodeId) -> u32 {
+        let is_usable = |number: &u32| self.specs.contains_key(number);
+        let started = self.started_specs.get(&worker).copied().filter(is_usable);
+        match self.running_rollout() {
+            Some(rollout) if !rollout.is_rollback => started.unwrap_or(self.spec()),
+            _ => self.spec(),
+        }
+    }
+
     /// Whether the next waves of this rollout wait for the instance's window. Canaries do not.
     pub(crate) fn uses_window(&self, rollout: &Rollout) -> bool {
         let is_past_canaries = matches!(rollout.canary_phase, None | Some(CanaryPhase::Promoted));
@@ -212,7 +225,7 @@ impl Instance {
         if !task.should_run() || task.spec() == self.spec() {
             return false;
         }
-        match self.unfinished_rollout() {
+        match self.unfinished_rollout().filter(|rollout| !rollout.is_retry || rollout.state == RolloutState::Running) {
             // The worker disconnected before it received its wave's specification, which may be faulty.
             // With a trial, the worker may have switched alone, and rolls back by itself if it must.
             _ if node.is_disconnected() => {
@@ -260,6 +273,19 @@ impl Flows {
             Some("no worker of the instance is connected")
         } else {
             None
+        }
+    }
+
+    /// Records the specification of a task that is ending, if the running rollout has moved it past the instance's.
+    pub(crate) fn record_started_spec(&mut self, name: &str, worker: NodeId) {
+        let (Some(instance), Some(task)) = (self.instance(name), self.task_at(name, worker)) else { return };
+        let Some(rollout) = instance.running_rollout().filter(|rollout| !rollout.is_rollback) else { return };
+        let started = task.running_spec();
+        let is_ahead = started > instance.spec() && task.attempt() >= rollout.first_revision;
+        if self.has_deployments() && task.status.is_some() && is_ahead {
+            self.modify_instance(name, |instance| {
+                instance.started_specs.insert(worker, started);
+            });
         }
     }
 

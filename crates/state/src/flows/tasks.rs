@@ -247,7 +247,7 @@ impl Flows {
         }
         // Rollouts skip stopped tasks, so this one may have an outdated specification.
         if task.stop.is_some() {
-            task.set_spec(instance, instance.spec());
+            task.set_spec(instance, instance.spec_for_new_task(task.node));
             task.deployment = None;
         }
         let revision = self.next_revision(ctx);
@@ -282,6 +282,7 @@ impl Flows {
         if !self.task_at(instance, node).is_some_and(|task| task.assigned && task.stop.is_some()) {
             return self.remove_task(instance, node);
         }
+        self.record_started_spec(instance, node);
         self.record_task_data(instance, node);
         self.modify_task(instance, node, |task| {
             task.stop = Some(StopState::Done);
@@ -326,6 +327,7 @@ impl Flows {
     }
 
     pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
+        self.record_started_spec(instance, node);
         self.record_task_data(instance, node);
         self.tasks.remove(&(instance.into(), node));
         self.tasks_by_node.remove(&(node, instance.into()));

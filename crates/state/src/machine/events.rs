@@ -12,7 +12,7 @@ use longshore_wire::level::TOPICS;
 
 impl State {
     /// Executes a command, and records its audit event and the events for the changes that it causes.
-    pub(super) fn execute_and_record(&mut self, ctx: ApplyContext, command: &Command) -> Outcome {
+    pub(crate) fn execute_and_record(&mut self, ctx: ApplyContext, command: &Command) -> Outcome {
         let (who, command) = match command {
             Command::Audited { who, command } => (Some(who), &**command),
             // These frequent commands change no node, task or rollout, so skip comparing the states.

@@ -9,6 +9,7 @@ use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome};
 use longshore_wire::deployment::Phase;
+use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -100,6 +101,30 @@ impl Flows {
         self.placed_tasks(instance).filter(move |(task, node)| is_canary(node) && is_tested(task)).map(|(task, _)| task)
     }
 
+    /// Why the canaries of a held rollout no longer show that its target works, if they do not.
+    pub fn canary_problem(&self, instance: &Instance, rollout: &Rollout) -> Option<String> {
+        let tested: Vec<&Task> = self.tested_canaries(instance, rollout).collect();
+        let others = self.placed_tasks(instance).map(|(task, _)| task).filter(|task| task.spec() == rollout.spec());
+        let describe = |task: &Task| {
+            let has_crashed =
+                |status: &TaskStatus| status.restarts > 0 && status.exit_code.is_some_and(|code| code != 0);
+            let problem = if task.is_failing() {
+                "is failing"
+            } else if task.failed_run().is_some() {
+                "has failed in its last run"
+            } else if task.status.as_ref().is_some_and(has_crashed)
+                && !task.was_not_restarted_since(rollout.first_revision)
+            {
+                "has crashed since its wave"
+            } else {
+                return None;
+            };
+            Some(format!("the canary task {} on '{}' {problem}", task.id, self.node_name(task.node)))
+        };
+        let problem = tested.iter().copied().chain(others).filter(|task| !task.is_excused()).find_map(describe);
+        problem.or_else(|| tested.is_empty().then(|| "no canary task is left".to_owned()))
+    }
+
     /// Continues a held rollout. Unless `force` is set, the canaries must still work.
     pub(crate) fn promote(&mut self, ctx: ApplyContext, name: &str, force: bool) -> Outcome {
         let instance = self.active_instance(name)?;
@@ -107,12 +132,9 @@ impl Flows {
             let message = format!("cannot promote '{name}': it has no held rollout; see `longshore flow show {name}`");
             return Err(Failure::new(Code::Conflict, message));
         };
-        let is_failing_canary = |task: &&Task| task.spec() == rollout.spec() && task.is_failing() && !task.is_excused();
-        if !force && let Some(task) = self.placed_tasks(instance).map(|(task, _)| task).find(is_failing_canary) {
+        if !force && let Some(problem) = self.canary_problem(instance, rollout) {
             let message = format!(
-                "cannot promote '{name}': the canary task {} on '{}' is failing; run `longshore flow rollback {name}`, or promote with --force",
-                task.id,
-                self.node_name(task.node)
+                "cannot promote '{name}': {problem}; run `longshore flow rollback {name}`, or promote with --force"
             );
             return Err(Failure::new(Code::Conflict, message));
         }

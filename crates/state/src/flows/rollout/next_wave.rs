@@ -61,7 +61,10 @@ impl Flows {
             if review.must_withdraw(task) {
                 wave.withdrawn.push(node.id);
             } else if !review.needs_change(task) {
-                if task.spec() != to && !is_testing {
+                // Before the promotion, only earlier canaries follow, and only if the target leaves them in place.
+                let is_kept =
+                    || TargetPlacement::for_spec(self, instance, to).is_some_and(|placement| placement.matches(node));
+                if task.spec() != to && (!is_testing || (task.spec() != instance.spec() && is_kept())) {
                     wave.unchanged.push(node.id);
                 }
             } else if node.is_disconnected() {
@@ -123,7 +126,10 @@ impl Flows {
         };
         let is_busy = |task: &Task| {
             let is_preparing = rollout.has_staged(task) && task.phase() != Some(Phase::Staged);
-            is_preparing || rollout.is_in_wave(task)
+            // The worker has yet to evaluate a changed window.
+            let is_outdated =
+                rollout.has_staged(task) && task.current_status().is_none_or(|status| status.update < task.update);
+            is_preparing || is_outdated || rollout.is_in_wave(task)
         };
         self.is_rollout_idle(instance, rollout)
             && self.placed_tasks(instance).all(|(task, node)| node.is_disconnected() || !is_busy(task))

@@ -83,7 +83,7 @@ impl Instance {
     /// The number of the specification that a rollback returns to.
     pub fn rollback_spec(&self) -> Option<u32> {
         let target = |last: &Rollout| if last.is_rollback { last.spec() } else { self.spec() };
-        self.unfinished_rollout().map(target).or(self.previous_spec())
+        self.unfinished_rollout().filter(|last| !last.is_retry).map(target).or(self.previous_spec())
     }
 
     /// Returns the number of the desired specification, storing it if necessary. The secrets pins are preserved, so a
@@ -214,7 +214,8 @@ impl Flows {
             let canary = if is_rollback { None } else { self.choose_canary(&instance, to, gates.canary.as_ref())? };
             let canary_phase = canary.as_ref().map(|_| CanaryPhase::Testing);
             let rollout = self.new_rollout(ctx, &instance, to, options);
-            let rollout = Rollout { is_rollback, canary, canary_phase, now: gates.now, ..rollout };
+            let is_retry = to == instance.spec() && instance.unfinished_rollout().is_none_or(|last| last.is_retry);
+            let rollout = Rollout { is_rollback, is_retry, canary, canary_phase, now: gates.now, ..rollout };
             self.record_protection(&mut instance, &rollout);
             return self.start_rollout(ctx, instance, rollout);
         }
@@ -273,6 +274,7 @@ impl Flows {
             canary_phase: None,
             now: false,
             excused: 0,
+            is_retry: false,
             failed_task: None,
         }
     }

@@ -48,6 +48,9 @@ impl Flows {
             instance.previous_spec = instance.spec;
             instance.set_spec(to);
         }
+        if rollout.state != RolloutState::Running || rollout.is_rollback {
+            instance.started_specs.clear();
+        }
         instance.rollout = Some(rollout.clone());
         self.settle_pending_changes(&instance, &rollout);
         if rollout.state == RolloutState::Failed && rollout.options.auto_rollback && to != from {

@@ -1,11 +1,11 @@
 //! Predicts what a command would do to the tasks, for dry runs.
 
-use super::State;
 use crate::command::Command;
 use crate::flows::assign::Move;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
+use crate::machine::State;
 use crate::outcome::ApplyContext;
 use crate::placement::Placer;
 use longshore_wire::secret::split_declared;
@@ -102,6 +102,13 @@ impl State {
             }
             let mut target = Instance { rollout: None, ..instance.clone() };
             target.set_spec(to);
+            // The placer adds exclusive tasks only once no other task has to catch up.
+            for node in self.tasks_of_instance(&instance.name).map(|task| task.node) {
+                settled.modify_task(&instance.name, node, |task| {
+                    task.set_spec(&target, to);
+                    task.previous_secrets.clear();
+                });
+            }
             settled.plan_placement(target, plan);
         }
         let ending = BTreeSet::from_iter(plan.end.iter().copied());

@@ -1,6 +1,6 @@
 //! Collects the failures of a command that waits for several instances, so that one does not hide the others.
 
-use super::{CliError, Exit};
+use crate::error::{CliError, Exit};
 use crate::output;
 
 /// The errors so far, each with the name of its instance.
