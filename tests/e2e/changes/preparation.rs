@@ -60,11 +60,11 @@ fn bad_input_changes_nothing_and_what_cannot_be_prepared_fails_the_command() {
     for (line, code, cause) in [
         ("flow update till --window '0 2 30 2 *' --window-length 1h", 2, "never"),
         ("flow update till --window '0 2 * * *' --window-length 1h --time-zone Mars/Olympus", 2, "Mars/Olympus"),
-        ("flow update leased --window '0 2 * * *' --window-length 1h", 4, "lease"),
-        ("flow start till --name other --on one --window '0 2 * * *' --window-length 1h", 4, "lease"),
+        ("flow update leased --window '0 2 * * *' --window-length 1h", 2, "lease"),
+        ("flow start till --name other --on one --window '0 2 * * *' --window-length 1h", 2, "lease"),
         ("flow upgrade till --canary site=bonn", 4, "site=bonn"),
         ("flow promote till", 4, "held"),
-        (&format!("app deploy {} --upgrade", missing_file.display()), 2, "till.conf"),
+        (&format!("app deploy {} --upgrade", missing_file.display()), 1, "till.conf"),
     ] {
         assert_mentions(&fleet.run(line, code), &[cause]);
     }

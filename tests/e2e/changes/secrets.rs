@@ -48,7 +48,7 @@ fn rolling_back_a_put_says_so_until_the_value_is_put_again() {
 
     assert_eq!(fleet.instance("till")["rollback"]["secrets"], json!(["till/db"]));
     for line in ["flow rollback till --dry-run", "flow rollback till", "flow show till"] {
-        assert_mentions(&fleet.run(line, 0), &["till/db", "older"]);
+        assert_mentions(&fleet.run(line, 0).to_lowercase(), &["till/db", "older value"]);
     }
     fleet.expect_starts("till-w1", &["1 old", "1 new", "1 old"]);
     fleet.run("secret list", 0);
@@ -56,7 +56,7 @@ fn rolling_back_a_put_says_so_until_the_value_is_put_again() {
     assert_eq!(json!([secret["outdated_tasks"], secret["withdrawn_from"]]), json!([1, ["till"]]));
 
     fleet.deploy("till", WITH_PASSWORD);
-    assert_mentions(&fleet.run("flow upgrade till", 0), &["till/db", "older"]);
+    assert_mentions(&fleet.run("flow upgrade till", 0), &["till/db", "older value"]);
     put(&fleet.cli, &["till/db"], "new");
     fleet.expect_starts("till-w1", &["1 old", "1 new", "1 old", "2 old", "2 new"]);
     fleet.wait_instance("till", |flow| flow["outdated_secrets"] == json!([]));

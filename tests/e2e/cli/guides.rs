@@ -100,7 +100,11 @@ impl Machine {
 
     /// Runs a guide's `sh` blocks, checks the usage in its `console` blocks, and writes its file blocks.
     fn follow_guide(&mut self, guide: &str) {
-        for (language, lines) in code_blocks(guide) {
+        self.follow_blocks(&code_blocks(guide));
+    }
+
+    fn follow_blocks(&mut self, blocks: &[(String, Vec<String>)]) {
+        for (language, lines) in blocks {
             match (language.as_str(), lines[0].strip_prefix("# ")) {
                 ("sh", _) => lines.iter().for_each(|line| self.execute(line)),
                 ("console", _) => lines.iter().for_each(|line| self.check_usage(line)),
@@ -190,7 +194,10 @@ fn the_database_guide_works_as_written() {
 #[test]
 fn the_guide_to_changing_a_fleet_works_as_written() {
     let Some(mut machine) = Machine::new() else { return };
-    machine.follow_guide("changing-a-fleet.md");
+    let blocks = code_blocks("changing-a-fleet.md");
+    machine.follow_blocks(&blocks[..1]);
+    machine.retry("longshore node list --where 'state=ready && role=worker' | grep -c worker- | grep -x 3");
+    machine.follow_blocks(&blocks[1..]);
     let logs = machine.retry("longshore task logs till");
     assert!(logs.contains("till 2 is open"), "{logs}");
     for kind in ["rollout.failed", "rollout.held", "rollout.promoted"] {
