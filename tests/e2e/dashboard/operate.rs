@@ -10,7 +10,8 @@ use std::process::{Command, Stdio};
 /// Clicks an action button, and then confirms the action in its dialog.
 fn click_and_confirm(page: &Page<'_>, label: &str) {
     page.click(".heading button", label);
-    page.click("dialog[open] button", label);
+    // The button is disabled until the dialog has loaded its plan.
+    page.click("dialog[open] button:enabled", label);
     page.wait_texts("dialog", &[]);
 }
 
