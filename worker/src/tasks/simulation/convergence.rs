@@ -21,8 +21,9 @@ use super::world::World;
 use longshore_state::{
     Batch, Canary, Command, Instance, Rollout, RolloutGates, RolloutState, Task, UpgradeOptions, UpgradeTarget,
 };
-use longshore_wire::deployment::{Change, MIN_READY_TIME_MS, NO_SECRET_VALUE, Phase};
+use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
+use longshore_wire::task::TaskState;
 use longshore_wire::worker::Fence;
 use std::collections::BTreeSet;
 
@@ -215,10 +216,12 @@ fn is_settled(world: &World, site: &Site) -> bool {
             Phase::Downloading | Phase::Preparing | Phase::Switching => true,
             _ => false,
         };
-        let is_young = actual.process.as_ref().is_some_and(|process| {
-            process.behavior == Behavior::Works && site.host.now < process.started_at + MIN_READY_TIME_MS
+        let is_undecided = actual.process.as_ref().is_some_and(|process| {
+            let is_lasting = matches!(process.behavior, Behavior::Works | Behavior::NeverReady);
+            let is_young = site.host.now < process.started_at + DEADLINE_MS;
+            is_lasting && (is_young || record.state() == TaskState::Stopping)
         });
-        !is_young && !reported.change.iter().chain(&reported.secrets_change).any(is_in_progress)
+        !is_undecided && !reported.change.iter().chain(&reported.secrets_change).any(is_in_progress)
     };
     site.host.downloads.is_empty() && site.tasks.len() <= records().count() && records().all(is_task_settled)
 }
