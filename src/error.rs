@@ -177,9 +177,7 @@ pub(crate) fn explain(error: &api::Error) -> String {
         }
         ErrorKind::Connect => format!("{error}; {hint}"),
         ErrorKind::Timeout => error.clone().with_message(format!("{} (see --timeout)", error.message())).to_string(),
-        ErrorKind::Api if crate::legacy::is_unknown_field(error) => {
-            format!("{error}; the control node may run an older release, which lacks this option")
-        }
+
         _ => error.to_string(),
     }
 }

@@ -11,7 +11,7 @@ pub(crate) fn has_no_eligible_worker(instance: &Instance) -> bool {
     }
 }
 
-/// Whether a 0.1.0 control node rejected a request field that it does not know.
+/// Whether an older control node rejected a request field that it does not know.
 pub(crate) fn is_unknown_field(error: &Error) -> bool {
     error.code() == Code::Invalid && error.message().contains("unknown field")
 }

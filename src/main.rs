@@ -107,6 +107,9 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
                 text = format!("{text}: {cause}");
             }
         }
+        if error.downcast_ref().is_some_and(legacy::is_unknown_field) {
+            text += "; the control node may run an older release, which lacks this option";
+        }
         output::message(&format!("longshore: {text}"));
     }
     ExitCode::from(failed.map_or(Exit::Failed as u8, CliError::exit_code))

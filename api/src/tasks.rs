@@ -132,6 +132,9 @@ responses! {
         pub change: Option<TaskChange>,
         /// Why the latest change failed on this task: it could not be prepared, was rolled back, or does not work.
         pub change_failure: Option<String>,
+        /// A version that was withdrawn after the task's worker had staged it and disconnected. The worker still switches
+        /// to it in the window, unless it reconnects first.
+        pub withdrawn_version: Option<u32>,
         /// The secrets whose newest value the task lacks, as `APP/NAME`.
         #[serde(default)]
         pub outdated_secrets: Vec<String>,

@@ -13,6 +13,9 @@ responses! {
         pub to_version: u32,
         /// The names of the workers whose task restarts, sorted.
         pub restart: Vec<String>,
+        /// The names of the workers whose task restarts if its templates use a label that changes, sorted.
+        #[serde(default)]
+        pub may_restart: Vec<String>,
         /// The names of the workers whose task ends, sorted.
         pub end: Vec<String>,
         /// The names of the workers that get a new task, sorted.

@@ -53,6 +53,7 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         from_version: plan.from_version,
         to_version: plan.to_version,
         restart: sorted_names(state, plan.restart),
+        may_restart: sorted_names(state, plan.may_restart),
         end: sorted_names(state, plan.end),
         start: sorted_names(state, plan.start),
         unchanged: plan.unchanged,

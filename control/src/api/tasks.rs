@@ -204,6 +204,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         specification: Some(task.spec()),
         change: task.change().map(describe_change),
         change_failure: task.change_failure(),
+        withdrawn_version: task.withdrawn_version(),
         outdated_secrets: outdated.iter().map(|secret| changes::qualified_name(&secret.newest)).collect(),
         partitions: task.partitions.keys().copied().collect(),
         lease: task.exclusive.then_some(task.revision),

@@ -23,6 +23,8 @@ pub struct InstancePlan {
     pub to_version: u32,
     /// The workers whose tasks are restarted.
     pub restart: Vec<NodeId>,
+    /// The workers whose tasks are restarted if their templates use a label that changes. Only they can tell.
+    pub may_restart: Vec<NodeId>,
     /// The workers whose tasks are stopped and removed.
     pub end: Vec<NodeId>,
     /// The workers that get a new task.
@@ -73,9 +75,17 @@ impl State {
                 after.plan_placement(instance.clone(), &mut plan);
             }
             self.plan_secret_changes(&after, instance, &mut plan);
-            let staying = self.placed_tasks(instance).count().saturating_sub(plan.end.len());
+            if let Command::SetLabels { nodes, .. } = command {
+                self.plan_rendering(&after, nodes, &mut plan);
+            }
+            let staying = self.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());
-            if named.is_some() || !(plan.end.is_empty() && plan.start.is_empty() && plan.secrets.is_empty()) {
+            if named.is_some()
+                || !(plan.end.is_empty()
+                    && plan.start.is_empty()
+                    && plan.secrets.is_empty()
+                    && plan.may_restart.is_empty())
+            {
                 plans.push(plan);
             }
         }
@@ -122,6 +132,27 @@ impl State {
         let staying = self.placed_tasks(instance).filter(|(_, node)| !ending.contains(&node.id));
         plan.restart = staying.filter(|(task, _)| restarts(task)).map(|(_, node)| node.id).collect();
         true
+    }
+
+    /// Adds the tasks with templates on those of `workers` whose labels differ in `after`.
+    fn plan_rendering(&self, after: &Self, workers: &[NodeId], plan: &mut InstancePlan) {
+        let Some(instance) = self.instance(&plan.instance) else { return };
+        let labels = |state: &Self, worker| state.node(worker).map(|node| Arc::clone(&node.set_labels));
+        for task in workers.iter().filter_map(|worker| self.task_at(&instance.name, *worker)) {
+            let Some((_, flow)) = self.flow_of(instance, task.running_version()) else { continue };
+            let settings = &flow.settings;
+            let mut inline = settings.env.values().chain(settings.entry.first());
+            let may_use_labels = !settings.files.is_empty() || inline.any(|template| template.contains("labels"));
+            let is_staying = task.should_run() && !task.is_done() && !plan.end.contains(&task.node);
+            if may_use_labels
+                && is_staying
+                && settings.schedule.is_none()
+                && !plan.restart.contains(&task.node)
+                && labels(self, task.node) != labels(after, task.node)
+            {
+                plan.may_restart.push(task.node);
+            }
+        }
     }
 
     /// Adds the tasks that the placer would start and end for this instance.

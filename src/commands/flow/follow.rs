@@ -138,6 +138,7 @@ fn report_result(instance: &Instance, rollout: &Rollout) -> Result<(), CliError>
         return Err(CliError::new(Exit::Failed, message));
     }
     output::message(&line);
+    warn_of_withdrawn_versions(instance);
     if rollout.state == RolloutState::Held
         && let Some(problem) = &rollout.reason
     {
@@ -148,6 +149,19 @@ fn report_result(instance: &Instance, rollout: &Rollout) -> Result<(), CliError>
         output::message(&progress::describe_next_step(instance, rollout));
     }
     Ok(())
+}
+
+/// Names the disconnected workers that still switch to a version which has been withdrawn.
+fn warn_of_withdrawn_versions(instance: &Instance) {
+    let unaware = instance.tasks.iter().filter(|task| task.withdrawn_version.is_some() && wait::is_offline(task));
+    let workers: Vec<String> =
+        unaware.map(|task| task.node_name.clone().unwrap_or_else(|| task.node.clone())).collect();
+    if !workers.is_empty() {
+        output::message(&format!(
+            "warning: these workers are offline with the withdrawn version staged, and switch to it in the window unless they reconnect first: {}",
+            output::format_names(&workers)
+        ));
+    }
 }
 
 /// Says what the operator can do after a rollout has failed.

@@ -41,6 +41,11 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
             effects.push(format!("{verb} {}: {}", format_count(workers.len(), "task"), format_names(workers)));
         }
     }
+    if !plan.may_restart.is_empty() {
+        let tasks = format_count(plan.may_restart.len(), "task");
+        let workers = format_names(&plan.may_restart);
+        effects.push(format!("renders the templates of {tasks} again, and restarts those that change: {workers}"));
+    }
     if plan.unchanged > 0 {
         effects.push(format!("leaves {} untouched", format_count(plan.unchanged, "task")));
     }

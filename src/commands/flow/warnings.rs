@@ -106,6 +106,7 @@ fn describe_outdated_secret(instance: &Instance, outdated: &OutdatedSecret) -> S
         _ if !tasks.is_empty() && tasks.iter().all(|task| wait::is_offline(task)) => {
             "the newest one arrives when the worker reconnects".to_owned()
         }
+        _ if let Some(reason) = tasks.iter().find_map(|task| task.reason.as_ref()) => display_text(reason),
         _ => format!("see `longshore task list --instance {}`", display_text(&instance.instance)),
     };
     let workers: Vec<String> = tasks.iter().map(|task| task::worker_name(task)).collect();

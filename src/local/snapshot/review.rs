@@ -28,6 +28,10 @@ pub(in crate::local) fn print_next_steps(group: &NewGroup, data: &Path, cluster:
     })?;
     print_missing_key_advice(review)?;
     line(
+        "\nInstances, rollouts and secrets are as they were when this state was saved. Repeat later upgrades and rollbacks, and put\n\
+          every secret that has changed since again: until then, new tasks and workers before 0.5.0 get its old value.",
+    )?;
+    line(
         "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
           wait for its workers, and check `longshore data list`: the cluster does not know where the newest data is.",
     )?;

@@ -117,3 +117,25 @@ fn rotation_reports_missing_keys_and_save_keeps_them_in_the_file() {
     assert_eq!((&resumed["reencrypted"], &resumed["unreadable_secrets"]), (&json!(2), &json!([])), "{resumed}");
     assert_eq!(cli.json(&["secret", "key", "save", &backup])["keys"], 2, "resuming generates no key");
 }
+
+#[test]
+fn restore_neither_restarts_a_task_nor_brings_back_a_revoked_value() {
+    let mut cluster = Cluster::start(1, Reachability::All);
+    let cli = cluster.cli(0);
+    let [backup, snapshot] = ["backup.key", "saved.snap"].map(|name| path(&cluster, name));
+    put(&cli, &["shop/db"], "leaked");
+    start_shop(&cluster);
+    wait_task(&cli, "shop", "worker-1", |task| task["state"] == "running");
+    cli.text(&["secret", "key", "save", &backup]);
+    cli.text(&["snapshot", "save", &snapshot]);
+    put(&cli, &["shop/db", "--revoke", "--wait"], "fresh");
+
+    restore(&mut cluster, &snapshot);
+    cli.text(&["secret", "key", "load", &backup]);
+    let asks_for_put = |task: &Value| task["reason"].as_str().is_some_and(|text| text.contains("secret put shop/db"));
+    wait_task(&cli, "shop", "worker-1", |task| task["state"] == "running" && asks_for_put(task));
+    put(&cli, &["shop/db", "--wait"], "latest");
+    wait_task(&cli, "shop", "worker-1", |task| task["state"] == "running" && task["reason"].is_null());
+    let logs = cli.text(&["task", "logs", "shop"]);
+    assert_eq!(["has leaked", "has fresh", "has latest"].map(|line| logs.matches(line).count()), [1, 1, 1], "{logs}");
+}

@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 
 /// The check of nesting depth and decoded size that runs on each message before the codec does.
 pub(super) enum Limits {
-    /// A check that needs no schema.
+    /// Checks a self-describing format, such as YAML, with this function.
     Plain(fn(&[u8]) -> Result<()>),
     /// Checks Avro containers, given the configured schema.
     Avro(Box<apache_avro::Schema>),

@@ -46,6 +46,9 @@ pub(crate) struct DeploymentRecord {
     /// Whether the worker had rolled back locally when this deployment was sent, so that its process is unproved.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) follows_local_rollback: bool,
+    /// The app version that the worker may switch to alone, until it has received this deployment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) withdrawn_version: Option<u32>,
     /// Whether the rollout has counted a failure of this task while it was staged.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failure_counted: bool,
@@ -131,6 +134,12 @@ impl Task {
     pub(crate) fn is_before_switch(&self) -> bool {
         let is_changing = self.deployment.as_ref().is_some_and(|record| record.previous_spec != self.spec());
         is_changing && !self.runs_desired_spec() && self.phase() != Some(Phase::Switching)
+    }
+
+    /// A version that is no longer desired, but that the worker has staged and will switch to if it stays offline.
+    pub fn withdrawn_version(&self) -> Option<u32> {
+        let version = self.deployment.as_ref()?.withdrawn_version?;
+        self.status_since_attempt().is_none().then_some(version)
     }
 
     /// The app version that the task runs, as far as its worker has reported.
@@ -310,6 +319,10 @@ impl Flows {
             }
             _ => None,
         };
+        let is_unattended = |record: &DeploymentRecord| record.trial.is_some() || record.hold == Hold::Released;
+        let may_switch_alone = matches!(task.phase(), Some(Phase::Staged | Phase::Due))
+            && task.deployment.as_deref().is_some_and(is_unattended);
+        let withdrawn_version = if may_switch_alone { Some(task.version) } else { task.withdrawn_version() };
         let follows_local_rollback = task.phase() == Some(Phase::RolledBack);
         task.reissue(revision);
         task.set_spec(instance, to);
@@ -327,6 +340,7 @@ impl Flows {
         record.trial = trial;
         record.was_failing = false;
         record.was_behind = false;
+        record.withdrawn_version = withdrawn_version.filter(|version| *version != target.version);
         record.follows_local_rollback = follows_local_rollback;
         record.failure_counted = false;
         record.catch_up = None;

@@ -6,7 +6,7 @@ use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
 use crate::nodes::registry::stale_epoch_error;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::deployment::Phase;
+use longshore_wire::deployment::{Hold, Phase};
 use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Report;
@@ -46,6 +46,7 @@ impl Flows {
         }
         self.adopt_tasks(worker, reported);
         self.record_lost_runs(worker, reported);
+        self.record_lost_secrets(worker, reported);
         let changes = self
             .task_changes(worker, reported, gone, ended)
             .into_iter()
@@ -60,7 +61,18 @@ impl Flows {
                 TaskChange::Ahead => {
                     self.last_revision += 1;
                     let new_revision = self.last_revision;
-                    self.modify_task(&instance, worker, |task| task.restart_and_fence(new_revision));
+                    let can_stage = self.can_stage(worker);
+                    self.modify_task(&instance, worker, |task| {
+                        if task.exclusive || !can_stage {
+                            return task.restart_and_fence(new_revision);
+                        }
+                        // There is nothing to fence, so the worker restarts the task only if it has changed. Its last good
+                        // specification may be one that the cluster does not know.
+                        let record = task.reissue(new_revision);
+                        if record.hold == Hold::Released {
+                            record.trial = None;
+                        }
+                    });
                 }
             }
         }

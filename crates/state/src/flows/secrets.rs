@@ -4,6 +4,7 @@
 //! (`rollout`), and it skips values that an operator has withdrawn from its instance. Below feature level 9, the
 //! task's specification decides instead (`pinned`).
 
+mod lost;
 mod pinned;
 mod rollout;
 
@@ -81,6 +82,10 @@ impl Flows {
         let task = task.ok_or_else(secrets_modified)?;
         let mut values = Vec::new();
         for (declared, _) in deployment.secrets.iter().filter(|(_, version)| **version != NO_SECRET_VALUE) {
+            // Only the worker has such a value.
+            if task.lost_secrets.contains_key(declared) {
+                continue;
+            }
             let stored = self.current_secret(task, declared).ok_or_else(secrets_modified)?;
             self.check_recipient(stored, worker, credential)?;
             values.push((declared.clone(), stored));
@@ -116,6 +121,7 @@ impl Flows {
             let (app, name) = split_declared(&task.app, declared);
             let newest = self.secrets.resolve_newest(app, name, node, &BTreeSet::new())?;
             let has_newest = match task.deployment_status().and_then(|reported| reported.secrets.get(declared)) {
+                _ if task.lost_secrets.contains_key(declared) => true,
                 Some(version) => *version == newest.version,
                 None if is_in_transit && newest.version > task.status.as_ref()?.revision => false,
                 None => self.current_secret(task, declared)?.version == newest.version,
@@ -144,7 +150,8 @@ impl Flows {
         let Some(instance) = self.instance(&task.instance) else { return BTreeMap::new() };
         let version = |declared: &String| {
             let stored = self.current_secret(task, declared).filter(|stored| self.may_receive(task, stored));
-            (declared.clone(), stored.map_or(NO_SECRET_VALUE, |stored| stored.version))
+            let version = stored.map_or(NO_SECRET_VALUE, |stored| stored.version);
+            (declared.clone(), task.lost_secrets.get(declared).copied().unwrap_or(version))
         };
         task.versions().flat_map(|version| self.declared_secrets(instance, version)).map(version).collect()
     }

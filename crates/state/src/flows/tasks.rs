@@ -76,6 +76,9 @@ pub struct Task {
     /// The version of each changed secret that the task keeps until its wave, by declared name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) previous_secrets: BTreeMap<String, u64>,
+    /// After a restore: the version of each secret of which the worker has a newer value than the cluster.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) lost_secrets: BTreeMap<String, u64>,
 }
 
 /// The progress of an operator's request to stop a task.
@@ -125,6 +128,7 @@ impl Task {
             data_note: None,
             deployment: None,
             previous_secrets: BTreeMap::new(),
+            lost_secrets: BTreeMap::new(),
         }
     }
 
@@ -290,6 +294,7 @@ impl Flows {
             task.run_request = 0;
             task.partitions.clear();
             task.previous_secrets.clear();
+            task.lost_secrets.clear();
             task.revoked.clear();
         });
     }

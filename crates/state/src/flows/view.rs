@@ -41,6 +41,9 @@ impl Flows {
             }
             _ => String::new(),
         };
+        let withdrawn_note = task.withdrawn_version().map_or_else(String::new, |version| {
+            format!("; unless it reconnects, the worker switches to the withdrawn version {version} in the window")
+        });
         let is_being_delivered = never_started && task.should_run() && task.start_error.is_none();
         if task.should_run()
             && (status.is_none() || (last_state == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
@@ -83,7 +86,7 @@ impl Flows {
                     state: if is_lost { TaskState::Lost } else { TaskState::Unknown },
                     since_ms: Some(since),
                     reason: Some(format!(
-                        "its worker '{name}' is not connected; before that, the task was {last_state}{lease_note}"
+                        "its worker '{name}' is not connected; before that, the task was {last_state}{lease_note}{withdrawn_note}"
                     )),
                 }
             }
@@ -105,6 +108,7 @@ impl Flows {
             return reason;
         }
         let secrets = self.secret_error(task).or_else(|| self.withheld_secret_reason(task));
+        let secrets = task.lost_secret_reason().or(secrets);
         let notes = [change_reason(task), secrets.or_else(|| secrets_change_reason(task))];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("; ");
         // The worker may have put the reason of a failed change into its message too.

@@ -21,7 +21,11 @@ impl Flows {
     /// Whether committing this report would adopt a task (accept it as already running after a restore) or locate its
     /// data. Until the report is committed, the worker must get no commands, because they would stop that task.
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
-        reported.iter().any(|status| self.adopting_instance(worker, status).is_some() || self.is_later_run(status))
+        reported.iter().any(|status| {
+            self.adopting_instance(worker, status).is_some()
+                || self.is_later_run(status)
+                || self.has_unrecorded_secrets(worker, status)
+        })
     }
 
     /// The instance that would adopt this reported task, that is, accept it as already running after a restore.

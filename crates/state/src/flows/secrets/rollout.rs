@@ -206,7 +206,12 @@ impl Flows {
             task.previous_secrets = before.secret_versions(earlier);
             // A task may still be waiting to give up an erased value, which no longer resolves.
             task.previous_secrets.extend(earlier.previous_secrets.clone());
-            task.previous_secrets.retain(|declared, version| *version != self.target_version(earlier, declared));
+            task.lost_secrets.retain(|declared, _| {
+                before.target_version(earlier, declared) == self.target_version(earlier, declared)
+            });
+            task.previous_secrets.retain(|declared, version| {
+                *version != self.target_version(earlier, declared) && !task.lost_secrets.contains_key(declared)
+            });
             let was_missing = task.previous_secrets.iter().any(|(declared, version)| {
                 *version == NO_SECRET_VALUE
                     && self.target_secret(earlier, declared).is_some_and(|stored| self.may_receive(earlier, stored))
@@ -318,6 +323,7 @@ impl Flows {
             let stored = task.previous_secrets.clone();
             for (declared, version) in &versions {
                 if before.target_version(earlier, declared) != self.target_version(&task, declared) {
+                    task.lost_secrets.remove(declared);
                     task.previous_secrets.insert(declared.clone(), *version);
                     if !self.is_withheld(&task, declared) {
                         task.previous_secrets.remove(declared);
@@ -355,7 +361,7 @@ impl Flows {
     }
 
     /// The version of [`Flows::target_secret`], or [`NO_SECRET_VALUE`].
-    fn target_version(&self, task: &Task, declared: &str) -> u64 {
+    pub(super) fn target_version(&self, task: &Task, declared: &str) -> u64 {
         self.target_secret(task, declared).map_or(NO_SECRET_VALUE, |stored| stored.version)
     }
 }

@@ -1,0 +1,49 @@
+//! Secret values that were put after the snapshot from which the cluster was restored. Only workers still have them.
+//!
+//! A task keeps such a value until the secret changes again, because the snapshot's value may have been revoked.
+
+use crate::flows::Flows;
+use crate::flows::tasks::Task;
+use longshore_wire::NodeId;
+use longshore_wire::task::TaskStatus;
+use std::collections::BTreeMap;
+
+impl Flows {
+    /// Whether a status shows lost values that its task's record lacks.
+    pub(crate) fn has_unrecorded_secrets(&self, worker: NodeId, status: &TaskStatus) -> bool {
+        self.unrecorded_secrets(worker, status).is_some()
+    }
+
+    /// Records in a worker's tasks the lost values that it reports.
+    pub(crate) fn record_lost_secrets(&mut self, worker: NodeId, reported: &[TaskStatus]) {
+        for status in reported {
+            if let Some((task, lost_secrets)) = self.unrecorded_secrets(worker, status) {
+                self.insert_task(Task { lost_secrets, ..task.clone() });
+            }
+        }
+    }
+
+    /// The task of a status with the lost values that it has, by declared name, unless they are recorded already. The
+    /// status must predate the restore, or it could undo a later change.
+    fn unrecorded_secrets(&self, worker: NodeId, status: &TaskStatus) -> Option<(&Task, BTreeMap<String, u64>)> {
+        let revisions = &self.cluster()?.lost_history.as_ref()?.revisions;
+        let reported = status.deployment.as_ref().filter(|_| revisions.contains(&status.revision))?;
+        let task = self.task(&status.task).filter(|task| task.node == worker && task.should_run())?;
+        let mut lost = reported.secrets.clone();
+        lost.retain(|declared, version| {
+            revisions.contains(version)
+                && self.target_version(task, declared) < revisions.start
+                && self.secret_versions(task).contains_key(declared)
+        });
+        (!lost.is_empty() && task.lost_secrets.is_empty() && self.has_deployments()).then_some((task, lost))
+    }
+}
+
+impl Task {
+    /// Tells the operator to put a value again that only the task's worker has.
+    pub(crate) fn lost_secret_reason(&self) -> Option<String> {
+        let declared = self.lost_secrets.keys().next()?;
+        let (app, name) = longshore_wire::secret::split_declared(&self.app, declared);
+        Some(format!("it has a newer value than the restored cluster; run `longshore secret put {app}/{name}` again"))
+    }
+}
