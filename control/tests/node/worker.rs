@@ -191,6 +191,7 @@ impl TestWorker {
                     schedule: None,
                     update: 0,
                     partitions: vec![],
+                    deployment: None,
                 });
             }
             WorkerCommand::Stop { task, .. } => state.tasks.retain(|status| status.task != task),

@@ -154,6 +154,10 @@ impl Task {
     /// The number of the specification that the task runs, as far as its worker has reported.
     pub(crate) fn running_spec(&self) -> u32 {
         match &self.deployment {
+            // A forced restart also reports a switch, from the desired version to itself.
+            Some(record) if self.running_version() == self.version && record.previous_version != self.version => {
+                self.spec()
+            }
             Some(record) if !self.runs_desired_spec() => record.previous_spec,
             _ => self.spec(),
         }

@@ -23,7 +23,7 @@ const MAX_DECLARED_SECRET_BYTES: usize = 64 + 1 + 64;
 /// The effect of a report on one task.
 enum TaskChange {
     /// The task has a new status; `None` if the worker no longer reports it.
-    Status(Option<TaskStatus>),
+    Status(Option<Box<TaskStatus>>),
     /// The task had to stop, and has exited.
     Ended,
     /// The worker has a newer task assignment than the state, from commands that were lost in a recovery.
@@ -54,7 +54,7 @@ impl Flows {
         for (instance, change) in changes.collect::<Vec<_>>() {
             match change {
                 TaskChange::Status(status) => self.modify_task(&instance, worker, |task| {
-                    task.apply_status(status);
+                    task.apply_status(status.map(|status| *status));
                     task.track_deployment(ctx.now_ms);
                 }),
                 TaskChange::Ended => self.mark_task_exited(&instance, worker),
@@ -188,7 +188,7 @@ impl Flows {
             None => task.status.is_some().then_some(TaskChange::Status(None)),
             Some(status) if task.should_run() && is_ahead(status, task) => Some(TaskChange::Ahead),
             Some(status) if !is_applicable(status, task) || task.status.as_ref() == Some(status) => None,
-            Some(status) => Some(TaskChange::Status(Some((*status).clone()))),
+            Some(status) => Some(TaskChange::Status(Some(Box::new((*status).clone())))),
         };
         self.tasks_on(worker).filter_map(|task| Some((task, change(task)?))).collect()
     }

@@ -57,19 +57,7 @@ impl Flows {
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
-        let reported = match task.failed_run().and_then(|run| run.failure.as_ref()) {
-            Some(error) if reported.state == TaskState::Scheduled => {
-                TaskView { state: TaskState::Failed, reason: Some(format!("its last run failed: {error}")), ..reported }
-            }
-            // A job that cannot be prepared has no process that could fail.
-            _ if reported.state == TaskState::Pending
-                && task.phase() == Some(Phase::PrepareFailed)
-                && self.schedule_of(task).is_some() =>
-            {
-                TaskView { state: TaskState::Failed, ..reported }
-            }
-            _ => reported,
-        };
+        let reported = self.with_schedule_failure(task, reported);
         match worker {
             Some(NodeState::Ready | NodeState::Standby) if is_being_delivered => {
                 TaskView { state: TaskState::Fetching, ..reported }
@@ -95,6 +83,23 @@ impl Flows {
                 since_ms: None,
                 reason: Some(format!("no status from its worker '{name}'; before that, the task was {last_state}")),
             },
+        }
+    }
+
+    /// Shows a scheduled task as failed if its last run or its preparation has failed.
+    fn with_schedule_failure(&self, task: &Task, reported: TaskView) -> TaskView {
+        match task.failed_run().and_then(|run| run.failure.as_ref()) {
+            Some(error) if reported.state == TaskState::Scheduled => {
+                TaskView { state: TaskState::Failed, reason: Some(format!("its last run failed: {error}")), ..reported }
+            }
+            // A job that cannot be prepared has no process that could fail.
+            _ if reported.state == TaskState::Pending
+                && task.phase() == Some(Phase::PrepareFailed)
+                && self.schedule_of(task).is_some() =>
+            {
+                TaskView { state: TaskState::Failed, ..reported }
+            }
+            _ => reported,
         }
     }
 

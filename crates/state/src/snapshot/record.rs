@@ -30,6 +30,7 @@ use std::sync::Arc;
 /// One record of a snapshot. Variant and field names are part of the format.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "only one record exists at a time")]
 pub(super) enum Record<'a> {
     /// The first record, with the counters and the cluster record.
     Head {

@@ -90,6 +90,15 @@ impl Flows {
         }
     }
 
+    /// Whether no canary has switched yet, and one still can. After a label change the selector may match no task. The
+    /// rollout is then held, and only a forced promotion continues it.
+    pub(super) fn awaits_canary(&self, instance: &Instance, rollout: &Rollout) -> bool {
+        let is_canary = rollout.canary.as_ref().unwrap_or(&Canary::Off).matcher();
+        let mut placed = self.placed_tasks(instance).peekable();
+        let may_get_canary = placed.peek().is_none() || placed.any(|(_, node)| is_canary(node));
+        may_get_canary && self.tested_canaries(instance, rollout).next().is_none()
+    }
+
     /// The canaries that have switched to the rollout's target.
     pub(super) fn tested_canaries(&self, instance: &Instance, rollout: &Rollout) -> impl Iterator<Item = &Task> {
         let is_canary = rollout.canary.as_ref().unwrap_or(&Canary::Off).matcher();

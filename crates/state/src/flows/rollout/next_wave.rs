@@ -81,7 +81,7 @@ impl Flows {
         if is_testing {
             self.select_canaries(instance, rollout, &mut to_replace);
             wave.replaced = to_replace.into_iter().map(|(_, node)| node.id).collect();
-            wave.is_waiting = self.tested_canaries(instance, rollout).next().is_none();
+            wave.is_waiting = self.awaits_canary(instance, rollout);
             return wave;
         }
         to_replace.sort_by_key(|(task, node)| (review.is_healthy(task), task.spec() == instance.spec(), node.short_id));
