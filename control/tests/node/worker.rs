@@ -194,6 +194,7 @@ impl TestWorker {
                     deployment: None,
                 });
             }
+            WorkerCommand::Deploy(_) => panic!("a worker of release 0.1.0 must not get a deployment"),
             WorkerCommand::Stop { task, .. } => state.tasks.retain(|status| status.task != task),
             WorkerCommand::SetState { desired } => state.desired = desired,
             WorkerCommand::DropArchives { digests } => state.archives.retain(|digest| !digests.contains(digest)),
