@@ -90,7 +90,7 @@ chaos minutes="30" seed="1":
 
 # Simulates rollouts, secrets and faults with this range of seeds. A single seed, such as 17..18, prints its trace.
 simulate seeds="0..100000":
-    LONGSHORE_SIMULATION_SEEDS={{seeds}} cargo test --release --locked -p longshore-worker --lib tasks::simulation -- --nocapture
+    LONGSHORE_SIMULATION_SEEDS={{seeds}} cargo test --config .cargo/simulation.toml --locked -p longshore-worker -p longshore-features --lib tasks::simulation -- --nocapture
 
 # Changes examples/shop on three sites, one offline and one at 2 Mbit/s, and prints the outages. Requires PostgreSQL.
 test-shops:

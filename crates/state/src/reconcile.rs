@@ -2,7 +2,9 @@
 //!
 //! The functions here are pure. The worker's proxy executes the steps, waits for them, and tracks their attempts.
 
-use crate::{Node, State, Task};
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use crate::nodes::record::Node;
 use longshore_wire::deployment::Deployment;
 use longshore_wire::level::{DURABLE_WORKERS, SAFE_CHANGES};
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};

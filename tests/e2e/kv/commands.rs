@@ -95,7 +95,7 @@ fn kv_commands_support_watches_transactions_and_leases_and_enforce_limits() {
     let rejected = (0..9).map(|_| cli.run(&["kv", "put", "k", "v"])).find(|output| !output.status.success());
     assert!(
         stderr(&rejected.expect("one of nine quick writes should be rate limited"))
-            .contains("limited writes to 1 per second")
+            .contains("the cluster allows 1 key-value writes per second")
     );
     assert_eq!(cli.json(&["cluster", "write-limit", "off"])["write_limit"], Value::Null);
     assert!(cli.text(&["cluster", "quota", "default"]).contains("1.0 GiB"));

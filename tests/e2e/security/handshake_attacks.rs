@@ -194,7 +194,7 @@ fn attack_06_a_secret_is_valid_for_one_role_only() {
         let streams = [
             (class::RAFT_SNAPSHOT, encode(&snapshot), "does not support"),
             (class::BLOB_GET, encode(&longshore_wire::Digest([0; 32])), "no app has the archive"),
-            (class::TUNNEL, encode(&node), "no session"),
+            (class::TUNNEL, encode(&node), "is not connected to this control node"),
         ];
         for (class, body, reason) in streams {
             let mut stream = session.open(class, body).await.unwrap();

@@ -80,7 +80,7 @@ fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<New
     if let Some(rollout) = &now.rollout {
         // One command both fails a rollout and starts its automatic rollback.
         if let Some(failed) = &rollout.undoes
-            && before.spec_revision() != rollout.revision
+            && before.rollout.as_ref().is_none_or(|old| old.revision != rollout.revision)
         {
             events.extend(rollout_events(before, failed, &spec_target(before, failed)));
         }

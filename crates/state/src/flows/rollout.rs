@@ -191,7 +191,8 @@ impl Rollout {
 impl Instance {
     /// Increases with each start and each rollout. An update can be made conditional on this value.
     pub fn spec_revision(&self) -> u64 {
-        self.rollout.as_ref().map_or(self.revision, |rollout| rollout.revision)
+        let rollouts = self.rollout.iter().chain(self.secret_rollout.iter().map(|last| &last.rollout));
+        rollouts.map(|rollout| rollout.revision).max().unwrap_or(self.revision)
     }
 
     /// The current rollout, if it is running or has failed.
