@@ -314,8 +314,8 @@ impl Flows {
         let target = instance.specification(to);
         let previous_spec = task.running_spec();
         let previous_version = instance.specs.get(&previous_spec).map_or(task.version, |spec| spec.version);
-        // A task that returns to an earlier specification waits for nothing, and has nothing to fall back to.
-        let is_protected = to > previous_spec && !task.leased && self.can_stage(task.node);
+        // A rollback needs the trial too: its target may never have worked on this worker.
+        let is_protected = !task.leased && self.can_stage(task.node);
         let options = instance.rollout.as_ref().map_or_else(UpgradeOptions::default, |rollout| rollout.options);
         let trial = match self.flow_of(instance, target.version) {
             Some((_, flow)) if is_protected && target.auto_rollback => {
@@ -340,7 +340,7 @@ impl Flows {
             Switch::InLaterWave if trial.is_some() => Hold::WhileConnected,
             Switch::InLaterWave => Hold::Always,
         };
-        record.uses_window = is_protected && switch != Switch::Now;
+        record.uses_window = is_protected && to > previous_spec && switch != Switch::Now;
         record.trial = trial;
         record.was_failing = false;
         record.was_behind = false;

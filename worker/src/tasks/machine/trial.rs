@@ -45,7 +45,11 @@ impl TaskMachine {
             || self.history.result == Some(TaskState::Complete);
         if is_job || self.spec.exclusive {
             state.last_good = None;
-        } else if state.last_good.as_ref().is_none_or(|last_good| !last_good.is_same_workload(&self.spec)) {
+        } else if state
+            .last_good
+            .as_ref()
+            .is_none_or(|good| good.version != self.spec.version || !good.is_same_workload(&self.spec))
+        {
             state.last_good = Some(TaskSpec { revision: state.requested_revision, ..self.spec.clone() });
         }
     }
