@@ -132,7 +132,9 @@ fn site_keeps_its_service(task: &Placed) {
     let app = &task.world.app;
     let has_right_values = app.contents(proven).secrets().iter().all(|name| task.newest_value(name).is_some())
         && app.values.values().all(|value| !value.is_wrong);
-    if has_right_values && works(task.world, task.host, proven) {
+    // A label that is removed after a version has passed its trial is the operator's fault, and not the rollout's.
+    let has_labels = task.host.render(app.contents(task.actual.machine.spec().version)).is_ok();
+    if has_right_values && has_labels && works(task.world, task.host, proven) {
         assert!(task.is_working(), "a site has lost its service: {task}: version {proven} would work");
     }
 }

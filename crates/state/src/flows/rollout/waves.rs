@@ -11,6 +11,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::deployment::{Hold, Phase};
+use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 
 impl Flows {
@@ -85,7 +86,10 @@ impl Flows {
         let is_over = wave.len() == 0 && !wave.is_waiting;
         // Tasks that were failing before do not stop a rollout, but they cannot show that its target works either.
         let has_failures = rollout.failures > 0 || (rollout.excused > 0 && !rollout.is_rollback);
-        let all_failed = (is_over || is_testing) && rollout.succeeded == 0 && has_failures;
+        let all_failed = (is_over || is_testing)
+            && rollout.succeeded == 0
+            && has_failures
+            && (is_testing || !self.already_works(instance, rollout));
         if rollout.failures > rollout.max_failures() || all_failed {
             rollout.state = RolloutState::Failed;
         } else if self.rollout_wait_reason(instance, rollout).is_none() {
@@ -96,6 +100,20 @@ impl Flows {
                 rollout.state = RolloutState::Complete;
             }
         }
+    }
+
+    /// Whether an earlier rollout has left a working task on this rollout's new target, which then needed no wave.
+    fn already_works(&self, instance: &Instance, rollout: &Rollout) -> bool {
+        let target = instance.specification(rollout.spec());
+        let works = |task: &Task| {
+            task.attempt() < rollout.revision
+                && task.runs_desired_spec()
+                && task.state() == TaskState::Running
+                && !self.needs_restart(instance, task, &target)
+        };
+        self.has_deployments()
+            && self.work_differs(instance, &instance.specification(instance.spec()), &target)
+            && self.placed_tasks(instance).any(|(task, _)| works(task))
     }
 
     /// Applies a wave to the tasks.
@@ -164,7 +182,8 @@ impl Flows {
     fn settle_pending_changes(&mut self, instance: &Instance, rollout: &Rollout) {
         let is_target = |task: &Task| task.spec() == rollout.spec() && rollout.state == RolloutState::Running;
         let tasks = self.tasks_of_instance(&instance.name);
-        let pending = tasks.filter(|task| task.should_run() && task.is_before_switch() && !is_target(task));
+        let pending =
+            tasks.filter(|task| task.should_run() && (task.is_before_switch() || task.is_staged()) && !is_target(task));
         for mut task in pending.cloned().collect::<Vec<_>>() {
             let is_current = task.spec() == instance.spec();
             let hold = task.deployment.as_ref().map(|record| record.hold);

@@ -294,7 +294,11 @@ impl Flows {
     pub(crate) fn must_catch_up_secrets(&self, instance: &Instance, task: &Task, node: &Node) -> bool {
         let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {
             RolloutState::Running => true,
-            RolloutState::Failed => !last.kind.erases(),
+            // A later put that has failed must not leave an erased value in use.
+            RolloutState::Failed => {
+                task.previous_secrets.keys().all(|declared| self.previous_secret(task, declared).is_some())
+                    && !last.kind.erases()
+            }
             RolloutState::Complete => false,
         });
         !is_left_to_rollout
