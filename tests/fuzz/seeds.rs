@@ -67,6 +67,7 @@ fn request(id: u32, body: &[u8]) -> Vec<u8> {
     frame(Kind::Request, id, &[&1000_u32.to_be_bytes(), &message(body)[..]].concat())
 }
 
+/// Returns a sample `busy` failure for the seed corpus.
 fn failure() -> Failure {
     Failure::new(Code::Busy, "later")
 }

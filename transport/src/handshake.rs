@@ -75,7 +75,8 @@ impl Identity {
         }
     }
 
-    /// Returns whether this control node belongs to a cluster.
+    /// Returns whether this control node belongs to a cluster: `Member` once its cluster id is known, and until then
+    /// the value given to `set_membership`.
     pub fn membership(&self) -> Membership {
         match self.cluster_id.get() {
             Some(_) => Membership::Member,

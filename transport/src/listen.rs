@@ -65,6 +65,7 @@ pub enum UpgradeError {
         remote: SocketAddr,
         /// The stage that was in progress.
         stage: &'static str,
+        /// The time limit that was exceeded.
         after: Duration,
     },
     /// The connection was not admitted in time, because too many others from its address were ahead of it.

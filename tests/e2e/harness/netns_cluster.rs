@@ -119,7 +119,8 @@ impl NetnsCluster {
         cluster
     }
 
-    /// Returns a CLI for a control node. The API socket is a file, so it is reachable from outside the namespace.
+    /// Returns a CLI for the control node at index `control` of `controls`. The API socket is a file, so it is
+    /// reachable from outside the namespace.
     pub(crate) fn cli(&self, control: usize) -> Cli {
         Cli::for_socket(&self.dir.path().join(&self.controls[control].name).join("api.sock"))
     }
@@ -134,7 +135,7 @@ impl NetnsCluster {
         });
     }
 
-    /// Returns the workers' entries in `node list` on a control node.
+    /// Returns the workers' entries in `node list`, as reported by the control node at index `control` of `controls`.
     pub(crate) fn worker_records(&self, control: usize) -> Result<Vec<Value>, String> {
         let nodes = self.cli(control).try_json(&["node", "list"])?;
         let is_worker = |node: &&Value| node["name"].as_str().is_some_and(|name| name.starts_with("worker"));

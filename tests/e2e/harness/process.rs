@@ -196,8 +196,8 @@ impl Drop for Process {
     }
 }
 
-/// When dropped, kills every guard whose directory is under the given path, and thereby its task. Tasks outlive a
-/// killed worker by design, so they would otherwise outlive the test.
+/// When dropped, kills every guard (the process that supervises a task) whose directory is under the given path, and
+/// thereby its task. Tasks outlive a killed worker by design, so they would otherwise outlive the test.
 pub(crate) struct TaskReaper(pub(crate) PathBuf);
 
 impl Drop for TaskReaper {

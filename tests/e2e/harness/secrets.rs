@@ -33,6 +33,7 @@ pub(crate) fn wait_task(cli: &Cli, instance: &str, worker: &str, predicate: impl
     })
 }
 
+/// Returns whether `part` occurs as a contiguous sequence in `bytes`.
 pub(crate) fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }

@@ -32,6 +32,8 @@ fn three_workers_increment_one_counter() {
     }
 }
 
+/// A worker that dials another control node is redirected to its owner, the control node that is assigned to hold its
+/// session.
 #[test]
 fn a_worker_is_redirected_to_its_owner() {
     let cluster = Cluster::start(3, Reachability::FirstDiscoverable);
@@ -112,6 +114,7 @@ fn parse_counter(text: &str) -> u64 {
     value["value"].as_u64().expect("the counter's value should be a number")
 }
 
+/// Reads the counter key through the control node at `index`. The error is the stderr of `kv get`.
 fn read_counter(cluster: &Cluster, index: usize) -> Result<u64, String> {
     let output = cluster.cli(index).run(&["kv", "get", COUNTER_KEY]);
     if output.status.success() {
@@ -121,7 +124,8 @@ fn read_counter(cluster: &Cluster, index: usize) -> Result<u64, String> {
     }
 }
 
-/// Waits until the counter reaches `target`, and returns its value at that point.
+/// Waits until the counter, read through the control node at `index`, reaches `target`. Returns its value at that
+/// point.
 fn wait_count(cluster: &Cluster, index: usize, target: u64) -> u64 {
     wait_for(&format!("the counter to reach {target}"), || match read_counter(cluster, index) {
         Ok(value) if value >= target => Ok(value),

@@ -21,7 +21,7 @@ const ATTACKER_SESSIONS: u128 = 12;
 
 static PAYLOAD: [u8; MIB] = [0; MIB];
 
-/// Opens a session in `role` with the first control node. `number` distinguishes the node id.
+/// Opens a session in `role` with the first control node. `number` is added to a fixed base to form the peer's node id.
 async fn open_session(cluster: &Cluster, role: Role, number: u128) -> Session {
     let address = SocketAddr::new(cluster.subnet.host(1), WSS_PORT);
     let host = address.ip().to_string();

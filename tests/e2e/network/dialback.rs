@@ -118,7 +118,8 @@ fn revoking_a_credential_closes_a_dialed_workers_session() {
     assert!(stderr(&again).contains("revoked"), "{}", stderr(&again));
 }
 
-/// With several control nodes, the worker's owner dials it. When the owner dies, the next owner does.
+/// With several control nodes, a listen-only worker is dialed by its owner, the control node that is assigned to hold
+/// its session. When the owner dies, the next owner dials it.
 #[test]
 fn the_new_owner_dials_a_listening_worker() {
     let mut cluster = Cluster::prepare(0, Reachability::All);

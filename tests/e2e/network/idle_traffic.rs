@@ -16,7 +16,8 @@ fn traffic_bytes(cluster: &NetnsCluster) -> u64 {
     counts.filter(|(name, _)| ["InOctets", "OutOctets"].contains(name)).map(|(_, n)| n.parse::<u64>().unwrap()).sum()
 }
 
-/// Starts `count` instances and waits until their tasks are running.
+/// Starts `count` instances of an app that only sleeps, and waits until their tasks are running. `on` is the placement,
+/// as for `flow start --on`.
 fn start_idle_instances(cluster: &NetnsCluster, count: usize, on: &str) {
     let cli = cluster.cli(0);
     let dir = cluster.dir.path().join("idle");
@@ -32,7 +33,9 @@ fn start_idle_instances(cluster: &NetnsCluster, count: usize, on: &str) {
     });
 }
 
-/// Measures the traffic of a worker with 20 tasks, in MB per day. The window must be a whole number of heartbeats.
+/// Measures the traffic of a worker with 20 idle tasks, in MB per day. `on` is their placement, as for `flow start
+/// --on`. The measurement lasts `window_s` seconds (600 in a full run), which must be a whole number of heartbeats.
+/// Returns `None` if network namespaces are unavailable.
 fn daily_mb(extra_config: &str, on: &str, window_s: u64) -> Option<f64> {
     let cluster =
         NetnsCluster::start_in(Net::new(2)?, ClusterPlan { worker_config: extra_config, ..ClusterPlan::pair("wss") });

@@ -18,7 +18,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
+/// The `e_machine` code of IBM s390x in an ELF header.
 const ELF_MACHINE_S390X: u8 = 22;
+/// The `e_machine` code of 64-bit PowerPC in an ELF header.
 const ELF_MACHINE_PPC64: u8 = 21;
 
 /// Compiles an ELF binary for this machine that executes `script`. It is much smaller than the real binary.

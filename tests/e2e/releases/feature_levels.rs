@@ -5,7 +5,8 @@ use crate::harness::process::{Process, stderr, wait_for};
 use longshore_wire::level::CURRENT;
 use serde_json::json;
 
-/// Configures a control node of the prepared cluster. If `old`, it supports only feature level 1.
+/// Prepares the process of `control-{number}` without starting it. If `old`, the node acts like an earlier release that
+/// supports only feature level 1.
 fn control(cluster: &Cluster, number: usize, old: bool) -> Process {
     let name = format!("control-{number}");
     let config = cluster.dir.path().join(format!("{name}.toml"));
@@ -13,7 +14,8 @@ fn control(cluster: &Cluster, number: usize, old: bool) -> Process {
     if old { process.with_env("LONGSHORE_CONTROL__FEATURE_LEVEL", "1") } else { process }
 }
 
-/// Waits until `control-2` reports this feature level, held back by exactly these nodes.
+/// Waits until `control-2` reports the cluster's feature level as `level`, and names exactly the nodes in
+/// `held_back_by` as preventing a higher one.
 fn wait_level(cluster: &Cluster, level: u64, held_back_by: &[&str]) {
     wait_for(&format!("feature level {level}"), || {
         let status = cluster.cli(1).try_json(&["cluster", "status"])?;

@@ -28,11 +28,14 @@ fn list(cli: &Cli, field: &str) -> Vec<Value> {
     cli.json(&["secret", "list"]).as_array().unwrap().iter().map(|secret| secret[field].clone()).collect()
 }
 
+/// Adds the webhook `ops` for key-value events, with a URL in the test's subnet.
 fn add_webhook(cluster: &Cluster) {
     let url = format!("http://{}:9/", cluster.subnet.host(9));
     cluster.cli(0).text(&["webhook", "add", "ops", &url, "--kind", "kv"]);
 }
 
+/// Returns whether testing the webhook `ops` fails with the advice to run `secret key load`, which means that the key
+/// that decrypts it is missing.
 fn is_webhook_key_missing(cli: &Cli) -> bool {
     stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load")
 }

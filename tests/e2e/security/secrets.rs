@@ -167,7 +167,8 @@ fn assert_only_where_needed(dir: &Path, observable: &[u8], values: [(&String, &s
     assert!(copies.len() == 2 && copies.iter().all(|file| file.ends_with("secret.key")), "{copies:?}");
 }
 
-/// Adds workers until one reaches its owner through a tunnel, as two of three do. Returns its name.
+/// Adds workers until one reaches its owner (the control node that holds its session) through a tunnel via another
+/// control node, as two of three do. Returns the worker's name.
 fn add_tunnelled_worker(cluster: &mut Cluster) -> String {
     loop {
         let records = cluster.worker_records(0).unwrap();

@@ -128,7 +128,8 @@ impl Fixture {
         command
     }
 
-    /// Sends one case for each worker, and checks that only `ours` is visible.
+    /// Sends one request of `CASES` for each of the two workers, and checks that `token` can see only the worker
+    /// `ours`. In `words`, one that starts with `?` is the query, and one that starts with `{` is the body.
     fn check_case(&self, token: &str, (method, path): (&str, &str), words: &[&str]) {
         let word = |first| words.iter().copied().find(|word| word.starts_with(first)).unwrap_or_default();
         let targets_node = path.contains('{') || words.concat().contains("$NODE");

@@ -89,7 +89,8 @@ fn send_echo(api: &Path, worker: &str, number: usize) -> Result<(), String> {
     if is_echoed { Ok(()) } else { Err(response) }
 }
 
-/// Stops one control node under load and starts it again, so that its workers move away and back.
+/// Stops one control node under load and starts it again, so that its workers move away and back. `choose` returns that
+/// node's index in `cluster.controls`.
 fn restart_control_node_under_load(choose: impl Fn(&Cluster) -> usize) {
     let mut cluster = Cluster::start(6, Reachability::All);
     cluster.wait_spread(3);

@@ -8,7 +8,7 @@ use crate::harness::process::{Process, wait_for};
 /// of the killed node would need a second handshake half of the time.
 const WORKER_COUNT: usize = 15;
 
-/// Returns the sum of the metrics whose line starts with `name`.
+/// Returns the sum of the metrics whose line starts with `name`, on the control node at index `node`.
 fn metric(cluster: &Cluster, node: usize, name: &str) -> usize {
     let metrics = String::from_utf8(http::call(cluster.socket(node), "GET", "/metrics", b"").unwrap().body).unwrap();
     let lines = metrics.lines().filter(|line| line.starts_with(name));

@@ -117,6 +117,8 @@ struct Load {
 }
 
 impl Load {
+    /// Starts `WRITERS` threads that write through the API socket `api`. `round` is the number of the power cut, which
+    /// keeps their keys distinct from earlier ones.
     fn start(api: &Path, round: usize) -> Self {
         let counts: Arc<[AtomicUsize; WRITERS]> = Arc::default();
         let writers = (0..WRITERS).map(|writer| {
@@ -148,7 +150,8 @@ impl Load {
     }
 }
 
-/// Writes until the connection breaks.
+/// Writes the keys of thread `writer` for the power cut `round` until the connection breaks, and keeps the number of
+/// acknowledged writes in `count`.
 fn write(api: &Path, round: usize, writer: usize, count: &AtomicUsize) {
     let mut http = Http::connect(api).expect("the node should be listening");
     for number in 0.. {
@@ -168,7 +171,8 @@ fn key_and_value(round: usize, writer: usize, number: usize) -> (String, Vec<u8>
     (key, value)
 }
 
-/// Returns the acknowledged keys that are missing or have the wrong value.
+/// Returns the acknowledged keys that are missing or have the wrong value. `acknowledged[round][writer]` is the number
+/// of keys that a writer had acknowledged before that power cut.
 fn find_lost_keys(api: &Path, acknowledged: &[Vec<usize>]) -> Vec<String> {
     let mut http = Http::connect(api).expect("the node should be listening");
     wait_for("a leader", || match http.call("GET", "nothing", &[]) {

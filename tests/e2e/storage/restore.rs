@@ -8,7 +8,8 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
-/// A task that logs its fencing number, and runs until its data directory is deleted.
+/// A task script that logs its fencing number (`LONGSHORE_LEASE`, which is higher for each new holder of the lease),
+/// and runs until its data directory is deleted.
 const FENCE_SCRIPT: &str =
     "#!/bin/sh\necho fence=$LONGSHORE_LEASE\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
 
@@ -31,7 +32,8 @@ fn wait_json(cli: &Cli, arguments: &[&str], predicate: impl Fn(&Value) -> bool) 
     })
 }
 
-/// Waits until the instance's only task runs on `worker` with a fencing number above `previous`. Returns that number.
+/// Waits until the instance's only task runs on `worker` and logs a fencing number above `previous`, which shows that
+/// it holds a newer lease. Returns that number.
 fn wait_holder(cli: &Cli, instance: &str, worker: &str, previous: u64) -> u64 {
     let details = wait_json(cli, &["flow", "show", instance], |details| {
         let tasks = &details["tasks"];

@@ -25,10 +25,11 @@ const PARTITIONS: usize = 10;
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     KillLeader,
-    /// Kills a control node that owns a worker, preferably a follower.
+    /// Kills a control node that holds a worker's session, preferably a follower.
     KillOwner,
     /// Kills a worker together with its tasks.
     KillWorker,
+    /// Cuts the last worker's network link, while its process keeps running.
     CutWorkerLink,
     /// Fills the disks of the leader and of one worker.
     FullDisks,

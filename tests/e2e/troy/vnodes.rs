@@ -92,6 +92,7 @@ struct Source {
 }
 
 impl Source {
+    /// Starts a `collect` instance on `worker-{number}`, and a thread that posts events to it until `stop` is set.
     fn start(cluster: &Cluster, number: u8, stop: Arc<AtomicBool>) -> Self {
         let address = SocketAddr::new(cluster.subnet.host(70 + number), 8080);
         let command =
@@ -141,7 +142,8 @@ fn count_by(events: &[Value], field: &str) -> Vec<usize> {
     counts.into_values().collect()
 }
 
-/// Waits until the running tasks hold these numbers of partitions, in ascending order.
+/// Waits until the numbers of topic partitions assigned to the instance's running tasks, sorted in ascending order,
+/// equal `expected`. Returns the tasks.
 fn wait_partition_counts(cli: &Cli, instance: &str, expected: &[usize]) -> Vec<Value> {
     wait_tasks(cli, instance, |tasks| {
         let running = tasks.iter().filter(|task| task["state"] == "running");

@@ -13,6 +13,7 @@ fn admission_with(pending: usize, active: usize, active_per_address: usize) -> A
     })
 }
 
+/// Returns the IPv4 address `10.0.0.{number}`.
 fn host(number: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number).into()
 }

@@ -30,7 +30,7 @@ struct Shared {
     secret: RwLock<Secret>,
     /// Incremented whenever the secret changes.
     generation: watch::Sender<u64>,
-    /// The most recently derived keys, newest first.
+    /// The cache of key derivations, which avoids running PBKDF2 for every handshake. Newest first.
     cache: Mutex<VecDeque<Arc<DerivedKeys>>>,
     /// The keys for the last server that dialed this node. A slow CPU finishes the derivation only after that server
     /// has timed out, so the keys are retained for its next attempt.

@@ -19,6 +19,7 @@ pub enum HandshakeError {
         "key derivation took {0:.1?} on this CPU, longer than the peer's handshake timeout; the next attempt reuses the derived keys"
     )]
     SlowDerivation(Duration),
+    /// Reading from or writing to the link failed. `waiting_for` names the handshake step that was in progress.
     #[error("connection failed during the handshake (waiting for {waiting_for}): {source}")]
     Io { waiting_for: &'static str, source: std::io::Error },
     /// The peer closed the connection without sending a rejection.
@@ -33,6 +34,7 @@ pub enum HandshakeError {
     /// The received bytes are not a handshake message.
     #[error("malformed handshake message; the peer uses another protocol: {0}")]
     Malformed(#[from] DecodeError),
+    /// The peer sent a handshake message of the kind `got` when one of the kind `expected` was due.
     #[error("handshake protocol violation: the peer sent {got} instead of {expected}")]
     OutOfOrder { expected: &'static str, got: &'static str },
     /// The server rejected this client.
@@ -58,6 +60,7 @@ pub enum HandshakeError {
         /// The name of the server's cluster.
         theirs: String,
     },
+    /// The peer's cluster has the same name as this node's but another id. The field is that name.
     #[error("the peer belongs to another cluster with the same name '{0}' (the cluster ids differ)")]
     ClusterIdMismatch(String),
     #[error("the peer has this node's own id {0}: the address points to this node, or a data directory was copied")]
@@ -67,7 +70,8 @@ pub enum HandshakeError {
         "the peer requested {iterations} PBKDF2 iterations and a salt of {salt_len} bytes, which is outside the allowed range; this may be an attack"
     )]
     InvalidKdfParams { iterations: u32, salt_len: usize },
-    /// The server does not have the credential's verifier.
+    /// The server could not prove that it has the credential's verifier, so it may be an impostor. The field is the
+    /// credential's name.
     #[error("the peer could not prove that it knows credential '{0}'; this may be an attack")]
     InvalidServerProof(String),
     #[error("handshake aborted: this process is shutting down")]

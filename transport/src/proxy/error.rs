@@ -42,14 +42,16 @@ pub enum ProxyError {
         "the proxy forbids connections to {target}{code}; allow that host and port at the proxy (many proxies allow only port 443)"
     )]
     Forbidden {
+        /// The destination that was requested from the proxy, as `host:port`.
         target: String,
         /// The proxy's status code, formatted for the message.
         code: &'static str,
     },
-    /// HTTP 500 or 502 to 504, or SOCKS reply 1 or 3 to 6.
+    /// The proxy could not connect to `target`: it responded with HTTP 500 or 502 to 504, or with SOCKS reply 1 or 3 to
+    /// 6.
     #[error("the proxy cannot reach {target} ({response}); check that this host and port are reachable from the proxy")]
     Unreachable { target: String, response: String },
-    /// Any other HTTP status.
+    /// The proxy responded to CONNECT with this HTTP status, for which there is no more specific variant.
     #[error("the proxy returned HTTP {0} for CONNECT; check that proxy.url points to a forward proxy")]
     Status(u16),
     #[error("the proxy's response is not HTTP; check the scheme and the port in proxy.url")]
@@ -62,7 +64,7 @@ pub enum ProxyError {
     /// The SOCKS proxy supports none of the offered authentication methods.
     #[error("the proxy accepts neither anonymous nor username/password authentication (SOCKS 5 method 255)")]
     NoAcceptableMethod,
-    /// Any other SOCKS reply.
+    /// The proxy responded to CONNECT with this SOCKS reply code, for which there is no more specific variant.
     #[error("the proxy returned SOCKS 5 reply {0} for CONNECT; check that it allows CONNECT")]
     SocksReply(u8),
     /// The endpoint's name does not resolve locally, and the proxy does not resolve names.

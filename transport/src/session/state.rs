@@ -31,7 +31,8 @@ const INITIAL_CONTROL_CAPACITY: usize = 512;
 pub(super) struct State {
     /// The control queue: all encoded frames except stream data, including requests and replies. Sent before any data.
     pub(super) control: Vec<u8>,
-    /// Large replies that are deferred while the control queue is long. Other messages may overtake them.
+    /// Large replies, each with the id of its request, that are deferred while the control queue is long. Other
+    /// messages may overtake them.
     deferred_replies: VecDeque<(u32, Bytes)>,
     /// Total size of the deferred replies.
     deferred_bytes: usize,

@@ -173,6 +173,8 @@ impl Connector {
     }
 }
 
+/// Builds a client configuration that checks the server's certificate against the policy `accept` instead of a
+/// certificate authority.
 fn config_without_ca(accept: CertPolicy) -> Result<Arc<ClientConfig>, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?

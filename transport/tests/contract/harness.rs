@@ -25,10 +25,12 @@ pub(crate) fn server_tls() -> ServerTls {
     ServerTls::self_signed(&["localhost".to_owned()], None).unwrap()
 }
 
+/// Returns an endpoint at `address`, with the host name `localhost` and the default WebSocket path.
 pub(crate) fn endpoint(transport: Transport, address: SocketAddr) -> Endpoint {
     Endpoint { transport, address, host: "localhost".to_owned(), path: DEFAULT_WS_PATH.to_owned(), tls_verify: None }
 }
 
+/// Binds a listener to a free loopback port, with `tls` as its certificate.
 pub(crate) async fn listen_with(transport: Transport, tls: ServerTls) -> Listener {
     let bind = "127.0.0.1:0".parse().unwrap();
     let path = DEFAULT_WS_PATH.to_owned();
@@ -37,6 +39,7 @@ pub(crate) async fn listen_with(transport: Transport, tls: ServerTls) -> Listene
         .unwrap()
 }
 
+/// Binds a listener to a free loopback port, with the default test certificate.
 pub(crate) async fn listen(transport: Transport) -> Listener {
     listen_with(transport, server_tls()).await
 }

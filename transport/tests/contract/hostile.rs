@@ -15,6 +15,8 @@ use tokio::time::timeout;
 /// The raw server end of a link whose client end runs a session. The ids that it allocates must be even.
 struct RawPeer(Box<dyn Io>);
 
+/// Starts the session under test on an in-memory link. Returns the link's other end, on which the test reads and writes
+/// raw frames, and the session.
 fn raw_session_with(options: SessionOptions, handler: Arc<dyn SessionHandler>) -> (RawPeer, Session) {
     let (a, b) = memory_pair();
     (RawPeer(b.io), Session::start(fake_authenticated(a, true), options, handler))
@@ -46,6 +48,7 @@ fn open(id: u32) -> Vec<u8> {
     frame(Kind::Open, id, &head())
 }
 
+/// Encodes a request frame with the frame id `id`, the given timeout and `body`.
 fn request_with(id: u32, timeout_ms: u32, body: &[u8]) -> Vec<u8> {
     frame(Kind::Request, id, &[&timeout_ms.to_be_bytes(), &head()[..], body].concat())
 }

@@ -20,7 +20,9 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub(crate) enum Incoming {
     Request(Request),
+    /// A one-way message: its class, which names the type of the message, and its body.
     Notification(String, Bytes),
+    /// A stream that the peer opened, with the class (message type) of its opening frame.
     Stream(String, Stream),
 }
 

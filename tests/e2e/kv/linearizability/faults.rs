@@ -245,6 +245,8 @@ impl Nemesis<'_> {
         }
     }
 
+    /// Restarts the control node at index `node` with its data directory on a small disk, and waits until the cluster
+    /// has converged.
     fn move_to_small_disk(&mut self, node: usize) -> SmallDisk {
         let dir = self.cluster.data_dir(node);
         self.cluster.controls()[node].kill();

@@ -32,12 +32,10 @@ impl Operation {
 pub(crate) enum Outcome {
     /// The value that was read, or `None` if the key was absent.
     Read(Option<u64>),
-    Written {
-        created: bool,
-    },
-    Deleted {
-        existed: bool,
-    },
+    /// The value was written. `created` is whether the key was absent before.
+    Written { created: bool },
+    /// The deletion succeeded. `existed` is whether the key was present before.
+    Deleted { existed: bool },
     /// The comparison of a compare-and-set failed.
     Conflict,
     /// The operation was not applied and never will be.
@@ -53,6 +51,7 @@ pub(crate) struct Record {
     pub(crate) client: usize,
     /// The node that received the last attempt.
     pub(crate) node: usize,
+    /// The number that identifies the key on which the operation ran.
     pub(crate) key: u32,
     pub(crate) operation: Operation,
     pub(crate) outcome: Outcome,

@@ -241,6 +241,8 @@ impl Client {
         self.execute_at_path(node, key, Operation::Get, &path).await
     }
 
+    /// Sends `operation` to the API path `path` of the control node at index `node`, and records it in the history of
+    /// `key`.
     async fn execute_at_path(&mut self, node: usize, key: u32, operation: Operation, path: &str) -> Outcome {
         let invoked = self.recorder.next_timestamp();
         let at = self.recorder.elapsed();

@@ -30,7 +30,8 @@ pub(crate) enum WatchEvent {
         revision: u64,
         key: String,
     },
-    /// Changes after `from` and up to `to` may be missing. `listing` is the state that the observer then fetched.
+    /// The watch may have missed changes after revision `from` and up to revision `to`. `listing` is the state that the
+    /// observer then fetched.
     Gap {
         from: u64,
         to: u64,

@@ -62,6 +62,7 @@ impl TestCluster {
         self.processes().len()
     }
 
+    /// Returns the name of the control node at index `node`.
     pub(crate) fn name(&self, node: usize) -> String {
         self.processes()[node].name.clone()
     }
@@ -79,6 +80,7 @@ impl TestCluster {
         (0..self.len()).map(|node| self.data_dir(node).join("api.sock")).collect()
     }
 
+    /// Returns a CLI that targets the control node at index `node`.
     pub(crate) fn cli(&self, node: usize) -> Cli {
         Cli::for_socket(&self.data_dir(node).join("api.sock"))
     }
