@@ -271,6 +271,7 @@ mod tests {
         }
     }
 
+    /// Returns the desired state of a ready worker that should run these tasks, sent as plain start commands.
     fn desired_state(tasks: &[TaskSpec]) -> DesiredState {
         DesiredState { state: DesiredNodeState::Ready, grace_ms: None, tasks: tasks.to_vec(), uses_deployments: false }
     }

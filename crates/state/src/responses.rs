@@ -147,6 +147,7 @@ mod tests {
     use super::ResponseCommand::{Claim, Finish, Release};
     use super::*;
 
+    /// Applies a command at this log index. Returns the error code, or `None` if the command succeeded.
     fn apply(responses: &mut Responses, index: u64, command: ResponseCommand) -> Option<Code> {
         responses.apply(ApplyContext { index, now_ms: 0, reply_budget: 0 }, &command).err().map(|failure| failure.code)
     }

@@ -20,7 +20,7 @@ const OVERHEAD_BYTES: usize = 256;
 /// Maximum number of a secret's selectors other than `label=value`. Each one is evaluated for every task.
 const MAX_EXPRESSIONS: usize = 256;
 
-/// An encrypted value.
+/// An encrypted secret value or webhook target, with the id of the key that encrypted it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
     /// The id of the encryption key.
@@ -58,8 +58,8 @@ pub struct SecretVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SecretCommand {
-    /// Makes this key, which a majority must hold, the one that seals new values. Has no effect if the current key is
-    /// not `replaces`.
+    /// Makes `key`, which a majority of the control nodes must have stored, the key that encrypts new values. Has no
+    /// effect if the current key is not `replaces`.
     UseKey {
         /// The new key's id.
         key: u64,
@@ -68,9 +68,10 @@ pub enum SecretCommand {
     },
     /// Stores a value and rolls it out. Putting the newest ciphertext again creates no new version.
     Put { secret: SecretName, value: Sealed },
-    /// Like `Put`, but erases the entry's earlier values, and its rollout stops for no failure.
+    /// Stores a value to replace a compromised one: erases the secret's earlier values for this selector, and rolls out
+    /// the new value without stopping when tasks fail.
     Revoke { secret: SecretName, value: Sealed },
-    /// Removes an entry, and rolls out the values that apply instead.
+    /// Removes a secret's value for one selector, and rolls out the values that apply to those workers instead.
     Remove(SecretName),
 }
 
@@ -81,7 +82,7 @@ pub struct Secrets {
     pub(crate) keys: Vec<u64>,
     /// The version history of each secret, keyed by app, secret name and scope.
     entries: OrdMap<Key, Arc<Entry>>,
-    /// The entries that have more than one version.
+    /// The app, name and scope of each secret that has more than one stored version.
     with_history: OrdSet<Key>,
     /// The total size of all versions, as the quota counts it.
     bytes: usize,
@@ -149,8 +150,8 @@ impl Secrets {
         })
     }
 
-    /// Resolves a secret for a worker: the newest value whose selector matches, or else the app-wide value. A withdrawn
-    /// version is returned only if there is no other.
+    /// Resolves a secret for a worker: the newest value whose selector matches, or else the app-wide value. A version
+    /// in `withdrawn` (undone by a rollback) is returned only if there is no other.
     pub(crate) fn resolve_newest(
         &self,
         app: &str,
@@ -200,7 +201,8 @@ impl Secrets {
         !self.with_history.is_empty()
     }
 
-    /// Removes old versions, except those `in_use` and those that replace the versions in one of the `withdrawals`.
+    /// Removes old secret versions, except those `in_use` and those that tasks get instead of a withdrawn version. Each
+    /// set in `withdrawals` holds versions that a rollback undoes.
     pub(crate) fn prune_unused(&mut self, in_use: &BTreeSet<u64>, withdrawals: &[BTreeSet<u64>]) {
         for key in &self.with_history.clone() {
             let Some(entry) = self.entries.get(key) else { continue };
@@ -350,7 +352,8 @@ impl Entry {
             .map(Arc::as_ref)
     }
 
-    /// The newest version that is not `withdrawn`; `None` if there is none or it is a removal.
+    /// The newest version that is not in `withdrawn`, the versions undone by a rollback; `None` if there is none or it
+    /// is a removal.
     fn newest_except(&self, withdrawn: &BTreeSet<u64>) -> Option<&SecretVersion> {
         let newest = self.versions.iter().rfind(|secret| !withdrawn.contains(&secret.version))?;
         newest.value.is_some().then_some(newest.as_ref())

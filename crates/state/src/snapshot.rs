@@ -37,7 +37,7 @@ pub enum SnapshotError {
     /// An IO error.
     #[error("the snapshot cannot be read: {0}")]
     Read(io::Error),
-    /// The stream ends before the trailer.
+    /// The stream ends before the trailer. `block` is the number of the block that was being read.
     #[error("the snapshot is truncated in block {block}; use another copy")]
     Truncated { block: u64 },
     /// The stream does not start with [`MAGIC`].
@@ -49,7 +49,7 @@ pub enum SnapshotError {
     )]
     /// The snapshot has the format version `found`, which this release cannot read.
     Format { found: u32 },
-    /// A block does not match its checksum, or has an invalid length.
+    /// The block with the number `block` does not match its checksum, or has an invalid length.
     #[error("the snapshot is corrupt in block {block}; use another copy")]
     Corrupt { block: u64 },
     /// The snapshot needs a higher feature level than this binary supports.

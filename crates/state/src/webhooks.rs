@@ -77,7 +77,7 @@ pub enum WebhookCommand {
         id: u64,
         delivery: Delivery,
     },
-    /// Replaces a plain target with its sealed form.
+    /// Replaces a webhook's unencrypted URL and signing key with their encrypted form.
     Seal {
         /// The id of the webhook.
         id: u64,

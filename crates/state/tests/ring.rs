@@ -17,12 +17,12 @@ fn propose(state: &mut State, command: Command) -> Outcome {
         .remove(0)
 }
 
-/// The node id of the control node with this number.
+/// Returns a fixed node id for a test control node. `number` is any value that tells the control nodes apart.
 fn control(number: u128) -> NodeId {
     NodeId::from_u128(1_000_000 + number)
 }
 
-/// Ids that resemble ULIDs, with a common prefix and different suffixes.
+/// Returns a fixed node id for a test worker: a common prefix, as in ULIDs, followed by the arbitrary `number`.
 fn worker_id(number: u128) -> NodeId {
     NodeId::from_u128((0x0192_3c1a << 96) | number)
 }
@@ -42,6 +42,7 @@ fn cluster() -> State {
     state
 }
 
+/// Registers a worker named `w<number>`, whose id is `worker_id(number)`.
 fn add_worker(state: &mut State, number: u128) {
     let worker = WorkerNode { node: worker_id(number), name: format!("w{number}"), ..WorkerNode::default() };
     propose(state, Command::RegisterWorker(worker)).unwrap();
@@ -88,9 +89,9 @@ fn max_workers_per_slot(state: &State) -> u32 {
 /// A membership change that the property test applies to the cluster.
 #[derive(Debug, Clone)]
 enum Step {
-    /// Registers the worker with this number.
+    /// Registers the worker whose id is `worker_id` of this value.
     Add(u128),
-    /// Removes the worker with this number, if it exists.
+    /// Removes the worker whose id is `worker_id` of this value, if it exists.
     Remove(u128),
     /// Makes the control nodes with these numbers the ring's owners.
     Ring(Vec<u128>),

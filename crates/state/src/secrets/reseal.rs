@@ -13,15 +13,15 @@ use std::sync::Arc;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyRotationCommand {
-    /// Makes a new key, which a majority must hold, the one that seals values. Rejected if the current key is not
-    /// `replaces`.
+    /// Makes the key with id `key`, which a majority of the control nodes must have stored, the one that encrypts
+    /// values. Rejected if the current key's id is not `replaces`.
     Start { key: u64, replaces: Option<u64> },
     /// Replaces ciphertexts. Values that were erased in the meantime are skipped. Rejected unless all of them are
     /// sealed with the current key.
     Reseal(Vec<(SealedItem, Sealed)>),
 }
 
-/// Identifies a sealed value in the state.
+/// Identifies an encrypted value in the replicated state, so that a key rotation can re-encrypt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SealedItem {

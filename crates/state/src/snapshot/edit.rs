@@ -33,13 +33,13 @@ pub enum Edit {
     /// Sets the last number that was issued as a revision or lease id.
     #[serde(rename = "stamp")]
     LastRevision(u64),
-    /// Sets the reported status of an instance's task on a worker.
+    /// Sets or clears a task's reported status. The fields are the instance's name, the task's worker and the status.
     Status(String, NodeId, Option<TaskStatus>),
     /// Unassigns an instance's tasks on these workers.
     Unassign(String, Vec<NodeId>),
     /// Removes an instance's task on a worker.
     RemoveTask(String, NodeId),
-    /// Removes a version of an app.
+    /// Removes a version of an app, given as app name and version number.
     RemoveVersion(String, u32),
     /// Removes an app and its instances, which must have no tasks.
     RemoveApp(String),

@@ -39,6 +39,7 @@ pub(super) enum Record<'a> {
         /// The last number that was issued as a revision or lease id.
         #[serde(rename = "stamp")]
         last_revision: u64,
+        /// The revision of the key-value store.
         kv_revision: u64,
         cluster: Option<Cow<'a, Cluster>>,
         /// The minimum number of cached outcomes.

@@ -72,6 +72,7 @@ impl Fixture {
         self.run(Command::SetInstance { instance: instance.into(), desired: DesiredInstanceState::Stopped });
     }
 
+    /// Drains the worker with this 0-based index, and reports it as stopped.
     fn drain(&mut self, worker: usize) {
         self.run(Command::SetDesiredState {
             nodes: vec![id(worker)],

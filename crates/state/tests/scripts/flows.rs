@@ -35,7 +35,8 @@ pub(super) fn schedule(line: &Line) -> Option<Schedule> {
     line.options.get("cron").map(|cron| Schedule { cron: cron.clone(), time_zone: "UTC".into(), timeout_ms: None })
 }
 
-/// Parses the options `canary=SELECTOR|N` and `now=yes`.
+/// Parses the script options that control what a rollout waits for: `canary=SELECTOR|N` picks the tasks that change
+/// first, and `now=yes` ignores the maintenance window.
 fn gates(line: &Line) -> RolloutGates {
     RolloutGates {
         canary: line.options.get("canary").map(|text| text.parse().unwrap()),
@@ -113,7 +114,8 @@ impl Runner {
         })
     }
 
-    /// `assign INSTANCE add=W,… [revision=N]`
+    /// Parses `assign INSTANCE add=W,… [revision=N]` into the command that adds a task of the instance on each listed
+    /// worker.
     fn assign(&mut self, instance: String, line: &Line) -> Command {
         let current_revision = self.state.instance(&instance).map_or(0, |instance| instance.revision);
         let moves = self.nodes(&line.list("add")).into_iter().map(|node| (node, Move::Add)).collect();
