@@ -20,6 +20,7 @@ pub enum RecoverError {
     /// The directory does not belong to a control node.
     #[error("{}: there is no Raft log in this directory; specify the data directory of a control node (on a node with both roles, its subdirectory `control`)", path.display())]
     NoLog { path: PathBuf },
+    /// The data directory at `path` belongs to a node that never joined a cluster, so there is nothing to recover.
     #[error("{}: this node never joined a cluster; run the recovery on another node", path.display())]
     NeverJoined { path: PathBuf },
     #[error(transparent)]

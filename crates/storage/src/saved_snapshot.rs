@@ -31,8 +31,10 @@ pub enum SavedSnapshotError {
     /// The metadata is invalid, or the file has trailing bytes.
     #[error("{}: {reason}; use another copy", path.display())]
     Corrupt { path: PathBuf, reason: String },
+    /// The snapshot at `path` holds a state in which no cluster was ever initialized.
     #[error("{}: the snapshot is intact but holds no cluster; it was taken before the cluster was bootstrapped", path.display())]
     NoCluster { path: PathBuf },
+    /// The data directory at `path`, into which the snapshot was to be restored, is not empty.
     #[error("{}: this directory is not empty; choose an empty one, because the existing files may be the only copy", path.display())]
     DirNotEmpty { path: PathBuf },
     #[error(transparent)]

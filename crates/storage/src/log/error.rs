@@ -21,6 +21,7 @@ pub enum LogError {
         reason: String,
     },
     /// The log is intact, but was written by a release with a different format.
+    /// A log segment file has a format version that this release cannot read.
     #[error(
         "{}: the Raft log has format {found}, this release reads format {supported}; start the release of longshore that wrote it",
         path.display()
@@ -41,6 +42,7 @@ pub enum LogError {
         /// The index of the appended entry.
         appended: u64,
     },
+    /// The log has been closed, and accepts no more changes.
     #[error("the Raft log is closed")]
     Closed,
 }

@@ -20,6 +20,7 @@ use ulid::Ulid;
 
 /// The segment format version; any other version is rejected. Adding an item kind requires a new version.
 const FORMAT_VERSION: u32 = 1;
+/// The first bytes of every log segment file.
 const MAGIC: [u8; 8] = *b"lshr-log";
 /// The offset of the first frame, chosen so that frames never share a sector with the header.
 pub(super) const FIRST_FRAME_OFFSET: usize = 4096;
@@ -140,6 +141,8 @@ pub(super) fn preallocate(disk: &dyn Disk, dir: &Path, number: u64, size: u64) -
     }
 }
 
+/// Generates the random value that a segment's frame headers repeat, so that client data cannot be mistaken for a
+/// frame.
 fn random_salt() -> u64 {
     let bits = u128::from(Ulid::generate()).to_le_bytes();
     u64::from_le_bytes(*bits.first_chunk().expect("a ULID has 16 bytes"))
@@ -158,6 +161,7 @@ fn encode_header(number: u64, salt: u64, size: u64) -> Vec<u8> {
 
 /// Opens a segment and checks its header.
 pub(super) fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Segment, LogError> {
+    /// The size of the header at the start of a segment file, including its checksum.
     const HEADER_BYTES: usize = 44;
     let name = file_name(number);
     let path = dir.join(&name);

@@ -27,6 +27,7 @@ fn fill_byte(index: u64) -> u8 {
     u8::try_from(index % 250 + 1).unwrap()
 }
 
+/// Builds the position of a log entry with this term and index, created by a fixed test leader.
 fn position(term: u64, index: u64) -> Position {
     Position { term, leader: NodeId::from(7), index }
 }

@@ -32,10 +32,12 @@ fn state() -> State {
     state
 }
 
+/// Builds the position of the log entry at `index`, with a fixed term and leader.
 fn position(index: u64) -> Position {
     Position { term: 3, leader: NodeId::from(1), index }
 }
 
+/// Writes the test cluster's state to `saved.snap` in `dir`, and returns the file's path.
 fn save_snapshot(dir: &Path) -> PathBuf {
     let path = dir.join("saved.snap");
     write(&state(), Some(position(9)), &mut File::create(&path).unwrap()).unwrap();

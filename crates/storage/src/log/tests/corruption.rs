@@ -3,6 +3,7 @@
 use super::super::segment;
 use super::*;
 
+/// The file name of the log's first segment.
 const FIRST_SEGMENT: &str = "00000000000000000001.seg";
 
 /// Writes five entries, one per frame, and returns the disk as a killed process would leave it.
