@@ -40,7 +40,8 @@ pub const CLAIM_TICK: &str = "claim_tick";
 pub const REMOVED_APPS: &str = "removed_apps";
 /// A worker queries app removals. App names → `Vec` of [`Removal`](crate::data::Removal).
 pub const REMOVALS: &str = "removals";
-/// A worker requests its own drain. [`Drain`](crate::worker::Drain) → empty.
+/// The message class with which a worker asks to be drained, that is, to have its tasks stopped. The request is a
+/// `Drain`, and the reply is empty.
 pub const DRAIN: &str = "drain";
 /// A worker queries the progress of its drain. Empty → [`DrainStatus`](crate::drain::DrainStatus).
 pub const DRAIN_STATUS: &str = "drain_status";

@@ -25,8 +25,8 @@ use std::fmt;
 pub const NO_SECRET_VALUE: u64 = 0;
 /// A new process counts as working once it has been ready for this long without a restart.
 pub const MIN_READY_TIME_MS: u64 = 10_000;
-/// A worker counts as offline for [`Hold::WhileConnected`] after this long without a session. A restart or a change of
-/// owner takes less, and must not let a worker bypass the waves.
+/// A worker counts as offline for `Hold::WhileConnected` after this long without a session. A restart or a move to
+/// another control node takes less, and must not let a worker switch ahead of its rollout wave.
 pub const OFFLINE_AFTER_MS: u64 = 30_000;
 /// A worker reports the progress of a download at most this often, because each report is a Raft command.
 pub const PROGRESS_INTERVAL_MS: u64 = 5000;
@@ -44,10 +44,11 @@ pub struct Deployment {
     pub attempt: u64,
     /// The task must be restarted if it was last started for an earlier revision, even if nothing else has changed.
     pub restart_revision: u64,
-    /// The version of every secret that the active, staged or last good specification may declare. It replaces the
-    /// version in all three.
+    /// The version, by name, of every secret that the task's active (running), staged (next) or last good (fallback)
+    /// specification may declare. It replaces the version in all three.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, u64>,
+    /// Whether the worker, having prepared the specification, must wait for its rollout wave before it switches.
     #[serde(default, skip_serializing_if = "is_default")]
     pub hold: Hold,
     /// If set, the worker switches only while this window is open, or the task is failing anyway.
@@ -58,20 +59,21 @@ pub struct Deployment {
     pub trial: Option<Trial>,
 }
 
-/// Whether a prepared specification must wait for its rollout wave.
+/// Whether a worker that has prepared a task's new specification must wait for its rollout wave (its turn in the
+/// rollout) before it switches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {
-    /// The worker switches as soon as the window allows.
+    /// The worker need not wait for a rollout wave, and switches as soon as the maintenance window, if any, is open.
     #[default]
     Released,
     /// The worker waits for its wave, unless it has been offline for [`OFFLINE_AFTER_MS`].
     WhileConnected,
-    /// The worker waits for its wave.
+    /// The worker does not switch to the new specification before its turn in the rollout, even while it is offline.
     Always,
 }
 
-/// A recurring maintenance window.
+/// A recurring maintenance window, during which a worker may switch a task to a new specification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
     /// A cron expression for the times at which the window opens.
@@ -95,7 +97,8 @@ pub struct Trial {
 pub struct DeploymentStatus {
     /// The app version of the active specification, or of the process that it is replacing.
     pub version: u32,
-    /// The app version of the last good specification, if it differs from `version`.
+    /// The app version of the last good specification, to which the worker returns if a new one fails. `None` if it
+    /// equals `version`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_good_version: Option<u32>,
     /// The revision for which the task was last started anew. The status's restart count and exit code begin there.
@@ -114,7 +117,7 @@ pub struct DeploymentStatus {
     pub change: Option<Change>,
 }
 
-/// The progress of a change that has not taken effect.
+/// The progress of a task's switch to a new specification or new secret values, until the switch takes effect.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Change {
     #[serde(deserialize_with = "Phase::or_preparing")]
@@ -141,15 +144,15 @@ pub enum Phase {
     Preparing,
     /// The specification cannot start on this worker. The worker retries with backoff.
     PrepareFailed,
-    /// The specification is prepared, and its window is closed.
+    /// The new specification is ready to start, but its maintenance window is closed.
     Staged,
-    /// The specification is prepared, and waits only for its rollout wave.
+    /// The new specification is ready to start, and waits only for this worker's turn in the rollout.
     Due,
     /// The specification is prepared, and takes effect when the current run of the job has finished.
     AfterRun,
     /// The previous process is stopping.
     Switching,
-    /// The specification failed its trial, and the task has returned to the last good one.
+    /// The new specification did not become and stay ready, and the task has returned to the last one that worked.
     RolledBack,
 }
 

@@ -33,9 +33,9 @@ pub enum Code {
     NotReady,
     /// The worker has no live session.
     NotConnected,
-    /// The command comes from an owner that has been replaced.
+    /// The command comes from a control node that no longer manages the worker.
     StaleEpoch,
-    /// This control node does not own the worker's slot.
+    /// Another control node manages the worker, because this one does not own the worker's slot in the hash ring.
     NotOwner,
     /// There is no leader, or no majority is reachable.
     NoQuorum,

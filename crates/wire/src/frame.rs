@@ -87,6 +87,7 @@ impl Kind {
 /// An error from decoding a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
+    /// The frame header has this kind byte, which matches no known frame type.
     #[error("received a frame of unknown kind {0}")]
     UnknownKind(u8),
     /// The payload length in the header exceeds the limit for this kind.

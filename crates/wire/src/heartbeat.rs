@@ -34,7 +34,7 @@ pub struct HeartbeatReply {
     /// The requested leases. If `None`, the list that the heartbeat referred to is renewed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leases: Option<Leases>,
-    /// Whether the owner needs a report even if nothing has changed.
+    /// Whether the control node that manages the worker needs a status report even if nothing has changed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report: bool,
     /// The short ids of other workers with the same name. A long list is truncated.

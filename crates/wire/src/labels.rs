@@ -25,7 +25,7 @@ pub enum LabelError {
     /// An item or key appears twice.
     #[error("invalid labels: '{0}' appears twice")]
     Repeated(String),
-    /// Longer than [`MAX_LABELS_BYTES`].
+    /// The labels have this length in bytes, which exceeds `MAX_LABELS_BYTES`.
     #[error("labels are {0} bytes long; the limit is {MAX_LABELS_BYTES}")]
     TooLong(usize),
 }

@@ -44,7 +44,8 @@ pub struct NodeHealth {
     pub disk_short: bool,
 }
 
-/// Opens a stream to a worker's owner that carries the worker's own connection.
+/// Opens a stream that relays a worker's connection through one control node to the control node that manages the
+/// worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tunnel {
     /// The worker whose connection is relayed.

@@ -64,7 +64,7 @@ pub struct RunResult {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TickClaim {
     pub task: TaskId,
-    /// The task's revision, which fences the claim.
+    /// The revision of the task's assignment. The claim is rejected if that assignment is no longer current.
     pub revision: u64,
     /// The scheduled time of the run, in Unix milliseconds.
     pub tick_ms: u64,

@@ -39,7 +39,8 @@ pub struct TaskSettings {
     pub files: BTreeMap<String, String>,
     /// The name of the secret that holds `USER:PASSWORD` for the image's registry.
     pub registry_login: Option<String>,
-    /// The digest of the files that the flow depends on, if it declares `watch`. Other files do not restart its tasks.
+    /// The digest of the archive files that the flow lists under `watch` in its manifest; `None` without `watch`. A new
+    /// app version that changes only other files does not restart the flow's tasks.
     pub watch_digest: Option<Digest>,
 }
 

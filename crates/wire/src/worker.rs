@@ -47,11 +47,11 @@ pub enum AttachReply {
     /// unreachable.
     #[serde(rename = "elsewhere")]
     Redirect {
+        /// The id of the control node that manages the worker.
         owner: NodeId,
-        /// The owner's name.
-        /// The id of the control node that owns the worker's slot.
+        /// The name of the control node that manages the worker.
         name: String,
-        /// The owner's addresses.
+        /// The addresses at which the worker can dial that control node.
         addresses: Vec<ClusterUri>,
     },
     /// No control node can accept the worker now. The worker retries later.
@@ -61,7 +61,8 @@ pub enum AttachReply {
 /// The reply of the owning control node to a worker's successful attach request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Accepted {
-    /// The owner's epoch. A worker that has seen a higher one closes the session.
+    /// The fencing number under which this control node manages the worker. A worker that has seen a higher one closes
+    /// the session.
     pub epoch: Epoch,
     /// The slot (shard of the worker id space) to which the worker's id hashes. Each slot has one owning control node.
     pub slot: Slot,
@@ -140,7 +141,8 @@ pub struct Fence {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskKv {
     pub task: TaskId,
-    /// Set if the task is exclusive.
+    /// The assignment under which the task writes, so that a revoked task's write is rejected. Set if the task is
+    /// exclusive (must not run on two workers at once).
     #[serde(default)]
     pub fence: Option<Fence>,
     /// The idempotency key of a write; `None` for a read.
@@ -153,7 +155,8 @@ pub struct TaskKv {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskTopic {
     pub task: TaskId,
-    /// Set if the task is exclusive.
+    /// The assignment under which the task writes, so that a revoked task's write is rejected. Set if the task is
+    /// exclusive (must not run on two workers at once).
     pub fence: Option<Fence>,
     /// The idempotency key of a write; `None` for a read.
     pub write: Option<WriteId>,
@@ -169,7 +172,8 @@ pub struct TopicResponse {
     pub reply: TopicReply,
 }
 
-/// A command with the owner's epoch. Rejected with [`crate::Code::StaleEpoch`] if the worker has obeyed a newer owner.
+/// A command to a worker from the control node that manages it, with that node's epoch (fencing number). Rejected with
+/// `Code::StaleEpoch` if the worker has obeyed a higher epoch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OwnerCommand {
     /// The epoch of the sending control node, which lets the worker reject commands from a former owner.
