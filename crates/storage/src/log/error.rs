@@ -21,7 +21,6 @@ pub enum LogError {
         reason: String,
     },
     /// The log is intact, but was written by a release with a different format.
-    /// A log segment file has a format version that this release cannot read.
     #[error(
         "{}: the Raft log has format {found}, this release reads format {supported}; start the release of longshore that wrote it",
         path.display()
