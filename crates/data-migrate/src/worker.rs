@@ -92,6 +92,7 @@ fn read_record(task: &Path) -> Option<TaskRecord> {
     serde_json::from_slice(&fs::read(task.join(RECORD_FILE)).ok()?).ok()
 }
 
+/// Migrates one old task directory (its logs, record and data) to the current layout, by way of a staging directory.
 fn migrate_task(task: &Path) -> io::Result<()> {
     staging::stage(task, |target| {
         log::convert(task, &target.join("log"))?;

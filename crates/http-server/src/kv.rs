@@ -29,7 +29,8 @@ const STALE: HeaderName = HeaderName::from_static(kv::STALE);
 /// Set to `local` on a response that may be stale. Other responses omit this header.
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-longshore-consistency");
 
-/// The backend of the key-value routes: a control node's local store, or a worker's proxy to the store of its owner.
+/// The backend of the key-value routes: a control node's local store, or a worker's proxy to the store of the control
+/// node that manages it.
 pub trait Store: Clone + Send + Sync + 'static {
     /// Executes a request. A write that reuses an id returns the original outcome. A write without an id is always new.
     fn request(&self, id: Option<WriteId>, request: KvRequest)

@@ -17,7 +17,8 @@ use longshore_wire::topic::{Commit, CommitOffset, GroupInfo, PartitionInfo, Topi
 use longshore_wire::{Code, Failure};
 use tokio_util::sync::CancellationToken;
 
-/// The backend of the topic routes: a control node's local topics, or a worker's proxy to the topics of its owner.
+/// The backend of the topic routes: a control node's local topics, or a worker's proxy to the topics of the control
+/// node that manages it.
 pub trait Store: Clone + Send + Sync + 'static {
     /// Executes a request. A write that reuses an id returns the original outcome.
     fn request(

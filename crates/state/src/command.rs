@@ -61,7 +61,8 @@ pub enum Command {
     /// worker's current owner.
     SetConnected {
         node: NodeId,
-        /// The epoch under which `owner` manages the worker.
+        /// The ownership epoch under which the reporting control node manages the worker. It increases with every
+        /// change of owner.
         epoch: Epoch,
         /// The reporting control node.
         owner: NodeId,
@@ -71,7 +72,7 @@ pub enum Command {
         since_ms: u64,
         /// The session's transport; empty if there is no session.
         transport: String,
-        /// The worker's address as the owner sees it.
+        /// The worker's address as the control node that manages it sees it.
         remote: Option<String>,
         /// Set if a second running process uses this worker's node id.
         clone: Option<CloneAlarm>,
@@ -215,7 +216,8 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
         gates: RolloutGates,
     },
-    /// Continues a rollout that is held after its canaries.
+    /// Continues a rollout that is waiting for an operator after its canaries (the tasks that try a change first) have
+    /// succeeded.
     Promote {
         instance: String,
         /// Whether to continue even if a canary is failing.
@@ -256,7 +258,7 @@ pub enum Command {
         /// The longest lease length that has expired.
         up_to: LeaseLength,
     },
-    /// Records why a worker's owner cannot start a task on it.
+    /// Records why the control node that manages a worker cannot start a task on it.
     #[serde(rename = "note_problem")]
     SetStartError {
         task: TaskId,
@@ -277,7 +279,8 @@ pub enum Command {
     /// is current.
     ReportTasks {
         node: NodeId,
-        /// The epoch under which the reporting owner manages the worker.
+        /// The ownership epoch under which the reporting control node manages the worker. It increases with every
+        /// change of owner.
         epoch: Epoch,
         tasks: Vec<TaskStatus>,
         /// The tasks that had to stop and have exited (`State::ended_tasks`), with their revisions. They are listed
@@ -287,7 +290,8 @@ pub enum Command {
     /// Like `ReportTasks`, but carries only the differences from the state. Tasks that are not listed are unchanged.
     ReportChanges {
         node: NodeId,
-        /// The epoch under which the reporting owner manages the worker.
+        /// The ownership epoch under which the reporting control node manages the worker. It increases with every
+        /// change of owner.
         epoch: Epoch,
         /// The statuses that have changed.
         tasks: Vec<TaskStatus>,

@@ -40,7 +40,8 @@ enum Timer {
     Ready(u64, NodeId),
     /// Marks a task, identified by its revision and worker, that has been ready for at least `MIN_READY_TIME_MS`.
     Stable(u64, NodeId),
-    /// Time for which a task's download has stayed at this number of bytes.
+    /// Time for which a task's download has made no progress. Holds the revision at which the task's specification was
+    /// requested, its worker, and the byte count that has stayed the same.
     Download(u64, NodeId, u64),
 }
 

@@ -82,6 +82,7 @@ mod tests {
     use super::*;
     use axum::http::HeaderValue;
 
+    /// Builds a header map from pairs of name and value.
     fn headers(pairs: &[(HeaderName, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value))).collect()
     }

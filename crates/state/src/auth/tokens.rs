@@ -196,6 +196,7 @@ mod tests {
     use crate::{State, snapshot};
     use longshore_wire::{ClusterId, RequestId};
 
+    /// Applies one command as the log entry at `index`, and returns its outcome.
     fn apply(state: &mut State, index: u64, command: Command) -> Outcome {
         let proposal = Proposal { request_id: RequestId::from_u128(u128::from(index)), since: 0, now_ms: 7, command };
         state.apply(index, &[proposal]).remove(0)

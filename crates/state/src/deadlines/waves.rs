@@ -17,21 +17,23 @@ const MIN_STALL_TIME_MS: u64 = 3 * PROGRESS_INTERVAL_MS;
 /// The rollout failure reason for a long-running task whose new version exits immediately with code 0.
 const UNEXPECTED_EXIT_REASON: &str = "exited with code 0, but the previous version kept running; a long-running task must stay in the foreground, and a job can declare restart.policy = \"never\"";
 
-/// The evaluation of one task in a wave.
+/// The evaluation of one task in a rollout wave, which is a batch of tasks that are updated together.
 enum Verdict {
+    /// The task has neither succeeded nor failed yet.
     Undecided,
     Succeeded,
     /// The task did not try the target, and counts neither way.
     Skipped,
     /// The worker disconnected after it had started the target.
     Lost {
+        /// Whether the deadline for the task to become ready has passed.
         is_overdue: bool,
     },
-    /// The reason continues a sentence that starts with the task's name.
+    /// The task failed for this reason, which continues a sentence that starts with the task's name.
     Failed(String),
 }
 
-/// The inputs that all tasks of a wave share.
+/// The deadlines and other inputs by which all tasks of a rollout wave are evaluated.
 struct Criteria<'a> {
     state: &'a State,
     /// How long a prepared task may take to become ready.
@@ -45,6 +47,7 @@ struct Criteria<'a> {
 }
 
 impl<'a> Criteria<'a> {
+    /// Derives the criteria from the rollout's options and the instance's flow in app version `version`.
     fn new(state: &'a State, instance: &Instance, rollout: &Rollout, version: u32) -> Option<Self> {
         let downloads = state.tasks_of_instance(&instance.name).filter_map(|task| task.change()?.download);
         Some(Self {
@@ -58,6 +61,7 @@ impl<'a> Criteria<'a> {
 }
 
 impl WaveResult {
+    /// Creates an empty result for the rollout's current wave.
     fn for_wave(instance: &Instance, rollout: &Rollout) -> Self {
         Self { instance: instance.name.clone(), wave_revision: rollout.wave_revision, ..Self::default() }
     }

@@ -124,6 +124,7 @@ fn started_revision(status: &TaskStatus) -> u64 {
     status.deployment.as_ref().map_or(status.revision, |reported| reported.started_revision)
 }
 
+/// Whether the status reports a failing health check.
 fn is_unhealthy(status: &TaskStatus) -> bool {
     status.health.as_ref().is_some_and(|health| health.reason.is_some())
 }

@@ -14,13 +14,15 @@ use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A crash counts as a failed catch-up if it is reported within this time of the switch.
+/// A catch-up is a task's switch to a specification whose rollout it missed. A crash counts as a failed catch-up if it
+/// is reported within this time of the switch.
 const CATCH_UP_WATCH_MS: u64 = 10 * 60_000;
 
-/// The terms of a task's latest deployment. A task has none until its revision first increases without a restart.
+/// The terms of a task's latest deployment, which tells its worker the desired specification and when it may switch to
+/// it. A task has no record until its revision first increases without a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct DeploymentRecord {
-    /// See [`Deployment::attempt`].
+    /// The task revision at which the specification was last requested. New secret values do not change it.
     pub(crate) attempt: u64,
     /// See [`Deployment::restart_revision`].
     pub(crate) restart_revision: u64,
@@ -30,26 +32,32 @@ pub(crate) struct DeploymentRecord {
     pub(crate) previous_version: u32,
     /// The app versions that the worker may still start: those of its active, staged and last good specifications.
     pub(crate) versions: BTreeSet<u32>,
+    /// Whether the worker must wait for the task's rollout wave before it switches to the prepared specification.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) hold: Hold,
-    /// Whether the switch waits for the instance's window.
+    /// Whether the switch to the new specification waits for the instance's maintenance window.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) uses_window: bool,
+    /// The readiness test that the new specification must pass, or else the worker rolls back locally; `None` if the
+    /// worker does not roll back on its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) trial: Option<Trial>,
     /// Whether the task was already failing before the rollout, in which case its failure does not stop the rollout.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) was_failing: bool,
-    /// Whether the task's previous change had failed. That excuses another failed change, but not a lost process.
+    /// Whether the task's previous change of specification had failed. If so, another failed change does not count
+    /// against the rollout, but a lost process does.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) was_behind: bool,
-    /// Whether the worker had rolled back locally when this deployment was sent, so that its process is unproved.
+    /// Whether the worker had rolled back locally when this deployment was sent, so that its process has not been shown
+    /// to work.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) follows_local_rollback: bool,
-    /// The app version that the worker may switch to alone, until it has received this deployment.
+    /// An app version that is no longer desired, but that the worker has prepared and may switch to on its own until it
+    /// receives this deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) withdrawn_version: Option<u32>,
-    /// Whether the rollout has counted a failure of this task while it was staged.
+    /// Whether the rollout has counted a failure of this task while it was staged, that is, waiting for its wave.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failure_counted: bool,
     /// Set if the task switches outside a wave, so that no rollout evaluates it.
@@ -60,7 +68,7 @@ pub(crate) struct DeploymentRecord {
     pub(crate) secret_delivery: Option<SecretDelivery>,
 }
 
-/// The outcome of a switch outside a rollout wave.
+/// The outcome of a task's switch to a new specification outside a rollout wave, after it missed the rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct CatchUp {
     /// When the worker first reported the new specification, in Unix milliseconds.
@@ -81,11 +89,12 @@ pub(crate) struct SecretDelivery {
 /// When a worker may switch to a deployed specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Switch {
-    /// As soon as it is prepared.
+    /// As soon as the worker has prepared the specification.
     Now,
-    /// When the window is open.
+    /// When the instance's maintenance window is open.
     InWindow,
-    /// When a later wave releases it, or alone in the window if the worker is offline and can roll back.
+    /// When a later rollout wave releases the task. A worker that is offline and can roll back locally may also switch
+    /// on its own, during the maintenance window.
     InLaterWave,
 }
 
@@ -125,7 +134,8 @@ impl Task {
         self.is_on_hold() && !self.runs_desired_spec()
     }
 
-    /// Whether the latest deployment was sent ahead of its wave. The worker may have switched alone since.
+    /// Whether the task's latest specification was sent ahead of its rollout wave, with the instruction to wait. An
+    /// offline worker may have switched on its own since.
     pub(crate) fn is_on_hold(&self) -> bool {
         self.deployment.as_ref().is_some_and(|record| record.hold != Hold::Released)
     }
@@ -195,7 +205,8 @@ impl Task {
             || self.deployment_status().is_some_and(|reported| reported.is_failing)
     }
 
-    /// Whether a failure of the task is no news, and so does not count against the current rollout.
+    /// Whether the task, or its previous change, was already failing before the current rollout, so that its failure
+    /// does not count against the rollout.
     pub(crate) fn is_excused(&self) -> bool {
         self.deployment
             .as_ref()
@@ -226,7 +237,8 @@ impl Task {
         }
     }
 
-    /// Moves the task to a new revision, which makes the proxy send it again without forcing a restart.
+    /// Moves the task to a new revision, so that the control node sends it to the worker again without forcing a
+    /// restart. Returns the task's deployment record, which is created if necessary.
     pub(crate) fn reissue(&mut self, revision: u64) -> &mut DeploymentRecord {
         let initial = DeploymentRecord {
             attempt: self.revision,
@@ -241,7 +253,8 @@ impl Task {
         self.deployment.get_or_insert_with(|| Box::new(initial))
     }
 
-    /// Changes the terms of the current deployment, and has the proxy send it again.
+    /// Changes the terms of the task's current deployment, if it has one, and sets the task's change counter to
+    /// `update` so that the deployment is sent to the worker again.
     pub(crate) fn amend_deployment(&mut self, update: u64, amend: impl FnOnce(&mut DeploymentRecord)) {
         if let Some(record) = &mut self.deployment {
             amend(record);
@@ -272,12 +285,14 @@ impl Task {
 }
 
 impl Flows {
-    /// Whether the cluster sends deployments rather than start commands.
+    /// Whether the cluster's feature level allows sending deployments, which let a worker decide when to switch to a
+    /// new specification, rather than plain start commands.
     pub(crate) fn has_deployments(&self) -> bool {
         self.level() >= SAFE_CHANGES
     }
 
-    /// Whether this worker prepares a specification before it switches, and can hold it back.
+    /// Whether this worker can prepare a new specification in advance, and delay the switch to it until its rollout
+    /// wave.
     pub(crate) fn can_stage(&self, worker: NodeId) -> bool {
         self.has_deployments() && self.node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
     }

@@ -330,16 +330,19 @@ impl RolloutDefaults {
     }
 }
 
-/// Overrides what a rollout waits for: a promotion after its canaries, and the instance's window.
+/// Overrides what a rollout waits for: an operator's approval after the canaries (the tasks that try the change first),
+/// and the instance's maintenance window.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RolloutGates {
-    /// `None` uses the canary of an unpromoted rollout, or else the stored one.
+    /// The tasks that try the change first. `None` uses the canary of a rollout that was never promoted, or else the
+    /// one stored with the instance.
     pub canary: Option<Canary>,
-    /// Whether to ignore the window.
+    /// Whether tasks switch without waiting for the instance's maintenance window.
     pub now: bool,
 }
 
-/// The tasks that form the first wave of a rollout, which is then held. The text form is a number or a selector.
+/// The tasks that form the first wave of a rollout, which then waits for `flow promote`. The text form is a number or a
+/// selector.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Canary {

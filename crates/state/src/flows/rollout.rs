@@ -72,9 +72,10 @@ pub struct Rollout {
     /// The tasks that try the target first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<Canary>,
+    /// How far the rollout has progressed with its canaries; `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) canary_phase: Option<CanaryPhase>,
-    /// Whether the operator has asked to ignore the window.
+    /// Whether the operator has asked to ignore the instance's maintenance window.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) now: bool,
     /// The number of tasks that were failing before the rollout and still are. They do not count as failures.
@@ -116,7 +117,8 @@ pub struct WaveResult {
     /// The number of the wave's tasks that failed, but had been failing before.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) excused: usize,
-    /// The workers of the staged tasks that are counted in `failures` or `excused`.
+    /// The workers whose tasks failed while they were waiting for a later wave, and are counted in `failures` or
+    /// `excused`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failed_staged: Vec<NodeId>,
     /// The task that `reason` is about.
@@ -169,7 +171,8 @@ impl Rollout {
         self.wave_spec = None;
     }
 
-    /// Whether this rollout has staged its target on a task, which now waits for its wave.
+    /// Whether this rollout has sent its target specification to a task in advance, and the task now waits for its
+    /// wave.
     pub(crate) fn has_staged(&self, task: &Task) -> bool {
         let has_failed = task.deployment.as_ref().is_some_and(|record| record.failure_counted);
         task.should_run()

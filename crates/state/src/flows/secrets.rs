@@ -353,6 +353,7 @@ impl Flows {
         self.declared_secrets(instance, version).any(|declared| split_declared(&instance.app, declared) == secret)
     }
 
+    /// Iterates over the instances that are not stopped.
     fn active_instances(&self) -> impl Iterator<Item = &Instance> {
         self.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
     }
@@ -366,6 +367,7 @@ impl Flows {
     }
 }
 
+/// The conflict error for a task whose secrets changed while they were being delivered.
 fn secrets_modified() -> Failure {
     Failure::new(Code::Conflict, "the task's secrets were modified concurrently")
 }

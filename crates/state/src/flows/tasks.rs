@@ -65,12 +65,14 @@ pub struct Task {
     pub(crate) revoked: BTreeMap<u32, RevokedPartition>,
     /// The last reported status, which may belong to an older revision.
     pub(crate) status: Option<TaskStatus>,
-    /// Why the owner could not start the task on its worker.
+    /// Why the control node that manages the task's worker could not start the task there.
     #[serde(rename = "problem")]
     pub start_error: Option<StatusMessage>,
     /// A note for the operator, set if the task was placed on a worker that lacks its instance's newest data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_note: Option<String>,
+    /// The conditions under which the worker switches to the task's latest specification; `None` until the task's
+    /// revision first increases without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deployment: Option<Box<DeploymentRecord>>,
     /// The version of each changed secret that the task keeps until its wave, by declared name.

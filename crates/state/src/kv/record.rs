@@ -91,6 +91,7 @@ impl KvRecord {
         HEADER_BYTES + length as usize
     }
 
+    /// Reads the little-endian `u64` at this byte offset of the encoded record; 0 if it is out of range.
     fn read_u64(&self, offset: usize) -> u64 {
         self.0.get(offset..).and_then(|rest| rest.first_chunk()).copied().map_or(0, u64::from_le_bytes)
     }

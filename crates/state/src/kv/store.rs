@@ -247,6 +247,7 @@ fn entry_size(key: &str, value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }
 
+/// Checks that a key is not empty and is within the length limit.
 pub(super) fn check_key(key: &str) -> Result<(), Failure> {
     match key.len() {
         0 => Err(Failure::new(Code::Invalid, "a key must not be empty")),

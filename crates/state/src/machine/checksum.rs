@@ -25,6 +25,7 @@ pub(super) fn checksum(command: &Command) -> Option<u32> {
     hasher.map(Hasher::finalize)
 }
 
+/// Feeds a topic append into the checksum.
 fn add_append(hasher: &mut Hasher, append: &Append) {
     add_bytes(hasher, append.topic.as_bytes());
     for record in &append.records {
@@ -34,6 +35,7 @@ fn add_append(hasher: &mut Hasher, append: &Append) {
     }
 }
 
+/// Feeds a commit of consumer offsets into the checksum.
 fn add_commit(hasher: &mut Hasher, commit: &Commit) {
     add_bytes(hasher, commit.topic.as_bytes());
     add_bytes(hasher, commit.group.as_bytes());
@@ -43,6 +45,7 @@ fn add_commit(hasher: &mut Hasher, commit: &Commit) {
     }
 }
 
+/// Feeds a byte string into the checksum, preceded by its length.
 fn add_bytes(hasher: &mut Hasher, bytes: &[u8]) {
     hasher.update(&(bytes.len() as u64).to_le_bytes());
     hasher.update(bytes);

@@ -86,24 +86,30 @@ mod tests {
     use crate::webhooks::Delivery;
     use longshore_wire::{ClusterId, NodeId, RequestId};
 
+    /// Applies a command as the next log entry, and returns the error code if it is rejected.
     fn apply(state: &mut State, command: Command) -> Result<(), Code> {
         let index = state.applied() + 1;
         let proposal = Proposal { request_id: RequestId::from_u128(index.into()), since: 0, now_ms: 0, command };
         state.apply(index, &[proposal]).remove(0).map(drop).map_err(|failure| failure.code)
     }
 
+    /// Builds a fake encrypted value that holds `text`, and is marked as encrypted with the key whose id is `key`.
     fn sealed(key: u64, text: &str) -> Sealed {
         Sealed { key, bytes: text.into() }
     }
 
+    /// Names a secret of the app `shop` that applies to all workers.
     fn secret(name: &str) -> SecretName {
         SecretName { app: "shop".into(), name: name.into(), selector: String::new() }
     }
 
+    /// Builds the command that stores an encrypted value for the secret `name`.
     fn put(name: &str, value: Sealed) -> Command {
         Command::Secret(SecretCommand::Put { secret: secret(name), value })
     }
 
+    /// Builds the command that adds a webhook with this name and id, whose target is encrypted with the key whose id is
+    /// `key`.
     fn add_webhook(name: &str, id: u64, key: u64) -> Command {
         let target = StoredTarget::Sealed(sealed(key, &id.to_string()));
         let webhook =
@@ -111,6 +117,7 @@ mod tests {
         Command::Webhook(WebhookCommand::Add(Box::new(webhook)))
     }
 
+    /// Builds the command that starts a rotation from the encryption key with id `replaces` to the one with id `key`.
     fn start(key: u64, replaces: u64) -> Command {
         Command::KeyRotation(KeyRotationCommand::Start { key, replaces: Some(replaces) })
     }

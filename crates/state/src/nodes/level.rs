@@ -29,6 +29,7 @@ impl Node {
 #[error(
     "the cluster uses feature level {level}, and this binary supports only level {supported}; install release {release} of longshore or a newer one"
 )]
+/// The error for a binary that does not support the cluster's feature level.
 pub struct BinaryTooOldError {
     /// The cluster's feature level.
     pub level: u32,

@@ -57,7 +57,7 @@ pub struct Node {
     pub runtimes: Arc<[String]>,
     /// The addresses at which the node accepts connections.
     pub addresses: Arc<[ClusterUri]>,
-    /// The session with the node's owner, if there is one (workers).
+    /// The session with the control node that manages this worker, if there is one.
     pub via: Option<ConnectionInfo>,
     /// Another running process that uses the same node id (workers).
     pub clone: Option<CloneAlarm>,
@@ -121,7 +121,7 @@ impl Node {
             && matches!(self.state, NodeState::Stopping | NodeState::Stopped)
     }
 
-    /// Whether the worker has no session with its owner.
+    /// Whether the worker has no session with the control node that manages it.
     pub fn is_disconnected(&self) -> bool {
         matches!(self.state, NodeState::Launching | NodeState::NotConnected)
     }
@@ -131,7 +131,7 @@ impl Node {
         self.state == NodeState::Ready && self.desired_state == DesiredNodeState::Ready
     }
 
-    /// The ring slot that the node's id hashes to.
+    /// The hash ring slot that the node's id hashes to. A worker's slot determines which control node manages it.
     pub fn slot(&self) -> Slot {
         self.id.slot()
     }
@@ -151,12 +151,12 @@ pub struct Closing {
     pub until_ms: u64,
 }
 
-/// How a worker is connected to its owner.
+/// How a worker is connected to the control node that manages it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionInfo {
     /// The name of the session's transport protocol.
     pub transport: String,
-    /// The worker's address as its owner sees it.
+    /// The worker's address as the control node that manages it sees it.
     pub remote: Option<String>,
 }
 
@@ -165,7 +165,7 @@ pub struct ConnectionInfo {
 pub struct CloneAlarm {
     /// The other process's boot id.
     pub boot: RequestId,
-    /// The other process's address as the owner sees it.
+    /// The other process's address as the worker's control node sees it.
     pub remote: Option<String>,
 }
 

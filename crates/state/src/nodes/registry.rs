@@ -111,7 +111,8 @@ impl Nodes {
         Ok(reply)
     }
 
-    /// Fails with `StaleEpoch` unless `owner` currently owns the worker's slot under `epoch`.
+    /// Fails with `StaleEpoch` unless the control node `owner` currently manages the worker under the ownership epoch
+    /// `epoch`.
     pub(crate) fn check_owner(&self, worker: NodeId, owner: NodeId, epoch: Epoch) -> Result<(), Failure> {
         match self.owner_of(worker) {
             Some(current) if current == (owner, epoch) => Ok(()),

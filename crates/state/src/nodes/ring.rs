@@ -50,14 +50,14 @@ impl Ring {
         slot.owner.map(|owner| (owner, slot.epoch))
     }
 
-    /// The slots of an owner, with the epochs under which it owns them.
+    /// The hash slots (buckets of workers) that a control node owns, each with its ownership epoch.
     pub fn slots_of(&self, owner: NodeId) -> impl Iterator<Item = (Slot, Epoch)> {
         let owned =
             move |(number, slot): (u16, &SlotState)| (slot.owner == Some(owner)).then_some((Slot(number), slot.epoch));
         (0..SLOTS).zip(self.slots.iter()).filter_map(owned)
     }
 
-    /// The number of registered workers that an owner manages.
+    /// The number of registered workers that the control node `owner` manages.
     pub fn workers_of(&self, owner: NodeId) -> u32 {
         self.slots.iter().filter(|slot| slot.owner == Some(owner)).map(|slot| slot.workers).sum()
     }

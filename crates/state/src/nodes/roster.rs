@@ -50,7 +50,7 @@ pub enum Change {
     Joined(NodeView),
     /// The node's state changed.
     State { now: NodeView, before: NodeState },
-    /// The node's owner or the owner's epoch changed.
+    /// The control node that manages the worker, or its ownership epoch, changed. `before` holds the previous ones.
     Owner { now: NodeView, before: Option<(NodeId, Epoch)> },
 }
 

@@ -103,8 +103,8 @@ impl Auth {
         }
     }
 
-    /// Reapplies the creation or rotation of a credential that a restore has lost, using a worker's admission ticket.
-    /// Returns the secret that the worker may use.
+    /// Reapplies the creation or rotation of a credential that a snapshot restore has lost, using a worker's admission
+    /// ticket (its proof of earlier membership). Returns the secret that the worker may use.
     pub(super) fn redeem(&mut self, node: NodeId, ticket: &Ticket) -> StoredSecret {
         let secret = &ticket.secret;
         let name = &secret.verifier.credential;

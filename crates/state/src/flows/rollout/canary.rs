@@ -110,7 +110,8 @@ impl Flows {
         self.placed_tasks(instance).filter(move |(task, node)| is_canary(node) && is_tested(task)).map(|(task, _)| task)
     }
 
-    /// Why the canaries of a held rollout no longer show that its target works, if they do not.
+    /// For a rollout that waits for `flow promote`: why its canaries no longer show that the target works; `None` if
+    /// they still do.
     pub fn canary_problem(&self, instance: &Instance, rollout: &Rollout) -> Option<String> {
         let tested: Vec<&Task> = self.tested_canaries(instance, rollout).collect();
         let others = self.placed_tasks(instance).map(|(task, _)| task).filter(|task| task.spec() == rollout.spec());
@@ -134,7 +135,8 @@ impl Flows {
         problem.or_else(|| tested.is_empty().then(|| "no canary task is left".to_owned()))
     }
 
-    /// Continues a held rollout. Unless `force` is set, the canaries must still work.
+    /// Continues a rollout that waits for `flow promote` after its canaries. Unless `force` is set, the canaries must
+    /// still work.
     pub(crate) fn promote(&mut self, ctx: ApplyContext, name: &str, force: bool) -> Outcome {
         let instance = self.active_instance(name)?;
         let Some(rollout) = instance.rollout.as_ref().filter(|rollout| rollout.is_held()) else {

@@ -12,7 +12,7 @@ use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
 use std::collections::BTreeSet;
 
-/// The workers that a wave affects.
+/// The workers that a rollout wave (one batch of task changes) affects, grouped by what happens to their tasks.
 #[derive(Debug, Default)]
 pub(super) struct Wave {
     /// The tasks on these workers get the target specification without a restart.
@@ -24,7 +24,8 @@ pub(super) struct Wave {
     pub(super) withdrawn: Vec<NodeId>,
     /// The workers that prepare the target specification now, and switch in a later wave.
     pub(super) staged: Vec<NodeId>,
-    /// For exclusive tasks only the length matters, because the placer chooses the workers.
+    /// The workers that get a new task. For exclusive tasks only the length matters, because the placer chooses the
+    /// workers.
     pub(super) added: Vec<NodeId>,
     /// The workers whose tasks are unassigned.
     pub(super) removed: Vec<NodeId>,
@@ -152,6 +153,7 @@ impl<'a> Review<'a> {
         Self { flows, instance, rollout, target, may_complete }
     }
 
+    /// Whether the task is running, is on its schedule, or has completed where that is allowed.
     fn is_healthy(&self, task: &Task) -> bool {
         task.state() == TaskState::Running
             || task.is_on_schedule()
@@ -203,7 +205,7 @@ impl<'a> Review<'a> {
         (self.rollout.first_revision..self.rollout.revision).contains(&task.attempt()) && !has_succeeded
     }
 
-    /// Whether the task must not switch yet, because its worker has not reported its window as open.
+    /// Whether the task must not switch yet, because its worker has not reported the maintenance window as open.
     fn waits_for_window(&self, task: &Task) -> bool {
         let is_due = self.rollout.has_staged(task) && task.phase() == Some(Phase::Due);
         self.instance.uses_window(self.rollout)
@@ -216,7 +218,8 @@ impl<'a> Review<'a> {
 }
 
 impl Task {
-    /// Whether the task's last change has failed, or waits for a window that the operator wants to skip.
+    /// Whether the task's last change of specification has failed, or waits for a maintenance window that the operator
+    /// wants to skip.
     pub(super) fn is_behind(&self, ignores_window: bool) -> bool {
         self.phase().is_some_and(|phase| phase.is_failure() || (ignores_window && phase == Phase::Staged))
     }

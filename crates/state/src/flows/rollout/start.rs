@@ -41,11 +41,13 @@ pub struct Update {
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
     pub options: UpgradeOptions,
+    /// Overrides for the rollout's canary and for waiting for the maintenance window.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gates: RolloutGates,
     /// Replaces the instance's stored rollout options.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout_defaults: Option<RolloutDefaults>,
+    /// Sets or removes the instance's maintenance window.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<WindowChange>,
 }
@@ -223,7 +225,8 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Stores in a rollout's target specification how workers that miss the rollout must switch to it.
+    /// Stores in a rollout's target specification whether workers that miss the rollout roll back locally on failure,
+    /// and whether they ignore the maintenance window.
     fn record_protection(&self, instance: &mut Instance, rollout: &Rollout) {
         let is_new = rollout.spec() != instance.spec();
         if self.has_deployments()

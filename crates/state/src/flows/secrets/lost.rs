@@ -9,12 +9,14 @@ use longshore_wire::task::TaskStatus;
 use std::collections::BTreeMap;
 
 impl Flows {
-    /// Whether a status shows lost values that its task's record lacks.
+    /// Whether a status shows secret values that a snapshot restore has lost from the cluster, and that the task's
+    /// record does not list yet.
     pub(crate) fn has_unrecorded_secrets(&self, worker: NodeId, status: &TaskStatus) -> bool {
         self.unrecorded_secrets(worker, status).is_some()
     }
 
-    /// Records in a worker's tasks the lost values that it reports.
+    /// Records in a worker's tasks the secret versions that the worker reports, but that a snapshot restore has lost
+    /// from the cluster.
     pub(crate) fn record_lost_secrets(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
             if let Some((task, lost_secrets)) = self.unrecorded_secrets(worker, status) {
@@ -23,8 +25,9 @@ impl Flows {
         }
     }
 
-    /// The task of a status with the lost values that it has, by declared name, unless they are recorded already. The
-    /// status must predate the restore, or it could undo a later change.
+    /// Returns the status's task and those of its secret versions that a snapshot restore has lost, by declared name;
+    /// `None` if there are none or they are recorded already. The status must predate the restore, or it could undo a
+    /// later change.
     fn unrecorded_secrets(&self, worker: NodeId, status: &TaskStatus) -> Option<(&Task, BTreeMap<String, u64>)> {
         let revisions = &self.cluster()?.lost_history.as_ref()?.revisions;
         let reported = status.deployment.as_ref().filter(|_| revisions.contains(&status.revision))?;

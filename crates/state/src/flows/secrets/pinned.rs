@@ -14,7 +14,8 @@ use longshore_wire::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Flows {
-    /// The value that a task gets at the pins of `spec`.
+    /// The value of a secret that a task gets under `spec`, which pins each secret to a revision. Used below feature
+    /// level 9.
     pub(super) fn pinned_secret(&self, task: &Task, spec: &Specification, name: &str) -> Option<&SecretVersion> {
         self.secrets.resolve(&task.app, name, self.node(task.node)?, spec.secret_pin(name))
     }
@@ -125,7 +126,8 @@ impl Flows {
         self.secrets = secrets;
     }
 
-    /// The pins that refer to a secret: those of existing tasks, of new tasks, and of the rollback target.
+    /// The revisions to which specifications pin a secret: those of existing tasks, of new tasks, and of the rollback
+    /// target.
     fn pins_of(&self, app: &str, name: &str) -> Vec<u64> {
         let mut pins = Vec::new();
         for instance in self.active_instances().filter(|instance| instance.app == app) {
@@ -172,7 +174,8 @@ impl Flows {
         }
     }
 
-    /// The versions of the secrets that a specification declares, and that are newer than its pins.
+    /// The versions of the secrets that specification `number` declares, and that are newer than the revisions to which
+    /// it pins them.
     fn versions_above_pins(&self, instance: &Instance, number: u32) -> BTreeSet<u64> {
         let spec = instance.specification(number);
         let is_above_pin = |stored: &&SecretVersion| {

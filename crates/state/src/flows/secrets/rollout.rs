@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 /// A rollout of secret values to an instance's tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRollout {
-    /// The progress. Its target is the specification that the instance had at the start.
+    /// The progress of the waves. Its target is the specification that the instance had at the start.
     pub rollout: Rollout,
     pub kind: SecretRolloutKind,
     /// The secrets that changed, as `APP/NAME`.
@@ -352,7 +352,7 @@ impl Flows {
         !task.is_done() && (!task.previous_secrets.is_empty() || is_in_transit || is_changing)
     }
 
-    /// Whether a task has a previous value that a wave can replace.
+    /// Whether a task still has an older secret value that a rollout wave can replace.
     fn awaits_secrets(&self, task: &Task) -> bool {
         let mut waiting = task.previous_secrets.keys();
         waiting.any(|declared| !self.is_withheld(task, declared)) && task.should_run() && !task.is_done()

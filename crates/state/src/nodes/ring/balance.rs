@@ -6,7 +6,7 @@
 use super::SlotState;
 use longshore_wire::NodeId;
 
-/// One owner's load while a distribution is being computed.
+/// The workers and hash slots of one control node while a distribution of the slots is being computed.
 struct Load {
     /// The control node whose load this is.
     owner: NodeId,

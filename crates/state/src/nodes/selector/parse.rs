@@ -117,6 +117,7 @@ pub(super) fn space_comparisons(text: &str) -> String {
     spaced + &text[copied..]
 }
 
+/// Splits a selector into tokens, each with its byte offset in `text`.
 fn tokenize(text: &str, grammar: Grammar) -> ParseResult<Vec<(usize, Token<'_>)>> {
     let (extended, delimiters) = match grammar {
         Grammar::Original => (&[][..], "!=~&|(),'\""),
@@ -152,8 +153,9 @@ fn tokenize(text: &str, grammar: Grammar) -> ParseResult<Vec<(usize, Token<'_>)>
     Ok(tokens)
 }
 
+/// A recursive-descent parser over the tokens of a node selector.
 struct Parser<'a> {
-    /// The tokens that have not been consumed yet.
+    /// The tokens that have not been consumed yet, each with its byte offset in the text.
     tokens: &'a [(usize, Token<'a>)],
     /// The length of the whole text in bytes.
     end: usize,
@@ -235,6 +237,8 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses the optional comparison after the label `name`, which starts at byte `offset`. Without one, the
+    /// expression tests that the label exists.
     fn parse_label(&mut self, offset: usize, name: &str) -> ParseResult<Expr> {
         let parts: Vec<&str> = name.split(';').collect();
         if parts.len() > 2 || parts.iter().any(|part| part.trim().is_empty()) {
@@ -246,6 +250,7 @@ impl<'a> Parser<'a> {
         })
     }
 
+    /// Parses and validates the comparison that must follow the node field `name`.
     fn parse_field(&mut self, name: &str, field: Field) -> ParseResult<Expr> {
         let after = self.offset();
         let Some(comparison) = self.parse_comparison()? else {
@@ -260,6 +265,7 @@ impl<'a> Parser<'a> {
         Ok(comparison.into_expr(Subject::Field(field)))
     }
 
+    /// Parses an operator and its value; `None` if the next token is not a comparison operator.
     fn parse_comparison(&mut self) -> ParseResult<Option<Comparison>> {
         let Some(operator @ (Token::Equal | Token::NotEqual | Token::Like | Token::NotLike | Token::Order(_))) =
             self.peek()
