@@ -12,7 +12,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(admissions::LIST, list).add(admissions::ADMIT, admit).add(admissions::REKEY, rekey)
 }
 
-/// Lists the workers that are waiting for readmission or have been readmitted.
+/// Lists the workers that could not rejoin by themselves and wait for an operator to readmit them, or have been
+/// readmitted.
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Problem> {
     Ok(api.read(input.query.consistency).await?.admissions().filter_map(describe).collect())
 }
@@ -49,7 +50,8 @@ async fn rekey(api: Api, _: Input<0>) -> Result<KeyReplaced, Problem> {
     Ok(KeyReplaced { replaced: true })
 }
 
-/// Converts a stored admission to the API's type. Returns `None` if it was removed.
+/// Converts the stored record of a worker's readmission to the cluster to the API's type. Returns `None` if its status
+/// is `Removed`.
 fn describe(admission: &stored::Admission) -> Option<Admission> {
     let (state, reason, address) = match &admission.status {
         AdmissionStatus::Waiting { removed, address } => {

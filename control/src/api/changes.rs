@@ -15,8 +15,8 @@ pub(super) fn plan(state: &State, command: &Command) -> Result<(State, Vec<api::
     Ok((after, plans.into_iter().map(|plan| describe_plan(state, plan)).collect()))
 }
 
-/// Returns the plans of a command that is about to be committed. If the command is invalid there are none, and the
-/// commit reports the error.
+/// Returns what a command that is about to be committed will do to the tasks of each instance. The result is empty if
+/// the command is invalid, and the commit reports the error.
 pub(super) fn plan_before_commit(state: &State, command: &Command) -> Vec<api::InstancePlan> {
     plan(state, command).map(|(_, plans)| plans).unwrap_or_default()
 }
@@ -46,6 +46,7 @@ pub(super) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId
     names
 }
 
+/// Converts the predicted effect of a change on one instance's tasks to the API's type.
 fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
     let secrets = plan.secrets.into_iter();
     api::InstancePlan {

@@ -87,6 +87,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
     Ok(Reply::json(&commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?))
 }
 
+/// Validates the requested length of a task lease, in milliseconds.
 fn parse_lease(millis: u64) -> Result<LeaseLength, Problem> {
     millis.try_into().map_err(|range| Problem::invalid(format!("lease_ms: {range}")))
 }

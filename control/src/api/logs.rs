@@ -126,6 +126,7 @@ impl Feed for LogFeed {
     }
 }
 
+/// Appends a log item to `out`, as a JSON line or as plain text.
 fn write_item(item: &LogItem, format: LogFormat, out: &mut Vec<u8>) -> Result<(), Failure> {
     match (format, &item.content) {
         (LogFormat::Json, _) => {

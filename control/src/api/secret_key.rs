@@ -11,6 +11,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(secrets::ROTATE_KEY, rotate)
 }
 
+/// Replaces the key that encrypts secrets and webhooks, and re-encrypts the stored values. With `resume`, only finishes
+/// the re-encryption.
 async fn rotate(api: Api, Input { query, .. }: Input<0, RotateKeyQuery>) -> Result<SecretKeyRotated, Problem> {
     let resealed = if query.resume {
         api.secret_keys.reseal().await?

@@ -162,6 +162,8 @@ async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<S
     Ok(SecretKeyLoaded { loaded: true, key_missing })
 }
 
+/// Validates a secret's app and name. Returns its full name, and the parsed selector of the workers that the value is
+/// for, if any.
 fn parse_secret_name([app, name]: [String; 2], scope: &SecretScope) -> Result<(SecretName, Option<Selector>), Problem> {
     app::check_name("app", &app).map_err(Problem::invalid)?;
     secret::check_name(&name).map_err(Problem::invalid)?;
@@ -170,6 +172,7 @@ fn parse_secret_name([app, name]: [String; 2], scope: &SecretScope) -> Result<(S
     Ok((SecretName { app, name, selector }, parsed))
 }
 
+/// Converts a stored version of a secret to the API's type, without its value.
 fn describe(api: &Context, outdated: &OutdatedIndex, stored: &SecretVersion) -> Secret {
     let outdated = outdated.get(&stored.secret);
     let SecretName { app, name, selector } = stored.secret.clone();

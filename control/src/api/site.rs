@@ -7,7 +7,8 @@ use longshore_state::{Selector, State, Token};
 use longshore_wire::{Code, Failure, NodeId};
 use std::sync::Arc;
 
-/// The selector of the caller's token, or `None` if the token covers all nodes. Added to every request as an extension.
+/// The nodes that the caller may access: the label selector of its token, or `None` if the token covers all nodes.
+/// Added to every request as an extension.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Site(Option<Arc<Selector>>);
 
@@ -36,7 +37,8 @@ impl Site {
         self.selector().is_none_or(|selector| state.node(node).is_some_and(|node| node.matches_trusted(selector)))
     }
 
-    /// Fails with `Forbidden` for a site token. `action` completes the message "… so it cannot …".
+    /// Fails with `Forbidden` if the caller's token is limited to some nodes by a selector. `action` completes the
+    /// message "… so it cannot …".
     pub(super) fn require_unrestricted(&self, action: &str) -> Result<(), Failure> {
         let Some(selector) = self.selector() else { return Ok(()) };
         let reason = format!("this token is limited to the nodes that match `{selector}`, so it cannot {action}");

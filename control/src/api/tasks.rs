@@ -92,7 +92,10 @@ struct StatusFilter {
     selector: Option<String>,
     /// Comma-separated task states.
     states: Option<String>,
+    /// Selects only tasks that fail their health check, on which a change has failed, or that are stuck with an old
+    /// secret value.
     unhealthy: bool,
+    /// Selects only tasks that have not ended and lack their desired specification or the newest value of a secret.
     outdated: bool,
     health: Option<TaskHealth>,
 }
@@ -224,6 +227,7 @@ pub(super) fn health(task: &Task, state: TaskState) -> Option<TaskHealth> {
     })
 }
 
+/// Converts the progress of a task's switch to a new specification, such as its download, to the API's type.
 fn describe_change(change: &Change) -> TaskChange {
     TaskChange {
         phase: match change.phase {

@@ -46,6 +46,7 @@ struct LocalWatch {
 }
 
 impl Feed for LocalWatch {
+    /// The key-value revision up to which changes have been sent.
     type Position = u64;
 
     async fn read(&mut self, sent: &u64) -> Result<ReadResult<u64>, Failure> {

@@ -152,7 +152,7 @@ impl Group {
 mod tests {
     use super::*;
 
-    /// Returns the node id with this number.
+    /// Builds a test `NodeId` whose numeric value is `id`.
     fn node(id: u64) -> NodeId {
         NodeId::from(id)
     }

@@ -35,6 +35,8 @@ async fn compact_if_needed(engine: &Engine) -> Result<(), openraft::errors::Fata
     engine.raft.trigger().purge_log(upto).await
 }
 
+/// Whether the log's growth since the last snapshot (`log_bytes`) exceeds both the fixed threshold and the configured
+/// multiple of that snapshot's size (`snapshot_bytes`).
 fn is_snapshot_due(limits: &CompactionLimits, log_bytes: usize, snapshot_bytes: u64) -> bool {
     log_bytes > limits.snapshot_threshold_bytes && log_bytes as u64 > snapshot_bytes * limits.snapshot_growth_factor
 }

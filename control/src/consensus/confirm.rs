@@ -140,7 +140,7 @@ fn is_majority(voters: &[BTreeSet<NodeId>], confirmed_by: &ResponsiveVoters) -> 
 mod tests {
     use super::*;
 
-    /// Returns the set of node ids with these numbers.
+    /// Builds a set of test node ids, with one `NodeId` for each numeric value.
     fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
         numbers.iter().copied().map(NodeId::from).collect()
     }

@@ -76,6 +76,7 @@ impl LeaseTimers {
 mod tests {
     use super::*;
 
+    /// Builds a key-value lease that has been renewed `renewals` times.
     fn lease(id: u64, ttl_ms: u64, renewals: u64) -> Lease {
         Lease { id, ttl_ms, renewals }
     }

@@ -136,7 +136,7 @@ mod tests {
     /// How long a voter may be unreachable in these tests before it is replaced.
     const GRACE: Duration = Duration::from_secs(10);
 
-    /// Returns the node id with this number.
+    /// Builds a test `NodeId` whose numeric value is `number`.
     fn id(number: u128) -> NodeId {
         NodeId::from_u128(number)
     }
@@ -191,13 +191,14 @@ mod tests {
         }
     }
 
-    /// Builds the proposal that removes the node with this number.
+    /// Builds the Raft proposal that removes from the cluster the test node whose id has the numeric value `number`.
     fn removal(number: u128) -> Proposal {
         let command = Command::RemoveNode { node: id(number) };
         Proposal { request_id: RequestId::from_u128(1000 + number), since: 0, now_ms: 0, command }
     }
 
-    /// Builds the expected change that makes these nodes the voters.
+    /// Builds the expected membership change that makes exactly these nodes the voters. `numbers` are the numeric
+    /// values of their ids.
     fn voters(numbers: &[u128]) -> Option<MembershipChange> {
         Some(MembershipChange::SetVoters(numbers.iter().map(|number| id(*number)).collect()))
     }

@@ -186,7 +186,7 @@ mod tests {
     /// The step by which the simulated clock advances: one reconciliation pass.
     const TICK: Duration = super::super::RECONCILE_INTERVAL;
 
-    /// Returns the node id with this number.
+    /// Builds a test `NodeId` whose numeric value is `number`.
     fn id(number: u128) -> NodeId {
         NodeId::from_u128(number)
     }
@@ -239,7 +239,7 @@ mod tests {
             self.state.apply(index, &[Proposal { request_id, since: 0, now_ms: 0, command }])[0].as_ref().unwrap();
         }
 
-        /// Advances the clock by `millis`, and returns the owners at the end.
+        /// Advances the clock by `millis`, and returns the numeric ids of the control nodes that then own workers.
         fn advance(&mut self, millis: u32) -> Vec<u128> {
             let end = self.timing.now + MILLISECOND * millis;
             while self.timing.now < end {
@@ -260,6 +260,8 @@ mod tests {
             self.state.ring().owners().iter().map(|owner| owner.as_u128()).collect()
         }
 
+        /// Sets whether the control node with the numeric id `node` stops applying log entries while it stays
+        /// connected.
         fn set_stalled(&mut self, node: u128, stalled: bool) {
             if stalled {
                 self.stalled.insert(id(node), self.timing.now)
@@ -268,6 +270,7 @@ mod tests {
             };
         }
 
+        /// Sets whether the control node with the numeric id `node` has lost its session with the leader.
         fn set_disconnected(&mut self, node: u128, disconnected: bool) {
             if disconnected {
                 self.disconnected.insert(id(node), self.timing.now)

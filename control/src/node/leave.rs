@@ -68,7 +68,8 @@ async fn leave(handover: &WorkerHandover) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Waits until another node owns slots of the ring. A new node gets some soon after it joins.
+/// Waits until another control node owns slots of the ring, which assigns workers to control nodes, and so can take
+/// over this node's workers. A new node gets slots soon after it joins.
 async fn wait_for_other_owner(handover: &WorkerHandover) -> Result<(), Failure> {
     let WorkerHandover { me, group, .. } = handover;
     let mut changed = group.changed();

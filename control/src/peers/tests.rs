@@ -10,7 +10,7 @@ use longshore_wire::credential::{MIN_ITERATIONS, Verifier};
 use tokio::time::timeout;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// An arbitrary class that is routed to the Raft handler.
+/// An arbitrary message class (the name of a kind of request) that is routed to the Raft handler.
 const CLASS: &str = class::RAFT_READ_INDEX;
 
 /// Responds to every request with its node's id.

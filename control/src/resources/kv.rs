@@ -173,7 +173,8 @@ impl Kv {
         self.commit(id, command).await
     }
 
-    /// Commits a command without checking the rate limit, under the task's fence if there is one.
+    /// Commits a command without checking the rate limit. For an exclusive task it adds the fencing token, so that the
+    /// write is rejected if the task has been replaced.
     async fn commit(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
         self.group.admit_user_write()?;
         let command = match self.fence.clone() {

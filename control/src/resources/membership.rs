@@ -156,6 +156,7 @@ fn encode(events: impl IntoIterator<Item = (Cursor, MembershipEvent)>) -> Bytes 
     out.into()
 }
 
+/// Explains to a reader why it gets a full membership snapshot instead of the events that it requested.
 const fn snapshot_reason(gap: Gap) -> &'static str {
     match gap {
         Gap::Evicted => "the events after the requested event id have been evicted",

@@ -34,7 +34,7 @@ pub(super) fn details(app: &App) -> Option<api::AppDetails> {
     })
 }
 
-/// Converts a data policy to the API's type.
+/// Converts a data policy, which says what happens to a task's data while no task uses it, to the API's type.
 pub(in crate::api) fn data_policy(policy: DataPolicy) -> api::DataPolicy {
     match policy {
         DataPolicy::Keep => api::DataPolicy::Keep,
@@ -43,7 +43,7 @@ pub(in crate::api) fn data_policy(policy: DataPolicy) -> api::DataPolicy {
     }
 }
 
-/// Converts a version warning to the API's type.
+/// Converts the warning that an app version failed a rollout or was rolled back to the API's type.
 pub(in crate::api) fn version_warning(warning: VersionWarning) -> api::VersionWarning {
     match warning {
         VersionWarning::UpgradeFailed => api::VersionWarning::UpgradeFailed,

@@ -20,6 +20,7 @@ pub(super) struct Grant {
     pub(super) caller: String,
     /// The hash of the token that created the link. `None` if it was created on the Unix socket.
     pub(super) parent: Option<Digest>,
+    /// Whether the dashboard session that the code creates is limited to reads.
     pub(super) read_only: bool,
 }
 

@@ -16,6 +16,7 @@ const SESSION_TOKEN_PREFIX: &str = "lsd_";
 pub(in crate::api) struct Session {
     /// The hash of the token whose permissions the session inherits. `None` if it was created on the Unix socket.
     pub(super) parent: Option<Digest>,
+    /// Whether the session is limited to reads.
     pub(in crate::api) read_only: bool,
     /// When the session expires, in Unix milliseconds.
     pub(in crate::api) expires_ms: u64,

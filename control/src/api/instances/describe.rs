@@ -68,8 +68,8 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
     }
 }
 
-/// Redacts an instance for a site token: omits the arguments and the fields that cover workers of other sites. The
-/// fields are an allowlist, so a new field is omitted until it is added here.
+/// Redacts an instance for a token that is limited to some nodes (a site): omits the arguments and the fields that
+/// cover workers of other sites. The fields are an allowlist, so a new field is omitted until it is added here.
 pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance {
     if site.selector().is_none() {
         return full;

@@ -10,7 +10,7 @@ use longshore_wire::level::SAFE_CHANGES;
 
 /// The shortest deadline of a rollout.
 const MIN_DEADLINE_MS: u64 = 1000;
-/// The time zone of a window that names none.
+/// The time zone of a maintenance window that does not specify one.
 const DEFAULT_TIME_ZONE: &str = "UTC";
 
 /// Returns `base` with the options that the request sets.
@@ -35,7 +35,8 @@ pub(super) fn overlay(overrides: &RolloutDefaults, base: UpgradeOptions) -> Upgr
     }
 }
 
-/// Parses the request's `canary` and `now`.
+/// Parses what a rollout waits for: `canary` selects the tasks that change first, before an operator promotes the
+/// rollout, and `now` ignores the maintenance window.
 pub(super) fn parse_gates(request: &StartRollout, state: &State) -> Result<RolloutGates, Problem> {
     let canary = request.canary.as_deref().map(|text| parse_canary(text, state)).transpose()?;
     if state.level() < SAFE_CHANGES {
@@ -72,7 +73,8 @@ pub(super) fn describe_stored(stored: &RolloutDefaults) -> Option<api::RolloutOp
     (options != api::RolloutOptions::default()).then_some(options)
 }
 
-/// Formats a canary as a count or a selector. Returns `None` if there is none.
+/// Formats a canary (the tasks that a rollout changes first) as a task count or a worker selector. Returns `None` if
+/// there is none.
 pub(super) fn describe_canary(canary: Option<&Canary>) -> Option<String> {
     canary.filter(|canary| **canary != Canary::Off).map(ToString::to_string)
 }
@@ -84,14 +86,17 @@ pub(super) fn parse_window(api::Window { cron, length_ms, time_zone }: api::Wind
     Ok(window)
 }
 
+/// Converts a maintenance window to the API's type.
 pub(super) fn describe_window(Window { cron, length_ms, time_zone }: Window) -> api::Window {
     api::Window { cron, length_ms, time_zone: Some(time_zone) }
 }
 
+/// Parses the batch size of a rollout: how many tasks it changes at a time.
 fn parse_batch(batch: &requests::Batch) -> Result<Batch, Problem> {
     batch.to_string().parse().map_err(|error| Problem::invalid(format!("batch: {error}")))
 }
 
+/// Returns a rollout's deadline unchanged, or fails if it is below `MIN_DEADLINE_MS`.
 fn check_deadline(deadline_ms: u64) -> Result<u64, Problem> {
     if deadline_ms < MIN_DEADLINE_MS {
         return Err(Problem::invalid("the rollout deadline must be at least 1 s"));
@@ -99,7 +104,8 @@ fn check_deadline(deadline_ms: u64) -> Result<u64, Problem> {
     Ok(deadline_ms)
 }
 
-/// Parses a number of tasks or a selector. An empty text means no canary.
+/// Parses a canary, the tasks that a rollout changes first: a number of tasks or a worker selector. An empty text means
+/// no canary.
 fn parse_canary(text: &str, state: &State) -> Result<Canary, Problem> {
     if text.trim().is_empty() {
         return Ok(Canary::Off);

@@ -30,7 +30,8 @@ pub(super) fn secret_rollout(state: &State, instance: &Instance, secrets: &Secre
     }
 }
 
-/// Converts a rollout's state to the API's type, in which a held rollout is not running.
+/// Converts a rollout's state to the API's type. A rollout that waits for promotion after its canary tasks is stored as
+/// `Running`, but reported as `Held`.
 pub(in crate::api) fn rollout_state(rollout: &Rollout) -> api::RolloutState {
     match rollout.state {
         RolloutState::Running if rollout.is_held() => api::RolloutState::Held,
@@ -63,6 +64,7 @@ fn spec_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::R
     described
 }
 
+/// Classifies a rollout as a rollback, an upgrade to another app version, or an update within the same version.
 fn spec_rollout_kind(instance: &Instance, rollout: &Rollout) -> api::RolloutKind {
     let from_version = if rollout.state == RolloutState::Complete { instance.previous } else { Some(instance.version) };
     if rollout.is_rollback() {

@@ -39,7 +39,7 @@ pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Res
     start_rollout(&api, &input.path[0], request, UpgradeTarget::Previous).await
 }
 
-/// Continues a rollout that is held after its canaries.
+/// Continues a rollout that has changed its first tasks (the canaries) and waits for an operator's approval.
 pub(super) async fn promote(api: Api, input: Input<1, (), PromoteRollout>) -> Result<api::Instance, Problem> {
     let Input { path: [name], body: PromoteRollout { force, dry_run }, .. } = input;
     let state = api.read(Consistency::Linearizable).await?;
@@ -59,6 +59,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
     if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
 }
 
+/// Validates a request to change an instance, and converts it to the `Update` that is committed.
 fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> Result<Update, Problem> {
     // A request that changes neither the stored options nor the window must also work below their feature level.
     let has_stored_settings = state.level() >= SAFE_CHANGES;
@@ -93,7 +94,8 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
     })
 }
 
-/// Returns the options that an update has unless it sets them. `new_stored` holds the options that the update stores.
+/// Returns the default rollout options for an update of an instance, which its request may override. `new_stored` holds
+/// the options that the update stores with the instance, if any.
 fn base_options_of_update(instance: &Instance, new_stored: Option<&RolloutDefaults>) -> UpgradeOptions {
     let stored = new_stored.unwrap_or(&instance.rollout_defaults).options();
     let Some(running) = running_rollout(instance) else { return stored };
@@ -106,6 +108,7 @@ fn base_options_of_update(instance: &Instance, new_stored: Option<&RolloutDefaul
     }
 }
 
+/// Starts an upgrade or a rollback of the instance `name`. `to` is the target unless the request names a version.
 async fn start_rollout(
     api: &Context,
     name: &str,
@@ -130,7 +133,7 @@ async fn start_rollout(
     if request.dry_run { simulate(api, &state, name, &command) } else { commit(api, &state, name, command).await }
 }
 
-/// Returns the instance's rollout of a specification, if it is running or held.
+/// Returns the instance's rollout of a specification, if it is running or waits for promotion after its canary tasks.
 fn running_rollout(instance: &Instance) -> Option<&Rollout> {
     instance.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
 }
@@ -149,7 +152,8 @@ async fn commit(api: &Context, state: &State, name: &str, command: Command) -> R
     Ok(api::Instance { plan, ..commit_and_describe(api, name, command).await? })
 }
 
-/// Picks the plan of one instance. If there is none, the command leaves all of its tasks unchanged.
+/// Picks from `plans` the predicted effect of a command on the instance `name`. If there is none, the command leaves
+/// all of its tasks unchanged.
 fn plan_for(state: &State, name: &str, plans: Vec<InstancePlan>) -> Option<InstancePlan> {
     let instance = state.instance(name)?;
     let unchanged = || InstancePlan {

@@ -37,7 +37,8 @@ pub(super) fn failed_changes(state: &State, instance: &Instance) -> Option<api::
     (!failed.is_empty()).then(|| api::FailedChanges { count: failed.len(), tasks: listed.collect() })
 }
 
-/// Describes the instance's workers that replace a task without preparing the change. Returns `None` if there are none.
+/// Describes the instance's workers that stop a task before its replacement is prepared, because their feature level or
+/// the cluster's is too low. Returns `None` if there are none.
 pub(super) fn unprotected_workers(state: &State, instance: &Instance) -> Option<api::UnprotectedWorkers> {
     let cluster_level = state.level() < SAFE_CHANGES;
     let workers = state.placed_tasks(instance).map(|(_, node)| node);
@@ -48,7 +49,8 @@ pub(super) fn unprotected_workers(state: &State, instance: &Instance) -> Option<
     (count > 0).then(|| api::UnprotectedWorkers { count, nodes, lacks: protections(state, instance), cluster_level })
 }
 
-/// Returns the protections that the instance's tasks have on a current worker.
+/// Returns the ways in which an up-to-date worker keeps a change from interrupting this instance's tasks, such as
+/// preparing the change first or waiting for the maintenance window.
 fn protections(state: &State, instance: &Instance) -> Vec<api::Protection> {
     let mut protections = vec![api::Protection::Prepare];
     let auto_rollback = instance.rollout_defaults.options().auto_rollback

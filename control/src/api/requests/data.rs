@@ -179,7 +179,8 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
     }
 }
 
-/// Notifies the connected workers of an app's latest removal. Returns the number of workers that have not confirmed it.
+/// Notifies the connected workers that an app was removed, so that they act on its data. Returns the number of workers
+/// that have not confirmed it.
 pub(in crate::api) async fn announce_removal(api: &Context, state: &State, app: &str, caller: String) -> usize {
     let worker_count = state.workers().count();
     let Some(removal) = state.removals(app, now_ms()).pop() else { return worker_count };

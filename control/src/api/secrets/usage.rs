@@ -8,12 +8,14 @@ use std::collections::{BTreeSet, HashMap};
 /// The tasks that lack the newest value of one entry of a secret.
 #[derive(Debug, Default)]
 pub(super) struct Outdated {
+    /// The number of tasks that lack the newest value.
     pub(super) tasks: usize,
     /// The instances from which a rollback withdrew the value.
     pub(super) withdrawn_from: BTreeSet<String>,
 }
 
-/// The outdated tasks of all secrets. It is built in one pass, because there may be an entry for each task.
+/// The tasks that lack the newest value of each secret, keyed by the text form of its `SecretName`. It is built in one
+/// pass, because there may be an entry for each task.
 #[derive(Debug)]
 pub(super) struct OutdatedIndex(HashMap<String, Outdated>);
 

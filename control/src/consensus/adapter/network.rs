@@ -35,6 +35,7 @@ const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone)]
 pub(in crate::consensus) struct Network {
     pub(in crate::consensus) peers: Peers,
+    /// The snapshot that is retained while it is being sent to a follower, so that a retry can resume it.
     pub(in crate::consensus) held_snapshot: HeldSnapshot,
     pub(in crate::consensus) snapshots: Snapshots,
     /// The last commit index that was sent to followers.
@@ -45,6 +46,7 @@ pub(in crate::consensus) struct Network {
 #[derive(Debug)]
 pub(in crate::consensus) struct RaftClient {
     peers: Peers,
+    /// The snapshot that is retained while it is being sent to a follower, so that a retry can resume it.
     held_snapshot: HeldSnapshot,
     snapshots: Snapshots,
     /// The last commit index that was sent to followers.

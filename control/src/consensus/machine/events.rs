@@ -43,9 +43,11 @@ pub(crate) struct Event {
 pub(crate) enum EventKind {
     /// A node changed.
     Node(Change),
-    /// The Raft role of a control node changed. `None` means that it is not a member.
+    /// The Raft role of the control node `node` changed from `before` to `now`, where `None` means that it is not a
+    /// member. `view` describes the node, if it is registered.
     Role { node: NodeId, view: Option<NodeView>, before: Option<RaftRole>, now: Option<RaftRole> },
-    /// A new leader committed its first entry.
+    /// A new leader committed its first entry, in `term`. `before` is the previous leader, and `view` describes the new
+    /// one, if it is registered.
     Leader { leader: NodeId, view: Option<NodeView>, term: u64, before: Option<NodeId> },
 }
 
@@ -79,7 +81,8 @@ pub(crate) struct MembershipEvents {
     inner: Arc<Mutex<EventHistory>>,
     /// Notifies subscribers when events are added.
     changed: Arc<watch::Sender<()>>,
-    /// Number of times that a worker has changed owner since this node started.
+    /// Number of times that a worker has moved from one managing control node (its owner) to another since this node
+    /// started.
     pub(crate) owner_moves: Counter,
 }
 
@@ -112,7 +115,7 @@ impl HistoryItem for Event {
 }
 
 impl Event {
-    /// Whether the event is a worker moving from one owner to another.
+    /// Whether the event is a worker moving from one managing control node (its owner) to another.
     fn is_owner_move(&self) -> bool {
         matches!(&self.kind, EventKind::Node(Change::Owner { now, before: Some((before, _)) })
             if now.owner.is_some_and(|(owner, _)| owner != *before))

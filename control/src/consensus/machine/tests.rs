@@ -113,6 +113,7 @@ fn members(voters: &[u64], learners: &[u64]) -> Payload {
     Payload::Members(Members { voters: vec![ids(voters)], nodes: &ids(voters) | &ids(learners) })
 }
 
+/// Builds the command that registers a control node whose id has the numeric value `node`.
 fn register_control(node: u64) -> Command {
     Command::RegisterControl(longshore_state::ControlNode {
         node: NodeId::from(node),

@@ -54,7 +54,7 @@ impl HeldSnapshot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Chooses the snapshot to send: the held one if there is one, otherwise `newest`.
+    /// Chooses the snapshot to send: the one retained from an earlier transfer if there is one, otherwise `newest`.
     pub(in crate::consensus) fn choose(&self, newest: Option<SnapshotFile>) -> Option<SnapshotFile> {
         self.state().current().cloned().or(newest)
     }
@@ -71,7 +71,8 @@ impl HeldSnapshot {
         TransferGuard(self.clone())
     }
 
-    /// Caps the purge index `target` so that the log after the held snapshot is retained.
+    /// Caps the purge index `target` so that a follower can still get the log after the snapshot that is retained for
+    /// it.
     pub(in crate::consensus) fn cap_purge_index(&self, target: u64) -> u64 {
         self.state().current().map_or(target, |file| target.min(last_index(file)))
     }

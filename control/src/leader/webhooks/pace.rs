@@ -17,9 +17,11 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long messages and subjects count as recent.
 const RECENT_WINDOW: Duration = Duration::from_secs(900);
-/// How many times a subject is reported before it counts as a repeat.
+/// How many times a subject (what an event is about, such as the loss of one node) is reported before it counts as a
+/// repeat.
 const REPEAT_THRESHOLD: u8 = 2;
-/// Maximum number of tracked subjects: enough for a few per worker in a large fleet.
+/// Maximum number of event subjects (what an event is about) that are tracked to detect repeats: enough for a few per
+/// worker in a large fleet.
 const MAX_SUBJECTS: usize = 50_000;
 
 /// Tracks what was recently sent to a webhook.
@@ -27,7 +29,8 @@ const MAX_SUBJECTS: usize = 50_000;
 pub(super) struct Pacer {
     /// The send times of recent messages.
     messages: Vec<Instant>,
-    /// For each subject: how many times it was reported, and the time of the last report.
+    /// For each subject (a hash of what an event is about): how many times it was reported, and the time of the last
+    /// report.
     subjects: HashMap<u64, (u8, Instant)>,
 }
 

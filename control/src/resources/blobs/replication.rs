@@ -181,6 +181,7 @@ async fn push_to_peer(peers: Peers, peer: NodeId, digest: Digest, path: PathBuf)
     Ok(peer)
 }
 
+/// Builds the error for an archive that reached only `holders` of the `needed` control nodes.
 fn no_quorum_failure(holders: usize, needed: usize, last_error: Option<String>) -> Failure {
     let reason = last_error.map(|reason| format!(" ({reason})")).unwrap_or_default();
     let message = format!(
