@@ -102,7 +102,8 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     }
 }
 
-/// Resolves when this binary should be replaced: an upgrade was requested, or this process's trial is over.
+/// Resolves when this binary should be replaced: an upgrade was requested, or this process's trial run as a newly
+/// upgraded binary is over.
 async fn wait_for_replacement(phase: Option<UpgradePhase>, roles: &Roles, upgrades: &Upgrader, binaries: &BinaryStore) {
     match phase {
         Some(UpgradePhase::Prove) => upgrade::report_to_supervisor(roles.connected()).await,

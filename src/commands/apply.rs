@@ -40,7 +40,8 @@ const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// An instance that `apply` waits for.
 struct Watched {
     instance: Instance,
-    /// The rollout to follow first, with the instance's revision before it.
+    /// The rollout to follow before waiting for the tasks, and the instance's revision from before that rollout
+    /// started.
     rollout: Option<(Rollout, u64)>,
 }
 

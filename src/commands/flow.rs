@@ -188,6 +188,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
     Ok(client.call(instances::START, [app, flow]).body(&request).await?)
 }
 
+/// Parses the policy for a task whose worker is lost. Any text other than `wait` means `replace`.
 fn parse_when_lost(text: &str) -> WhenLost {
     if text == "wait" { WhenLost::Wait } else { WhenLost::Replace }
 }

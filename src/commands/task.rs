@@ -71,7 +71,7 @@ pub(crate) fn worker_name(task: &Task) -> String {
     output::sanitize(task.node_name.as_ref().unwrap_or(&task.node))
 }
 
-/// Returns the phase of a task's pending change, if it has one.
+/// Returns how far a task's switch to a new version or settings has progressed, if a switch is pending.
 pub(super) fn phase(task: &Task) -> Option<ChangePhase> {
     task.change.as_ref().map(|change| change.phase)
 }

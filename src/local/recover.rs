@@ -15,7 +15,9 @@ struct NodeStateJson {
     cluster: String,
     cluster_id: ClusterId,
     node: NodeId,
+    /// The Raft term of the node's last log entry.
     last_term: u64,
+    /// The index of the node's last Raft log entry.
     last_index: u64,
     /// The last Raft log index that the node knows to be committed; `None` if it is unknown.
     committed: Option<u64>,

@@ -160,6 +160,7 @@ fn digests(summary: &Summary) -> Vec<Digest> {
     summary.archives.iter().map(|(digest, _)| *digest).collect()
 }
 
+/// Prints a snapshot's summary. In text output, `status` follows the file name on the first line.
 fn print(backup: &Backup, file: &Path, format: Format, status: &str) -> anyhow::Result<()> {
     if format == Format::Json {
         return output::json(&to_json(backup));

@@ -33,6 +33,7 @@ pub(crate) struct ApplyFile {
     pub(crate) name: Option<String>,
     /// The declared instances, keyed by instance name.
     pub(crate) flows: BTreeMap<String, Flow>,
+    /// The declared topics, keyed by topic name.
     pub(crate) topics: BTreeMap<String, Topic>,
 }
 
@@ -63,6 +64,7 @@ pub(crate) struct Flow {
 /// A validated `[topics.NAME]` table of an apply file, which declares one topic.
 #[derive(Debug)]
 pub(crate) struct Topic {
+    /// The number of partitions, if the table sets it.
     pub(super) partitions: Option<Spanned<u32>>,
     /// The retention, normalized to the API's format.
     pub(super) keep: Option<String>,

@@ -44,6 +44,7 @@ pub(super) struct Plan {
 
 /// A planned change to a topic. The first field is the topic name.
 pub(super) enum TopicStep {
+    /// Creates a topic: the topic name and its settings.
     Create(String, NewTopic),
     /// Changes the retention of a topic: the topic name and the new retention.
     SetRetention(String, String),
@@ -51,19 +52,12 @@ pub(super) enum TopicStep {
 
 /// The action for one instance. A request without a version gets the newest version of its archive.
 pub(super) enum FlowStep {
+    /// Leaves this instance as it is, because it already matches the file.
     Unchanged(Box<Instance>),
     /// Starts a new instance of `flow` from the archive with the index `archive`.
-    Start {
-        archive: usize,
-        flow: String,
-        request: StartFlow,
-    },
+    Start { archive: usize, flow: String, request: StartFlow },
     /// Updates the instance `name`, whose app is the archive with the index `archive`.
-    Update {
-        archive: usize,
-        name: String,
-        request: UpdateInstance,
-    },
+    Update { archive: usize, name: String, request: UpdateInstance },
 }
 
 /// One flow of the apply file, with everything that is needed to plan it.
@@ -294,7 +288,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Records an instance that matches the file. `waits_for` is set if its rollout needs a promotion or a window.
+    /// Records an instance that matches the file. `waits_for` is set if its rollout waits for `flow promote` or for its
+    /// maintenance window.
     fn plan_unchanged(&mut self, instance: &Instance, waits_for: Option<&'static str>) {
         let name = &instance.instance;
         if let Some(waits_for) = waits_for {

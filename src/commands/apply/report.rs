@@ -10,12 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The plan as it is printed.
 #[derive(Default, Serialize)]
 pub(super) struct Report {
+    /// The apply file's top-level `name`, which marks the instances that it manages.
     pub(super) name: Option<String>,
     pub(super) dry_run: bool,
     pub(super) changes: Vec<Change>,
     /// The number of instances and topics that already match the file.
     pub(super) unchanged: usize,
-    /// The unchanged instances whose rollout is held or waits for its window.
+    /// The unchanged instances whose rollout waits for `flow promote` or for its maintenance window.
     pub(super) waiting: Vec<WaitingRollout>,
 }
 
@@ -108,7 +109,7 @@ pub(super) fn compare_options(from: Option<&RolloutOptions>, to: Option<&Rollout
     changed_fields(pairs.map(|((name, from), (_, to))| field_change(name, from, to)))
 }
 
-/// Returns the change of the window, if it differs.
+/// Returns the change of an instance's maintenance window, or nothing if both windows are equal.
 pub(super) fn compare_windows(from: Option<&Window>, to: Option<&Window>) -> Vec<FieldChange> {
     changed_fields([field_change("window", from.map(options::describe_window), to.map(options::describe_window))])
 }

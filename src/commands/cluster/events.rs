@@ -51,7 +51,8 @@ struct JsonLine {
     data: MembershipEvent,
 }
 
-/// The names of the nodes seen so far, by id. Events refer to owners and earlier leaders by id only.
+/// The names of the nodes seen so far, by id. Events refer to earlier leaders, and to the control node that manages a
+/// worker, by id only.
 #[derive(Default)]
 struct NodeNames(BTreeMap<String, String>);
 

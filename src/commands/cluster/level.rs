@@ -48,8 +48,8 @@ pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     remote.print(&report, |_| output::line(&format!("feature level {}", output::sanitize(&describe(&status)))))
 }
 
-/// Whether the feature level is held. Release 0.1.0 omits this from its status, so the hold key is read as well. The
-/// read is local, so it works without a quorum.
+/// Whether an operator has prevented the feature level from rising. Release 0.1.0 omits this from its status, so the KV
+/// key that pins the level is read as well. The read is local, so it works without a quorum.
 pub(super) async fn is_held(remote: &Remote, status: &ClusterStatus) -> bool {
     let key = remote.api.call(kv::GET, [HOLD_KEY]).query(&ReadQuery { consistency: Consistency::Local });
     status.level_held || (status.feature_level <= FLEET && key.send().await.is_ok())

@@ -36,7 +36,8 @@ use tokio::time::{Instant, sleep};
 
 /// The idle timeout of the response stream while the nodes download the binary.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a node may take to come back with the new or the old binary. By default its trial takes at most 2 minutes.
+/// How long a node may take to come back with the new or the old binary. By default, the trial run of the new binary
+/// takes at most 2 minutes.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait until the next control node can restart without breaking quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,6 +62,7 @@ struct Rollout<'a> {
     summary: Summary,
     /// The number of nodes that have failed, not counting unreachable ones.
     failures: usize,
+    /// The number of failed nodes that is tolerated before the upgrade stops (`--max-failures`).
     max_failures: usize,
     /// The nodes that have received the binary and are waiting to be restarted.
     waiting: Vec<Target>,

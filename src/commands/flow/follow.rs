@@ -185,16 +185,19 @@ mod tests {
     use super::*;
     use longshore_api::instances::RolloutKind;
 
+    /// Builds a running rollout with this id, which upgrades to app version 2 and specification 2.
     fn upgrade(id: u64) -> Rollout {
         let kind = Some(RolloutKind::Upgrade);
         Rollout { id, kind, to: 2, specification: Some(2), state: RolloutState::Running, ..Rollout::default() }
     }
 
+    /// Builds a running rollout with this id, which applies `operation` to the secret `web/db`.
     fn secret_rollout(id: u64, operation: SecretOperation) -> Rollout {
         let secrets = vec!["web/db".to_owned()];
         Rollout { kind: Some(RolloutKind::Secrets), secret_operation: Some(operation), secrets, ..upgrade(id) }
     }
 
+    /// Builds an instance from its current specification number, its latest rollout, and its latest rollout of secrets.
     fn instance(specification: u32, latest: &Rollout, secrets: &Rollout) -> Instance {
         Instance {
             specification: Some(specification),

@@ -37,7 +37,7 @@ pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instan
     (stored != instances::RolloutOptions::default()).then_some(stored)
 }
 
-/// Returns the window that the command line sets, if any.
+/// Returns the maintenance window that the command line sets, if any.
 pub(super) fn to_window(options: &WindowOptions) -> Result<Option<Window>, CliError> {
     let (Some(cron), Some(length)) = (&options.window, options.window_length) else { return Ok(None) };
     let window = build_window(cron, length, options.time_zone.as_deref());

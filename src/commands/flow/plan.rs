@@ -60,7 +60,8 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
     effects
 }
 
-/// Describes the canary and the window for which a planned rollout would wait. `planned` is the result of a dry run.
+/// Describes what a planned rollout would wait for: promotion after its first tasks (the canary), and the maintenance
+/// window. `planned` is the result of a dry run.
 pub(super) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<String> {
     let Some(rollout) = progress::spec_rollout(planned).filter(|rollout| rollout.state.is_in_progress()) else {
         return Vec::new();

@@ -19,7 +19,8 @@ pub(in crate::commands) fn spec_rollout(instance: &Instance) -> Option<&Rollout>
     instance.upgrade.as_ref().filter(|rollout| !is_of_secrets(rollout))
 }
 
-/// Returns the running or held rollout, if any. That of a specification takes precedence.
+/// Returns the rollout that is running or waiting for `flow promote`, if any. A rollout of a specification takes
+/// precedence over one of secrets.
 pub(in crate::commands) fn active_rollout(instance: &Instance) -> Option<&Rollout> {
     instance.upgrade.as_ref().filter(|rollout| rollout.state.is_in_progress())
 }
@@ -29,12 +30,14 @@ pub(in crate::commands) fn has_failed(instance: &Instance) -> bool {
     spec_rollout(instance).is_some_and(|rollout| rollout.state == RolloutState::Failed)
 }
 
-/// Returns the rollout that cannot continue until it is promoted or its window opens, if any.
+/// Returns the rollout that cannot continue until an operator runs `flow promote` or its maintenance window opens, if
+/// any.
 pub(in crate::commands) fn suspended_rollout(instance: &Instance) -> Option<&Rollout> {
     spec_rollout(instance).filter(|rollout| rollout.state == RolloutState::Held || waits_for_window(instance, rollout))
 }
 
-/// Whether a rollout waits for its window. Between two waves in an open window, it does not.
+/// Whether a rollout waits for the instance's maintenance window to open. Between two waves in an open window, it does
+/// not.
 pub(super) fn waits_for_window(instance: &Instance, rollout: &Rollout) -> bool {
     let mut connected = instance.tasks.iter().filter(|task| !wait::is_offline(task));
     rollout.state == RolloutState::Running
@@ -163,7 +166,7 @@ pub(super) fn describe_downloads(instance: &Instance) -> Option<String> {
     })
 }
 
-/// Says how to continue or undo a rollout that is held or waits for its window.
+/// Says how to continue or undo a rollout that waits for `flow promote` or for its maintenance window.
 pub(in crate::commands) fn describe_next_step(instance: &Instance, rollout: &Rollout) -> String {
     let name = display_text(&instance.instance);
     let undo = format!("`longshore flow rollback {name}` undoes it");
@@ -183,10 +186,12 @@ mod tests {
     use longshore_api::instances::FailedChanges;
     use longshore_api::tasks::{Task, TaskChange};
 
+    /// Builds an upgrade to version 2 in this state, in its first wave, with one of two tasks ready.
     fn upgrade(state: RolloutState) -> Rollout {
         Rollout { state, kind: Some(RolloutKind::Upgrade), to: 2, wave: 1, tasks: 2, ready: 1, ..Rollout::default() }
     }
 
+    /// Builds an instance with a single task, on the worker `w1`, that has this pending change.
     fn instance_with(change: TaskChange) -> Instance {
         let task = Task { node: "w1".to_owned(), change: Some(change), ..Task::default() };
         Instance { tasks: vec![task], ..Instance::default() }

@@ -234,7 +234,7 @@ fn describe_older_secrets(before: &Instance, after: &Instance) -> Option<String>
     ))
 }
 
-/// Runs `longshore flow promote`: continues a rollout that is held after its canary.
+/// Runs `longshore flow promote`: continues a rollout that has paused after updating its first tasks (the canary).
 pub(super) async fn promote(remote: &Remote, args: &Promote) -> anyhow::Result<()> {
     let client = &remote.api;
     let name = &args.instance.instance;

@@ -64,7 +64,8 @@ fn version_warning(instance: &Instance) -> Option<String> {
     ))
 }
 
-/// Warns about everything that a change has left behind. Every command that changes an instance ends with this.
+/// Warns about failed changes, missing rollout safeguards and outdated secrets. Every command that changes an instance
+/// ends with this.
 pub(in crate::commands) fn print_after_change(instance: &Instance) {
     let name = display_text(&instance.instance);
     for warning in describe_failed_changes(instance).into_iter().chain(describe_unprotected(instance)) {
@@ -131,7 +132,8 @@ pub(super) fn describe_failed_changes(instance: &Instance) -> Vec<String> {
     lines
 }
 
-/// Describes the protections that workers lack because of their release or the cluster's feature level.
+/// Describes the rollout safeguards, such as local rollback and maintenance windows, that some workers lack because of
+/// their release or the cluster's feature level.
 pub(super) fn describe_unprotected(instance: &Instance) -> Option<String> {
     let unprotected = instance.unprotected.as_ref()?;
     let describe = |protection: &Protection| match protection {

@@ -66,6 +66,7 @@ pub(super) async fn remove(remote: &Remote, args: &Remove) -> anyhow::Result<()>
     Ok(())
 }
 
+/// Prints the result of `secret put`: whether the value changed, and its plan or the rollouts that it started.
 fn print_stored(stored: &SecretStored, args: &Put) -> anyhow::Result<()> {
     let Secret { app, name, selector, .. } = &stored.secret;
     let label = format_label(app, name, selector.as_deref());
@@ -93,6 +94,7 @@ fn print_stored(stored: &SecretStored, args: &Put) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prints the names of the instances to which a secret change is rolling out, if there are any.
 fn print_rollouts(instances: &[String]) -> anyhow::Result<()> {
     if instances.is_empty() {
         return Ok(());
@@ -105,7 +107,8 @@ fn affected_instances<'a>(rollouts: &'a [String], plans: &'a [InstancePlan]) -> 
     rollouts.iter().chain(plans.iter().map(|plan| &plan.instance)).map(String::as_str).collect()
 }
 
-/// Lists every disconnected worker, because each of them keeps `value` until it reconnects.
+/// Warns about disconnected workers, each of which keeps an old secret value until it reconnects. `value` describes
+/// that value in the message.
 fn warn_of_unreached(workers: &[String], value: &str) {
     if !workers.is_empty() {
         let count = format_count(workers.len(), "worker");

@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
-/// The start of each key's line in a key file.
+/// The prefix of each line in a key file that contains an encryption key for secrets.
 const KEY_PREFIX: &str = "lsk_";
 /// The maximum number of secrets and webhooks that an error message names.
 const MAX_NAMED: usize = 10;
@@ -28,7 +28,7 @@ pub(super) async fn run(remote: &Remote, args: Key) -> anyhow::Result<()> {
     }
 }
 
-/// Adds the cluster's keys to `file`, which gets mode 0600.
+/// Adds the keys with which the cluster encrypts secrets to `file`, which gets mode 0600.
 async fn save(remote: &Remote, file: &Path) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
     let downloaded = download(remote).await?;
@@ -97,7 +97,8 @@ async fn load(remote: &Remote, file: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Starts or resumes a rotation, and repeats the request until no value remains.
+/// Starts or resumes a rotation of the key that encrypts secrets, and repeats the request until no value remains to be
+/// re-encrypted.
 async fn rotate(remote: &Remote, query: RotateKeyQuery) -> anyhow::Result<()> {
     let mut rotated = match remote.api.call(secrets::ROTATE_KEY, []).query(&query).await {
         Err(error) if error.status() == Some(METHOD_NOT_ALLOWED) => {

@@ -14,6 +14,8 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Starts the control node with the extra configuration `control_config` and both workers, stores the secret, and
+    /// deploys version 1 of `till`.
     fn start(control_config: &str) -> Self {
         let single = SingleNode::start_with(|_, _| control_config.to_owned());
         let mut workers = ["north", "south"].map(|name| worker(&single, name, &single.wss_uri(), ""));
@@ -45,6 +47,7 @@ impl Fixture {
         http::call(self.single.socket(), method, path, body.as_bytes()).unwrap()
     }
 
+    /// Sends a request such as `GET /v1/tasks`, and returns its JSON response. Panics unless it succeeds.
     fn ok(&self, request: &str, body: &str) -> Value {
         self.call(request, body).success_json().unwrap_or_else(|error| panic!("{request}: {error}"))
     }
@@ -58,12 +61,14 @@ impl Fixture {
         })
     }
 
+    /// Starts the flow of `till` with the JSON request `body`, and waits until both tasks are running.
     fn start_flow(&self, body: &str) {
         self.ok("POST /v1/apps/till/flows/main", body);
         self.wait_field("/tasks/0/state", "running");
         self.wait_field("/tasks/1/state", "running");
     }
 
+    /// Asserts that the metric `longshore_{name}` has this value for the instance `till`.
     fn assert_metric(&self, name: &str, value: u32) {
         let metrics = String::from_utf8(self.call("GET /metrics", "").body).unwrap();
         let sample = format!("longshore_{name}{{flow_instance=\"till\"}} {value}\n");

@@ -104,7 +104,8 @@ fn deploy(cluster: &Cluster, app: &str, script: &str, more_toml: &str) {
     cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
 }
 
-/// Forces a change of both the leader and the worker's owner. Returns a CLI for a surviving control node.
+/// Kills the Raft leader and the control node that manages `worker`, so that both roles move. Returns a CLI for a
+/// surviving control node.
 fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
     let owner = cluster.cli(0).json(&["node", "show", worker])["owner_name"].clone();
     let owner = cluster.controls.iter().position(|control| owner == control.name.as_str()).unwrap();

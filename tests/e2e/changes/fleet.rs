@@ -24,6 +24,8 @@ exec sleep 600
 /// Gives a flow its app's secret `db` as `$PASSWORD`.
 pub(super) const WITH_PASSWORD: &str = "secrets = ['db']\nenv.PASSWORD = '{{ secrets.db }}'\n";
 
+/// A test cluster with one control node, workers `w1`, `w2` and so on, and apps that record every start of their
+/// processes.
 pub(super) struct Fleet {
     pub(super) workers: Vec<Process>,
     pub(super) single: SingleNode,
@@ -101,6 +103,7 @@ impl Fleet {
         text
     }
 
+    /// Returns the JSON output of `flow show` for an instance.
     pub(super) fn instance(&self, instance: &str) -> Value {
         self.cli.json(&["flow", "show", instance])
     }
@@ -118,7 +121,7 @@ impl Fleet {
         self.wait_instance(instance, |flow| flow["upgrade"]["state"] == state)["upgrade"].clone()
     }
 
-    /// Waits until the change of a task is in `phase` while its process runs, and returns the task.
+    /// Waits until the instance's task on `worker` is running and its pending change is in `phase`. Returns the task.
     pub(super) fn wait_phase(&self, instance: &str, worker: &str, phase: &str) -> Value {
         wait_task(&self.cli, instance, worker, |task| task["change"]["phase"] == phase && task["state"] == "running")
     }
@@ -139,7 +142,8 @@ impl Fleet {
         path
     }
 
-    /// Returns the line of each process that a task has started. `task` is `INSTANCE-NODE`.
+    /// Returns one line for each process start of a task, with the app version and any password. `task` is
+    /// `INSTANCE-NODE`.
     pub(super) fn starts(&self, task: &str) -> Vec<String> {
         let text = fs::read_to_string(self.shared_dir.path().join(task)).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
@@ -155,6 +159,7 @@ impl Fleet {
         assert_eq!(starts, expected, "the processes of {task}");
     }
 
+    /// Returns the id of a task's latest process. `task` is `INSTANCE-NODE`.
     fn pid(&self, task: &str) -> Pid {
         let text = fs::read_to_string(self.shared_dir.path().join(format!("{task}.pid"))).unwrap();
         Pid::from_raw(text.trim().parse().unwrap()).unwrap()

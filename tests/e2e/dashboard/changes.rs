@@ -7,7 +7,9 @@ use crate::harness::{apps, secrets};
 use serde_json::json;
 use std::fs;
 
+/// The CSS selector for the title, state and buttons in the header of the dashboard's rollout section.
 const ROLLOUT_HEADER: &str = "#rollout header :is(h2, .state, button)";
+/// The CSS selector for the labels and values of the planned change that a confirmation dialog shows.
 const PLAN: &str = "dialog :is(dt, dd)";
 
 /// Deploys a version of `shop` that runs `script` before it sleeps. `settings` are added to its flow.

@@ -177,7 +177,8 @@ fn exec_without_a_quorum_is_recorded_once_after_a_crash() {
     assert!((0..3).all(|index| events(&cluster.cli(index), &[]).starts_with(&after)));
 }
 
-/// Returns the index of the worker's owner. Retries if the worker was moving to another owner at that moment.
+/// Kills all control nodes except the one that manages the worker (its owner), and returns that node's index. Retries
+/// if the worker was moving to another owner at that moment.
 fn kill_all_but_the_owner(cluster: &mut Cluster) -> usize {
     wait_for("the owner to be the only live control node", || {
         let owner = cluster.worker_records(0)?[0]["owner_name"].clone();

@@ -32,7 +32,8 @@ impl SessionHandler for StartRecorder {
     }
 }
 
-/// Opens a worker session. Returns it with a receiver for the tasks that the worker is commanded to start.
+/// Opens a worker session with a node id derived from `number`. Returns it with a receiver for the tasks that the
+/// worker is commanded to start.
 async fn connect_worker(single: &SingleNode, number: u128) -> (Session, mpsc::Receiver<TaskSpec>) {
     let identity = Identity::new(NodeId::from_u128(0x0dd0_0000 + number), Role::Worker, "test", "0");
     let secret = Secret::from_bytes(single.secret("worker.secret").as_bytes()).unwrap();

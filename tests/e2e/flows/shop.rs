@@ -22,6 +22,7 @@ use std::time::UNIX_EPOCH;
 struct Site {
     name: &'static str,
     worker: Process,
+    /// The directory that contains the worker's configuration and data.
     dir: PathBuf,
     /// The `IP:port` on which the shop's web server listens.
     address: String,

@@ -8,8 +8,8 @@ use std::path::Path;
 /// A shell script body that executes the binary under test, for use with `fake_release`.
 pub(crate) const EXEC_REAL_BINARY: &str = "exec PROGRAM \"$@\"";
 
-/// Writes a script that identifies as Longshore 9.0.0 and returns its path. For any command but `version` the script
-/// executes `body`, in which `PROGRAM` expands to the binary under test.
+/// Writes a script that identifies as Longshore 9.0.0 with the feature level `level`, and returns its path. For any
+/// command but `version` the script executes `body`, in which `PROGRAM` expands to the binary under test.
 pub(crate) fn fake_release(dir: &Path, name: &str, level: u32, body: &str) -> String {
     let version = format!("{{\"release\":\"9.0.0\",\"protocol\":1,\"feature_level\":{level}}}");
     let body = body.replace("PROGRAM", BINARY);

@@ -15,7 +15,8 @@ use tempfile::TempDir;
 pub(crate) const WSS_PORT: u16 = 8143;
 const API_PORT: u16 = 8138;
 
-/// A /24 within 127.0.0.0/8, derived from the process id and a counter so that concurrent tests do not collide.
+/// A /24 within 127.0.0.0/8, given by its second and third octets. They are derived from the process id and a counter
+/// so that concurrent tests do not collide.
 #[derive(Clone, Copy)]
 pub(crate) struct Subnet(u8, u8);
 
@@ -223,7 +224,8 @@ secret_file = "{made}/{secret}"
         self.wait_workers_failed_over(0, "");
     }
 
-    /// Waits until control node `index` reports every worker as ready and none as owned by the node named `dead`.
+    /// Waits until control node `index` reports every worker as ready and none as managed by the control node named
+    /// `dead`.
     pub(crate) fn wait_workers_failed_over(&self, index: usize, dead: &str) {
         wait_for("every worker to be ready with a live owner", || {
             let workers = self.worker_records(index)?;

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct Middlebox {
     executable: PathBuf,
     arguments: Vec<String>,
+    /// The file to which the process's stdout and stderr are appended.
     log: PathBuf,
     listen_addresses: Vec<SocketAddr>,
     child: Option<Child>,

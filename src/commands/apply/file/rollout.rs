@@ -18,16 +18,18 @@ pub(in crate::commands::apply) const MIN_DEADLINE: Duration = Duration::from_sec
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table such as { batch = \"10%\", auto_rollback = true }")]
 pub(super) struct RawRollout {
-    /// A number of tasks, or a percentage.
+    /// The size of each rollout wave: a number of tasks, or a percentage.
     batch: Option<Spanned<Value>>,
+    /// The number of failed tasks that the rollout tolerates.
     max_failures: Option<Spanned<i64>>,
     deadline: Option<Spanned<String>>,
     auto_rollback: Option<bool>,
-    /// A number of tasks, or a selector.
+    /// The canary, which gets a change before all other tasks: a number of tasks, or a worker selector.
     canary: Option<Spanned<Value>>,
 }
 
-/// A `window` table as deserialized, before validation.
+/// A `window` table as deserialized, before validation. It sets the maintenance window in which tasks may switch
+/// versions.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table such as { cron = \"0 2 * * *\", length = \"3h\" }")]
 pub(super) struct RawWindow {
@@ -57,7 +59,8 @@ impl ApplyFile {
         }))
     }
 
-    /// Validates a `window` table. The result has the span of its `cron` value. `offset` is that of the flow.
+    /// Validates a maintenance `window` table. The result has the span of its `cron` value. `offset` is the byte offset
+    /// of the flow's table in the file.
     pub(super) fn parse_window(&self, offset: usize, raw: RawWindow) -> Result<Spanned<Window>, CliError> {
         let missing = |offset, key: &str, example: &str| {
             self.error_at(offset, &format!("the window has no {key}; add, for example, {key} = \"{example}\""))

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
-/// 2 Mbit/s.
+/// The bandwidth of the slow site's link to the cluster, 2 Mbit/s.
 const SLOW_LINK_BYTES_PER_SECOND: u32 = 250_000;
 /// The incompressible data in each new version. The slow site needs 34 s for it, which exceeds the rollout's deadline.
 const PADDING_BYTES: u64 = 8 << 20;
@@ -24,6 +24,7 @@ const MAX_OUTAGE: Duration = seconds(10);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The first line that each process of the web app prints.
 const WEB_START_LINE: &str = "the till starts";
+/// The line that the database prints on each start, by which the test counts its restarts.
 const DB_START_LINE: &str = "database system is ready to accept connections";
 
 #[test]
@@ -69,7 +70,8 @@ fn changes_cost_no_site_more_than_its_restarts() {
     }
 }
 
-/// Makes the three changes. `ulm` is connected only between the rotation and the window.
+/// Rolls out a crashing version, a new secret value, and a good version in a maintenance window. The site `ulm` is
+/// connected only between the secret change and the window.
 fn make_changes(cli: &Cli, example: &Path, sites: &[Site; 3]) {
     let [aalen, bonn, ulm] = sites;
     let web_py = example.join("shop/web.py");
