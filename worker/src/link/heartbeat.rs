@@ -133,7 +133,8 @@ impl HeartbeatSender {
         Ok(())
     }
 
-    /// Sends a request of the given traffic class to the owner, and decodes the response.
+    /// Sends a request to the control node that owns this worker, and decodes the response. `class` names the type of
+    /// request.
     async fn request<T: DeserializeOwned>(&self, class: &str, body: Vec<u8>, timeout: Duration) -> Result<T, Failure> {
         let response = self.session.request(class, body, timeout).await?;
         decode(&response)

@@ -16,7 +16,7 @@ pub(crate) fn boot_ms() -> u64 {
     now.tv_sec.unsigned_abs() * 1000 + millis(Duration::from_nanos(u64::try_from(now.tv_nsec).unwrap_or(0)))
 }
 
-/// Returns the wall-clock time, for schedules, windows and reports.
+/// Returns the wall-clock time in Unix milliseconds, for schedules, maintenance windows and reports.
 pub(super) fn unix_ms() -> u64 {
     millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

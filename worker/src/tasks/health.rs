@@ -169,7 +169,8 @@ mod tests {
     use super::*;
     use longshore_wire::health::Probe;
 
-    /// Feeds in one result per second, `+` for a pass and `-` for a failure. Returns one letter per verdict.
+    /// Feeds in one result per second, `+` for a pass and `-` for a failure. Returns one letter per result, or `.` if
+    /// it yields no verdict.
     fn verdicts(results: &str) -> String {
         let probe = Probe::Tcp(String::new());
         let check = HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 3, start_timeout_ms: Some(7000) };

@@ -44,6 +44,7 @@ const SEEDS_VAR: &str = "LONGSHORE_SIMULATION_SEEDS";
 const DEFAULT_SEEDS: Range<u64> = 0..200;
 /// The test ends early once this many seeds have failed.
 const MAX_FAILED_SEEDS: usize = 20;
+/// The number of simulated workers.
 const SITES: usize = 3;
 /// The wall-clock time at which each run starts.
 const START_UNIX_MS: u64 = 1_800_000_000_000;
@@ -76,6 +77,7 @@ fn invariants_hold_and_sites_converge() {
     println!("seeds {seeds:?} passed");
 }
 
+/// Returns the range of random seeds to simulate, from the environment or else the default.
 fn seeds() -> Range<u64> {
     let Ok(text) = std::env::var(SEEDS_VAR) else { return DEFAULT_SEEDS };
     let range = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));

@@ -35,10 +35,12 @@ const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// Why a task or request handler cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpawnError {
+    /// The requested runtime's name, and the list of the available runtimes.
     #[error("this worker has no runtime '{0}'; available runtimes: {1}")]
     UnknownRuntime(String, String),
     #[error("the runtime '{0}' is not available on this machine yet")]
     RuntimeUnavailable(String),
+    /// The executable's name, and the CPU architecture or operating system that it was built for.
     #[error("'{0}' is built for another CPU or system: {1}; this worker is Linux on {arch}", arch = std::env::consts::ARCH)]
     ForeignBinary(String, &'static str),
     #[error("the flow's entry point '{0}' is not a file in the archive")]
@@ -52,6 +54,7 @@ pub(super) enum SpawnError {
     /// The executable could not be run. The message is complete.
     #[error("{0}")]
     Exec(String),
+    /// The secret with this name is not a registry login of the form `USER:PASSWORD`.
     #[error("the registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
     InvalidLogin(String),
     /// A template could not be rendered. The message is complete.

@@ -68,6 +68,7 @@ pub(crate) struct ExecPlan<'a> {
 enum GuardRequest {
     /// Requests the next part of the response, or the previous part again.
     Part {
+        /// The sequence number of the requested part of the response.
         number: u32,
         #[serde(rename = "most")]
         max_bytes: usize,

@@ -19,13 +19,17 @@ use std::collections::BTreeMap;
 pub(super) struct DeploymentState {
     /// The desired specification, while it is not the active one.
     pub(super) staged: Option<Staged>,
-    /// The specification to return to if the active one fails its trial, with the revision that requested it.
+    /// The specification to return to if the active one does not become and stay ready, with the revision that
+    /// requested it.
     pub(super) last_good: Option<TaskSpec>,
-    /// The latest [`Deployment::attempt`].
+    /// The revision at which the desired specification was last requested. One that was rolled back is tried again only
+    /// when this increases.
     attempt: u64,
+    /// Whether a prepared specification must wait for its rollout wave before it replaces the active one.
     pub(super) hold: Hold,
+    /// The recurring maintenance window to which a working task's change of specification is restricted, if any.
     pub(super) window: Option<Window>,
-    /// The trial that the active specification must pass, unless it is the last good one.
+    /// The test of becoming and staying ready that the active specification must pass, unless it is the last good one.
     pub(super) trial: Option<Trial>,
     /// The latest revision at which the active specification was the desired one.
     pub(super) requested_revision: u64,
@@ -43,6 +47,7 @@ pub(super) struct DeploymentState {
     /// The id of the most recent preparation job.
     #[serde(skip)]
     pub(super) last_job: u64,
+    /// The worker's state as this task last saw it: missing archives, connectivity and the maintenance window.
     #[serde(skip)]
     pub(super) observed: Observations,
     #[serde(skip)]
@@ -53,10 +58,12 @@ pub(super) struct DeploymentState {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Staged {
     pub(super) spec: TaskSpec,
-    /// The trial that the specification must pass after the switch.
+    /// The test of becoming and staying ready that the specification must pass once it is active, or else be rolled
+    /// back.
     pub(super) trial: Option<Trial>,
     /// Why the specification failed its trial, if it did. It is then not tried again.
     pub(super) trial_failure: Option<String>,
+    /// The progress of checking that this specification can start.
     #[serde(skip)]
     pub(super) preparation: Preparation,
 }
@@ -72,7 +79,8 @@ pub(super) enum RestartReason {
 }
 
 impl TaskMachine {
-    /// Creates a task from its first deployment. With nothing to protect, it ignores the hold and the window.
+    /// Creates a task from its first deployment. No process can be interrupted yet, so it waits for neither its rollout
+    /// wave nor the maintenance window.
     pub(in crate::tasks) fn deployed(deployment: Deployment) -> Self {
         let Deployment { mut spec, attempt, secrets, hold, window, .. } = deployment;
         update_secrets(&mut spec, &secrets);
@@ -297,6 +305,7 @@ impl TaskMachine {
         Some(spec)
     }
 
+    /// Returns the desired specification that is waiting to replace the active one, if any.
     pub(super) fn staged(&self) -> Option<&Staged> {
         self.deployment.as_ref()?.staged.as_ref()
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 /// How often the progress of an awaited download is read.
 const DOWNLOAD_POLL_INTERVAL_MS: u64 = 1000;
-/// The maximum interval between two evaluations of a window, because the wall clock can be set at any time.
+/// The maximum interval between two evaluations of a maintenance window, because the wall clock can be set at any time.
 const WINDOW_POLL_INTERVAL_MS: u64 = 10_000;
 
 /// A snapshot of the worker, as input for [`TaskMachine::observe`].
@@ -30,7 +30,9 @@ pub(in crate::tasks) struct Environment<'a> {
 pub(super) struct Observations {
     /// The archives of the task's specifications that are not in the cache.
     missing_archives: BTreeSet<Digest>,
+    /// Since when the worker has had no session, in boot-clock milliseconds. `None` while it has one.
     offline_since: Option<u64>,
+    /// The state of the maintenance window, if there is one, or why this worker cannot evaluate it.
     pub(super) window: Option<Result<WindowState, String>>,
     pub(super) unix_ms: u64,
     /// The archive whose download `progress` and `download_failure` describe.
@@ -51,7 +53,7 @@ impl Observations {
         self.offline_since.map(|since| since + OFFLINE_AFTER_MS)
     }
 
-    /// Returns the state of the window, if there is one and it could be evaluated.
+    /// Returns the state of the maintenance window, if there is one and it could be evaluated.
     pub(super) fn window_state(&self) -> Option<&WindowState> {
         self.window.as_ref()?.as_ref().ok()
     }
@@ -68,7 +70,7 @@ impl Observations {
 }
 
 impl TaskMachine {
-    /// Returns the window that a staged specification must wait for, if any.
+    /// Returns the maintenance window that a pending change of specification must wait for, if any.
     pub(in crate::tasks) fn window(&self) -> Option<&Window> {
         self.staged()?;
         self.deployment.as_ref()?.window.as_ref()

@@ -6,7 +6,7 @@ use super::deployment::missing_secret;
 use super::{TaskMachine, backoff_ms};
 use longshore_wire::task::TaskSpec;
 
-/// A request to prepare a specification. The supervisor responds with [`TaskMachine::finish_preparation`].
+/// A request to check that a specification can start. The supervisor responds with `TaskMachine::finish_preparation`.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::tasks) struct PrepareJob<'a> {
     /// Identifies the attempt. Each retry has a new id.
@@ -14,7 +14,7 @@ pub(in crate::tasks) struct PrepareJob<'a> {
     pub(in crate::tasks) spec: &'a TaskSpec,
 }
 
-/// The progress of preparing one specification. It is not stored, so a restarted worker prepares again.
+/// The progress of checking that one specification can start. It is not stored, so a restarted worker checks again.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Preparation {
     /// The id of the job in progress.
@@ -27,7 +27,7 @@ pub(super) struct Preparation {
     pub(super) failure: Option<String>,
     /// The number of consecutive failed attempts, which determines the backoff.
     failures: u32,
-    /// The earliest time of the next attempt.
+    /// The earliest time of the next attempt, in boot-clock milliseconds.
     retry_at: u64,
 }
 

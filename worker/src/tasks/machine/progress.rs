@@ -67,6 +67,7 @@ impl TaskMachine {
         is_waiting.then(|| preparation_change(state, &self.spec, &state.preparation))
     }
 
+    /// Describes the progress of the desired specification that has not replaced the active one yet.
     fn staged_change(&self, state: &DeploymentState, staged: &Staged, now: u64) -> Change {
         if let Some(reason) = &staged.trial_failure {
             return with_reason(Phase::RolledBack, reason.clone());

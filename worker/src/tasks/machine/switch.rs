@@ -13,7 +13,7 @@ const MAX_PREPARATION_AGE_MS: u64 = 600_000;
 /// What keeps a prepared specification from becoming the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Gate {
-    /// The window is closed.
+    /// The maintenance window is closed.
     Window,
     /// The task's rollout wave has not begun, or its process is paused and could not be replaced by a running one.
     Hold,
@@ -46,7 +46,7 @@ impl TaskMachine {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Returns the first gate that is closed to the staged specification, if any.
+    /// Returns the first condition that keeps the desired specification from replacing the active one, if any.
     pub(super) fn closed_gate(&self, now: u64) -> Option<Gate> {
         let state = self.deployment.as_ref()?;
         let is_window_open = state.window.is_none() || state.observed.window_state().is_some_and(|state| state.is_open);

@@ -14,8 +14,9 @@ const CRASH_LOOP_FAILURES: u32 = 3;
 /// The timers of the current run. They start again after a pause or a restart of the worker.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RunTimers {
-    /// Since when the run has been on trial without being ready.
+    /// Since when the run has been waiting to become ready under a rollback deadline, in boot-clock milliseconds.
     waiting_since: Option<u64>,
+    /// Since when the run has been ready, in boot-clock milliseconds.
     ready_since: Option<u64>,
 }
 

@@ -2,26 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One step of the simulation. The number is that of a site.
+/// One step of the simulation. The number in a variant is the index of a site, which is a simulated worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Event {
     /// The leader runs the placer and evaluates its deadlines.
     Leader,
-    /// A site's proxy reconciles the state with the site's last report.
+    /// The control node's proxy for the worker with this index reconciles the cluster state with that worker's last
+    /// report.
     Proxy(usize),
-    /// The commands in flight reach a site.
+    /// The commands in flight reach the simulated worker with this index.
     Commands(usize),
-    /// A site's supervisor advances its tasks.
+    /// The supervisor of the simulated worker with this index advances its tasks.
     Supervisor(usize),
-    /// A site's report reaches its proxy.
+    /// The report of the simulated worker with this index reaches the control node.
     Report(usize),
-    /// A site renews its leases.
+    /// The simulated worker with this index renews its leases.
     Heartbeat(usize),
 }
 
 /// The scheduled events. Each is scheduled at most once, as repeated wakeups of a real loop coalesce.
 #[derive(Default)]
 pub(super) struct Agenda {
+    /// When each scheduled event is due, in milliseconds since the start of the simulation.
     times: BTreeMap<Event, u64>,
     queue: BTreeSet<(u64, Event)>,
 }

@@ -37,7 +37,7 @@ pub(super) enum Behavior {
 pub(super) struct Contents {
     /// The first version that had these contents.
     pub(super) first_version: u32,
-    /// The site on which the version misbehaves, and how.
+    /// The index of the simulated worker on which the version misbehaves, and how it does.
     pub(super) defect: Option<(usize, Behavior)>,
     /// Whether its template renders only with [`PRINTER_LABEL`].
     pub(super) needs_printer: bool,
@@ -45,7 +45,7 @@ pub(super) struct Contents {
     pub(super) secret_count: usize,
 }
 
-/// A value that the operator has put.
+/// What the simulation records about a secret value that the operator has stored.
 #[derive(Debug)]
 pub(super) struct SecretValue {
     pub(super) secret: SecretName,
@@ -70,6 +70,7 @@ impl Contents {
     /// Version 1, which works everywhere.
     pub(super) const FIRST: Self = Self { first_version: 1, defect: None, needs_printer: false, secret_count: 1 };
 
+    /// Returns the names of the secrets that this version declares.
     pub(super) fn secrets(&self) -> &'static [&'static str] {
         &SECRETS[..self.secret_count]
     }
@@ -140,6 +141,7 @@ impl App {
     }
 }
 
+/// Returns the fake digest that stands for the archive of an app version.
 pub(super) const fn archive_digest(version: u32) -> Digest {
     Digest([version as u8; 32])
 }

@@ -97,6 +97,7 @@ impl Cluster {
     }
 }
 
+/// Returns the node id of the simulated worker with the index `site`.
 pub(super) fn worker_id(site: usize) -> NodeId {
     NodeId::from_u128(site as u128 + 2)
 }
@@ -119,6 +120,7 @@ fn control_id() -> NodeId {
     NodeId::from_u128(1)
 }
 
+/// Returns a dummy verifier for the worker credential with this name.
 fn verifier(credential: String) -> Verifier {
     Verifier {
         credential,

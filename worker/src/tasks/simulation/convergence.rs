@@ -36,8 +36,10 @@ const MAX_SETTLE_MS: u64 = 30 * 60_000;
 struct Placed<'a> {
     world: &'a World,
     instance: &'a Instance,
+    /// The task as the cluster state records it.
     record: &'a Task,
     host: &'a Host,
+    /// The task as it is on the simulated worker.
     actual: &'a WorkerTask,
 }
 
@@ -116,7 +118,8 @@ fn erased_values_are_gone(task: &Placed) {
     }
 }
 
-/// The fence of a process that has outlived a deployment is still accepted.
+/// Asserts that the cluster still accepts the writes of a working exclusive process, even if it has outlived a
+/// deployment.
 fn exclusive_process_may_write(task: &Placed) {
     let Some(process) = task.actual.process.as_ref().filter(|_| task.record.leased) else { return };
     let write = Box::new(Command::Kv(KvRequest::put("key", "value")));
@@ -126,7 +129,8 @@ fn exclusive_process_may_write(task: &Placed) {
     assert!(outcome.is_ok() || !process.is_working(task.host.now), "a write is rejected: {task}: {outcome:?}");
 }
 
-/// Under auto-rollback, a till works for as long as the version that last worked on its site still can.
+/// Asserts that, under auto-rollback, a non-exclusive task works for as long as the version that last worked on its
+/// worker still can.
 fn site_keeps_its_service(task: &Placed) {
     let Some(proven) = task.actual.proven_version.filter(|_| !task.record.leased) else { return };
     let app = &task.world.app;
@@ -146,6 +150,8 @@ fn runs_newest_working_version(task: &Placed) {
     assert!(task.outdated_secrets().next().is_none(), "a secret is outdated after the repair: {task}");
 }
 
+/// Stores a working value for every secret entry if any value is wrong, missing or outdated, and waits for the
+/// rollouts.
 fn repair_secrets(operator: &mut Operator) {
     let world = &*operator.world;
     let needs_repair = world.app.values.values().any(|value| value.is_wrong || !value.rolled_back_on.is_empty())
@@ -163,6 +169,7 @@ fn repair_secrets(operator: &mut Operator) {
     settle(operator.world);
 }
 
+/// Upgrades the instances so that each simulated worker ends up on the newest version that works there.
 fn upgrade_to_working_versions(operator: &mut Operator) {
     let world = &*operator.world;
     let mut versions: BTreeSet<u32> =
@@ -178,6 +185,7 @@ fn upgrade_to_working_versions(operator: &mut Operator) {
     }
 }
 
+/// Upgrades an instance on all workers at once with auto-rollback, and promotes the rollout if it awaits promotion.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
     let batch = Batch::Count(SITES);
     assert!(operator.send(Command::Upgrade {
@@ -206,6 +214,7 @@ fn settle(world: &mut World) {
     }
 }
 
+/// Whether a simulated worker has no download or change of a task in progress, and no process whose fate is still open.
 fn is_settled(world: &World, site: &Site) -> bool {
     let records = || world.state().tasks_on(worker_id(site.host.site));
     let is_task_settled = |record: &Task| {
@@ -257,6 +266,7 @@ impl Placed<'_> {
         self.host.labels.get(SITE_LABEL).flatten()
     }
 
+    /// Returns the version of the newest value of the secret `name` that applies to this task's worker.
     fn newest_value(&self, name: &str) -> Option<u64> {
         self.world.app.newest_value(name, self.site_label())
     }

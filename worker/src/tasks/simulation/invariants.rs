@@ -16,6 +16,7 @@ pub(super) struct Memory {
 
 /// A change of a process in the latest step.
 struct Observation {
+    /// The index of the simulated worker on which the process has changed.
     site: usize,
     instance: String,
     transition: Transition,

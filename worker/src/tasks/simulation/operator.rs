@@ -25,7 +25,7 @@ pub(super) struct Operator<'a> {
     pub(super) always_rolls_back: bool,
 }
 
-/// What a put does to an entry's earlier values.
+/// Whether storing a new value of a secret keeps or revokes its earlier values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Earlier {
     Keep,
@@ -134,7 +134,7 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Sets or removes a label of a site.
+    /// Sets a label of the simulated worker with the index `site`, or removes it if `value` is `None`.
     pub(super) fn label(&mut self, site: usize, name: &str, value: Option<usize>) {
         let (set, removed) = match value {
             Some(value) => (format!("{name}={value}").parse().unwrap(), Vec::new()),
@@ -150,7 +150,7 @@ pub(super) fn secret_name(name: &str, site: Option<usize>) -> SecretName {
     SecretName { app: APP.to_owned(), name: name.to_owned(), selector }
 }
 
-/// A window that is open for the first 35 s of every other minute.
+/// Returns a maintenance window that is open for the first 35 s of every other minute.
 pub(super) fn window() -> Window {
     Window { cron: "*/2 * * * *".to_owned(), length_ms: 35_000, time_zone: "UTC".to_owned() }
 }

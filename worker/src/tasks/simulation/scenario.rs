@@ -28,6 +28,7 @@ pub(super) fn run(operator: &mut Operator) {
     }
 }
 
+/// Deploys the first version with its secrets and labels, starts its instances, and lets them run for a while.
 fn start_app(operator: &mut Operator) {
     operator.deploy(Contents::FIRST);
     operator.put(secret_name(SECRETS[0], None), Value::Right, Earlier::Keep);
@@ -48,6 +49,7 @@ fn start_app(operator: &mut Operator) {
     operator.world.run_for(startup_ms);
 }
 
+/// Performs one random operator action, such as an upgrade, a rollback, or a change of a secret or label.
 fn send_command(operator: &mut Operator) {
     let random = &mut operator.world.random;
     let site = random.index(SITES);
@@ -111,6 +113,7 @@ fn random_secret(World { random, .. }: &mut World) -> SecretName {
     secret_name(name, random.one_in(3).then(|| random.index(SITES)))
 }
 
+/// Picks a random canary setting for a rollout, and whether it ignores the maintenance window.
 fn random_gates(World { random, .. }: &mut World) -> RolloutGates {
     let canary = match random.below(8) {
         0 => Some(Canary::Count(1)),
@@ -121,6 +124,7 @@ fn random_gates(World { random, .. }: &mut World) -> RolloutGates {
     RolloutGates { canary, now: random.one_in(6) }
 }
 
+/// Upgrades an instance with random rollout options.
 fn upgrade(operator: &mut Operator, instance: &str, to: UpgradeTarget) {
     let options = operator.random_options();
     let gates = random_gates(operator.world);
@@ -141,6 +145,7 @@ fn update(operator: &mut Operator, instance: &str) {
     operator.send(Command::Update(Box::new(update)));
 }
 
+/// Causes one random fault: a lost or restored connection, a worker restart, a reboot, a lost archive or a new leader.
 fn inject_fault(world: &mut World) {
     let site = world.random.index(SITES);
     let was_online = world.sites[site].is_online();

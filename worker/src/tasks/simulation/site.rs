@@ -15,25 +15,26 @@ use longshore_wire::{Digest, Labels, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The time that a download takes on a thin line. It exceeds the deadline of every rollout.
+/// The time that a download takes on a slow network link. It exceeds the deadline of every rollout.
 const SLOW_DOWNLOAD_MS: u64 = 22_000;
 
-/// What a proxy sends to its worker.
+/// A command from the simulated control node to a worker.
 #[derive(Debug)]
 pub(super) enum Message {
     Labels(Arc<Labels>),
     /// A deployment, and the versions of the secret values that accompany it.
     Deploy(Box<Deployment>, Vec<u64>),
     Stop(TaskId),
+    /// Downloads the archive with this digest, unless the worker has it.
     Fetch(Digest),
     DropArchives(Vec<Digest>),
 }
 
 /// The machine of a site, as its tasks see it.
 pub(super) struct Host {
-    /// The site's number.
+    /// The index of this simulated worker.
     pub(super) site: usize,
-    /// The boot clock, which restarts at each reboot.
+    /// The boot clock in milliseconds, which restarts at each reboot.
     pub(super) now: u64,
     pub(super) unix_ms: u64,
     /// Since when the worker has had no session, by the boot clock.
@@ -43,9 +44,9 @@ pub(super) struct Host {
     pub(super) archives: BTreeSet<Digest>,
     /// The bytes received of each archive that is being downloaded. One byte arrives per millisecond online.
     pub(super) downloads: BTreeMap<Digest, u64>,
-    /// The size of every archive on this site's line, and thus the duration of a download.
+    /// The size of every archive for this worker, in bytes. It is also the duration of a download in milliseconds.
     pub(super) archive_size: u64,
-    /// The duration of a preparation.
+    /// How long it takes to check that a specification can start.
     pub(super) prepare_ms: u64,
     /// The time that a process takes to exit after SIGTERM.
     pub(super) stop_ms: u64,

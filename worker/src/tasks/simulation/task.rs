@@ -39,6 +39,7 @@ pub(super) struct Process {
     /// The specification that the process was started with.
     pub(super) spec: TaskSpec,
     pub(super) behavior: Behavior,
+    /// When the process started, in boot-clock milliseconds.
     pub(super) started_at: u64,
     /// The process's rendered template.
     rendered: Option<String>,
@@ -176,6 +177,7 @@ impl Task {
         [machine, job, process].into_iter().flatten().min()
     }
 
+    /// Passes the simulated worker's current state to the task's state machine.
     fn observe(&mut self, host: &Host) {
         let &Host { offline_since, unix_ms, .. } = host;
         let window = self.machine.window().map(|window| window::state(window, unix_ms));

@@ -31,7 +31,9 @@ pub(super) struct World {
     pub(super) app: App,
     pub(super) cluster: Cluster,
     pub(super) sites: Vec<Site>,
+    /// The control node's view of each simulated worker, in the order of `sites`.
     pub(super) proxies: Vec<Proxy>,
+    /// What the invariant checks remember of earlier steps.
     pub(super) memory: Memory,
     /// Whether every step is printed.
     pub(super) is_traced: bool,
@@ -40,7 +42,7 @@ pub(super) struct World {
     agenda: Agenda,
 }
 
-/// What a site's proxy knows, and what it has sent.
+/// What the control node knows about one simulated worker, and what it has sent to that worker.
 pub(super) struct Proxy {
     /// The worker's last report.
     pub(super) report: Report,
@@ -48,6 +50,7 @@ pub(super) struct Proxy {
     lost_at: u64,
     /// When the worker's current or last session began.
     pub(super) attached_at: u64,
+    /// The commands that have been sent to the worker and have not arrived yet.
     in_flight: Vec<Message>,
     /// The steps whose effect the last report may not show.
     pending_steps: Vec<StepKey>,

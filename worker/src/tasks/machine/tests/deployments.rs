@@ -14,8 +14,10 @@ use longshore_wire::schedule::Schedule;
 /// A task on a simulated worker. Its processes exit as soon as they are asked to, unless `is_slow_to_stop` is set.
 struct Site {
     machine: TaskMachine,
+    /// The simulated boot clock, in milliseconds.
     now: u64,
     archives: BTreeSet<Digest>,
+    /// Since when the worker has had no session, in boot-clock milliseconds. `None` while it has one.
     offline_since: Option<u64>,
     is_window_open: bool,
     is_slow_to_stop: bool,
@@ -42,11 +44,13 @@ fn deployment(version: u8, revision: u64) -> Deployment {
     }
 }
 
+/// Restricts the deployment to a daily maintenance window, from 01:00 to 02:00 UTC.
 fn in_window(deployment: Deployment) -> Deployment {
     let window = Window { cron: "0 1 * * *".into(), length_ms: 3_600_000, time_zone: "UTC".into() };
     Deployment { window: Some(window), ..deployment }
 }
 
+/// Gives the deployment's task a cron schedule that runs it every minute.
 fn every_minute(mut deployment: Deployment) -> Deployment {
     deployment.spec.settings.schedule =
         Some(Schedule { cron: "* * * * *".into(), time_zone: "UTC".into(), timeout_ms: None });
@@ -116,6 +120,7 @@ impl Site {
         self.now = end;
     }
 
+    /// Simulates the exit of the task's process with `code`, and lets the state machine react.
     fn exit(&mut self, code: i32) {
         self.machine.finish_run(exited(code), self.now);
         self.settle();
@@ -140,6 +145,7 @@ impl Site {
         *self.status().deployment.unwrap()
     }
 
+    /// Returns the phase of the pending change of specification, or `None` if the task runs the desired one.
     fn phase(&self) -> Option<Phase> {
         self.progress().change.map(|change| change.phase)
     }

@@ -11,6 +11,7 @@ fn with_secret(mut deployment: Deployment, version: u64) -> Deployment {
 }
 
 impl Site {
+    /// Returns the phase of the pending change of secret values, or `None` if the process has the newest ones.
     fn secrets_phase(&self) -> Option<Phase> {
         self.progress().secrets_change.map(|change| change.phase)
     }

@@ -3,6 +3,7 @@
 use super::*;
 use longshore_wire::deployment::Trial;
 
+/// Makes the worker roll the deployment back unless its process becomes ready within 20 s and stays ready.
 fn on_trial(deployment: Deployment) -> Deployment {
     Deployment { trial: Some(Trial { deadline_ms: 20_000 }), ..deployment }
 }
