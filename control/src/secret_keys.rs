@@ -28,7 +28,7 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval between attempts to fetch a missing key, which may have been loaded on another node in the meantime.
 const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// This node's secret keys. Cheap to clone.
+/// The keys with which this node encrypts and decrypts the secret values in the cluster's state. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct SecretKeys(Arc<Inner>);
 

@@ -87,6 +87,7 @@ impl Schedule {
         }
     }
 
+    /// Returns the time until the next scheduled snapshot, which comes sooner after a failure.
     fn time_until_due(&self, config: &SnapshotOptions) -> Duration {
         let last_result = self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner);
         if last_result.failure.is_some() {

@@ -10,7 +10,8 @@ use longshore_wire::{Code, Failure, NodeId, TaskId};
 pub(super) struct TaskCaller<'a> {
     state: &'a State,
     task: &'a Task,
-    /// The fencing token that the worker sent with the request, if the task is exclusive.
+    /// The fencing token that the worker sent, which lets the cluster reject writes from a replaced run of an exclusive
+    /// task. `None` for other tasks.
     fence: Option<Fence>,
 }
 
@@ -41,6 +42,7 @@ impl<'a> TaskCaller<'a> {
         self.task.exclusive.then(|| (self.task.id.clone(), fence))
     }
 
+    /// Checks that the calling task may access this topic.
     pub(super) fn authorize_topic(&self, topic: &str) -> Result<(), Failure> {
         self.state.check_topic_access(self.task, topic)
     }

@@ -22,7 +22,7 @@ pub(crate) struct ControlUpgrader {
     /// The file cache from which new binaries are read.
     pub(crate) peers: Peers,
     pub(crate) files: Files,
-    /// Stages and starts binaries on this node.
+    /// Stores, verifies and starts new binaries on this node.
     pub(crate) upgrades: Upgrader,
 }
 

@@ -15,7 +15,7 @@ const BATCH_BYTES: usize = 256 * 1024;
 /// One call of [`SecretKeys::reseal`] starts no batch after this time, so that it ends within a client's timeout.
 const RESEAL_TIME_LIMIT: Duration = Duration::from_secs(2);
 
-/// The result of [`SecretKeys::reseal`].
+/// The progress of one `SecretKeys::reseal` call, which re-encrypts stored values after a key rotation.
 #[derive(Debug, Default)]
 pub(crate) struct Resealed {
     /// The id of the current key.

@@ -32,7 +32,8 @@ pub(crate) struct ControlHandler {
 
 /// A decoded request to open a stream.
 enum StreamRequest {
-    /// A stream to forward to a worker, with its class and body.
+    /// A stream to forward to a worker: the worker's id, the message class that selects its handler, and the request
+    /// body.
     Worker(NodeId, &'static str, Bytes),
     /// A worker's tunneled connection.
     Tunnel(Tunnel),

@@ -40,7 +40,7 @@ impl fmt::Debug for WorkerDialer {
     }
 }
 
-/// The dial state of a worker that this node owns and that has no session.
+/// The state of the attempts to dial a disconnected worker that this control node manages.
 struct DialState {
     is_dialing: bool,
     backoff: Backoff,

@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub(crate) struct SessionMetrics {
     /// Handshakes that this node rejected, by reason.
     rejected: Family<Label, Counter>,
-    /// Closed sessions, by the peer's role and the code of the close reason.
+    /// Counts closed sessions, by two metric labels: the peer's role and the code of the close reason.
     pub(super) closed: Family<[(&'static str, &'static str); 2], Counter>,
 }
 

@@ -37,7 +37,8 @@ pub(crate) struct WorkerStreams {
     pub(crate) audited_ports: Mutex<BTreeSet<u16>>,
 }
 
-/// A stream to open on the worker: its class, its body with the caller filled in, and a description for the log.
+/// A stream to open on the worker: the message class that selects its handler, the request body with the caller filled
+/// in, and a description for the log.
 type StreamRequest = (&'static str, Vec<u8>, String);
 
 impl WorkerStreams {

@@ -48,9 +48,10 @@ use tokio::time::{Instant, timeout};
 
 /// A worker that does not attach within this time is disconnected.
 const FIRST_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
-/// An unused session stays open for this long, because the worker may be connecting to its owner, or need a tunnel.
+/// An unused session stays open for this long, because the worker may be connecting to its owner (the control node that
+/// manages it), or need a tunnel.
 const UNUSED_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for a worker whose owner has changed to close the session itself.
+/// Time for a worker that has moved to another control node to close its old session itself.
 const MOVED_SESSION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a worker's session is checked for being unused.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -68,7 +69,7 @@ pub(crate) struct WorkerContext {
     lifecycle: Lifecycle,
     /// Serves the membership stream to tasks.
     members: events::MemberReaders,
-    /// Predicts each worker's next owner, should this node fail.
+    /// Predicts which control node would take over each worker if this one failed.
     successors: Successors,
     next_session_id: AtomicU64,
 }
@@ -108,7 +109,7 @@ struct WorkerSession {
     ticket: TicketSender,
     /// The last list of leases that was granted in a heartbeat reply.
     leases: Mutex<Leases>,
-    /// The worker's predicted next owner, as last sent in a heartbeat reply.
+    /// The control node that would take over the worker if this one failed, as last sent in a heartbeat reply.
     successor: Mutex<Option<ShortId>>,
     /// Limits this worker's concurrent downloads.
     download_permits: Semaphore,

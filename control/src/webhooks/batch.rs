@@ -131,6 +131,7 @@ fn encode(value: &impl Serialize) -> Bytes {
 pub(super) mod tests {
     use super::*;
 
+    /// Returns a test event with this id and kind, about the node named `node`.
     pub(in crate::webhooks) fn event(id: u64, kind: &str, node: &str) -> Event {
         Event {
             id,

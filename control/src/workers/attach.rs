@@ -14,11 +14,13 @@ use longshore_wire::{Code, Epoch, Failure, NodeId, Role};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a reply is held while the owner may be about to change. After a control node has failed, its workers are
-/// then accepted as soon as they have a new owner, instead of at their next attempt.
+/// How long an attach reply is delayed while the worker's owner (the control node that manages it) may be about to
+/// change. After a control node has failed, its workers are then accepted as soon as they have a new owner, instead of
+/// at their next attempt.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a reply is held while the owner is disconnected. Its slots move after 2 s, or later if an election competes
-/// for CPU with thousands of handshakes. An earlier reply would make each of these workers connect once more.
+/// How long an attach reply is delayed while the control node that owns the worker is disconnected. Its workers are
+/// reassigned after 2 s, or later if an election competes for CPU with thousands of handshakes. An earlier reply would
+/// make each of these workers connect once more.
 const FAILOVER_HOLD_TIMEOUT: Duration = Duration::from_secs(6);
 /// A delayed attach reply is sent this long before the worker's own deadline.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
@@ -38,7 +40,7 @@ pub(crate) struct Attacher {
     pub(crate) proxies: Proxies,
 }
 
-/// The result of looking up a worker's owner in the current state.
+/// The result of looking up which control node owns (manages) a worker that wants to attach.
 enum OwnerLookup {
     /// This node owns the worker.
     ThisNode,

@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const MAX_DRAIN_DURATION: Duration = Duration::from_secs(5);
 /// How often a stopping node checks whether its workers have moved.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Time for the requests to arrive that other nodes sent here before they saw the ring change.
+/// Time for the requests to arrive that other control nodes sent here before they saw that this node's workers were
+/// reassigned.
 const LATE_REQUEST_GRACE: Duration = Duration::from_millis(250);
 
 /// Hands this node's workers over to other control nodes.
@@ -76,7 +77,7 @@ impl WorkerHandover {
     }
 }
 
-/// Whether a worker's new owner has reported its status, or there is nothing to wait for.
+/// Whether the control node that took over a worker from `me` has reported its status, or there is nothing to wait for.
 fn has_moved(state: &State, me: NodeId, worker: NodeId) -> bool {
     let Some(node) = state.node(worker) else { return true };
     match state.owner_of(worker) {

@@ -212,7 +212,8 @@ impl LogReader {
         Ok(Some(items))
     }
 
-    /// Fails if a worker whose log is being read no longer matches the token's selector.
+    /// Fails if a worker whose log is being read no longer matches the label selector that restricts the caller's API
+    /// token.
     fn check_site(&self) -> Result<(), Failure> {
         let state = self.group.state();
         let mut workers = self.sources.keys().filter_map(|worker| state.node(*worker));

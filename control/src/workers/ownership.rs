@@ -18,16 +18,18 @@ const COALESCE_MIN_PROXIES: usize = 100;
 /// the loop when the state becomes stale.
 const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The owner of a worker.
+/// The control node that manages a worker: it holds the worker's session and sends it commands.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Owner<'a> {
+    /// This control node manages the worker.
     ThisNode,
+    /// Another control node manages the worker.
     Other(&'a Node),
     /// There is no owner yet.
     None,
 }
 
-/// Looks up the owner of a worker.
+/// Looks up the control node that manages `worker`. `me` is this control node's id.
 pub(crate) fn owner(state: &State, me: NodeId, worker: NodeId) -> Owner<'_> {
     match state.owner_of(worker) {
         Some((owner, _)) if owner == me => Owner::ThisNode,

@@ -49,7 +49,7 @@ const MAX_TRANSFERS: usize = 512;
 /// The connection state of each worker that has a proxy on this node.
 type Connections = HashMap<NodeId, Arc<WorkerConnection>>;
 
-/// A handle to all proxies of this node. Cheap to clone.
+/// A handle to this control node's proxies: one actor for each worker that it manages. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Proxies {
     options: Arc<ProxyOptions>,
@@ -127,7 +127,7 @@ impl Proxies {
         self.read().values().filter_map(|connection| connection.summary()).collect()
     }
 
-    /// The number of proxies.
+    /// The number of workers for which this control node runs a proxy.
     pub(super) fn count(&self) -> usize {
         self.read().len()
     }
@@ -137,7 +137,8 @@ impl Proxies {
         self.options.group.state()
     }
 
-    /// Returns the slot's epoch if this node owns the worker.
+    /// Returns the ownership epoch, which changes when the worker is reassigned, if this control node manages the
+    /// worker.
     pub(crate) fn owned_epoch(&self, worker: NodeId) -> Option<Epoch> {
         let state = self.options.group.state();
         state.node(worker)?;
@@ -223,7 +224,7 @@ impl Proxies {
         session.notify(class::CUT_OFF, encode(&addresses)).await
     }
 
-    /// Notifies a worker of its new owner.
+    /// Notifies a worker that another control node now manages it.
     pub(crate) async fn notify_moved(&self, worker: NodeId, session: &Session) {
         let state = self.options.group.state();
         let owner = state.owner_of(worker).and_then(|(owner, _)| state.node(owner));

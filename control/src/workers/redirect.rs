@@ -45,7 +45,7 @@ pub(crate) fn session_limit_reached(state: &State, me: NodeId, peer: &Peer, limi
     CloseInfo { reason: Failure::new(Code::Busy, message), retry_after, redirect_to: go_to }
 }
 
-/// Whether this node owns the peer's slot, or no node does.
+/// Whether the peer is assigned to the control node `me`, or to none.
 fn belongs_here(state: &State, me: NodeId, peer: &Peer) -> bool {
     state.owner_of(peer.node).is_none_or(|(owner, _)| owner == me)
 }
@@ -69,6 +69,7 @@ mod tests {
     use longshore_state::{Command, ControlNode, Proposal};
     use longshore_wire::{ClusterId, RequestId};
 
+    /// Applies a command to the test state as the next log entry. Panics if it is rejected.
     fn apply(state: &mut State, command: Command) {
         let index = state.applied() + 1;
         let proposal = Proposal { request_id: RequestId::from_u128(u128::from(index)), since: 0, now_ms: 0, command };

@@ -35,7 +35,7 @@ pub(crate) enum Hop {
 /// The current route to a worker.
 #[derive(Debug)]
 pub(crate) enum Route {
-    /// The session that leads to the worker.
+    /// The session that leads to the worker: its own, or one with the control node that manages it.
     Found(Session),
     /// There is no route now, but one is expected soon.
     Pending(Failure),

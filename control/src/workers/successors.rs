@@ -13,7 +13,7 @@ use std::sync::{Mutex, PoisonError};
 pub(crate) struct Successors(Mutex<(Ring, Ring)>);
 
 impl Successors {
-    /// Returns the next owner of a worker that `me` owns, or `None` if there is no other owner.
+    /// Returns the control node that would take over `worker` if `me` failed, or `None` if there is no other.
     pub(crate) fn next_owner<'a>(&self, state: &'a State, me: NodeId, worker: NodeId) -> Option<&'a Node> {
         let mut rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if rings.0 != *state.ring() {

@@ -75,6 +75,7 @@ async fn check_rejections(node: &TestNode) {
     }
 }
 
+/// Checks that uploading a file that is not an archive fails, and leaves neither files nor an app behind.
 async fn check_invalid_archive(node: &TestNode) {
     let garbage = node.request("PUT /v1/apps", "", b"this is no archive").await;
     assert!(matches!(garbage.status, 400 | 422), "{}", garbage.head);

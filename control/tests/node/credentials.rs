@@ -88,7 +88,7 @@ async fn revocation_reaches_clients_tunnels_and_control_nodes() {
     }
 }
 
-/// Connects as a client, retrying until the node accepts the credential.
+/// Connects as a client whose node id is derived from `number`, retrying until the node accepts the credential.
 async fn connect(node: &TestNode, number: u128, credential: &str) -> Session {
     let start = Instant::now();
     loop {

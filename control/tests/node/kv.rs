@@ -80,6 +80,7 @@ async fn put(node: &TestNode, key: &str, value: &[u8]) -> u64 {
     put.json()["revision"].as_u64().unwrap()
 }
 
+/// Checks that watch streams report the writes and deletions under a key prefix.
 async fn check_watches(node: &TestNode) {
     let first = put(node, "w/1", b"one").await;
     let mut from_now = WatchReader::open(node, "/v1/kv/watch?prefix=w/", "").await;
@@ -184,6 +185,7 @@ async fn check_transactions(node: &TestNode) {
     assert_eq!(node.request("POST /v1/kv/t/a", "", b"{}").await.status, 405);
 }
 
+/// Checks granting key-value leases and attaching keys to them.
 async fn check_leases(node: &TestNode) {
     assert_eq!(node.request("POST /v1/leases", "", br#"{"ttl_ms":999}"#).await.status, 400);
     let grant = async |ttl: u64| {
@@ -216,6 +218,7 @@ async fn check_leases(node: &TestNode) {
     assert_eq!(node.request("GET /v1/kv/l/long", "", b"").await.status, 404);
 }
 
+/// Checks that a write that is retried with the same request id gets the original response.
 async fn check_idempotent_retries(node: &TestNode) {
     /// An HTTP header line with a fixed request id, which makes repeated requests count as retries.
     const ID: &str = "x-longshore-request-id: 7ZZZZZZZZZ0000000000000001\r\n";

@@ -26,7 +26,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct TestWorker {
     pub(crate) id: NodeId,
     state: Arc<Mutex<WorkerState>>,
-    /// The new owner, once the worker is notified of one.
+    /// The control node that now manages the worker, once the worker is notified of a move.
     moved: watch::Sender<Option<NodeId>>,
     /// The tasks that receive archives.
     streams: TaskTracker,
@@ -53,7 +53,7 @@ pub(crate) enum AttachOutcome {
     Wait,
 }
 
-/// A worker's accepted attachment to its owner.
+/// A test worker's accepted connection to the control node that manages it.
 pub(crate) struct Attachment {
     /// The owner's response to the attach request.
     pub(crate) accepted: Box<Accepted>,
@@ -78,6 +78,8 @@ pub(crate) async fn connect_client(number: u128, uri: &ClusterUri, credential: &
     start_session(TestWorker::new(number).id, link, (Role::Client, credential), Arc::new(RejectAll)).await
 }
 
+/// Authenticates over `link` as node `id` with `WORKER_SECRET`, and starts a session. Returns `None` if the handshake
+/// fails.
 async fn start_session(
     id: NodeId,
     link: Link,
@@ -173,6 +175,7 @@ impl TestWorker {
         self.moved.subscribe().wait_for(Option::is_some).await.unwrap().unwrap()
     }
 
+    /// Simulates a control node's command by updating the fake worker's state.
     fn execute(&self, command: WorkerCommand) {
         let mut state = self.state.lock().unwrap();
         match command {

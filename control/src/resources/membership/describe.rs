@@ -55,6 +55,7 @@ fn member_ref(id: NodeId, view: Option<&NodeView>) -> MemberRef {
     view.map_or_else(|| MemberRef::Id { id: id.to_string() }, |view| MemberRef::Known(to_api_member(view)))
 }
 
+/// Converts a node's record, state and owning control node into the API's `Member`.
 fn to_api_member(NodeView { node, state, owner }: &NodeView) -> Member {
     Member {
         id: node.id.to_string(),

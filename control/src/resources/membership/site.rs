@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Labels are polled at this interval, because changing a label causes no membership event.
 pub(super) const LABEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The nodes that are visible to one reader.
+/// The nodes that one reader of the membership stream may see: those that match a label selector.
 pub(super) struct SiteMembers {
     selector: Selector,
     nodes: BTreeSet<NodeId>,

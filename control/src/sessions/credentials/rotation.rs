@@ -16,7 +16,7 @@ const OLD_SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A secret that has been retired, and the nodes that still used it.
 pub(crate) struct RetiredSecret {
-    /// The number of the retired secret within its credential.
+    /// The retired secret's sequence number, which distinguishes it from the credential's other secrets.
     pub(crate) secret: u32,
     /// The nodes that still used the secret when it was retired.
     pub(crate) nodes: Vec<NodeId>,

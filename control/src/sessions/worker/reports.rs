@@ -87,7 +87,8 @@ impl WorkerSession {
         Ok(encode(&HeartbeatReply { index, leases, report, same_name, successor }).into())
     }
 
-    /// Returns the addresses of the worker's next owner, or none if they were already sent.
+    /// Returns the addresses of the control node that would take over the worker if this one failed, or none if they
+    /// were already sent.
     fn new_successor(&self) -> Vec<ClusterUri> {
         let attacher = &self.context.attacher;
         let state = attacher.group.state();

@@ -98,6 +98,7 @@ fn file_event(FileWrite { path, name, size, mode, owner, content, .. }: FileWrit
     Some(event.with("mode", format!("{mode:o}")).with("owner", owner.map(|owner| shorten(owner, MAX_TEXT_BYTES))))
 }
 
+/// Builds the audit event for a request that applies the action `verb` to an instance's data on workers.
 fn data_event(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> NewEvent {
     let instance = shorten(instance, MAX_TEXT_BYTES);
     let app = app.map(|app| shorten(app, MAX_TEXT_BYTES));

@@ -32,7 +32,7 @@ pub(super) struct LogSource {
     origin: Arc<Origin>,
     /// If set, reading starts this many lines before the end of the log.
     tail: Option<u64>,
-    /// Where the next page starts.
+    /// The position in the task's log at which the next page starts. `None` until the first page has arrived.
     position: Option<u64>,
     progress: Progress,
     /// The task's revision in the state, and whether it has finished.
@@ -94,7 +94,8 @@ impl LogSource {
         size_of::<(Self, Origin)>() + self.buffered_bytes + self.lines.len() * size_of::<(SystemTime, LogItem)>()
     }
 
-    /// Updates the task's status. There may be new lines while the task runs, and once more after each change.
+    /// Stores the task's revision and whether it has finished. There may be new lines while the task runs, and once
+    /// more after each change.
     pub(super) fn update_task(&mut self, task: Option<(u64, bool)>) {
         let may_have_written = task != self.task || matches!(task, Some((_, false)));
         if may_have_written && matches!(self.progress, Progress::AtEnd | Progress::Behind(_)) {
@@ -103,6 +104,7 @@ impl LogSource {
         self.task = task;
     }
 
+    /// Builds the request for the log's next page, of about `bytes` bytes. `run` selects one run of the task by number.
     pub(super) fn page_request(&self, run: Option<u32>, bytes: u32) -> LogRequest {
         LogRequest { task: self.origin.task.clone(), from: self.position, tail: self.tail, run, bytes }
     }

@@ -78,13 +78,17 @@ struct Attempt {
 pub(crate) struct Actor {
     proxies: Proxies,
     connection: Arc<WorkerConnection>,
+    /// The running background jobs. Each returns its identity and its result.
     jobs: JoinSet<(Job, Result<(), Failure>)>,
+    /// The retry state of each background job that is running or ran recently.
     attempts: HashMap<Job, Attempt>,
     /// The id of the session at the last reconciliation.
     session_id: Option<u64>,
-    /// Whether the last notification over this session said that this node is cut off.
+    /// Whether the last notification over this session said that this control node has lost contact with the Raft
+    /// leader.
     notified_cut_off: bool,
-    /// The cut-off notification in flight: its session id, and its value.
+    /// The pending notification of whether this node is cut off from the Raft leader: its session id, and the value
+    /// sent.
     pending_cut_off: Option<(u64, bool)>,
     /// The labels that were last sent over this session.
     sent_labels: Option<Arc<Labels>>,

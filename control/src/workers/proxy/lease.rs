@@ -6,8 +6,8 @@ use longshore_wire::{Code, Failure};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A lease request may overtake the report of a new task, or the commit that reopens a reconnected worker. It is held
-/// for up to this long to wait for them.
+/// A lease request may overtake the report of a new task, or the commit that reopens a reconnected worker. Its reply is
+/// delayed for up to this long to wait for them.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a delayed lease request checks whether the leases can be granted.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
