@@ -15,6 +15,7 @@ pub enum ArchiveError {
         source: io::Error,
     },
     /// The file is of another type, which the string describes.
+    /// The file is not a Longshore archive. The value describes what it is instead.
     #[error(
         "the file is not an archive created by Longshore: it is {0}; pass the app's directory, or a file from `longshore app pack`"
     )]
@@ -25,9 +26,10 @@ pub enum ArchiveError {
     /// The bytes are not a tar archive.
     #[error("the file is not a tar archive, or is corrupt: {0}")]
     Corrupt(String),
+    /// The archive ends prematurely, after this many bytes.
     #[error("the archive is truncated after {0} bytes; upload it again")]
     Truncated(u64),
-    /// Non-zero data follows the end-of-archive marker.
+    /// Non-zero data follows the end-of-archive marker, at this byte offset.
     #[error("unexpected data after the end-of-archive marker, at byte {0}")]
     TrailingGarbage(u64),
     /// The digest of the whole archive differs from the expected one.
@@ -59,10 +61,12 @@ pub enum ArchiveError {
     #[error("'{0}' is a symbolic link that does not match the manifest")]
     Symlink(String),
     /// A symbolic link points outside the app.
+    /// The symbolic link at `path` points to `target`, which is outside the app.
     #[error(
         "'{path}' is a symbolic link to {target:?}, outside the app; copy its target, or leave it out of `include`"
     )]
     LinkOutside { path: String, target: String },
+    /// The entry at this path is a hard link, which archives do not support.
     #[error("'{0}' is a hard link; archives can contain only files and symbolic links")]
     HardLink(String),
     /// A device, pipe or socket.
@@ -75,18 +79,22 @@ pub enum ArchiveError {
         /// The type flag of the tar header.
         kind: char,
     },
+    /// This path occurs twice in the archive.
     #[error("'{0}' is in the archive twice")]
     Duplicate(String),
     /// A path is both a file and the parent directory of another entry.
     #[error("'{0}' is both a file and a directory")]
     FileAndDir(String),
+    /// This path is in the archive, but not in its manifest.
     #[error("'{0}' is in the archive but not in its manifest")]
     NotInManifest(String),
+    /// This path is in the manifest, but not in the archive.
     #[error("'{0}' is in the manifest but not in the archive")]
     MissingFile(String),
     /// The archive, a file or the manifest exceeds its size limit.
     #[error("{what} is larger than {limit} bytes")]
     TooLarge { what: String, limit: u64 },
+    /// The archive has more files than this limit.
     #[error("the archive has more than {0} files")]
     TooManyFiles(u64),
     /// The first entry is not `app.json`.
@@ -113,6 +121,7 @@ pub enum ArchiveError {
     #[error(transparent)]
     Template(#[from] crate::template::TemplateError),
     /// The entry of a flow or a request is not a file of the app.
+    /// The executable that an `entry` command line names is not in the archive.
     #[error(
         "{declared_by}: entry '{entry}' is not in the archive; specify a file of the app, such as [\"./run.sh\", \"-v\"], or the absolute path of an installed executable"
     )]
@@ -138,6 +147,7 @@ pub enum ArchiveError {
         /// The exit status, or the error that prevented the command from starting.
         reason: String,
     },
+    /// The file at this path changed while it was being packed.
     #[error("'{0}' changed while it was being packed; try again")]
     Changed(String),
     /// The target directory already exists.

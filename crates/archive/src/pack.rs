@@ -126,6 +126,7 @@ fn run_build_command(dir: &Path, command: &[String]) -> Result<(), ArchiveError>
     }
 }
 
+/// Returns the validated app name from the options, or else from `app.toml`, or else from the directory's name.
 fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, ArchiveError> {
     let invalid = |reason| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, reason };
     let name = match options.name.as_ref().or(app.name.as_ref()) {

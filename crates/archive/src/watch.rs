@@ -96,6 +96,7 @@ struct Dependencies<'a> {
     by_path: HashMap<&'a str, &'a FileEntry>,
     /// The resolved paths that were already added. It ends cycles of links.
     visited: HashSet<String>,
+    /// The archive entries collected so far, by path.
     found: BTreeMap<&'a str, &'a FileEntry>,
 }
 

@@ -12,7 +12,7 @@ const MIN_LENGTH_MS: u64 = 1000;
 /// The longest month. A greater length is most likely a mistaken unit.
 const MAX_LENGTH_MS: u64 = 31 * 24 * 60 * 60 * 1000;
 
-/// The state of a window at one time. Times are Unix milliseconds.
+/// Whether a recurring maintenance window is open at a given time, and when that changes. Times are Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WindowState {
     pub is_open: bool,
@@ -66,11 +66,12 @@ mod tests {
     use super::*;
     use jiff::Timestamp;
 
+    /// Returns a maintenance window that opens at each time matching `cron`, and stays open for `minutes`.
     fn window(cron: &str, minutes: u64, time_zone: &str) -> Window {
         Window { cron: cron.to_owned(), length_ms: minutes * 60_000, time_zone: time_zone.to_owned() }
     }
 
-    /// Describes the state of a window at a time, as `open until DAY HH:MM` in UTC.
+    /// Describes the state of a maintenance window at a time, as `open until DAY HH:MM` in UTC.
     fn describe(window: &Window, time: &str) -> String {
         let state = state(window, time.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs()).unwrap();
         let changes = Timestamp::from_millisecond(state.changes_ms.unwrap().cast_signed()).unwrap();

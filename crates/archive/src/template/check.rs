@@ -14,6 +14,7 @@ const MAX_ENTRIES: usize = 256;
 const ARCHITECTURES: [&str; 10] =
     ["x86_64", "aarch64", "arm", "x86", "riscv64", "powerpc64", "s390x", "loongarch64", "mips", "mips64"];
 
+/// Validates the name of an environment variable in a flow's `env` table. The prefix `LONGSHORE_` is reserved.
 pub(crate) fn check_variable_name(name: &str) -> Result<(), String> {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if !is_word || !name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') || name.len() > 128 {
@@ -29,6 +30,7 @@ pub(crate) fn check_variable_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that a name in a flow's `files` table is a relative path without `.` or `..` components.
 pub(crate) fn check_file_name(name: &str) -> Result<(), String> {
     path::check(name.as_bytes())
         .map(drop)

@@ -71,6 +71,7 @@ pub fn repair(archive: impl Read, expected: Digest, limits: &Limits, dir: &Path)
     Ok(())
 }
 
+/// Checks that the file unpacked in `dir` matches its manifest entry. Fails with `InvalidData` if it differs.
 fn verify_file(dir: &Path, file: &FileEntry) -> io::Result<()> {
     let path = dir.join(&file.path);
     let is_same = if is_empty_marker(file) {
