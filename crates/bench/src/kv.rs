@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 const NODES: usize = 3;
 const VALUE_BYTES: usize = 256;
 
+/// Returns the benchmark key with this sequence number, such as `bench/000007`.
 fn key_name(number: u32) -> String {
     format!("bench/{number:06}")
 }
@@ -47,6 +48,7 @@ pub(crate) async fn kv(args: &Kv, timing: Timing, builds: &[Build]) -> anyhow::R
     }
 }
 
+/// Measures the rate of each selected key-value operation on each store, for each number of concurrent clients.
 async fn measure_throughput(
     args: &Kv,
     timing: Timing,

@@ -45,6 +45,7 @@ impl Net {
         format!("{}-{host}", self.0)
     }
 
+    /// Returns the IP address of a simulated host. Panics unless `host` is in `HOSTS`.
     pub(super) fn address(host: &str) -> Ipv4Addr {
         let number = (1..).zip(HOSTS).find_map(|(number, candidate)| (candidate == host).then_some(number));
         Ipv4Addr::new(10, 215, 0, number.expect("the host must be listed in HOSTS"))

@@ -130,6 +130,7 @@ impl Store {
         anyhow::bail!("{} has no leader after {STARTUP_TIMEOUT:?}", self.name)
     }
 
+    /// Whether the node with this index in `targets` is the store's leader.
     async fn is_leader(&self, node: usize) -> anyhow::Result<bool> {
         let address = self.targets[node].address;
         match &self.nodes {
