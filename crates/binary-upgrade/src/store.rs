@@ -166,7 +166,7 @@ impl BinaryStore {
         self.read_record().is_some_and(|record| matches!(record.state, UpgradeState::Trying(_)))
     }
 
-    /// The path of a verified binary that has not passed its trial yet.
+    /// The path of a new binary that is verified, but has not yet been accepted after a trial run.
     pub(crate) fn staged_path(&self, sha256: Digest) -> PathBuf {
         self.dir.join(format!("new-{sha256}"))
     }

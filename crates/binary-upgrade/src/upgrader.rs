@@ -26,7 +26,7 @@ struct Inner {
     store: BinaryStore,
     /// The upgraded binaries of the Troy runtime (`longshore-flow`).
     troy: TroyStore,
-    /// Notified when the node must restart with a staged binary.
+    /// Notified when the node must restart with a newly received and verified binary.
     restart_requested: Notify,
 }
 
