@@ -37,13 +37,14 @@ pub(crate) enum Command {
     SetConnected(Fields),
     /// Records whether a control node is connected to the leader.
     SetAlive(Value),
-    /// Distributes the worker slots over a list of control nodes.
+    /// Sets the control nodes among which the workers are distributed.
     SetRing(Value),
     /// Sets the desired number of Raft voters.
     SetVoters(Value),
     RemoveNode {
         node: NodeId,
     },
+    /// Writes or deletes one key of the key-value store.
     Kv(KvWrite),
     Txn(Txn),
     GrantLease(Value),
@@ -75,11 +76,14 @@ pub(crate) enum Command {
         /// The only node that may use the credential; `None` if it is shared.
         holder: Option<Holder>,
     },
+    /// Adds a second secret to a credential, which starts its rotation.
     AddSecret {
         verifier: Verifier,
     },
+    /// Invalidates a credential's older secret, which ends its rotation.
     RetireSecret(Value),
     RevokeCredential(Value),
+    /// Restricts a credential to one node.
     BindCredential {
         credential: String,
         node: NodeId,

@@ -163,6 +163,7 @@ impl Replay {
         Ok(self.stamp)
     }
 
+    /// Replays an old worker registration, bypassing the current limit on the number of workers.
     fn register_worker(&mut self, node: Fields) -> io::Result<Outcome> {
         let command = json!({"register_worker": records::convert_worker(node.into())});
         if self.run(&command)?.is_err() {
@@ -174,6 +175,7 @@ impl Replay {
         SUCCESS
     }
 
+    /// Replays the old command that removes a node from the cluster.
     fn remove_node(&mut self, node: NodeId) -> io::Result<Outcome> {
         if self.state.ring().owners() != [node] {
             // Remove the tasks first. Otherwise the current rules would count completed tasks in their instances.
@@ -199,6 +201,7 @@ impl Replay {
         }
     }
 
+    /// Replays an old put, delete or compare-and-swap on the key-value store.
     fn write_key(&mut self, write_key: KvWrite) -> io::Result<Outcome> {
         if let KvWrite::Cas { key, expect, .. } = &write_key
             && let Some(message) = self.unmet_condition(key, expect)

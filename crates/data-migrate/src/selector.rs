@@ -86,6 +86,7 @@ fn trim_non_empty(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }
 
+/// Quotes a word of a selector if it has special characters, or would otherwise refer to a node field.
 fn quote_if_needed(text: &str) -> String {
     if text.chars().all(|c| c.is_alphanumeric() || "-_.;".contains(c)) && !NODE_FIELDS.contains(&text) {
         return text.to_owned();

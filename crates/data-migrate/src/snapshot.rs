@@ -28,7 +28,7 @@ const MAX_BLOCK_BYTES: u32 = 64 * 1024 * 1024;
 enum Record {
     /// The cluster's settings and the state's counters.
     Head(Value),
-    /// The assignment of worker slots to control nodes.
+    /// The hash ring, which assigns workers to control nodes.
     Ring(Value),
     /// A credential in format 1, which had only one secret.
     Verifier(Verifier),
@@ -138,6 +138,7 @@ fn put(replay: &mut Replay, kind: &str, fields: &impl Serialize) -> io::Result<(
     replay.state.edit(0, &put_record(kind, fields)).map(drop).map_err(io::Error::other)
 }
 
+/// Converts one record of an old snapshot to the current format, and adds it to the state in `replay`.
 fn restore_record(replay: &mut Replay, record: Record) -> io::Result<()> {
     match record {
         Record::Head(head) => {
