@@ -35,6 +35,7 @@ fn find_in_cargo_registry() -> Option<PathBuf> {
         .find(|path| path.is_dir())
 }
 
+/// Recursively appends the relative path and the text of each file in the subdirectory `dir` of `library` to `files`.
 fn collect_files(library: &Path, dir: &Path, files: &mut Vec<(PathBuf, String)>) -> io::Result<()> {
     for entry in fs::read_dir(library.join(dir))? {
         let entry = entry?;

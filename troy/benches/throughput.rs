@@ -56,6 +56,7 @@ fn run_bare_loop() -> Result<()> {
     Ok(output.flush()?)
 }
 
+/// Compares the event throughput per CPU second of the bare script loop, the `run` command and the `query` command.
 fn run_comparison(dir: &Path) -> Result<()> {
     write_fixtures(dir)?;
     let bench_binary = std::env::current_exe()?;

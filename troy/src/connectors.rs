@@ -154,6 +154,7 @@ impl ConnectorSettings {
         self.format_with(self.codec.as_ref().context("a codec is required, for example `with codec = \"json\"`")?)
     }
 
+    /// Builds the format from the configured processors, with `codec` in place of the `codec` setting.
     fn format_with(&self, codec: &NamedConfig) -> Result<Format> {
         self.has_read_format.set(true);
         Format::new(codec, &self.preprocessors, &self.postprocessors)

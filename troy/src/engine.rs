@@ -136,6 +136,7 @@ async fn report_losses(hub: &Hub, worker: Option<&AppSocket>) -> Infallible {
     }
 }
 
+/// Fires the timeouts of windows and batches every `TICK_INTERVAL`, except while the flow is closing.
 async fn run_ticks(hub: &Hub) -> Infallible {
     loop {
         sleep(TICK_INTERVAL).await;

@@ -62,6 +62,7 @@ impl Event {
     }
 }
 
+/// Returns the value and the metadata of one element of a batch, or `None` if it lacks either.
 fn element_parts<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value<'a>)> {
     let data = element.get("data")?;
     data.get("value").zip(data.get("meta"))

@@ -111,6 +111,7 @@ pub(crate) struct WiredConnector {
     pub(crate) dropped: Cell<u64>,
     /// The number of events that were sent to the connector's inputs.
     pub(crate) received_events: Cell<u64>,
+    /// The number that identifies the connector's next stream (a file, connection or request).
     pub(crate) next_stream_number: Cell<u64>,
 }
 
@@ -125,7 +126,11 @@ pub(crate) struct OutputPort {
 /// The destination of events: a pipeline input or a sink's queue, identified by indexes in the hub.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Link {
+    /// A pipeline input: `index` is the position in `Hub::pipelines`, and `input` the position in that pipeline's
+    /// `inputs`.
     Pipeline { index: usize, input: usize },
+    /// A sink's input queue: `index` is the position in `Hub::connectors`, and `queue` the position in that connector's
+    /// `queues`.
     Sink { index: usize, queue: usize },
 }
 

@@ -33,7 +33,7 @@ pub(crate) enum DrainMode {
     Flush,
     /// Open windows emit nothing, as in Tremor.
     Discard,
-    /// The vnode's next holder rebuilds the open windows.
+    /// Open windows emit nothing, because the task that reads the topic partition next rebuilds them from its records.
     Replay,
 }
 
@@ -68,6 +68,7 @@ fn max_pressure<'a>(ports: impl Iterator<Item = &'a (Port, Pressure)>) -> Pressu
     ports.map(|(_, pressure)| *pressure).max().unwrap_or_default()
 }
 
+/// Constructs an operator from its settings.
 type OperatorFactory = fn(&Value) -> serde_json::Result<Box<dyn Operator>>;
 
 const OPERATOR_KINDS: &[(&str, OperatorFactory)] = &[

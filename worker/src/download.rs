@@ -245,6 +245,7 @@ fn file_len(file: &File) -> Result<u64, Failure> {
     Ok(file.metadata().map_err(disk_failure)?.len())
 }
 
+/// Whether a download that failed with this code may succeed on another attempt.
 const fn is_retryable(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::NotConnected | Code::NotOwner | Code::Busy | Code::Timeout)
 }

@@ -80,7 +80,8 @@ struct Inner {
 }
 
 impl Handlers {
-    /// Creates the handlers, and spawns the loop that reports machine information to the owner.
+    /// Creates the handlers, and spawns the loop that reports machine information to the control node that manages this
+    /// worker.
     pub(crate) fn new(handler_options: HandlerOptions<'_>) -> Self {
         let HandlerOptions { options, data_dir, boot_id, tasks, archives, downloader, mailbox, session, background } =
             handler_options;

@@ -64,7 +64,7 @@ fn length_prefixed(length_bytes: usize, content: &[u8]) -> Vec<u8> {
     [&length[4 - length_bytes..], content].concat()
 }
 
-/// Wraps a handshake message in a TLS record.
+/// Wraps `body` in a TLS handshake message of type `kind`, and that message in a TLS 1.2 record.
 fn record(kind: u8, body: &[u8]) -> Vec<u8> {
     let message = [&[kind][..], &length_prefixed(3, body)].concat();
     [&[HANDSHAKE, 3, 3][..], &length_prefixed(2, &message)].concat()

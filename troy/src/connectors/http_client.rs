@@ -26,6 +26,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// HTTP statuses that mean that the server or its upstream currently accepts no requests, so the event is not at fault.
 const UNAVAILABLE_STATUSES: [u16; 8] = [401, 407, 408, 429, 502, 503, 504, 507];
 
+/// The `http_client` connector, which sends each event as an HTTP request and emits the response.
 pub(super) struct HttpClient {
     config: Config,
     url: Option<Url>,

@@ -34,6 +34,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Response = hyper::Response<Full<Bytes>>;
 
+/// The `http_server` connector, which emits HTTP requests as events and sends its input events as the responses.
 pub(super) struct HttpServer {
     config: Config,
     formats: MimeFormats,

@@ -20,6 +20,7 @@ use std::time::Duration;
 const MAX_PACKET_BYTES: usize = 256 << 20;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The `mqtt` connector, which subscribes to topics on an MQTT broker or publishes events to it.
 pub(super) struct Mqtt {
     config: Config,
     broker: Broker,
@@ -85,6 +86,7 @@ impl Connector for Mqtt {
 }
 
 impl Mqtt {
+    /// Builds the options for connecting to the broker with the MQTT client id `id`.
     fn options(&self, id: String) -> Result<MqttOptions> {
         let mut options = MqttOptions::new(id, &self.broker.host, self.broker.port);
         options.set_keep_alive(KEEP_ALIVE_INTERVAL).set_max_packet_size(MAX_PACKET_BYTES, MAX_PACKET_BYTES);

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 /// How often the server is pinged. The client library closes a connection after a few pings without a response.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 
+/// The `nats` connector, which receives or publishes messages through core NATS or JetStream.
 pub(super) struct Nats {
     config: Config,
     broker: Broker,

@@ -14,6 +14,7 @@ use tokio::io::{stderr, stdin};
 /// Each read is a round trip to another thread, so a redirected file is read in large chunks.
 const STDIN_READ_BYTES: usize = 4 * READ_BUFFER_BYTES;
 
+/// Whether a connector already reads standard input, which only one connector may do.
 static STDIN_IN_USE: AtomicBool = AtomicBool::new(false);
 
 /// The `stdio` connector, which reads standard input and writes standard output in the given format.

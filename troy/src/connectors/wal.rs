@@ -86,6 +86,7 @@ struct Buffer<'a> {
     ledger: Ledger<'a, u64>,
     /// One past the number of the last synced record.
     end: watch::Sender<u64>,
+    /// Wakes the writer that waits for disk space, after acknowledged records have been released.
     space_freed: watch::Sender<()>,
     /// Keeps the flow running while there are unread records, even if its other sources are exhausted.
     unread_guard: Cell<Option<BusyGuard>>,

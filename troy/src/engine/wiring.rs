@@ -164,6 +164,7 @@ fn evaluate_settings(
     Ok(params.generate_config(&mut ast_helper())?.into_static())
 }
 
+/// Returns the hub index of the connector or pipeline that an endpoint of a `connect` statement names.
 fn find_endpoint(names: &HashMap<&str, usize>, kind: &str, endpoint: &DeployEndpoint) -> Result<usize> {
     let name = endpoint.alias();
     names
@@ -172,6 +173,7 @@ fn find_endpoint(names: &HashMap<&str, usize>, kind: &str, endpoint: &DeployEndp
         .ok_or_else(|| error_at(endpoint, format!("there is no {kind} `{name}`; add `create {kind} {name};`")))
 }
 
+/// Returns the index in `ports` of the port that an endpoint of a `connect` statement names.
 fn find_port(ports: &[PortCounter], kind: &str, endpoint: &DeployEndpoint) -> Result<usize> {
     let names = ports.iter().map(|counter| &counter.port);
     names.clone().position(|port| port == endpoint.port()).ok_or_else(|| unknown_port_error(endpoint, kind, names))

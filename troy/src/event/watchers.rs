@@ -16,7 +16,8 @@ pub(crate) enum Outcome {
     Ack(Duration),
     /// A sink could not deliver the event.
     Fail,
-    /// The flow or vnode stopped first. The source must read the event again.
+    /// The flow stopped, or the event's topic partition moved to another task, before the delivery. The source must
+    /// read the event again.
     Unfinished,
 }
 

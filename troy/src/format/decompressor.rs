@@ -19,6 +19,7 @@ const MAX_LZ4_BLOCK_BYTES: usize = 4 << 20;
 /// Decompresses one frame.
 pub(super) enum Decompressor {
     GzipHeader,
+    /// Inside a gzip body: the deflate decoder, and the checksum of the output so far.
     GzipBody(flate2::Decompress, Crc),
     /// The checksum and length that the gzip trailer must contain.
     GzipTrailer([u32; 2]),

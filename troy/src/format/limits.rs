@@ -14,11 +14,13 @@ use serde::de::IgnoredAny;
 
 /// The check of nesting depth and decoded size that runs on each message before the codec does.
 pub(super) enum Limits {
-    /// Checks a self-describing format, such as YAML, with this function.
+    /// Checks the nesting depth and decoded size of a message with this function, for a codec that needs no schema,
+    /// such as YAML.
     Plain(fn(&[u8]) -> Result<()>),
-    /// Checks Avro containers, given the configured schema.
+    /// Checks the nesting depth and decoded size of Avro containers, given the configured schema.
     Avro(Box<apache_avro::Schema>),
-    /// Checks Avro messages against the schemas that are fetched from a schema registry.
+    /// Checks the nesting depth and decoded size of Avro messages, with schemas that are fetched from a schema
+    /// registry.
     Registry(registry::Registry),
 }
 

@@ -25,6 +25,7 @@ pub(crate) struct Ledger<'a, P> {
 
 /// A source position that is acknowledged once all events before it are delivered.
 struct Mark<P> {
+    /// The mark's sequence number in its ledger, counted from 0.
     sequence: u64,
     /// Stays alive while an event that was emitted since the previous mark is undelivered.
     hold: Weak<Hold>,

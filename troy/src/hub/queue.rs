@@ -32,6 +32,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
+    /// Appends an event to the queue. Fails if the queue is closed or has reached `MAX_BYTES`.
     pub(crate) fn push(&self, delivery: Delivery) -> Result<()> {
         ensure!(!self.is_closed.get(), "dropped an event: the sink's queue is closed");
         ensure!(self.bytes.get() < MAX_BYTES, "dropped an event: the queue has reached its limit of {MAX_BYTES} bytes");

@@ -38,6 +38,7 @@ impl Default for Backoff {
 }
 
 impl Backoff {
+    /// The delay before the next attempt to reconnect, after `retries` earlier retries.
     fn delay(&self, retries: u64) -> Duration {
         let uncapped_ms = (self.interval_ms as f64 * self.growth_rate.powf(retries as f64)) as u64;
         let delay = uncapped_ms.clamp(1, MAX_BACKOFF_MS.max(self.interval_ms));

@@ -122,6 +122,7 @@ impl Ticket {
         self.0.as_ref().is_some_and(Attempt::has_retries_left)
     }
 
+    /// Whether an earlier attempt to deliver this event has failed.
     pub(crate) fn is_retry(&self) -> bool {
         self.0.as_ref().is_some_and(|attempt| attempt.retries > 0)
     }

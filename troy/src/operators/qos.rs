@@ -91,6 +91,7 @@ enum Method {
 }
 
 impl Backoff {
+    /// Blocks events for the current backoff delay, starting at `now` (nanoseconds). A delay of 0 unblocks them.
     fn start_delay(&self, now: u64) {
         let delay_ns = self.delay_ms.get().saturating_mul(1_000_000);
         self.blocked_until_ns.set(if delay_ns == 0 { 0 } else { now.saturating_add(delay_ns) });

@@ -276,6 +276,7 @@ impl GroupStep<'_> {
         result.inspect_err(|_| watchers.report(Outcome::Fail))
     }
 
+    /// Adds the current event to the aggregates of `frame`, the contents of one open window.
     fn accumulate(&self, window: &Window, frame: &mut Frame) -> Result<()> {
         if frame.last_event.replace(self.event.id).is_none() {
             frame.opened_ns = self.event.ingest_ns;
@@ -322,6 +323,7 @@ impl Frame {
         take(&mut self.watchers)
     }
 
+    /// Adds the aggregates, event count and watchers of a closed window to this one.
     fn merge(&mut self, closed: &Self) -> Result<()> {
         if closed.last_event.is_none() {
             return Ok(());
@@ -382,6 +384,7 @@ impl Statement {
         }
     }
 
+    /// Builds the interpreter environment for the select's expressions, with these values for `group` and `window`.
     fn env<'a>(
         &'a self,
         context: &'a EventContext,

@@ -23,11 +23,13 @@ pub(super) struct Window {
 /// The progress of one group's window towards closing.
 #[derive(Clone)]
 pub(super) enum Progress {
+    /// A window that closes after `size` events.
     Count {
         size: u64,
         /// The number of events in the window so far.
         seen: u64,
     },
+    /// A window that closes after a fixed length of time.
     Time {
         /// The window's length in nanoseconds.
         interval: u64,

@@ -55,6 +55,7 @@ struct Vertex {
     edges: Vec<Edge>,
 }
 
+/// How far a vertex of the pipeline graph has been resolved to a runtime node.
 enum VertexState {
     /// Not resolved yet. A vertex without an operator is a stream.
     Unresolved(Option<Box<dyn Operator>>),
@@ -88,6 +89,7 @@ struct Scope {
     names: HashMap<String, ScopeEntry>,
 }
 
+/// What a name in a pipeline refers to: a vertex of the graph, by index, or the ports of a nested pipeline.
 enum ScopeEntry {
     Vertex(usize),
     Pipeline(Ports),
@@ -101,6 +103,7 @@ enum Side {
 }
 
 impl Graph {
+    /// Adds a vertex for an operator, or for a stream if `operator` is `None`, and returns its index.
     fn add(&mut self, operator: Option<Box<dyn Operator>>) -> usize {
         self.vertices.push(Vertex { state: VertexState::Unresolved(operator), edges: Vec::new() });
         self.vertices.len() - 1
@@ -221,6 +224,8 @@ impl Graph {
         Ok(targets)
     }
 
+    /// Resolves the outgoing edges of the vertex with this index. It becomes a node if it has an operator and any
+    /// target, and is eliminated otherwise.
     fn resolve_vertex(&mut self, vertex: usize, operator: Option<Box<dyn Operator>>) -> Result<VertexState> {
         let mut routes: HashMap<Port, Vec<Target>> = HashMap::new();
         for Edge { from, to, statement } in take(&mut self.vertices[vertex].edges) {

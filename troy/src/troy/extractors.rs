@@ -108,8 +108,11 @@ impl query::Visitor<'static> for ExtractorLimiter {
 enum Check {
     Json,
     Grok(Arc<grok::GrokLimiter>),
+    /// Applies the inner check to the record field with this name.
     Field(String, Box<Self>),
+    /// Applies the inner check to the list item at this index.
     Index(usize, Box<Self>),
+    /// Applies the inner check to every item of a list.
     Each(Box<Self>),
 }
 

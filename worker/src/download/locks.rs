@@ -10,6 +10,7 @@ use tokio::sync::Mutex;
 pub(crate) struct DigestLocks(std::sync::Mutex<BTreeMap<Digest, Arc<Mutex<()>>>>);
 
 impl DigestLocks {
+    /// Returns the lock for `digest`, creating it if needed, and discards the locks that are no longer in use.
     pub(crate) fn get(&self, digest: Digest) -> Arc<Mutex<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);

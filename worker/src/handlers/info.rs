@@ -13,7 +13,7 @@ use sysinfo::{DiskRefreshKind, Disks, Networks, System};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How often machine information is reported to the owner.
+/// How often machine information is reported to the control node that manages this worker.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The report interval on a metered link.
 pub(super) const METERED_REPORT_INTERVAL: Duration = Duration::from_secs(600);
@@ -62,7 +62,7 @@ impl MachineMonitor {
         }
     }
 
-    /// Sends reports to the owner for as long as the worker runs.
+    /// Sends machine information to the control node that manages this worker, for as long as the worker runs.
     pub(crate) async fn report_loop(self: Arc<Self>, mut session: watch::Receiver<CurrentSession>, interval: Duration) {
         let mut last_report: Option<(Instant, NodeInfo)> = None;
         loop {

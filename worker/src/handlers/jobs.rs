@@ -53,7 +53,8 @@ pub(super) struct Jobs {
     boot_id: RequestId,
     background: Background,
     table: Mutex<JobTable>,
-    /// Held during a job lookup, so that a guard is adopted only once. Dropping a second handle would stop its command.
+    /// Held during a job lookup, so that the guard process of an `exec` command that an earlier worker process started
+    /// is adopted only once. Dropping a second handle would stop its command.
     adopt_lock: Mutex<()>,
 }
 
@@ -86,7 +87,8 @@ enum Chunk {
 }
 
 impl JobOutput {
-    /// Delegates the whole response and the timeout to a guard. Must be called before anything is written.
+    /// Delegates the whole response and the timeout to the guard process that supervises an `exec` command. Must be
+    /// called before anything is written.
     pub(super) async fn delegate_to_guard(&self, guard: ExecGuard) {
         let _ = self.chunks.send(Chunk::Guard(guard)).await;
     }
@@ -390,7 +392,7 @@ struct ResponseBuffer {
     result: Option<Result<(), Failure>>,
     /// The most recently returned part and its number, retained for retries.
     last_part: Option<(u32, ResponsePart)>,
-    /// If set, the guard produces the parts instead of the handler.
+    /// If set, this process, which supervises an `exec` command, produces the response parts instead of the handler.
     guard: Option<ExecGuard>,
 }
 

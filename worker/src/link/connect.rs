@@ -23,12 +23,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Timeout for the response to an attach. The owner may have to commit a registration first.
+/// Timeout for the response to an attach request. The control node may have to commit the worker's registration first.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for one connection attempt to the owner. Behind a firewall that drops packets, falling back to a tunnel is
-/// faster than waiting.
+/// Timeout for one connection attempt to the control node that manages this worker. Behind a firewall that drops
+/// packets, falling back to a tunnel is faster than waiting.
 const OWNER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Total timeout for dialing all of the owner's addresses.
+/// Total timeout for dialing all addresses of the control node that manages this worker.
 const OWNER_DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for resolving the addresses of the likely owner. A redirect is faster than waiting for an unresponsive name
 /// server.

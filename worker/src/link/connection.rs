@@ -5,7 +5,8 @@ use longshore_wire::worker::Accepted;
 use longshore_wire::{ClusterUri, NodeId};
 use tokio::sync::watch;
 
-/// The owner's latest instruction about which control node the worker should be attached to.
+/// The latest instruction from the control node that manages this worker (its owner): stay attached, move to another
+/// control node, or search for one.
 #[derive(Debug, Clone, Default)]
 pub(super) enum OwnerDirective {
     /// The current owner still manages this worker.
@@ -17,7 +18,7 @@ pub(super) enum OwnerDirective {
     Search(Vec<ClusterUri>),
 }
 
-/// The control node that owns this worker, and its addresses.
+/// The identity and addresses of the control node that manages this worker and sends it commands.
 #[derive(Debug, Clone)]
 pub(super) struct Owner {
     pub(super) node: NodeId,
@@ -46,7 +47,7 @@ impl Connection {
     }
 }
 
-/// A connection to the owner, which has accepted this worker.
+/// A connection to the control node that manages this worker, after that node has accepted the attach request.
 pub(super) struct Attached {
     pub(super) connection: Connection,
     /// The owner's reply to the attach request.

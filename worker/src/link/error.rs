@@ -14,7 +14,7 @@ const MAX_REDIRECT_ADDRESSES: usize = 8;
 /// Maximum number of per-endpoint errors in a combined message.
 const MAX_LISTED_ERRORS: usize = 6;
 
-/// The reason why there is no session with the owner.
+/// The reason why the worker has no session with the control node that manages it, and how to retry.
 #[derive(Debug)]
 pub(super) struct ConnectError {
     pub(super) message: String,

@@ -29,11 +29,11 @@ pub(super) struct Partitions<'a> {
     /// The clock for the windows of all per-partition pipeline copies (vnodes). One is enough, because records arrive
     /// in append order.
     pub(super) clock: Rc<Cell<Clock>>,
-    /// The partitions that this source is reading or handing over, keyed by partition number.
+    /// The partitions that this source is reading or handing over to another task, keyed by partition number.
     pub(super) held: RefCell<BTreeMap<u32, Rc<Partition<'a>>>>,
 }
 
-/// The read and commit progress of one held partition.
+/// The read and commit progress of one topic partition that this source is reading or handing over to another task.
 pub(super) struct Partition<'a> {
     pub(super) context: Context<'a>,
     /// Tracks which of the partition's offsets are acknowledged.
@@ -44,7 +44,8 @@ pub(super) struct Partition<'a> {
     uncommitted: Cell<Option<u64>>,
     /// The partition's private copies of the pipelines. `None` if the task reads all partitions.
     vnode: Option<Vnode<'a>>,
-    /// The fencing number of the assignment. `None` if the task reads all partitions.
+    /// The fencing number, which distinguishes this assignment of the partition from earlier ones. `None` if the task
+    /// reads all partitions.
     fence: Option<u64>,
     /// When the partition's assignment was revoked, or `None` while it is still assigned.
     revoked_at: Cell<Option<Instant>>,
@@ -72,7 +73,8 @@ impl<'a> Partitions<'a> {
         Ok(offsets.map(open).collect())
     }
 
-    /// Creates the state of a partition that is read from offset `next`. A fenced partition gets its own vnode.
+    /// Creates the state of a partition that is read from offset `next`. If `fence`, the number of the partition's
+    /// assignment to this task, is set, the partition gets its own copies of the pipelines (a vnode).
     fn open(&self, next: u64, fence: Option<u64>) -> Rc<Partition<'a>> {
         let vnode = fence.map(|_| Vnode::open(self.context, self.clock.clone()));
         let context = vnode.as_ref().map_or(self.context, |vnode| vnode.context);

@@ -70,7 +70,8 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
     }
 }
 
-/// Reads the held partitions, and reconnects after transient errors. Cancel safe: an unmarked record is read again.
+/// Reads this task's partitions, and reconnects after transient errors. Cancel safe: a record whose offset is not yet
+/// recorded in the ledger is read again.
 async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infallible> {
     let mut retry = partitions.context.retry();
     let error_context = || format!("cannot read topic '{}'", connector.topic);
@@ -93,6 +94,7 @@ async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>) -> Result<I
 struct Reader<'a, 'hub> {
     connector: &'a ClusterTopic,
     partitions: &'a Partitions<'hub>,
+    /// For each partition number, the outlet that emits the partition's events, and the partition's progress.
     outlets: BTreeMap<u32, (Outlet<'hub>, Rc<Partition<'hub>>)>,
     decoder: Decoder,
 }

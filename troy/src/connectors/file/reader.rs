@@ -54,6 +54,7 @@ pub(super) enum ReadStep {
     Idle,
 }
 
+/// A file that is being read, with its read position and, if it is compressed, its gzip decoder.
 struct OpenFile {
     file: File,
     gzip: Option<MultiGzDecoder<File>>,
@@ -179,6 +180,7 @@ impl Reader {
         Ok(Err(position.length.saturating_sub(position.offset)))
     }
 
+    /// The read position in the open file, or `None` if no file is open.
     pub(super) fn position(&self) -> Option<Position> {
         self.current.as_ref().map(|open| open.position)
     }
@@ -244,6 +246,8 @@ impl Reader {
         }
     }
 
+    /// Decides what follows the end of the open file: the end of the input, a wait for more data, or the next file of a
+    /// rotated log.
     fn handle_eof(&mut self, position: Position) -> io::Result<ReadStep> {
         if !self.is_following {
             return Ok(ReadStep::End(position));

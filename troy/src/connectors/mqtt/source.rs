@@ -25,6 +25,8 @@ struct Source<'a> {
     mqtt: &'a Mqtt,
     context: Context<'a>,
     ledger: Ledger<'a, ReceivedMessage>,
+    /// The client of the most recent connection to the broker. `None` before the first connection attempt and after
+    /// the final disconnect.
     client: RefCell<Option<AsyncClient>>,
     has_subscribed: Cell<bool>,
 }

@@ -11,7 +11,9 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
+/// The receiving half of a WebSocket connection.
 pub(crate) type Reader = SplitStream<WebSocketStream<Stream>>;
+/// The sending half of a WebSocket connection.
 pub(crate) type Writer = SplitSink<WebSocketStream<Stream>, Message>;
 
 pub(crate) fn config() -> WebSocketConfig {

@@ -47,6 +47,7 @@ enum Kind {
     Pipe,
     /// A socket whose connection was already lost when its gauge was created.
     Disconnected,
+    /// A descriptor that cannot be measured, such as a regular file. Written bytes count as delivered at once.
     Other,
 }
 
@@ -79,6 +80,8 @@ impl SendQueueGauge {
         matches!(self.kind, Kind::Unix(_) | Kind::Pipe)
     }
 
+    /// Returns an upper bound on the written bytes that have not reached the peer, and any error that prevents their
+    /// delivery.
     pub(super) fn read(&self) -> Reading {
         let stream = self.shared.stream.borrow();
         let fd = stream.as_fd();

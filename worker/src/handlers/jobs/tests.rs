@@ -9,10 +9,12 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The maximum size of a response part that the tests request.
 const PART_BYTES: u32 = 4096;
 
+/// Builds a request id from an arbitrary integer, so that tests can tell their jobs apart.
 fn id(number: u128) -> RequestId {
     RequestId::from_u128(number)
 }
 
+/// Creates an empty job table for a worker process whose boot id is `BOOT`.
 fn new_jobs() -> Arc<Jobs> {
     Arc::new(Jobs::new(BOOT, Background::default()))
 }
