@@ -10,7 +10,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use tempfile::TempDir;
 
 /// The executable files of every test app.
-const FILES: &str = "run.sh check.sh web.py site.conf site.j2 image.tar lib/a lib/deep/b library shared/c \
+const FILES: &str = "run.sh check.sh web.py site.conf site.j2 image.tar lib/a lib/deep/b library vendor/c \
                      bin/x86_64/server bin/aarch64/server bin/x86_64/other";
 
 /// The directory of an app named `shop`, with one flow.
@@ -87,14 +87,14 @@ fn watched_paths_and_files_named_in_settings_count() {
 fn modes_new_files_and_links_count() {
     let app = App::new("[flows.main]\nentry = ['./start']\nwatch = ['lib']");
     app.link("start", "run.sh");
-    app.link("lib/common", "../shared");
+    app.link("lib/common", "../vendor");
     app.link("lib/deep/up", "..");
     app.link("lib/loop", "loop");
     assert!(app.is_restarted_by(|| app.set_mode("lib/a", 0o644)));
     assert!(app.is_restarted_by(|| app.write("lib/new", "")));
     assert!(!app.is_restarted_by(|| app.write("new", "")));
     assert!(app.is_restarted_by(|| app.link("start", "check.sh")));
-    assert_eq!(app.dependencies(), "check.sh lib/a lib/deep/b shared/c");
+    assert_eq!(app.dependencies(), "check.sh lib/a lib/deep/b vendor/c");
 }
 
 #[test]

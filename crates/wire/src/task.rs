@@ -322,7 +322,7 @@ impl TaskSpec {
             partitions: _,
             topic,
         } = self;
-        // The settings include the digest of the watched files, which then stands in for the archive.
+        // The settings include the digest of the watched files, which is then compared instead of the archive.
         let has_same_files = settings.watch_digest.is_some() || (*version, *digest) == (other.version, other.digest);
         has_same_files
             && (instance, app, flow, runtime) == (&other.instance, &other.app, &other.flow, &other.runtime)
