@@ -1,16 +1,17 @@
 //! An authoritative DNS server for test zones, on a dedicated loopback address.
 
+use super::process::wait_for;
 use hickory_server::Server;
 use hickory_server::proto::rr::Name;
 use hickory_server::proto::serialize::txt::Parser;
 use hickory_server::store::in_memory::InMemoryZoneHandler;
 use hickory_server::zone_handler::{AxfrPolicy, Catalog, ZoneType};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::net::{TcpListener, UdpSocket};
+
 use tokio_util::sync::CancellationToken;
 
 /// A running DNS server that stops when dropped.
@@ -27,14 +28,17 @@ impl Dns {
         let zone = format!(
             "$ORIGIN cluster.test.\n$TTL 1\n@ IN SOA ns.cluster.test. admin.cluster.test. 1 60 60 60 1\n@ IN NS ns\nns IN A {ip}\n{records}"
         );
+        // A child that another test has just forked holds the previous server's sockets until it calls exec.
+        let udp = wait_for("the UDP DNS port", || UdpSocket::bind(address).map_err(|error| error.to_string()));
+        let tcp = wait_for("the TCP DNS port", || TcpListener::bind(address).map_err(|error| error.to_string()));
         let stop = CancellationToken::new();
-        let (ready, started) = std::sync::mpsc::sync_channel(1);
+
         let token = stop.clone();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(run(address, &zone, ready, token));
+            runtime.block_on(run(udp, tcp, &zone, token));
         });
-        started.recv_timeout(Duration::from_secs(10)).expect("the DNS server did not start within 10 s");
+
         Self { address, stop, thread: Some(thread) }
     }
 
@@ -51,8 +55,8 @@ impl Drop for Dns {
     }
 }
 
-/// Serves `zone` over UDP and TCP until `stop` is cancelled. Signals `ready` once the ports are bound.
-async fn run(address: SocketAddr, zone: &str, ready: std::sync::mpsc::SyncSender<()>, stop: CancellationToken) {
+/// Serves `zone` over UDP and TCP until `stop` is cancelled.
+async fn run(udp: UdpSocket, tcp: TcpListener, zone: &str, stop: CancellationToken) {
     let origin = Name::from_str("cluster.test.").unwrap();
     let (_, records) = Parser::new(zone, None, Some(origin.clone())).parse().expect("failed to parse the zone");
     let handler: InMemoryZoneHandler =
@@ -61,13 +65,10 @@ async fn run(address: SocketAddr, zone: &str, ready: std::sync::mpsc::SyncSender
     let mut catalog = Catalog::new();
     catalog.upsert(origin.into(), vec![Arc::new(handler)]);
     let mut server = Server::new(catalog);
-    server.register_socket(UdpSocket::bind(address).await.expect("failed to bind the UDP DNS port"));
-    server.register_listener(
-        TcpListener::bind(address).await.expect("failed to bind the TCP DNS port"),
-        Duration::from_secs(5),
-        4096,
-    );
-    ready.send(()).unwrap();
+    udp.set_nonblocking(true).unwrap();
+    tcp.set_nonblocking(true).unwrap();
+    server.register_socket(tokio::net::UdpSocket::from_std(udp).unwrap());
+    server.register_listener(tokio::net::TcpListener::from_std(tcp).unwrap(), Duration::from_secs(5), 4096);
     tokio::select! {
         () = stop.cancelled() => {}
         result = server.block_until_done() => panic!("the DNS server stopped unexpectedly: {result:?}"),

@@ -206,8 +206,14 @@ fn workers_get_new_secrets_over_their_sessions() {
     let wait_new_secret_used = |cluster: &Cluster, nodes: &[&str]| {
         wait_for(&format!("the new secret to be used by {nodes:?}"), || {
             let details = show_credential(cluster, 0, "worker")?;
-            let users = details["in_use"].as_array().into_iter().flatten().find(|each| each["secret"] == 2);
-            if users.is_some_and(|users| users["nodes"] == serde_json::json!(nodes)) {
+            let users = |secret: u32| {
+                let mut in_use = details["in_use"].as_array().into_iter().flatten();
+                in_use.find(|each| each["secret"] == secret).map(|each| each["nodes"].clone())
+            };
+            // A worker is listed under both secrets until the cluster has recorded its switch.
+            let others: Vec<_> =
+                ["worker-1", "worker-2", "worker-3"].into_iter().filter(|name| !nodes.contains(name)).collect();
+            if users(2) == Some(serde_json::json!(nodes)) && users(1) == Some(serde_json::json!(others)) {
                 Ok(())
             } else {
                 Err(details.to_string())

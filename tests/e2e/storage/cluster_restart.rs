@@ -66,9 +66,9 @@ fn workers_find_control_nodes_at_new_addresses() {
     cluster.wait_voters();
     cluster.wait_workers_ready();
     for index in 0..3 {
-        assert_eq!(cluster.cli(index).text(&["kv", "get", "keep"]).trim_end(), "this");
         let address = format!("wss://{}", cluster.subnet.host(u8::try_from(index).unwrap() + 101));
         cluster.controls[index].wait_log(&["control node started", &address]);
+        assert_eq!(cluster.cli(index).text(&["kv", "get", "keep"]).trim_end(), "this");
     }
     assert_eq!(identities(&cluster), nodes, "nodes should keep their ids and short ids");
     let status = cluster.cli(0).json(&["cluster", "status"]);
