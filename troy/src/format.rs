@@ -4,10 +4,12 @@ mod compression;
 mod decompression;
 mod decompressor;
 mod framing;
+mod gelf;
 mod json;
 mod limits;
 mod step;
 
+pub(crate) use gelf::Reassembler;
 pub(crate) use step::Message;
 
 use crate::prelude::*;
@@ -20,6 +22,7 @@ use futures_util::FutureExt;
 use limits::Limits;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use step::{Postprocessor, Preprocessor};
@@ -27,6 +30,8 @@ use tremor_codec::Codec;
 
 /// Limits the size of a message, so that a peer cannot exhaust memory.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 16 << 20;
+
+const GELF_CHUNKING: &str = "gelf-chunking";
 
 /// A codec or processor: `"json"`, or `{"name": "json", "config": {…}}`.
 #[derive(Clone, Deserialize)]
@@ -54,6 +59,10 @@ impl NamedConfig {
         }
     }
 
+    pub(crate) fn is_gelf_chunking(&self) -> bool {
+        self.name() == GELF_CHUNKING
+    }
+
     /// The first key in `config` that this codec or processor would ignore.
     fn unused_key(&self) -> Option<&String> {
         let known: &[&str] = match self.name() {
@@ -79,6 +88,8 @@ pub(crate) struct Format {
     limits: Rc<Limits>,
     preprocessors: Vec<NamedConfig>,
     postprocessors: Vec<NamedConfig>,
+    /// The state of the `gelf-chunking` preprocessor, which outlives the decoders.
+    reassembler: Rc<RefCell<Reassembler>>,
 }
 
 impl Format {
@@ -96,19 +107,31 @@ impl Format {
         let config = codec.raw_config().map(|config| parse_json(config.to_string())).transpose()?;
         let codec = tremor_codec::resolve(&tremor_codec::Config { name: codec.name().to_owned(), config });
         let codec = codec.map_err(|error| anyhow!("{error}"))?;
-        let format =
-            Self { codec, limits, preprocessors: preprocessors.to_vec(), postprocessors: postprocessors.to_vec() };
+        let format = Self {
+            codec,
+            limits,
+            preprocessors: preprocessors.to_vec(),
+            postprocessors: postprocessors.to_vec(),
+            reassembler: Rc::default(),
+        };
         format.decoder()?;
         format.encoder()?;
         Ok(format)
+    }
+
+    /// Makes `gelf-chunking` keep its incomplete messages in `reassembler`, whose owner expires them.
+    pub(crate) fn with_reassembler(self, reassembler: Rc<RefCell<Reassembler>>) -> Self {
+        Self { reassembler, ..self }
     }
 
     /// Creates a decoder with fresh state for one stream.
     pub(crate) fn decoder(&self) -> Result<Decoder> {
         let step = |(index, named_config)| {
             let (before, after) = self.preprocessors.split_at(index);
-            let [split_before, split_after] = [before, after].map(|steps| steps.iter().any(NamedConfig::is_framing));
-            build_preprocessor(named_config, FramingContext { split_before, split_after })
+            // `gelf-chunking` takes whole messages, and produces whole messages.
+            let split_before = before.iter().any(|step| step.is_framing() || step.is_gelf_chunking());
+            let split_after = after.iter().take_while(|step| !step.is_gelf_chunking()).any(NamedConfig::is_framing);
+            build_preprocessor(named_config, FramingContext { split_before, split_after }, &self.reassembler)
         };
         let steps = self.preprocessors.iter().enumerate().map(step).collect::<Result<_>>()?;
         let json = (self.codec.name() == "json").then(json::Reader::default);
@@ -138,7 +161,31 @@ impl Format {
 
     /// Creates an encoder with fresh state for one stream.
     pub(crate) fn encoder(&self) -> Result<Encoder> {
-        let steps = self.postprocessors.iter().map(build_postprocessor).collect::<Result<_>>()?;
+        self.encoder_with(&self.postprocessors)
+    }
+
+    /// Encodes a value as datagrams that can each be decoded alone: one, or one for each chunk of `gelf-chunking`.
+    pub(crate) async fn encode_datagrams(&self, value: &Value<'_>, meta: &Value<'_>) -> Result<Vec<Vec<u8>>> {
+        let chunking = self.postprocessors.iter().position(NamedConfig::is_gelf_chunking);
+        let mut encoder = self.encoder_with(&self.postprocessors[..chunking.unwrap_or(self.postprocessors.len())])?;
+        let mut message = Vec::new();
+        encoder.encode(value, meta, &mut message).await?;
+        encoder.finish(&mut message)?;
+        let Some(chunking) = chunking else { return Ok(vec![message]) };
+        let mut datagrams = Vec::new();
+        for chunk in gelf::split(&message, rand::random())? {
+            let mut encoder = self.encoder_with(&self.postprocessors[chunking + 1..])?;
+            let mut datagram = Vec::new();
+            postprocess(&mut encoder.steps, &chunk, &mut datagram)?;
+            encoder.finish(&mut datagram)?;
+            datagrams.push(datagram);
+        }
+        Ok(datagrams)
+    }
+
+    fn encoder_with(&self, postprocessors: &[NamedConfig]) -> Result<Encoder> {
+        let step = |(index, named_config)| build_postprocessor(named_config, &postprocessors[index + 1..]);
+        let steps = postprocessors.iter().enumerate().map(step).collect::<Result<_>>()?;
         let json = (self.codec.name() == "json").then(json::Writer::new);
         Ok(Encoder { steps, json, codec: self.codec.boxed_clone() })
     }
@@ -153,7 +200,11 @@ struct FramingContext {
     split_after: bool,
 }
 
-fn build_preprocessor(named_config: &NamedConfig, neighbours: FramingContext) -> Result<Box<dyn Preprocessor>> {
+fn build_preprocessor(
+    named_config: &NamedConfig,
+    neighbours: FramingContext,
+    reassembler: &Rc<RefCell<Reassembler>>,
+) -> Result<Box<dyn Preprocessor>> {
     Ok(match named_config.name() {
         "separate" => Box::new(named_config.config::<Separate>()?),
         "length-prefixed" => Box::new(LengthPrefixed::default()),
@@ -164,13 +215,14 @@ fn build_preprocessor(named_config: &NamedConfig, neighbours: FramingContext) ->
             Box::new(Decompress::new(named_config.config::<decompression::Config>()?.algorithm()?, neighbours))
         }
         "remove-empty" => Box::new(RemoveEmpty),
+        GELF_CHUNKING => Box::new(reassembler.clone()),
         name => bail!(
-            "unknown preprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, decompress, remove-empty"
+            "unknown preprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, decompress, remove-empty, gelf-chunking"
         ),
     })
 }
 
-fn build_postprocessor(named_config: &NamedConfig) -> Result<Box<dyn Postprocessor>> {
+fn build_postprocessor(named_config: &NamedConfig, later_steps: &[NamedConfig]) -> Result<Box<dyn Postprocessor>> {
     Ok(match named_config.name() {
         "separate" => Box::new(named_config.config::<Separate>()?),
         "length-prefixed" => Box::new(LengthPrefixed::default()),
@@ -178,8 +230,12 @@ fn build_postprocessor(named_config: &NamedConfig) -> Result<Box<dyn Postprocess
         "base64" => Box::new(Base64),
         "gzip" | "compress" => Box::new(named_config.config::<Compress>()?.validated()?),
         "streaming-compress" => Box::new(named_config.config::<Compress>()?.validated()?.compressor()?),
+        GELF_CHUNKING => Box::new(gelf::Chunker {
+            next_id: rand::random(),
+            is_framed: later_steps.iter().any(NamedConfig::is_framing),
+        }),
         name => bail!(
-            "unknown postprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, compress, streaming-compress"
+            "unknown postprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, compress, streaming-compress, gelf-chunking"
         ),
     })
 }
@@ -291,8 +347,12 @@ fn postprocess(steps: &mut [Box<dyn Postprocessor>], message: &[u8], out: &mut V
         [first, rest @ ..] => {
             let mut next = Vec::new();
             first.write(message, &mut next)?;
-            // A compressor may buffer all of its input.
-            if !next.is_empty() || message.is_empty() {
+            if let Some(size) = first.part_size() {
+                for part in next.chunks(size) {
+                    postprocess(rest, part, out)?;
+                }
+            } else if !next.is_empty() || message.is_empty() {
+                // The condition skips a compressor that has buffered all of its input.
                 postprocess(rest, &next, out)?;
             }
         }

@@ -25,6 +25,11 @@ pub(super) trait Preprocessor {
 pub(super) trait Postprocessor {
     fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()>;
 
+    /// The size at which the output of `write` is split into separate messages for the next postprocessor.
+    fn part_size(&self) -> Option<usize> {
+        None
+    }
+
     /// Returns the buffered bytes that a reader needs to decode all messages written so far.
     fn flush(&mut self) -> Result<Vec<u8>> {
         Ok(Vec::new())

@@ -220,3 +220,79 @@ async fn limit_checks_accept_valid_messages_and_never_panic_on_mutated_ones() {
         }
     }
 }
+
+fn gelf_chunk(id: u64, index: u8, count: u8, data: &[u8]) -> Vec<u8> {
+    [&[0x1e, 0x0f][..], &id.to_be_bytes(), &[index, count], data].concat()
+}
+
+#[tokio::test]
+async fn gelf_messages_round_trip_as_datagrams_in_any_order_and_in_framed_streams() {
+    let long: String = (0..20_000).map(|number| format!("{number} ")).collect();
+    let pre = json!(["decompress", "gelf-chunking", "decompress"]);
+    for post in [
+        json!(["gelf-chunking"]),
+        json!(["streaming-compress", "gelf-chunking"]),
+        json!(["compress", "gelf-chunking", "compress"]),
+    ] {
+        let format = format(pre.clone(), post.clone());
+        let datagrams = format.encode_datagrams(&long.as_str().into(), &NULL).await.unwrap();
+        assert!(datagrams.len() > 1 && datagrams.iter().all(|datagram| datagram.len() < 8300), "{post}");
+        let messages = datagrams.iter().rev().flat_map(|datagram| split(&format, datagram, usize::MAX));
+        assert!(messages.eq([long.clone()]), "{post}");
+    }
+    let framed = format(json!(["length-prefixed", "gelf-chunking"]), json!(["gelf-chunking", "length-prefixed"]));
+    assert!(split(&framed, &encode(&framed, &["one", &long]).await, 7) == ["one", &long]);
+
+    let unframed = format(pre, json!(["gelf-chunking"]));
+    assert!(unframed.encoder().unwrap().encode(&long.as_str().into(), &NULL, &mut Vec::new()).await.is_err());
+    assert!(unframed.encode_datagrams(&"x".repeat(128 * 8180 + 1).into(), &NULL).await.is_err());
+    for (datagram, expected) in [
+        (b"{}".to_vec(), "{}"),
+        (b"\x1f\x3c{}".to_vec(), "{}"),
+        (encode(&format(json!([]), json!(["gzip"])), &["{}"]).await, "{}"),
+        (gelf_chunk(1, 0, 1, b"{}"), "{}"),
+        (gelf_chunk(1, 2, 2, b"{}"), "!"),
+        (gelf_chunk(1, 0, 0, b"{}"), "!"),
+        (b"\x1e\x0fshort".to_vec(), "!"),
+    ] {
+        assert_eq!(split(&unframed, &datagram, usize::MAX), [expected]);
+    }
+}
+
+#[test]
+fn gelf_reassembly_counts_each_lost_message_once() {
+    let mut reassembler = Reassembler::default();
+    // The timeout restarts with each chunk, and repeated chunks are no loss.
+    let mut messages = Vec::new();
+    for (index, data) in [(2, b"c"), (0, b"a"), (0, b"a"), (1, b"b"), (1, b"b")] {
+        messages.extend(reassembler.add(gelf_chunk(1, index, 3, data)).unwrap());
+        (0..5).for_each(|_| reassembler.advance_one_second());
+    }
+    assert_eq!((messages, reassembler.take_losses()), (vec![b"abc".to_vec()], gelf::Losses::default()));
+
+    for (index, incomplete) in [(0, 1), (1, 0)] {
+        reassembler.add(gelf_chunk(2, index, 3, b"x")).unwrap();
+        (0..6).for_each(|_| reassembler.advance_one_second());
+        assert_eq!(reassembler.take_losses(), gelf::Losses { incomplete, evicted: 0 });
+    }
+
+    reassembler.add(gelf_chunk(3, 0, 2, b"old")).unwrap();
+    reassembler.add(gelf_chunk(3, 0, 2, b"new")).unwrap();
+    assert_eq!(reassembler.add(gelf_chunk(3, 1, 2, b"er")).unwrap().unwrap(), b"newer");
+    assert_eq!(reassembler.take_losses().incomplete, 1);
+}
+
+#[test]
+fn gelf_reassembly_stays_within_its_memory_limit() {
+    for (chunk_bytes, messages) in [(0, 70_000), (60_000, 1000)] {
+        let mut reassembler = Reassembler::default();
+        for id in 0..messages {
+            reassembler.add(gelf_chunk(id, 0, 2, &vec![0; chunk_bytes])).unwrap();
+        }
+        assert!(reassembler.add(gelf_chunk(messages - 1, 1, 2, b"")).unwrap().is_some(), "the newest is retained");
+        reassembler.finish();
+        let losses = reassembler.take_losses();
+        assert!(losses.evicted > 0 && losses.incomplete as usize * chunk_bytes <= gelf::MAX_BUFFERED_BYTES);
+        assert_eq!(losses.evicted + losses.incomplete, messages - 1);
+    }
+}

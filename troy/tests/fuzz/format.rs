@@ -7,6 +7,9 @@ mod binary;
 #[path = "../../src/format/framing.rs"]
 #[allow(dead_code)] // not all of its processors are parsers
 mod framing;
+#[path = "../../src/format/gelf.rs"]
+#[allow(dead_code)] // the postprocessor only calls `split`
+mod gelf;
 #[path = "../../src/format/limits/input.rs"]
 mod input;
 #[path = "../../src/format/step.rs"]
@@ -33,6 +36,33 @@ pub(crate) fn scan(data: &[u8]) -> Vec<&'static str> {
         ("yaml", yaml::check(data)),
     ];
     results.into_iter().filter_map(|(codec, result)| result.ok().map(|()| codec)).collect()
+}
+
+/// Feeds datagrams, each prefixed with a length byte, to the GELF reassembler. An empty one advances the clock.
+/// Checks that it emits no more bytes than it got, and that it still reassembles a valid message afterwards.
+pub(crate) fn check_gelf(data: &[u8]) {
+    let mut reassembler = gelf::Reassembler::default();
+    let mut unread = data;
+    let mut emitted_bytes = 0;
+    let mut datagrams = 0;
+    while let Some((length, rest)) = unread.split_first() {
+        let (datagram, rest) = rest.split_at(rest.len().min(usize::from(*length)));
+        unread = rest;
+        datagrams += 1;
+        if datagram.is_empty() {
+            reassembler.advance_one_second();
+        } else if let Ok(Some(message)) = reassembler.add(datagram.to_vec()) {
+            emitted_bytes += message.len();
+        }
+    }
+    reassembler.finish();
+    let losses = reassembler.take_losses();
+    assert!(emitted_bytes <= data.len() && losses.incomplete + losses.evicted <= datagrams);
+
+    let (head, tail) = data[..data.len().min(MAX_MESSAGE_BYTES)].split_at(data.len().min(7));
+    let chunk = |index, part: &[u8]| [&b"\x1e\x0fmessage1"[..], &[index, 2], part].concat();
+    assert_eq!(reassembler.add(chunk(1, tail)).ok(), Some(None));
+    assert_eq!(reassembler.add(chunk(0, head)).ok(), Some(Some([head, tail].concat())));
 }
 
 /// Runs `check_prefixed` for both the textual and the binary length prefix.

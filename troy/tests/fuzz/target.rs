@@ -11,10 +11,11 @@ pub(crate) mod troy {
     pub(crate) const MAX_NESTING: usize = 256;
 }
 
-/// Feeds one fuzz input to the codec scanners, the framing parsers and the WAL reader.
+/// Feeds one fuzz input to the codec scanners, the framing parsers, the GELF reassembler and the WAL reader.
 pub(crate) fn run(data: &[u8]) {
     format::scan(data);
     format::check_framing(data);
+    format::check_gelf(data);
     check_wal(data).expect("I/O on a temporary file succeeds");
 }
 
