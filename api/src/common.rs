@@ -56,6 +56,10 @@ responses! {
         /// the task keeps an old secret value. Present in a summary of tasks with `states=true`.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub problems: BTreeMap<String, u64>,
+        /// The number of blocked tasks, for each value that has any. `states` counts them as `running`. Present in a
+        /// summary of tasks with `states=true`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub blocked: BTreeMap<String, u64>,
         /// The number of values omitted because of `limit`.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub omitted: u64,

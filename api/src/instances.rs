@@ -13,7 +13,7 @@ pub use rollouts::{
 };
 
 use crate::apps::{DataPolicy, VersionWarning};
-use crate::tasks::Task;
+use crate::tasks::{Blockage, Task};
 use crate::{Consistency, Empty, ReadQuery, Summary};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -215,6 +215,8 @@ responses! {
         pub outdated_secrets: Vec<OutdatedSecret>,
         /// The tasks on which the latest change failed, if there are any.
         pub failed_changes: Option<FailedChanges>,
+        /// Set if a task is blocked or has a backlog, or if the instance has lost events.
+        pub delivery: Option<InstanceDelivery>,
         /// The workers whose release lacks a protection that the instance would otherwise have, if there are any.
         pub unprotected: Option<UnprotectedWorkers>,
         /// What the request changes. Present in the response to an upgrade, update, rollback or promotion.
@@ -244,6 +246,37 @@ responses! {
         /// True for a dry run, in which nothing was started or changed.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub dry_run: bool,
+    }
+
+    /// How well the tasks of an instance deliver their events. Tasks on disconnected workers count only with their
+    /// losses.
+    pub struct InstanceDelivery {
+        /// The number of blocked tasks.
+        pub blocked: usize,
+        /// The task that has been blocked for the longest time.
+        pub longest_blocked: Option<BlockedTask>,
+        /// The sum of the tasks' `backlog_bytes`.
+        pub backlog_bytes: u64,
+        /// The sum of the tasks' `lag`.
+        pub lag: u64,
+        /// The number of events dropped since the instance was started, also by tasks that no longer exist.
+        pub dropped: u64,
+        /// The number of events that could not be decoded or processed, counted like `dropped`.
+        pub invalid: u64,
+        /// When the cluster last learned of a dropped event, in Unix milliseconds.
+        pub last_dropped: Option<u64>,
+        /// Why that event was dropped.
+        pub drop_cause: Option<String>,
+    }
+
+    /// A task that is blocked.
+    pub struct BlockedTask {
+        /// The task's id.
+        pub task: String,
+        /// The worker's name.
+        pub node: String,
+        /// Why and since when the task is blocked.
+        pub blocked: Blockage,
     }
 
     /// The result of stopping an instance.

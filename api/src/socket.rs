@@ -17,6 +17,10 @@ routes! {
     DEADLINE: GET "/v1/deadline", Task, ((), ()) -> Json<KillDeadline>;
     /// Reports how many events this run of the task has lost. The counts appear in the task's status.
     LOSSES: PUT "/v1/losses", Task, ((), Json<Losses>) -> Raw, status(204);
+    /// Reports whether the task is blocked, its backlog and its losses.
+    ///
+    /// Each report replaces the previous one. Workers before 0.5 do not have this route.
+    DELIVERY: PUT "/v1/delivery", Task, ((), Json<DeliveryReport>) -> Raw, status(204);
     /// Streams changes of the task's partitions.
     PARTITIONS: GET "/v1/partitions", Task, ((), ()) -> Events<PartitionsEvent>;
     /// Releases a partition.
@@ -40,6 +44,30 @@ requests! {
         /// The number of events that could not be decoded or processed.
         #[serde(default)]
         pub invalid: u64,
+    }
+
+    /// How well the task's process delivers its events.
+    #[derive(PartialEq, Eq)]
+    pub struct DeliveryReport {
+        /// Why the process makes no progress although it has work; unset if it is not blocked. It must not contain
+        /// secrets.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub blocked: Option<String>,
+        /// When a blocked process last made progress, in Unix milliseconds; by default the time of the report.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub blocked_since: Option<u64>,
+        /// The size of the undelivered events that the task stores on its worker, in bytes.
+        #[serde(default)]
+        pub backlog_bytes: u64,
+        /// The number of records that the task has yet to process from topics and streams.
+        #[serde(default)]
+        pub lag: u64,
+        /// The events that the process has lost.
+        #[serde(default)]
+        pub losses: Losses,
+        /// Why the process last dropped an event. It must not contain secrets.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub drop_cause: Option<String>,
     }
 
     /// Options of a reply.

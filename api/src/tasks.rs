@@ -29,13 +29,16 @@ requests! {
         pub selector: Option<String>,
         /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only tasks that fail their health check, on which the latest change failed, or that keep an old secret value
-        /// although no rollout of secrets is running.
+        /// Only tasks that fail their health check or are blocked, on which the latest change failed, or that keep an
+        /// old secret value although no rollout of secrets is running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,
         /// Only tasks that do not run their wanted specification, or lack the newest value of a secret.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub outdated: bool,
+        /// Only tasks that are blocked.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub blocked: bool,
         /// Only tasks whose health check has this result.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub health: Option<TaskHealth>,
@@ -59,13 +62,16 @@ requests! {
         pub selector: Option<String>,
         /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only tasks that fail their health check, on which the latest change failed, or that keep an old secret value
-        /// although no rollout of secrets is running.
+        /// Only tasks that fail their health check or are blocked, on which the latest change failed, or that keep an
+        /// old secret value although no rollout of secrets is running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,
         /// Only tasks that do not run their wanted specification, or lack the newest value of a secret.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub outdated: bool,
+        /// Only tasks that are blocked.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub blocked: bool,
         /// Only tasks whose health check has this result.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub health: Option<TaskHealth>,
@@ -120,6 +126,24 @@ responses! {
         pub health: Option<TaskHealth>,
         /// Why the task is unhealthy.
         pub health_reason: Option<String>,
+        /// Set while the task is running but makes no progress with its events.
+        pub blocked: Option<Blockage>,
+        /// The approximate size of the undelivered events that the task stores on its worker, in bytes. Unset if it
+        /// is small or unknown.
+        pub backlog_bytes: Option<u64>,
+        /// The approximate number of records that the task has yet to process from topics and streams. Unset if it is
+        /// small or unknown.
+        pub lag: Option<u64>,
+        /// The number of events that the task has dropped, over all its restarts.
+        #[serde(default)]
+        pub dropped: u64,
+        /// The number of events that the task could not decode or process, over all its restarts.
+        #[serde(default)]
+        pub invalid: u64,
+        /// When the cluster last learned of a dropped event, in Unix milliseconds.
+        pub last_dropped: Option<u64>,
+        /// Why the task last dropped an event.
+        pub drop_cause: Option<String>,
         /// The schedule and recent runs, if the task is scheduled.
         pub schedule: Option<TaskSchedule>,
         /// The app version that the task runs.
@@ -144,6 +168,18 @@ responses! {
         pub lease: Option<u64>,
         /// False while the task is being removed.
         pub assigned: bool,
+    }
+
+    /// Why a running task makes no progress.
+    pub struct Blockage {
+        /// The connector that is blocked, and its last error.
+        pub cause: String,
+        /// When the task last made progress, in Unix milliseconds by the worker's clock.
+        pub since: u64,
+        /// Whether the task keeps getting blocked. It may be making progress at this moment.
+        pub intermittent: bool,
+        /// What the operator can do, for display.
+        pub advice: String,
     }
 
     /// The progress of a change on a worker. The task's state describes the process from before the change.

@@ -16,6 +16,7 @@ mod changes;
 mod cluster;
 mod credentials;
 mod dashboard;
+mod delivery;
 mod events;
 mod health;
 mod idempotency;

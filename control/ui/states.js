@@ -13,7 +13,7 @@ const TONES = {
   busy: ["connecting", "fetching", "starting", "stopping"],
   idle: ["standby", "stopped", "paused"],
   warn: ["pending", "launching", "unknown"],
-  bad: ["not_connected", "lost", "failed"],
+  bad: ["not_connected", "lost", "failed", "blocked"],
 };
 
 /** @param {string} state An unrecognized state, from a newer release, gets a warning tone. */
@@ -29,6 +29,19 @@ export const total = (counts) => Object.values(counts).reduce((sum, count) => su
 /** @param {Counts} counts */
 export const problemCount = (counts) =>
   Object.entries(counts).reduce((sum, [state, count]) => sum + (["warn", "bad"].includes(toneOf(state)) ? count : 0), 0);
+
+/**
+ * Shows blocked tasks as a state of their own. The API counts them as running.
+ * @param {import("api").Summary} summary
+ * @returns {import("api").Summary}
+ */
+export function withBlockedState(summary) {
+  const states = { ...summary.states };
+  for (const [group, blocked] of Object.entries(summary.blocked ?? {})) {
+    states[group] = { ...states[group], running: states[group].running - blocked, blocked };
+  }
+  return { ...summary, states };
+}
 
 /** @param {Counts} counts */
 function sortedByTone(counts) {

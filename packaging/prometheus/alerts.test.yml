@@ -181,3 +181,44 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: longshore, topic: orders, group: billing }
             exp_annotations: { summary: "Group billing is over 10,000 records behind in topic orders." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_tasks_blocked{job="longshore",instance="c1",flow_instance="logs"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreFlowBlocked, eval_time: 14m }
+      - alertname: LongshoreFlowBlocked
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: logs }
+            exp_annotations: { summary: "Tasks of logs are blocked; `longshore flow show logs` says why." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_flow_dropped_events{job="longshore",instance="c1",flow_instance="logs"}', values: 0x9 3x60 }
+    alert_rule_test:
+      - { alertname: LongshoreEventsDropped, eval_time: 9m }
+      - alertname: LongshoreEventsDropped
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: logs }
+            exp_annotations: { summary: "Tasks of logs have dropped events." }
+      - { alertname: LongshoreEventsDropped, eval_time: 30m }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_flow_backlog_bytes{job="longshore",instance="c1",flow_instance="logs"}', values: 0x9 20000000+1000000x70 }
+    alert_rule_test:
+      - { alertname: LongshoreBacklogGrowing, eval_time: 69m }
+      - alertname: LongshoreBacklogGrowing
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: logs }
+            exp_annotations: { summary: "The backlog of logs has been growing for an hour." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_flow_lag{job="longshore",instance="c1",flow_instance="logs"}', values: 0x9 20000+1000x70 }
+    alert_rule_test:
+      - { alertname: LongshoreBacklogGrowing, eval_time: 69m }
+      - alertname: LongshoreBacklogGrowing
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, flow_instance: logs }
+            exp_annotations: { summary: "The backlog of logs has been growing for an hour." }

@@ -62,6 +62,25 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Tasks of {{ $labels.flow_instance }} keep restarting."
+      - alert: LongshoreFlowBlocked
+        expr: max without (instance) (longshore_tasks_blocked) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} are blocked; `longshore flow show {{ $labels.flow_instance }}` says why."
+      - alert: LongshoreEventsDropped
+        expr: max without (instance) (delta(longshore_flow_dropped_events[15m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} have dropped events."
+      - alert: LongshoreBacklogGrowing
+        expr: >-
+          max without (instance) (longshore_flow_backlog_bytes > 10 * 1024 * 1024 and delta(longshore_flow_backlog_bytes[1h]) > 0)
+          or max without (instance) (longshore_flow_lag > 10000 and delta(longshore_flow_lag[1h]) > 0)
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The backlog of {{ $labels.flow_instance }} has been growing for an hour."
       - alert: LongshoreRolloutFailed
         expr: max without (instance) (longshore_rollout_failed) > 0
         for: 5m

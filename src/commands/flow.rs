@@ -1,6 +1,7 @@
 //! `longshore flow`: starts, inspects and changes flow instances.
 
 mod arguments;
+pub(super) mod delivery;
 pub(super) mod follow;
 pub(super) mod options;
 pub(super) mod plan;
@@ -42,7 +43,9 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
                     "the declared topic '{topic}' does not exist; run `longshore topic create {topic}`"
                 )));
             }
-            if has_no_eligible_worker(&instance)
+            // `--wait` prints the reason itself, and only while it holds.
+            if !args.wait
+                && has_no_eligible_worker(&instance)
                 && let Some(pending) = describe_pending(&instance)
             {
                 output::message(&format!("pending: {pending}"));

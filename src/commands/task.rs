@@ -2,6 +2,7 @@
 
 pub(crate) mod logs;
 
+use super::flow::delivery::format_backlog;
 use super::flow::warn;
 use super::{Remote, node};
 use crate::args::task::Task as Args;
@@ -59,10 +60,19 @@ async fn restart_or_stop(
     Ok(changed)
 }
 
-/// Prints the fields of a task, with its pending change as text.
+/// Prints the fields of a task, with its pending change and its blockage as text.
 fn print_details(task: &Task) -> anyhow::Result<()> {
     let mut fields = serde_json::to_value(task)?;
     fields["change"] = describe_change(task).into();
+    if let Some(blocked) = &task.blocked {
+        fields["state"] = state_name(task).into();
+        fields["blocked"] = format!("since {}: {}", output::format_timestamp(blocked.since), blocked.cause).into();
+        fields["advice"] = blocked.advice.as_str().into();
+    }
+    fields["last_dropped"] = task.last_dropped.map(output::format_timestamp).into();
+    for (name, count) in [("dropped", task.dropped), ("invalid", task.invalid)] {
+        fields[name] = (count > 0).then_some(count).into();
+    }
     node::print_fields(&fields)
 }
 
@@ -122,8 +132,24 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
     let health = if tasks.iter().any(|task| task.health.is_some()) { "HEALTH" } else { "(HEALTH)" };
     let is_behind = |task: &Task| task.wanted_version.is_some_and(|wanted| wanted != task.version);
     let wanted = if tasks.iter().any(is_behind) { "WANTED" } else { "(WANTED)" };
-    let names =
-        ["TASK", "NODE", "STATE", health, "RESTARTS", "EXIT", "AGE", "VERSION", wanted, partitions_column, reason];
+    let backlog_of = |task: &Task| format_backlog(task.backlog_bytes.unwrap_or(0), task.lag.unwrap_or(0));
+    let backlog = if tasks.iter().any(|task| backlog_of(task).is_some()) { "BACKLOG" } else { "(BACKLOG)" };
+    let dropped = if tasks.iter().any(|task| task.dropped > 0) { "DROPPED" } else { "(DROPPED)" };
+    let names = [
+        "TASK",
+        "NODE",
+        "STATE",
+        health,
+        "RESTARTS",
+        "EXIT",
+        "AGE",
+        "VERSION",
+        wanted,
+        partitions_column,
+        backlog,
+        dropped,
+        reason,
+    ];
     let mut table = Table::new(&names, remote.wide());
     for task in tasks {
         table.add_row(vec![
@@ -133,10 +159,12 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
             cell(&task.health),
             cell(&task.restarts),
             cell(&task.exit_code),
-            cell(&task.since.map(output::format_age)),
+            cell(&task.blocked.as_ref().map(|blocked| blocked.since).or(task.since).map(output::format_age)),
             cell(&task.version),
             cell(&task.wanted_version),
             format_partitions(task),
+            cell(&backlog_of(task)),
+            cell(&task.dropped),
             cell(&reasons(task).join("; ")),
         ]);
     }
@@ -155,16 +183,21 @@ fn format_state(task: &Task) -> String {
         Some(since) if task.state == TaskState::Unknown => {
             format!("unknown since {}", output::format_time_of_day(since))
         }
-        _ => cell(&task.state),
+        _ => state_name(task),
     }
+}
+
+/// Returns the state to display. The API reports a blocked task as `running`, which older clients expect.
+pub(super) fn state_name(task: &Task) -> String {
+    if task.blocked.is_some() { "blocked".to_owned() } else { cell(&task.state) }
 }
 
 /// Summarizes the task states of an instance: `3/5 running, 1 lost, 1 pending`.
 pub(super) fn summarize(instance: &Instance) -> String {
     let tasks = &instance.tasks;
     let mut others: BTreeMap<String, usize> = BTreeMap::new();
-    for task in tasks.iter().filter(|task| task.state != TaskState::Running) {
-        *others.entry(cell(&task.state)).or_default() += 1;
+    for task in tasks.iter().filter(|task| task.state != TaskState::Running || task.blocked.is_some()) {
+        *others.entry(state_name(task)).or_default() += 1;
     }
     let running = tasks.len() - others.values().sum::<usize>();
     let mut total = tasks.len();

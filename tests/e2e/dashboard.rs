@@ -1,6 +1,7 @@
 //! The dashboard: its sessions and queries over HTTP, and its page in Chromium.
 
 mod changes;
+mod delivery;
 mod operate;
 mod queries;
 mod sessions;

@@ -1,6 +1,7 @@
 //! The lifecycle of the flows in this process: start, pause (SIGUSR1), resume (SIGUSR2), drain and exit (SIGTERM,
 //! SIGINT).
 
+mod report;
 mod shutdown;
 mod wiring;
 
@@ -9,25 +10,22 @@ pub(crate) use wiring::referenced_topics;
 
 use crate::connectors::PreparedConnector;
 use crate::hub::{Context, Hub, Phase};
-use crate::socket::{AppSocket, Losses};
+use crate::socket::AppSocket;
 use anyhow::Result;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use report::Reporter;
 use shutdown::Shutdown;
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tremor_common::time::nanotime;
 
 /// How often windows and batches check for timeouts. Tremor uses the same interval.
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum time between two reports of lost events to the worker. Each report causes a write to the cluster.
-const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The timeout for the final loss report to the worker. If it expires, the exit code and the log still show the losses.
-const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the loss counters are checked. Also the delay before polling the worker for requests after an error.
+/// The delay before polling the worker for requests after an error.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flows that are built and validated. No file or port is opened before [`Engine::run`].
@@ -44,11 +42,17 @@ impl Engine {
     pub(crate) async fn run(self, worker: Option<&AppSocket>, stop_timeout: Duration) -> Result<()> {
         let hub = &self.hub;
         let shutdown = Shutdown::new(&self.hub);
+        let reporter = Reporter::new(hub, worker);
         let connectors = self.connectors.into_iter().enumerate().map(|(index, connector)| {
             let context = Context::new(hub, index);
             let shutdown = &shutdown;
             async move {
-                if let Err(error) = (connector.run)(context).await {
+                let result = tokio::select! {
+                    biased;
+                    result = (connector.run)(context) => result,
+                    () = context.abandoned() => Ok(()),
+                };
+                if let Err(error) = result {
                     context.connector().abort();
                     shutdown.fail(error.context(format!("connector {}", context.connector().name())));
                 }
@@ -73,18 +77,14 @@ impl Engine {
             // Stopped before any source started, so there is nothing to drain.
             true = async { hub.wait_until(|| hub.is_ready() || hub.phase() >= Phase::Draining).await; !hub.is_ready() } => {}
             never = shutdown.poll_kill_deadline(worker) => match never {},
-            never = run_ticks(hub) => match never {},
+            never = run_ticks(hub, &shutdown) => match never {},
             never = hub.handle_failures() => match never {},
             never = serve_requests(hub, worker) => match never {},
-            never = report_losses(hub, worker) => match never {},
+            never = reporter.run() => match never {},
             _ = async { tokio::join!(connectors, lifecycle) } => {}
         }
         let result = shutdown.into_result();
-        if let Some(worker) = worker
-            && hub.losses() != Losses::default()
-        {
-            let _ = timeout(FINAL_REPORT_TIMEOUT, worker.report_losses(hub.losses())).await;
-        }
+        reporter.finish().await;
         result
     }
 }
@@ -120,28 +120,15 @@ async fn handle_signals(hub: &Hub, shutdown: &Shutdown<'_>, worker: Option<&AppS
     }
 }
 
-/// Periodically reports changed loss counters to the worker.
-async fn report_losses(hub: &Hub, worker: Option<&AppSocket>) -> Infallible {
-    let Some(worker) = worker else { return pending().await };
-    let mut reported = Losses::default();
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let losses = hub.losses();
-        if losses != reported {
-            if worker.report_losses(losses).await.is_ok() {
-                reported = losses;
-            }
-            sleep(LOSS_REPORT_INTERVAL).await;
-        }
-    }
-}
-
 /// Fires the timeouts of windows and batches every `TICK_INTERVAL`, except while the flow is closing.
-async fn run_ticks(hub: &Hub) -> Infallible {
+async fn run_ticks(hub: &Hub, shutdown: &Shutdown<'_>) -> Infallible {
     loop {
         sleep(TICK_INTERVAL).await;
         if hub.phase() != Phase::Closing {
             hub.tick(nanotime());
+        }
+        if let Some(error) = hub.fatal_error.take() {
+            shutdown.fail(error);
         }
     }
 }

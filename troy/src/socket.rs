@@ -3,8 +3,8 @@
 mod topics;
 
 pub(crate) use longshore_api::Consistency;
-pub(crate) use longshore_api::socket::Losses;
-pub(crate) use topics::{Assignment, Offset, RecordStream, is_invalid};
+pub(crate) use longshore_api::socket::{DeliveryReport, Losses};
+pub(crate) use topics::{Assignment, Offset, RecordStream, error_code, is_invalid};
 
 use crate::legacy::OUTCOME_UNKNOWN;
 use anyhow::{Context as _, Result, ensure};
@@ -17,6 +17,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
+use topics::TRANSFER_TIMEOUT;
 
 /// The timeout for one request to the worker, which itself responds within 40 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
@@ -89,8 +90,14 @@ impl AppSocket {
         Ok(self.execute(|| self.client.call(socket::READY, [])).await?)
     }
 
-    pub(crate) async fn report_losses(&self, losses: Losses) -> Result<()> {
-        Ok(self.execute(|| self.client.call(socket::LOSSES, []).body(&losses)).await?)
+    pub(crate) async fn report_delivery(&self, report: &DeliveryReport) -> Result<()> {
+        match self.execute(|| self.client.call(socket::DELIVERY, []).body(report)).await {
+            // Workers before 0.5 accept only the losses.
+            Err(SocketError(error)) if error.code() == Code::NotFound => {
+                Ok(self.execute(|| self.client.call(socket::LOSSES, []).body(&report.losses)).await?)
+            }
+            result => Ok(result?),
+        }
     }
 
     /// The time until SIGKILL, if the worker plans one.
@@ -116,7 +123,10 @@ impl AppSocket {
     /// Returns the entry, and its age in seconds if the worker served it from its cache.
     pub(crate) async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<Entry>, Option<u64>)> {
         check_key(key)?;
-        let response = match self.send(|| self.client.call(kv::GET, [key]).query(&ReadQuery { consistency })).await {
+        let response = match self
+            .send(|| self.client.call(kv::GET, [key]).timeout(TRANSFER_TIMEOUT).query(&ReadQuery { consistency }))
+            .await
+        {
             // An unknown task gets the same error code, so check the reason.
             Err(SocketError(error)) if error.reason() == Some(ProblemReason::KeyNotFound) => {
                 return Ok((None, parse_header(error.header(kv::STALE))));
@@ -132,7 +142,7 @@ impl AppSocket {
     pub(crate) async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
         check_key(key)?;
         let value = Bytes::from(value);
-        Ok(self.execute(|| self.client.call(kv::PUT, [key]).bytes(value.clone())).await?)
+        Ok(self.execute(|| self.client.call(kv::PUT, [key]).timeout(TRANSFER_TIMEOUT).bytes(value.clone())).await?)
     }
 
     /// Writes or deletes a key if it has not changed since `old` was read. Returns `false` if it has changed.
@@ -146,8 +156,14 @@ impl AppSocket {
         check_key(key)?;
         let result = match new.map(Bytes::from) {
             Some(value) => {
-                self.execute(|| with_write_condition(self.client.call(kv::PUT, [key]).bytes(value.clone()), old, id))
-                    .await
+                self.execute(|| {
+                    with_write_condition(
+                        self.client.call(kv::PUT, [key]).timeout(TRANSFER_TIMEOUT).bytes(value.clone()),
+                        old,
+                        id,
+                    )
+                })
+                .await
             }
             None if old.is_none() => return Ok(true),
             None => self.execute(|| with_write_condition(self.client.call(kv::DELETE, [key]), old, id)).await,
@@ -161,7 +177,7 @@ impl AppSocket {
 
     pub(crate) async fn list(&self, prefix: &str, after: &str, consistency: Consistency) -> Result<KeyList> {
         let query = KeysQuery { prefix: prefix.to_owned(), after: Some(after.to_owned()), limit: None, consistency };
-        Ok(self.fetch(|| self.client.call(kv::LIST, []).query(&query)).await?)
+        Ok(self.fetch(|| self.client.call(kv::LIST, []).timeout(TRANSFER_TIMEOUT).query(&query)).await?)
     }
 
     /// Sends a request, and decodes its JSON response.

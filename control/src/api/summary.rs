@@ -35,7 +35,7 @@ fn truncate(summary: &mut Summary, limit: usize) {
     let unhealthy_count = |value: &String| -> u64 {
         let by_state = summary.states.get(value).into_iter();
         let unhealthy = by_state.flat_map(|states| UNHEALTHY_STATES.iter().filter_map(|state| states.get(*state)));
-        unhealthy.chain(summary.problems.get(value)).sum()
+        unhealthy.chain(summary.problems.get(value)).chain(summary.blocked.get(value)).sum()
     };
     let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
     values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
@@ -43,6 +43,7 @@ fn truncate(summary: &mut Summary, limit: usize) {
     summary.counts = values.into_iter().take(limit).collect();
     summary.states.retain(|value, _| summary.counts.contains_key(value));
     summary.problems.retain(|value, _| summary.counts.contains_key(value));
+    summary.blocked.retain(|value, _| summary.counts.contains_key(value));
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `/v1/tasks`: lists, describes, restarts and stops tasks.
 
 use super::site::Site;
-use super::{Api, Context, Routes, changes, summary};
+use super::{Api, Context, Routes, changes, delivery, summary};
 use crate::clock::now_ms;
 use longshore_api::tasks::{
     self, ChangePhase, TaskChange, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskRun, TaskSchedule,
@@ -26,10 +26,21 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
     let site: Site = input.extension();
-    let TaskQuery { instance, node, selector, state: states, unhealthy, outdated, health, limit, after, consistency } =
-        input.query;
+    let TaskQuery {
+        instance,
+        node,
+        selector,
+        state: states,
+        unhealthy,
+        outdated,
+        blocked,
+        health,
+        limit,
+        after,
+        consistency,
+    } = input.query;
     let state = site.view(api.read(consistency).await?);
-    let filter = StatusFilter { selector, states, unhealthy, outdated, health };
+    let filter = StatusFilter { selector, states, unhealthy, outdated, blocked, health };
     let tasks = filter_by_status(&api, &state, filter_by_instance_and_node(&state, instance, node)?, filter)?;
     paginate(
         sorted(&state, tasks),
@@ -49,6 +60,7 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
         state: state_filter,
         unhealthy,
         outdated,
+        blocked,
         health,
         by,
         states,
@@ -56,7 +68,7 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
         consistency,
     } = input.query;
     let state = site.view(api.read(consistency).await?);
-    let filter = StatusFilter { selector, states: state_filter, unhealthy, outdated, health };
+    let filter = StatusFilter { selector, states: state_filter, unhealthy, outdated, blocked, health };
     let tasks: Vec<&Task> =
         filter_by_status(&api, &state, filter_by_instance_and_node(&state, instance, node)?, filter)?.collect();
     let state_name = |task: &Task| api_task_state(effective_state(&api, &state, task)).to_string();
@@ -69,6 +81,9 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
     };
     let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), states.then(|| state_name(task)))));
     if states {
+        for task in tasks.iter().filter(|task| is_blocked(&api, &state, task)) {
+            *counted.blocked.entry(group_key(task)).or_default() += 1;
+        }
         for task in tasks.into_iter().filter(|task| changes::is_left_behind(&state, task)) {
             *counted.problems.entry(group_key(task)).or_default() += 1;
         }
@@ -92,11 +107,12 @@ struct StatusFilter {
     selector: Option<String>,
     /// Comma-separated task states.
     states: Option<String>,
-    /// Selects only tasks that fail their health check, on which a change has failed, or that are stuck with an old
-    /// secret value.
+    /// Selects only tasks that fail their health check or are blocked, on which a change has failed, or that are stuck
+    /// with an old secret value.
     unhealthy: bool,
     /// Selects only tasks that have not ended and lack their desired specification or the newest value of a secret.
     outdated: bool,
+    blocked: bool,
     health: Option<TaskHealth>,
 }
 
@@ -105,7 +121,7 @@ fn filter_by_status<'a>(
     api: &Context,
     state: &State,
     tasks: impl Iterator<Item = &'a Task>,
-    StatusFilter { selector, states, unhealthy, outdated, health: wanted_health }: StatusFilter,
+    StatusFilter { selector, states, unhealthy, outdated, blocked, health: wanted_health }: StatusFilter,
 ) -> Result<impl Iterator<Item = &'a Task>, Problem> {
     let selector = selector.map(|text| super::read::parse_selector(&text, state)).transpose()?;
     if wanted_health == Some(TaskHealth::Other) {
@@ -126,7 +142,11 @@ fn filter_by_status<'a>(
         selector.as_ref().is_none_or(matches)
             && states.as_ref().is_none_or(|states| states.contains(&api_task_state(effective_state(api, state, task))))
             && wanted_health.is_none_or(has_health)
-            && (!unhealthy || has_health(TaskHealth::Unhealthy) || changes::is_left_behind(state, task))
+            && (!blocked || is_blocked(api, state, task))
+            && (!unhealthy
+                || has_health(TaskHealth::Unhealthy)
+                || is_blocked(api, state, task)
+                || changes::is_left_behind(state, task))
             && (!outdated || !changes::is_up_to_date(state, task))
     }))
 }
@@ -135,6 +155,11 @@ fn filter_by_status<'a>(
 fn effective_state(api: &Context, state: &State, task: &Task) -> TaskState {
     let node_state = state.node(task.node).and_then(|node| api.node_state(state, node));
     state.task_view(task, node_state, now_ms()).state
+}
+
+fn is_blocked(api: &Context, state: &State, task: &Task) -> bool {
+    let node_state = || state.node(task.node).and_then(|node| api.node_state(state, node));
+    task.has_delivery_data() && state.blockage(task, node_state(), now_ms()).is_some()
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {
@@ -186,6 +211,9 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
     let status = task.current_status();
     let view = state.task_view(task, node_state, now_ms());
     let outdated = state.outdated_secrets(task);
+    let blockage = state.blockage(task, node_state, now_ms());
+    let backlog = state.backlog(task, node_state, now_ms());
+    let losses = task.losses();
     tasks::Task {
         task: task.id.to_string(),
         instance: task.instance.clone(),
@@ -201,6 +229,13 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         message: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
         health: health(task, view.state),
         health_reason: status.and_then(|status| status.health.as_ref()?.reason.as_ref()).map(ToString::to_string),
+        blocked: blockage.map(|blockage| delivery::describe_blockage(state, task, blockage)),
+        backlog_bytes: (backlog.bytes > 0).then_some(backlog.bytes),
+        lag: (backlog.lag > 0).then_some(backlog.lag),
+        dropped: losses.counts.dropped,
+        invalid: losses.counts.invalid,
+        last_dropped: losses.last_dropped_ms,
+        drop_cause: losses.cause.map(|cause| cause.to_string()),
         schedule: describe_schedule(state, task),
         version: task.running_version(),
         wanted_version: Some(task.version),

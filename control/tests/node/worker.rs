@@ -195,6 +195,7 @@ impl TestWorker {
                     update: 0,
                     partitions: vec![],
                     deployment: None,
+                    delivery: None,
                 });
             }
             WorkerCommand::Deploy(_) => panic!("a worker of release 0.1.0 must not get a deployment"),

@@ -8,7 +8,8 @@ import { useLive } from "../live.js";
 import { Heading, Panel, definitionList, detail, relativeTime, renderLive, renderMessage, table } from "../parts.js";
 import { link, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
-import { Bar, Legend, State, total } from "../states.js";
+import { Bar, Legend, State, total, withBlockedState } from "../states.js";
+import { Delivery } from "./delivery.js";
 import { RollBack, Upgrade, getInstance, postToInstance } from "./plans.js";
 import { FailedChanges, MissingProtections, OutdatedSecrets, RolloutProgress, currentRollouts } from "./rollout.js";
 import { TasksAndLogs } from "./tasks.js";
@@ -27,7 +28,7 @@ const POLL_INTERVAL_MS = 1000;
 async function loadInstance(name, where) {
   const [instance, versions] = await Promise.all([
     getInstance(name),
-    get("summary/tasks", { instance: name, where, by: "version", states: true }),
+    get("summary/tasks", { instance: name, where, by: "version", states: true }).then(withBlockedState),
   ]);
   return { instance, versions };
 }
@@ -50,6 +51,7 @@ export function InstanceView({ name, query }) {
         <div>
           ${currentRollouts(instance).map((rollout) => html`<${RolloutProgress} name=${name} rollout=${rollout} />`)}
           ${instance.wanted !== "stopped" && html`<${FailedChanges} instance=${instance} /><${OutdatedSecrets} secrets=${instance.outdated_secrets} />`}
+          ${instance.delivery && html`<${Delivery} delivery=${instance.delivery} />`}
           <${TasksAndLogs} instance=${name} query=${query} defaultTask=${failedTask(instance)} />
         </div>
         <div>

@@ -7,7 +7,8 @@ import { useLive } from "../live.js";
 import { Heading, PAGE_SIZE, Pager, Panel, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link } from "../route.js";
 import { SelectorBox } from "../selector.js";
-import { Bar, Legend, State, total } from "../states.js";
+import { Bar, Legend, State, total, withBlockedState } from "../states.js";
+import { describeBacklog, hasRecentLoss } from "./delivery.js";
 import { currentRollouts } from "./rollout.js";
 
 /** @import { Instance, Summary } from "api" */
@@ -15,7 +16,7 @@ import { currentRollouts } from "./rollout.js";
 /** @param {import("../app.js").ViewProps} props */
 export function Instances({ query: { where, after } }) {
   const live = useLive(
-    () => Promise.all([getPage("instances", { after, limit: PAGE_SIZE, brief: true }), get("summary/tasks", { where, by: "instance", states: true })]),
+    () => Promise.all([getPage("instances", { after, limit: PAGE_SIZE, brief: true }), get("summary/tasks", { where, by: "instance", states: true }).then(withBlockedState)]),
     [where, after],
   );
   return html`
@@ -45,11 +46,14 @@ function version(instance) {
 export function instanceTable(instances, tasks, { where, brief }) {
   const states = new Map(Object.entries(tasks.states ?? {}));
   const empty = html`Nothing is running. Deploy an app, then: <code>longshore flow start APP</code>`;
-  const counts = (/** @type {Instance} */ { instance, wanted, pending, failed_changes: failed }) => {
+  const counts = (/** @type {Instance} */ { instance, wanted, pending, failed_changes: failed, delivery }) => {
     const taskCounts = states.get(instance) ?? {};
+    const backlog = describeBacklog(delivery ?? {});
     return html`
       ${total(taskCounts) ? html`<${Bar} counts=${taskCounts} /><${Legend} counts=${taskCounts} />` : html`<span class="muted">${wanted === "stopped" ? "stopped" : "none"}</span>`}
       ${failed && wanted !== "stopped" && html`<div><${State} tone="bad">change failed on ${formatCount(failed.count, "task")}<//></div>`}
+      ${delivery?.dropped ? html`<div><${State} tone=${hasRecentLoss(delivery) ? "bad" : "idle"}>${formatCount(delivery.dropped, "event")} dropped<//></div>` : null}
+      ${backlog && detail(`backlog ${backlog}`)}
       ${pending > 0 && html`<div><${State} tone="warn">${formatCount(pending, "task")} without a worker<//></div>`}`;
   };
   return table(instances, { key: (row) => row.instance, empty }, [

@@ -7,7 +7,7 @@ import { useLive } from "../live.js";
 import { Heading, Note, Panel, Select, renderLive } from "../parts.js";
 import { link, setQuery } from "../route.js";
 import { SelectorBox, allOf, hasLabel } from "../selector.js";
-import { Bar, Legend, problemCount, total } from "../states.js";
+import { Bar, Legend, problemCount, total, withBlockedState } from "../states.js";
 import { memberState } from "./control.js";
 import { RecentEvents } from "./events.js";
 import { instanceTable } from "./instances.js";
@@ -23,7 +23,7 @@ import { Problems } from "./problems.js";
  * @property {Page<Node>} offline The first few disconnected workers.
  * @property {Summary} tasks Grouped by instance, with states.
  * @property {Summary} unhealthy Tasks that fail their health check, grouped by instance.
- * @property {Task[]} stuck A sample of failed and pending tasks, whose reasons serve as examples.
+ * @property {Task[]} stuck A sample of failed, pending and blocked tasks, whose reasons serve as examples.
  * @property {Page<Instance>} instances
  * @property {Admission[]} admissions
  */
@@ -41,16 +41,17 @@ const DEFAULT_GROUP_LABELS = ["site", "dc", "datacenter", "region", "zone", "loc
  * @returns {Promise<Fleet>}
  */
 async function loadFleet(where) {
-  const [workers, offline, tasks, unhealthy, stuck, instances, admissions] = await Promise.all([
+  const [workers, offline, tasks, unhealthy, stuck, blocked, instances, admissions] = await Promise.all([
     get("summary/nodes", { where: allOf(where, "role=worker") }),
     getPage("nodes", { where: allOf(where, "role=worker && state=not_connected"), limit: MAX_LISTED_WORKERS }),
-    get("summary/tasks", { where, by: "instance", states: true }),
+    get("summary/tasks", { where, by: "instance", states: true }).then(withBlockedState),
     get("summary/tasks", { where, by: "instance", health: "unhealthy" }),
     get("tasks", { where, state: "failed,pending", limit: MAX_SAMPLE_TASKS }),
+    get("tasks", { where, blocked: true, limit: MAX_SAMPLE_TASKS }),
     getPage("instances", { brief: true, limit: MAX_CHECKED_INSTANCES }),
     isSiteLimited() ? [] : get("admissions"),
   ]);
-  return { workers, offline, tasks, unhealthy, stuck, instances, admissions };
+  return { workers, offline, tasks, unhealthy, stuck: [...stuck, ...blocked], instances, admissions };
 }
 
 /** @param {import("../app.js").ViewProps} props */

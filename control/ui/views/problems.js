@@ -7,6 +7,7 @@ import { link } from "../route.js";
 import { allOf } from "../selector.js";
 import { State, toneOf } from "../states.js";
 import { memberState } from "./control.js";
+import { describeLastDrop, hasRecentLoss } from "./delivery.js";
 import { currentRollouts, describeFailedChange, describeOutdatedSecret, rolloutSubject, withdrawalAdvice } from "./rollout.js";
 
 /** @import { ClusterStatus, Instance } from "api" */
@@ -15,7 +16,7 @@ import { currentRollouts, describeFailedChange, describeOutdatedSecret, rolloutS
 
 const MAX_LISTED_PROBLEMS = 12;
 /** @type {Record<string, string>} */
-const TASK_PROBLEM_LABELS = { failed: "failed", lost: "lost", unknown: "out of contact", pending: "waiting to start or restart" };
+const TASK_PROBLEM_LABELS = { blocked: "blocked", failed: "failed", lost: "lost", unknown: "out of contact", pending: "waiting to start or restart" };
 
 /**
  * @param {ClusterStatus} cluster
@@ -102,6 +103,10 @@ function* instanceProblems({ instances, tasks, unhealthy, stuck }, where) {
     const { instance, pending, reason, wanted } = item;
     if (wanted === "stopped") continue;
     yield* changeProblems(item);
+    if (item.delivery && hasRecentLoss(item.delivery)) {
+      const text = `${instance}: ${formatCount(item.delivery.dropped, "event")} dropped`;
+      yield { tone: "bad", text, href: link("instances", instance), reason: describeLastDrop(item.delivery) };
+    }
     if (pending) yield { tone: "warn", text: `${instance}: ${formatCount(pending, "task")} without a worker`, href: link("instances", instance), reason };
   }
   for (const [instance, tasks] of Object.entries(unhealthy.counts)) {
@@ -111,8 +116,8 @@ function* instanceProblems({ instances, tasks, unhealthy, stuck }, where) {
   for (const [instance, counts] of Object.entries(tasks.states ?? {})) {
     for (const [state, text] of Object.entries(TASK_PROBLEM_LABELS).filter(([state]) => counts[state])) {
       const href = link("instances", instance, { where, state });
-      const example = stuck.find((task) => task.instance === instance && task.state === state && task.reason);
-      const reason = example && `On ${example.node_name ?? example.node}: ${example.reason}`;
+      const example = stuck.find((task) => task.instance === instance && (task.blocked ? "blocked" : task.state) === state && task.reason);
+      const reason = example && `On ${example.node_name ?? example.node}: ${example.blocked?.cause ?? example.reason}`;
       yield { tone: toneOf(state), text: `${instance}: ${formatCount(counts[state], "task")} ${text}`, href, reason };
     }
   }

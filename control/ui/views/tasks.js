@@ -10,15 +10,16 @@ import { Heading, PAGE_SIZE, Pager, Panel, Select, detail, relativeTime, renderL
 import { link, setQuery, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, State, isOffline } from "../states.js";
+import { describeBacklog } from "./delivery.js";
 import { Logs } from "./logs.js";
 
 /** @import { Task, TaskChange } from "api" */
 /** @import { Route } from "../route.js" */
 /** @typedef {{instance?: string, node?: string, query: Route["query"]}} Scope */
 
-const STATES = ["running", "unhealthy", "outdated", "needs_attention", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
+const STATES = ["running", "blocked", "unhealthy", "outdated", "needs_attention", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
 /** The entries of `STATES` that are separate filters in the API. */
-const FILTERS = new Map([["unhealthy", { health: "unhealthy" }], ["outdated", { outdated: true }], ["needs_attention", { unhealthy: true }]]);
+const FILTERS = new Map([["blocked", { blocked: true }], ["unhealthy", { health: "unhealthy" }], ["outdated", { outdated: true }], ["needs_attention", { unhealthy: true }]]);
 /** Few enough that the logs below the list stay in view. */
 const PAGE_SIZE_WITH_LOGS = 10;
 
@@ -112,11 +113,13 @@ const reasonRepeatsChange = ({ state, change, outdated_secrets: secrets }) =>
 
 /** @param {Task} task */
 function statusCell(task) {
-  const { state, health, health_reason: healthReason, message, schedule, data_note: note } = task;
+  const { blocked, health, health_reason: healthReason, message, schedule, data_note: note } = task;
+  const state = blocked ? "blocked" : task.state;
+  const backlog = describeBacklog(task);
   const reason = reasonRepeatsChange(task) ? null : task.reason;
   const isUnhealthy = health === "unhealthy";
   const text = isUnhealthy || health === "healthy" ? `${state}, ${health}` : state;
-  const details = [reason ?? (isUnhealthy ? healthReason : message), note, schedule?.next_run ? `next run ${formatDateTime(schedule.next_run)}` : null];
+  const details = [reason ?? (isUnhealthy ? healthReason : message), backlog && `backlog ${backlog}`, note, schedule?.next_run ? `next run ${formatDateTime(schedule.next_run)}` : null];
   return html`<${State} state=${state} tone=${isUnhealthy ? "bad" : undefined}>${text}<//>${details.map(detail)}`;
 }
 
@@ -138,7 +141,7 @@ function tasksPanel(live, { instance, node, query }, selectedTask) {
           !instance && ["Instance", (task) => html`<a href=${link("instances", task.instance)}>${task.instance}</a>`],
           !node && ["Worker", (task) => html`<a href=${link("nodes", task.node)}>${task.node_name ?? task.node}</a>`],
           ["State", (task) => html`${statusCell(task)}${changeStatus(task)}`],
-          ["Since", (task) => relativeTime(task.since), "wide"],
+          ["Since", (task) => relativeTime(task.blocked?.since ?? task.since), "wide"],
           ["Version", versionCell, "number wide"],
           ["Restarts", (task) => task.restarts, "number wide"],
           [hasScope("operate") ? "Actions" : "Output", (task) => html`

@@ -3,6 +3,7 @@
 pub(crate) mod apps;
 pub(crate) mod assign;
 pub(crate) mod data;
+pub(crate) mod delivery;
 pub(crate) mod deployments;
 pub(crate) mod exclusive;
 pub(crate) mod instances;

@@ -40,7 +40,7 @@ pub use auth::Auth;
 pub use auth::admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, TicketKey};
 pub use auth::credentials::{Credential, Holder, MAX_CREDENTIALS, MAX_VALID_SECRETS, wrong_holder_message};
 pub use auth::tokens::{JoinGrant, MAX_TOKENS, Scope, Token};
-pub use command::{Command, Proposal};
+pub use command::{Command, Proposal, SpacePriority};
 pub use deadlines::Deadlines;
 pub use dedup::DEFAULT_DEDUP_CAPACITY;
 pub use event::{CLUSTER_ACTOR, Category, NewEvent, format_time, list_names};
@@ -48,6 +48,7 @@ pub use events::read::{EVENT_KINDS, Event, check_kind, kind_matches};
 pub use events::writes::DataWrite;
 pub use flows::Flows;
 pub use flows::assign::{Assignment, Move};
+pub use flows::delivery::LossHistory;
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{
     Batch, Canary, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults, RolloutGates,

@@ -263,6 +263,7 @@ mod tests {
             update: 0,
             partitions: vec![],
             deployment: None,
+            delivery: None,
         };
         Report {
             state: NodeState::Ready,

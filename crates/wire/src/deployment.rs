@@ -131,6 +131,9 @@ pub struct Change {
     /// The cause of [`Phase::PrepareFailed`] or [`Phase::RolledBack`], or the current step of [`Phase::Preparing`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<StatusMessage>,
+    /// In [`Phase::RolledBack`]: the exit code of the run that failed, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_code: Option<i32>,
 }
 
 /// A step on the way from a deployment to a process that runs it.

@@ -23,6 +23,11 @@ pub fn is_no_worker_reason(reason: &str) -> bool {
     reason.contains(NO_WORKER)
 }
 
+/// Whether a task's status message is a released worker's description of an exit, such as `ended with code 7`.
+pub fn starts_with_ended(message: &str) -> bool {
+    message.starts_with("ended ")
+}
+
 /// A worker's response to a request for a service that it does not implement.
 pub fn unknown_service(service: &str) -> Failure {
     Failure::new(Code::NotFound, format!("{UNKNOWN_SERVICE} '{service}'; it may run an older release"))

@@ -3,6 +3,7 @@
 use crate::app::{is_installed, is_template};
 use crate::codec::deserialize_known_variant;
 use crate::data::{DataSpec, is_default};
+use crate::delivery::DeliveryStatus;
 use crate::deployment::DeploymentStatus;
 use crate::health::HealthStatus;
 use crate::schedule::ScheduleStatus;
@@ -396,4 +397,7 @@ pub struct TaskStatus {
     /// Set if the task's latest command was a [`Deployment`](crate::deployment::Deployment).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deployment: Option<Box<DeploymentStatus>>,
+    /// Set if the task is blocked, has a backlog, or has lost events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delivery: Option<Box<DeliveryStatus>>,
 }

@@ -188,6 +188,7 @@ fn worker_message_fields_are_documented() {
         update: 0,
         partitions: vec![1],
         deployment: Some(Box::default()),
+        delivery: Some(Box::default()),
     };
     assert_fields_documented("### TaskStatus", &status);
     let request = KvRequest::delete("");
@@ -215,6 +216,7 @@ fn worker_message_fields_are_documented() {
         files: [(String::new(), String::new())].into(),
         user: Some(String::new()),
         watch_digest: Some(Digest([0; 32])),
+        syntax_level: 9,
     };
     let spec = TaskSpec {
         settings,
@@ -258,7 +260,13 @@ fn worker_message_fields_are_documented() {
 #[test]
 fn deployment_status_fields_are_documented() {
     let reason = Some(String::new().into());
-    let change = Change { phase: Phase::Due, download: Some(Download::default()), opens_ms: Some(1), reason };
+    let change = Change {
+        phase: Phase::Due,
+        download: Some(Download::default()),
+        opens_ms: Some(1),
+        reason,
+        exit_code: Some(1),
+    };
     assert_fields_documented("### Change", &change);
     let status = DeploymentStatus {
         version: 1,
@@ -273,6 +281,15 @@ fn deployment_status_fields_are_documented() {
     for phase in first_column("### Change", "phase") {
         assert!(serde_json::from_value::<Phase>(phase.as_str().into()).is_ok(), "{phase}");
     }
+}
+
+#[test]
+fn delivery_status_fields_are_documented() {
+    let fields = serde_json::json!({
+        "blocked": {"cause": "", "since_ms": 1}, "backlog": {"lag": 1}, "losses": {"dropped": 1, "invalid": 0}, "drop_cause": ""
+    });
+    let status: longshore_wire::delivery::DeliveryStatus = serde_json::from_value(fields).unwrap();
+    assert_fields_documented("### DeliveryStatus", &status);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! A rollout of a specification and one of secrets can run at the same time, so the rollout is identified by its id.
 
 use super::progress::{self, describe_failure, describe_spec, is_of_secrets};
-use super::{display_text, wait, warn, warnings};
+use super::{delivery, display_text, wait, warn, warnings};
 use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Client;
@@ -51,6 +51,7 @@ pub(in crate::commands) async fn follow(
         return Err(CliError::new(Exit::Failed, describe_automatic_rollback(instance, &rollout, &failed)).into());
     }
     warn(warnings::describe_excused(instance, &rollout).as_deref());
+    warn(delivery::rollout_warning(instance).as_deref());
     Ok(report_result(instance, &rollout)?)
 }
 

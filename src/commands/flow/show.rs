@@ -1,7 +1,7 @@
 //! The output of `longshore flow list` and `flow show`.
 
 use super::progress::{self, is_of_secrets};
-use super::{describe_pending, display_text, lease_length, options, schedule, specifications, warnings};
+use super::{delivery, describe_pending, display_text, lease_length, options, schedule, specifications, warnings};
 use crate::commands::{Remote, task};
 use crate::output::{self, Table, cell, format_count};
 use longshore_api::instances::{Instance, RolloutKind, RolloutState};
@@ -53,7 +53,7 @@ fn format_version(instance: &Instance) -> String {
     format!("{version} ({state})")
 }
 
-/// Summarizes what `flow show` explains: failed changes, secrets that are not rolled out, and older workers.
+/// Summarizes what `flow show` explains: failed changes, secrets that are not rolled out, older workers, and delivery.
 fn notes(instance: &Instance) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(failed) = &instance.failed_changes {
@@ -76,6 +76,7 @@ fn notes(instance: &Instance) -> Vec<String> {
     if let Some(unprotected) = &instance.unprotected {
         notes.push(format_count(unprotected.count, "unprotected worker"));
     }
+    notes.extend(delivery::notes(instance));
     notes
 }
 
@@ -99,6 +100,7 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     rows.extend(instance.owner.as_ref().map(|owner| ("owner", display_text(owner))));
     rows.extend(instance.window.as_ref().map(|window| ("window", options::describe_window(window))));
     rows.extend(instance.rollout_options.as_ref().map(|stored| ("options", options::describe_stored(stored))));
+    rows.extend(delivery::rows(instance));
     rows.extend(rollout_rows(instance));
     rows.extend(warnings::describe_failed_changes(instance).into_iter().map(|text| ("failed", text)));
     rows.extend(warnings::describe_outdated_secrets(instance).into_iter().map(|text| ("outdated", text)));

@@ -1,6 +1,6 @@
 //! Polls an instance until its tasks have reached the desired state.
 
-use super::{display_text, progress};
+use super::{describe_pending, display_text, progress};
 use crate::commands::task;
 use crate::error::{CliError, Exit};
 use crate::legacy::has_no_eligible_worker;
@@ -18,6 +18,9 @@ const POLL_INTERVAL_PER_TASK: Duration = Duration::from_micros(300);
 /// A task that is not ready after this many restarts counts as failed, although its worker keeps restarting it.
 const FAILURE_RESTART_THRESHOLD: u32 = 3;
 
+/// The lack of a worker is printed once it has lasted this long. A worker that is just connecting takes less.
+const PENDING_NOTE_DELAY: Duration = Duration::from_secs(1);
+
 /// What a command waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
@@ -25,6 +28,27 @@ enum Scope {
     AllWorkers,
     /// The tasks on connected workers. A download that advances extends the deadline.
     ConnectedWorkers,
+}
+
+/// Keeps the user informed of work that has no eligible worker, so that the last reason printed is the current one.
+struct PendingNotes {
+    started: Instant,
+    printed: Option<String>,
+}
+
+impl PendingNotes {
+    /// Returns the line to print for the instance's current state, if it has changed.
+    fn update(&mut self, instance: &Instance) -> Option<String> {
+        let current = if has_no_eligible_worker(instance) { describe_pending(instance) } else { None };
+        if current == self.printed || self.started.elapsed() < PENDING_NOTE_DELAY {
+            return None;
+        }
+        self.printed = current;
+        Some(match &self.printed {
+            Some(pending) => format!("pending: {pending}"),
+            None => "no longer pending: a worker is available".to_owned(),
+        })
+    }
 }
 
 /// Fetches the instance again after one polling interval. Retries temporary errors, such as during a leader election.
@@ -86,6 +110,7 @@ async fn poll_until_settled(
     // The caller's copy may be stale: it may have waited for other instances since reading this one.
     let mut is_fresh = false;
     let mut last_downloads = None;
+    let mut pending_notes = PendingNotes { started: Instant::now(), printed: None };
     let find_blocker = if scope == Scope::AllWorkers { first_blocker } else { first_blocker_on_connected_workers };
     while let Some(blocker) = find_blocker(&instance) {
         // Only a download that has reported bytes is shown, since most finish at once.
@@ -109,6 +134,12 @@ async fn poll_until_settled(
         }
         instance = if is_fresh { poll(client, &instance).await? } else { refresh(client, &instance).await? };
         is_fresh = true;
+        if scope == Scope::AllWorkers
+            && desired == InstanceState::Running
+            && let Some(note) = pending_notes.update(&instance)
+        {
+            output::message(&note);
+        }
         if instance.wanted != desired {
             let message = format!(
                 "another command has changed {name}: its desired state is now {}",
@@ -183,7 +214,7 @@ pub(super) fn describe_task(task: &Task) -> String {
         "task {} on '{}' is {}{reason}",
         display_text(&task.task),
         display_text(&task.node_name),
-        display_text(&task.state)
+        task::state_name(task)
     )
 }
 

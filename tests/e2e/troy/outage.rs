@@ -6,7 +6,7 @@ use super::helpers::{
 };
 use crate::harness::apps::{wait_key, wait_logs};
 use crate::harness::loop_disk::LoopDisk;
-use crate::harness::process::{TaskReaper, stderr, wait_for};
+use crate::harness::process::{Cli, TaskReaper, stderr, wait_for};
 use crate::harness::scale::scaled;
 use crate::harness::single::SingleNode;
 use crate::harness::workers::{wait_responsive, worker};
@@ -148,6 +148,10 @@ fn lost_events_are_reported_and_fail_an_upgrade_and_kv_writes_are_retried() {
     let beat =
         r#"define connector beat from metronome with config = {"interval": 50000000} end; create connector beat;"#;
 
+    // This flow counts as blocked only after 10 s, so it starts first and is checked later.
+    deploy(&cli, "blocked", &[beat, &topic_connector("later"), &pipeline_between("beat", PASS_THROUGH, "later")], "");
+    cli.text(&["flow", "start", "blocked"]);
+
     // The CSV codec accepts only lists, so the sink drops every event.
     let sinks = r#"define connector sink from stdio with codec = "csv" end; create connector sink;
                    define connector exit from exit; create connector exit;"#;
@@ -170,6 +174,8 @@ fn lost_events_are_reported_and_fail_an_upgrade_and_kv_writes_are_retried() {
     let upgrade = cli.run(&["flow", "upgrade", "stuck"]);
     assert!(upgrade.status.code() == Some(1) && stderr(&upgrade).contains("did not drain"), "{}", stderr(&upgrade));
 
+    assert_blocked_until_topic_exists(&cli);
+
     let keys = "define connector keys from cluster_kv; create connector keys;";
     let address = SocketAddr::new(single.subnet.host(70), 8080);
     let put = pipeline_between("source", &script(r#"let $kv = {"put": "k"}; event"#), "keys");
@@ -187,4 +193,13 @@ fn lost_events_are_reported_and_fail_an_upgrade_and_kv_writes_are_retried() {
     });
     single.control.start(&[]);
     wait_key(&cli, "apps/keys/keys/keys/k", "7");
+}
+
+/// Checks that the instance `blocked` names its missing topic as the cause, and recovers when the topic is created.
+fn assert_blocked_until_topic_exists(cli: &Cli) {
+    let task = &wait_tasks(cli, "blocked", |tasks| tasks.iter().any(|task| task["blocked"].is_object()))[0];
+    assert!(task["state"] == "running" && task["blocked"]["cause"].to_string().contains("topic 'later'"), "{task}");
+    cli.text(&["topic", "create", "later"]);
+    wait_tasks(cli, "blocked", |tasks| tasks[0]["blocked"].is_null());
+    cli.text(&["flow", "stop", "blocked"]);
 }

@@ -1,25 +1,26 @@
-//! The state that one run of a task shares with the supervisor through the app socket: readiness, partitions, event
-//! losses and the kill deadline. Also attaches the fence to the run's writes.
+//! The state that one run of a task shares with the supervisor through the app socket: readiness, partitions, delivery
+//! reports and the kill deadline. Also attaches the fence to the run's writes.
 
 use super::AppState;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use longshore_api::socket::{self, KillDeadline, Losses, PARTITION, PartitionsEvent};
+use longshore_api::socket::{self, DeliveryReport, KillDeadline, Losses, PARTITION, PartitionsEvent};
 use longshore_api::{Events, Raw};
 use longshore_http::follow::StreamBuilder;
 use longshore_http::{Input, Problem, Reply, Routes};
+use longshore_util::token_bucket::{Limit, TokenBucket};
 use longshore_wire::worker::Fence;
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, StatusMessage, shorten};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// A task's reports of lost events wake the supervisor at most this often, because each change causes a write to disk
-/// and to the cluster.
-const MIN_LOSS_WAKEUP_INTERVAL: Duration = Duration::from_secs(5);
+/// Limits how often a task's delivery reports wake the supervisor, because a change causes a write to disk and to the
+/// cluster. A report above the limit takes effect at the next wakeup.
+const DELIVERY_WAKEUP_LIMIT: Limit = Limit { tokens_per_second: 0.4, burst: 5.0 };
 
 tokio::task_local! {
     /// The fence of the request being handled. It is task-local because the KV routes are shared with the HTTP API, and
@@ -46,9 +47,9 @@ pub(crate) struct RunState {
     pub(super) partitions: watch::Sender<Partitions>,
     /// The partitions that the task has released, and that the supervisor has not collected yet.
     released: Mutex<BTreeSet<u32>>,
-    /// The task's latest counts of dropped and invalid events, and when the supervisor was last woken for such a
-    /// report.
-    losses: Mutex<Option<(Losses, Instant)>>,
+    /// The task's latest report of its losses, its backlog and being blocked.
+    delivery: Mutex<Option<DeliveryReport>>,
+    delivery_wakeups: Mutex<TokenBucket>,
     /// When the task will receive SIGKILL, if it has a stop deadline or a lease.
     kill_at: Mutex<Option<Instant>>,
     supervisor_wakeup: Arc<Notify>,
@@ -62,7 +63,8 @@ impl RunState {
             partitions: watch::Sender::new(partitions),
             released: Mutex::default(),
             kill_at: Mutex::default(),
-            losses: Mutex::default(),
+            delivery: Mutex::default(),
+            delivery_wakeups: Mutex::default(),
             supervisor_wakeup,
         }
     }
@@ -76,9 +78,18 @@ impl RunState {
         self.revision.store(revision, Ordering::Relaxed);
     }
 
-    /// Returns the counts of dropped and invalid events that the task last reported.
-    pub(crate) fn losses(&self) -> Option<Losses> {
-        self.losses.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(losses, _)| *losses)
+    /// Returns what the task last reported about its losses, its backlog and being blocked.
+    pub(crate) fn delivery(&self) -> Option<DeliveryReport> {
+        self.delivery.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Changes the task's delivery report, and wakes the supervisor within the rate limit.
+    fn update_delivery(&self, change: impl FnOnce(&mut DeliveryReport)) {
+        change(self.delivery.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default());
+        let mut wakeups = self.delivery_wakeups.lock().unwrap_or_else(PoisonError::into_inner);
+        if wakeups.try_take(DELIVERY_WAKEUP_LIMIT, Instant::now()) {
+            self.supervisor_wakeup.notify_one();
+        }
     }
 
     /// Sets the time that remains until the task receives SIGKILL.
@@ -133,6 +144,7 @@ pub(super) fn routes(routes: Routes<AppState>) -> Routes<AppState> {
         .add(socket::READY, mark_ready)
         .add(socket::DEADLINE, get_deadline)
         .add(socket::LOSSES, report_losses)
+        .add(socket::DELIVERY, report_delivery)
         .add(socket::PARTITIONS, watch_partitions)
         .add(socket::RELEASE, release_partition)
 }
@@ -161,12 +173,21 @@ async fn get_deadline(State(app): State<AppState>, _: Input<0>) -> Result<KillDe
 
 /// Handles a task's report of dropped and invalid events.
 async fn report_losses(State(app): State<AppState>, input: Input<0, (), Losses>) -> Result<Reply<Raw>, Problem> {
-    let mut losses = app.run.losses.lock().unwrap_or_else(PoisonError::into_inner);
-    let recent_wakeup = losses.as_ref().map(|(_, at)| *at).filter(|at| at.elapsed() < MIN_LOSS_WAKEUP_INTERVAL);
-    *losses = Some((input.body, recent_wakeup.unwrap_or_else(Instant::now)));
-    if recent_wakeup.is_none() {
-        app.run.supervisor_wakeup.notify_one();
+    app.run.update_delivery(|report| report.losses = input.body);
+    Ok(Reply::stream(()))
+}
+
+/// Handles a task's report of its losses, its backlog and being blocked.
+async fn report_delivery(
+    State(app): State<AppState>,
+    input: Input<0, (), DeliveryReport>,
+) -> Result<Reply<Raw>, Problem> {
+    let mut new = input.body;
+    for text in [&mut new.blocked, &mut new.drop_cause].into_iter().flatten() {
+        *text = shorten(std::mem::take(text), StatusMessage::MAX_BYTES);
+        text.shrink_to_fit();
     }
+    app.run.update_delivery(|report| *report = new);
     Ok(Reply::stream(()))
 }
 

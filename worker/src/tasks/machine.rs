@@ -12,6 +12,7 @@
 //! Times are milliseconds of [`super::clock`].
 
 mod calendar;
+mod delivery;
 mod deployment;
 mod environment;
 mod health;
@@ -28,13 +29,16 @@ mod trial;
 
 use super::guard::{Lease, RunOutcome, StopCause};
 use calendar::Calendar;
+pub(super) use delivery::Throughput;
 use deployment::DeploymentState;
 pub(super) use environment::Environment;
 pub(super) use health::HealthVerdict;
+use longshore_wire::data::is_default;
+pub(super) use longshore_wire::delivery::EventLosses;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
-pub(super) use losses::EventLosses;
+use losses::TotalLosses;
 pub(super) use preparation::PrepareJob;
 use run::StopReason;
 pub(super) use run::{MAX_STOP_TIMEOUT_MS, Run, SocketActivity, stop_timeout_ms};
@@ -67,6 +71,7 @@ pub(super) struct TaskMachine {
     /// The current run of the task. `None` if no process is running.
     run: Option<Run>,
     history: RunHistory,
+    total_losses: TotalLosses,
     /// The schedule state, set once the task has had a schedule.
     calendar: Option<Calendar>,
     /// The last reported state, and when the task entered it, in Unix milliseconds.
@@ -117,6 +122,7 @@ impl TaskMachine {
             stop_requested: false,
             run: None,
             history: RunHistory::default(),
+            total_losses: TotalLosses::default(),
             calendar,
             since: None,
             lease: None,
@@ -179,7 +185,7 @@ impl TaskMachine {
             if let Some(run) = &mut run {
                 run.replace(StopReason::Revision, now);
             }
-            *self = Self { run, calendar, ..Self::new(spec) };
+            *self = Self { run, calendar, total_losses: self.total_losses.clone(), ..Self::new(spec) };
         } else if spec.revision == self.spec.revision && spec.update > self.spec.update {
             if let Some(run) = &mut self.run {
                 run.update(&spec);
@@ -276,6 +282,7 @@ impl TaskMachine {
     /// Ends the current run once none of its processes is left.
     pub(super) fn finish_run(&mut self, outcome: RunOutcome, now: u64) {
         let Some(run) = self.run.take() else { return };
+        self.total_losses.add_run(&run);
         if self.is_deployed() {
             self.finish_deployed_run(&run, outcome, now);
         } else {
@@ -379,6 +386,7 @@ impl TaskMachine {
         if !self.stop_requested {
             partitions.extend(self.spec.partitions.keys());
         }
+        let delivery = self.delivery_status(state);
         let acknowledged = if self.is_deployed() { &self.spec } else { spec };
         let completed_update = if self.staged().is_some() { None } else { self.history.last_update };
         TaskStatus {
@@ -389,30 +397,13 @@ impl TaskMachine {
             restarts: self.history.restarts,
             exit_code: self.history.exit_code,
             since_ms: self.since.map_or(0, |(_, since)| since),
-            message: self.with_warnings(message).map(Into::into),
+            message: self.with_warnings(message, &delivery).map(Into::into),
             health: spec.settings.health.as_ref().map(|_| self.history.health.clone()),
             schedule: spec.settings.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
             partitions: partitions.into_iter().collect(),
             deployment: self.deployment_status(now),
+            delivery: (!is_default(&delivery)).then(|| Box::new(delivery)),
         }
-    }
-
-    /// Prefixes a status message with warnings about lost events, a failed drain and failing templates.
-    fn with_warnings(&self, message: Option<String>) -> Option<String> {
-        let RunHistory { exit_code, restarts, is_restart, losses, .. } = self.history;
-        let losses = self.run.as_ref().map_or(losses, |run| losses.saturating_add(run.losses));
-        let mut parts: Vec<_> = losses.descriptions().collect();
-        // Without a restart or a schedule, the exit code is that of the previous revision's process.
-        if let Some(code) = exit_code
-            && restarts == 0
-            && !is_restart
-            && self.spec.settings.schedule.is_none()
-        {
-            parts.push(format!("the previous process did not drain (code {code})"));
-        }
-        parts.extend(self.run.as_ref().and_then(|run| run.render_error.clone()));
-        parts.extend(message);
-        if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 
     /// Returns the task's current state, with a message that explains it to users.

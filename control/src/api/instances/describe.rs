@@ -3,7 +3,7 @@
 use super::{options, progress, safety};
 use crate::api::apps::describe::{data_policy, version_warning};
 use crate::api::site::Site;
-use crate::api::{Context, tasks};
+use crate::api::{Context, delivery, tasks};
 use crate::clock::now_ms;
 use longshore_api::instances as api;
 use longshore_state::placement::UnplacedCause;
@@ -48,6 +48,7 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         rollback: safety::rollback_preview(state, instance),
         outdated_secrets: safety::outdated_secrets(state, instance),
         failed_changes: safety::failed_changes(state, instance),
+        delivery: delivery::Totals::new(state, instance, now_ms()).describe(state, now_ms()),
         unprotected: safety::unprotected_workers(state, instance),
         plan: None,
         completed: instance.completed,
@@ -92,6 +93,7 @@ pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance
         window: full.window,
         outdated_secrets: full.outdated_secrets,
         failed_changes: full.failed_changes,
+        delivery: full.delivery,
         unprotected: full.unprotected,
         runtime: full.runtime,
         skipped: full.skipped,

@@ -1,5 +1,6 @@
 //! Metrics derived from the replicated state. They are the same on every control node.
 
+use crate::api::delivery::Totals;
 use crate::api::instances::rollout_state;
 use crate::api::tasks::health as health_of;
 use crate::metrics::{write_family, write_gauges};
@@ -37,6 +38,7 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
     write_health(encoder, state, now_ms)?;
     write_schedules(encoder, state)?;
     write_changes(encoder, state)?;
+    write_delivery(encoder, state, now_ms)?;
     let failing =
         state.webhooks().iter().map(|webhook| ([webhook.name.clone()], u64::from(webhook.delivery.error.is_some())));
     write_family(
@@ -147,6 +149,28 @@ fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Res
     let help = "Number of tasks that lack the newest value of a secret.";
     let outdated = count_tasks(|state, task| !state.outdated_secrets(task).is_empty());
     write_family(encoder, ("longshore_tasks_outdated_secrets", help), [INSTANCE_LABEL], outdated)
+}
+
+/// Writes the metrics of blocked tasks, their backlog and their losses. Every instance has the series from its start,
+/// because Prometheus cannot see an increase in a series that has just appeared.
+fn write_delivery(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
+    let all: Vec<_> =
+        state.instances().map(|instance| (&instance.name, Totals::new(state, instance, now_ms))).collect();
+    let mut write = |name, help, value: fn(&Totals) -> u64| {
+        // Workers report these values, and a gauge above `i64::MAX` would fail the whole scrape.
+        let series =
+            all.iter().map(|(name, totals)| ([(*name).clone()], i64::try_from(value(totals)).unwrap_or(i64::MAX)));
+        write_family(encoder, (name, help), [INSTANCE_LABEL], series)
+    };
+    write("longshore_tasks_blocked", "Number of running tasks that make no progress.", |totals| totals.blocked as u64)?;
+    let help = "Bytes of undelivered events that the tasks store on their workers.";
+    write("longshore_flow_backlog_bytes", help, |totals| totals.backlog.bytes)?;
+    let help = "Records that the tasks have yet to process from topics and streams.";
+    write("longshore_flow_lag", help, |totals| totals.backlog.lag)?;
+    let help = "Events dropped since the instance was started.";
+    write("longshore_flow_dropped_events", help, |totals| totals.losses.counts.dropped)?;
+    let help = "Events that could not be decoded or processed since the instance was started.";
+    write("longshore_flow_invalid_events", help, |totals| totals.losses.counts.invalid)
 }
 
 /// Returns the effective state of each task of an instance.

@@ -1,7 +1,7 @@
 //! Events of nodes, tasks and rollouts. They are derived by comparing two states, so no command can change one of these
 //! without an event.
 
-use super::tasks;
+use super::{delivery, tasks};
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::record::Instance;
@@ -22,7 +22,13 @@ pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
     }
     events.extend(changed_values(&before.nodes, &now.nodes).flat_map(|(old, new)| node_events(old, new)));
     events.extend(changed_values(&before.instances, &now.instances).flat_map(|(old, new)| instance_events(old, new)));
-    events.extend(changed_values(&before.tasks, &now.tasks).flat_map(|(old, new)| tasks::events(before, old, new)));
+    for (old, new) in changed_values(&before.tasks, &now.tasks) {
+        events.extend(tasks::events(before, old, new));
+        events.extend(delivery::task_events(before, old, new));
+    }
+    for (old, new) in changed_values(&before.instances, &now.instances) {
+        events.extend(delivery::instance_events(old, new));
+    }
     events
 }
 

@@ -1,12 +1,6 @@
 //! Reads the event history in id order. An event's id is its record's `seq` plus one.
 
-use crate::event::list_names;
-use crate::nodes::Nodes;
-use crate::nodes::record::Node;
-use crate::nodes::selector::Selector;
 use crate::topics::{RecordRef, Topic, Topics};
-use longshore_wire::legacy::event_nodes_suffix;
-use longshore_wire::task::NodeState;
 use longshore_wire::topic::EVENTS;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -19,16 +13,18 @@ pub const EVENT_KINDS: &str = "\
     audit.dropped cluster.configured cluster.leave cluster.level cluster.level_held cluster.level_released cluster.restored \
     credential.created credential.retired credential.revoked credential.rotated \
     data.remove data.restore exec file.fetch file.send file.uploaded \
-    flow.paused flow.promote flow.released flow.resumed flow.rollback flow.run flow.started flow.stopped flow.update flow.upgrade forward \
+    flow.blocked flow.dropped flow.paused flow.promote flow.released flow.resumed flow.rollback flow.run flow.started flow.stopped \
+    flow.unblocked flow.update flow.upgrade forward \
     kv.delete kv.put kv.txn leader.changed lease.granted lease.revoked \
     node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.restarted \
     node.standby node.state node.upgrade request \
     rollout.failed rollout.finished rollout.held rollout.promoted rollout.started rollout.task_failed snapshot.download \
     secret.key_created secret.key_loaded secret.key_rotated secret.key_saved secret.put secret.removed \
-    task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop task.unhealthy \
+    task.blocked task.dropped task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop \
+    task.unblocked task.unhealthy \
     token.created token.revoked token.used \
     topic.append topic.commit topic.created topic.deleted topic.group_deleted topic.updated \
-    webhook.added webhook.removed webhook.tested";
+    webhook.added webhook.refused webhook.removed webhook.stopped webhook.tested";
 
 /// A decoded event.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -66,41 +62,6 @@ impl Event {
     /// Returns the detail with this name, if it is a string.
     pub fn detail(&self, name: &str) -> Option<&str> {
         self.details.get(name)?.as_str()
-    }
-
-    /// Whether the event concerns a node that currently matches the selector. Removed nodes match only by id and name.
-    pub fn concerns(&self, selector: &Selector, nodes: &Nodes) -> bool {
-        let matches = |node: &Node| selector.matches(node, nodes.node_state(node));
-        let matches_removed =
-            |id, name: &str| selector.matches(&Node::new(id, name.to_owned()), NodeState::NotConnected);
-        if let Some(id) = self.detail("node").and_then(|id| id.parse().ok()) {
-            let name = self.detail("node_name").unwrap_or_default();
-            return nodes.node(id).map_or_else(|| matches_removed(id, name), matches);
-        }
-        let names = self.details.get("nodes").and_then(Value::as_array).into_iter().flatten();
-        names.filter_map(Value::as_str).any(|name| match nodes.nodes_named(name).next() {
-            Some(_) => nodes.nodes_named(name).any(matches),
-            None => matches_removed(Default::default(), name),
-        })
-    }
-
-    /// Filters the event for a token that is limited to the nodes matching `selector`. Returns `None` unless the event
-    /// names a node that currently matches, and removes the names of all other nodes.
-    pub fn filter_for_site(mut self, selector: &Selector, nodes: &Nodes) -> Option<Self> {
-        if let Some(id) = self.detail("node") {
-            return nodes.node(id.parse().ok()?)?.matches_trusted(selector).then_some(self);
-        }
-        let mut names = Vec::<String>::deserialize(self.details.get("nodes")?).ok()?;
-        // A text without this suffix, such as the counts of `action.finished`, covers all the nodes and must be hidden.
-        let action = self.text.strip_suffix(&event_nodes_suffix(&list_names(&names)))?;
-        // Workers choose their own names, so a worker must not expose the events of another one with the same name.
-        names.retain(|name| {
-            let mut workers = nodes.nodes_named(name).filter(|node| node.is_worker()).peekable();
-            workers.peek().is_some() && workers.all(|node| node.matches_trusted(selector))
-        });
-        self.text = format!("{action}{}", event_nodes_suffix(&list_names(&names)));
-        self.details.insert("nodes".to_owned(), names.as_slice().into());
-        (!names.is_empty()).then_some(self)
     }
 }
 

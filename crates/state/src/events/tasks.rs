@@ -4,7 +4,8 @@
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
-use longshore_wire::deployment::Phase;
+use longshore_wire::deployment::{Change, Phase};
+use longshore_wire::legacy;
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
@@ -38,7 +39,15 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     // A task is `unknown` while its health check cannot run: its process is running, but does not count as ready.
     let unchecked = old.filter(|old| old.state == TaskState::Unknown && old.health.is_some());
     let unchecked = unchecked.map(|old| TaskStatus { state: Starting, ..old.clone() });
+    let failure_kind = |task: &Task| task.recorded_change_failure().map(|_| (task.attempt(), task.phase()));
+    let is_new_failure = before.and_then(failure_kind) != failure_kind(task);
+    let rollback = now.and_then(Task::change).filter(|change| is_new_failure && change.phase == Phase::RolledBack);
     let transitions = match (unchecked.as_ref().or(old), new) {
+        (old, Some(new)) if rollback.is_some() => {
+            let mut transitions = failed_trial_transitions(old, task);
+            transitions.extend(transitions_with_health(None, new));
+            transitions
+        }
         (old, Some(new)) => transitions_with_health(old, new),
         (Some(old), None) if is_live(old.state) || old.state == Paused => {
             let (reason, failed) = match before {
@@ -51,27 +60,40 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
         }
         _ => Vec::new(),
     };
-    let worker = flows.node_name(task.node);
-    let event = |kind, description: &str| {
-        let event = NewEvent::new(Category::Tasks, kind, format!("task {} on {worker} {description}", task.id));
-        event
-            .with("task", &task.id)
-            .with("instance", &task.instance)
-            .with("app", &task.app)
-            .with_node(task.node, &worker)
+    let mut events: Vec<_> = transitions.into_iter().map(|transition| describe(flows, task, transition)).collect();
+    if let Some(reason) = now.and_then(Task::recorded_change_failure)
+        && is_new_failure
+    {
+        let failed = task_event(flows, task, "rollout.task_failed", &reason)
+            .with("reason", reason)
+            .with("version", task.version);
+        let exit_code = rollback.and_then(|change| change.exit_code);
+        events.push(failed.with("rolled_back", rollback.is_some()).with("exit_code", exit_code));
+    }
+    events
+}
+
+/// Creates the event for one transition.
+fn describe(flows: &Flows, task: &Task, transition: Transition) -> NewEvent {
+    let event = |kind, description: &str| task_event(flows, task, kind, description);
+    let ended = |reason: &str| {
+        if flows.has_deployments() && legacy::starts_with_ended(reason) {
+            event("task.ended", reason)
+        } else {
+            event("task.ended", &format!("ended: {reason}"))
+        }
     };
-    let describe = |transition| match transition {
+    match transition {
         Transition::Started => event("task.started", "started")
             .with("version", task.current_status().map(|_| task.running_version()))
-            .with("restarts", new.map(|new| new.restarts)),
+            .with("restarts", task.status.as_ref().map(|status| status.restarts)),
         Transition::Ready => event("task.ready", "is ready"),
         Transition::Paused => event("task.paused", "is paused"),
         Transition::Resumed => event("task.resumed", "runs again"),
-        Transition::Ended { reason, exit_code, failed } => event("task.ended", &format!("ended: {reason}"))
-            .with("reason", reason)
-            .with("exit_code", exit_code)
-            .with("failed", failed),
-        Transition::RunEnded(run) => event("task.ended", &format!("ended: {}", super::runs::result_reason(&run)))
+        Transition::Ended { reason, exit_code, failed } => {
+            ended(&reason).with("reason", reason).with("exit_code", exit_code).with("failed", failed)
+        }
+        Transition::RunEnded(run) => ended(&super::runs::result_reason(&run))
             .with("reason", super::runs::result_reason(&run))
             .with("exit_code", run.exit_code)
             .with("failed", run.failure.is_some())
@@ -82,16 +104,35 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
             event("task.unhealthy", &format!("is unhealthy: {reason}")).with("reason", reason)
         }
         Transition::Healthy => event("task.healthy", "is healthy again"),
-    };
-    let mut events: Vec<_> = transitions.into_iter().map(describe).collect();
-    let failure_kind = |task: &Task| task.recorded_change_failure().map(|_| (task.attempt(), task.phase()));
-    if let Some(reason) = now.and_then(Task::recorded_change_failure)
-        && before.and_then(failure_kind) != failure_kind(task)
-    {
-        let failed = event("rollout.task_failed", &reason).with("reason", reason).with("version", task.version);
-        events.push(failed.with("rolled_back", task.phase() == Some(Phase::RolledBack)));
     }
-    events
+}
+
+/// Creates an event about a task. `description` continues a sentence that starts with the task's name.
+pub(super) fn task_event(flows: &Flows, task: &Task, kind: &str, description: &str) -> NewEvent {
+    let worker = flows.node_name(task.node);
+    NewEvent::new(Category::Tasks, kind, format!("task {} on {worker} {description}", task.id))
+        .with("task", &task.id)
+        .with("instance", &task.instance)
+        .with("app", &task.app)
+        .with_node(task.node, &worker)
+}
+
+/// Derives the transitions up to the failure that made the worker roll back. The task's status already describes the
+/// version that it returned to, so only its `change` has the result of the failed run.
+fn failed_trial_transitions(old: Option<&TaskStatus>, task: &Task) -> Vec<Transition> {
+    let Some(Change { reason, exit_code, .. }) = task.change() else { return Vec::new() };
+    let mut transitions = Vec::new();
+    let live = old.filter(|old| is_live(old.state));
+    // While a change is pending, a status describes the process from before it.
+    let has_pending_change =
+        |old: &TaskStatus| old.deployment.as_ref().is_some_and(|reported| reported.change.is_some());
+    let was_on_trial = live.is_some_and(|old| old.revision >= task.attempt() && !has_pending_change(old));
+    if live.is_some() && !was_on_trial {
+        transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
+    }
+    let reason = reason.as_ref().map_or_else(|| exit_reason(*exit_code), ToString::to_string);
+    transitions.push(Transition::Ended { reason, exit_code: *exit_code, failed: true });
+    transitions
 }
 
 /// Derives a task's lifecycle and health transitions from two successive status reports.
@@ -206,6 +247,7 @@ mod tests {
                 schedule: None,
                 partitions: vec![],
                 deployment: None,
+                delivery: None,
             };
             words.extend(process_transitions(old.as_ref(), &new).into_iter().map(|transition| match transition {
                 Transition::Ended { reason, failed, .. } => {

@@ -84,6 +84,7 @@ impl Flows {
             secret_rollout: None,
             withdrawn_secrets: BTreeSet::new(),
             started_specs: BTreeMap::new(),
+            delivery: Default::default(),
         };
         if self.level() >= TASK_CONFIG {
             let first = Specification { secrets: revision, ..instance.specification(version).into_owned() };

@@ -1,5 +1,6 @@
 //! The records of apps and instances.
 
+use crate::flows::delivery::InstanceDelivery;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Distribution, RolloutDefaults, WhenLost};
 use crate::flows::rollout::{Rollout, VersionWarning};
@@ -141,4 +142,7 @@ pub struct Instance {
     /// The next task there starts with it, because it may have migrated the data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) started_specs: BTreeMap<NodeId, u32>,
+    /// The losses of removed tasks, and the budgets of the events about blocked tasks and dropped events.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) delivery: InstanceDelivery,
 }

@@ -53,10 +53,13 @@ impl Flows {
             .map(|(task, change)| (task.instance.clone(), change));
         for (instance, change) in changes.collect::<Vec<_>>() {
             match change {
-                TaskChange::Status(status) => self.modify_task(&instance, worker, |task| {
-                    task.apply_status(status.map(|status| *status));
-                    task.track_deployment(ctx.now_ms);
-                }),
+                TaskChange::Status(status) => {
+                    self.modify_task(&instance, worker, |task| {
+                        task.apply_status(status.map(|status| *status));
+                        task.track_deployment(ctx.now_ms);
+                    });
+                    self.track_delivery(&instance, worker, ctx.now_ms);
+                }
                 TaskChange::Ended => self.mark_task_exited(&instance, worker),
                 TaskChange::Ahead => {
                     self.last_revision += 1;
@@ -103,11 +106,12 @@ impl Flows {
                 status.partitions.sort_unstable();
                 status.partitions.dedup();
                 status.partitions.shrink_to_fit();
-                self.trim_deployment_status(status);
+                self.trim_status(status);
                 return true;
             }
             unknown += 1;
             status.message = None;
+            status.delivery = None;
             status.deployment = None;
             status.partitions = Vec::new();
             unknown <= MAX_UNKNOWN_ITEMS && has_valid_id
@@ -125,11 +129,12 @@ impl Flows {
         report
     }
 
-    /// Bounds the secrets in a deployment's status. Drops the whole status below feature level 9, which a worker
-    /// reports after the cluster was restored from an older snapshot.
-    fn trim_deployment_status(&self, status: &mut TaskStatus) {
+    /// Bounds the secrets in a deployment's status. Below feature level 9, drops the fields that older control nodes
+    /// would not store.
+    fn trim_status(&self, status: &mut TaskStatus) {
         if !self.has_deployments() {
             status.deployment = None;
+            status.delivery = None;
         }
         if let Some(reported) = &mut status.deployment {
             let secrets = std::mem::take(&mut reported.secrets).into_iter();
@@ -219,6 +224,7 @@ mod tests {
             update: 0,
             partitions: vec![],
             deployment: None,
+            delivery: None,
         };
         let unknown = (0..1000).map(|number| TaskId(format!("unknown-{number}")));
         let tasks = [TaskId("x".repeat(1000))].into_iter().chain(unknown).chain([known.clone(), known.clone()]);

@@ -4,6 +4,7 @@
 //! to have exited.
 
 use crate::flows::Flows;
+use crate::flows::delivery::TaskDelivery;
 use crate::flows::deployments::{CatchUp, DeploymentRecord};
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
@@ -81,6 +82,9 @@ pub struct Task {
     /// After a restore: the version of each secret of which the worker has a newer value than the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) lost_secrets: BTreeMap<String, u64>,
+    /// Set once the task has lost events, and while a blockage is announced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) delivery: Option<Box<TaskDelivery>>,
 }
 
 /// The progress of an operator's request to stop a task.
@@ -131,6 +135,7 @@ impl Task {
             deployment: None,
             previous_secrets: BTreeMap::new(),
             lost_secrets: BTreeMap::new(),
+            delivery: None,
         }
     }
 
@@ -292,7 +297,7 @@ impl Flows {
         self.record_task_data(instance, node);
         self.modify_task(instance, node, |task| {
             task.stop = Some(StopState::Done);
-            task.status = None;
+            task.clear_status();
             task.run_request = 0;
             task.partitions.clear();
             task.previous_secrets.clear();
@@ -336,6 +341,7 @@ impl Flows {
     pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
         self.record_started_spec(instance, node);
         self.record_task_data(instance, node);
+        self.retain_losses(instance, node);
         self.tasks.remove(&(instance.into(), node));
         self.tasks_by_node.remove(&(node, instance.into()));
     }

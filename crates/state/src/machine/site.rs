@@ -29,7 +29,7 @@ impl State {
                 let data_note = task.data_note.as_ref().map(|_| "some of its data is on another worker".to_owned());
                 site.insert_task(Task { data_note, ..task.clone() });
                 if let Some(instance) = self.instances.get(&task.instance) {
-                    site.instances.insert(task.instance.clone(), Arc::clone(instance));
+                    site.instances.entry(task.instance.clone()).or_insert_with(|| instance.without_removed_losses());
                 }
                 apps.insert(&task.app);
             }

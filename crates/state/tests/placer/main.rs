@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers")]
 
 mod data;
+mod delivery;
 mod scale;
 mod schedules;
 mod topics;

@@ -204,6 +204,7 @@ impl Simulation {
                 health: None,
                 schedule: None,
                 deployment: None,
+                delivery: None,
                 partitions: BTreeSet::from_iter(spec.partitions.keys().chain(unreleased).copied())
                     .into_iter()
                     .collect(),

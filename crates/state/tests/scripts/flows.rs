@@ -141,6 +141,7 @@ impl Runner {
             message: None,
             health: None,
             schedule: None,
+            delivery: None,
             deployment: record.and_then(|task| deployment_status(&self.state.task_deployment(task)?, &parts)),
             partitions: parts.iter().filter_map(|part| part.parse().ok()).collect(),
         }

@@ -6,10 +6,11 @@ use crate::socket::{AppSocket, IntakeState, MailboxRegistration};
 use crate::tasks::clock::{boot_ms, unix_ms};
 use crate::tasks::guard::{DesiredState, GuardUpdate, RunOutcome};
 use crate::tasks::health::HealthMonitor;
-use crate::tasks::machine::{Action, EventLosses, Run, SocketActivity, TaskMachine};
+use crate::tasks::machine::{Action, EventLosses, Run, SocketActivity, TaskMachine, Throughput};
 use crate::tasks::spawn::{SpawnError, build_plan, render_templates};
 use crate::tasks::workload::Workload;
 use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
+use longshore_wire::delivery::{Backlog, Blockage};
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::{Digest, Labels, TaskId};
 use std::collections::BTreeMap;
@@ -158,7 +159,7 @@ impl Task {
                 }
             }
         }
-        self.update_losses();
+        self.update_delivery(now);
         self.update_health(now);
         self.update_schedule(now);
         let mut activity = SocketActivity { drained: self.requests.is_drained(), ..SocketActivity::default() };
@@ -209,12 +210,17 @@ impl Task {
         }
     }
 
-    /// Copies the event losses that the task has reported on its app socket into the current run.
-    fn update_losses(&mut self) {
-        let reported = self.socket.as_ref().and_then(|socket| socket.state().losses());
-        if let Some((run, reported)) = self.machine.run_mut().zip(reported) {
-            run.losses = EventLosses { dropped: reported.dropped, invalid: reported.invalid };
-        }
+    /// Copies what the task has reported about its losses, its backlog and being blocked into the current run.
+    fn update_delivery(&mut self, now: u64) {
+        let report = self.socket.as_ref().and_then(|socket| socket.state().delivery());
+        let Some(run) = self.machine.run_mut() else { return };
+        let Some(report) = report else { return run.throughput.await_report(now) };
+        run.losses = EventLosses { dropped: report.losses.dropped, invalid: report.losses.invalid };
+        run.drop_cause = report.drop_cause.map(Into::into);
+        let since_ms = report.blocked_since.unwrap_or_else(unix_ms);
+        let blocked = report.blocked.map(|cause| Blockage { cause: cause.into(), since_ms, intermittent: false });
+        let backlog = Backlog { bytes: report.backlog_bytes, lag: report.lag };
+        run.throughput.update(Throughput { blocked, backlog }, now);
     }
 
     /// Verifies the unpacked archive before a start. Returns `None` while the check is in progress: it runs in the
@@ -380,7 +386,7 @@ impl Task {
                 tracing::info!(task = %self.id(), description, "task process exited")
             }
         }
-        self.update_losses();
+        self.update_delivery(boot_ms());
         self.socket = None;
         self.guard = None;
         self.monitor = None;

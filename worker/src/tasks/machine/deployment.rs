@@ -63,6 +63,9 @@ pub(super) struct Staged {
     pub(super) trial: Option<Trial>,
     /// Why the specification failed its trial, if it did. It is then not tried again.
     pub(super) trial_failure: Option<String>,
+    /// The exit code of the run that failed the trial, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) trial_exit_code: Option<i32>,
     /// The progress of checking that this specification can start.
     #[serde(skip)]
     pub(super) preparation: Preparation,
@@ -228,7 +231,15 @@ impl TaskMachine {
                 staged.spec = spec;
                 staged.trial = trial;
             }
-            _ => state.staged = Some(Staged { spec, trial, trial_failure: None, preparation: Preparation::default() }),
+            _ => {
+                state.staged = Some(Staged {
+                    spec,
+                    trial,
+                    trial_failure: None,
+                    trial_exit_code: None,
+                    preparation: Preparation::default(),
+                })
+            }
         }
         if is_same_workload {
             state.trial = trial;

@@ -1,6 +1,11 @@
-//! Counts the events that a task has lost, and interprets the exit codes that signal such losses.
+//! Counts the events that a task has lost, describes them in its status, and interprets the exit codes that signal
+//! such losses.
 
-use super::Run;
+use super::delivery::Throughput;
+use super::{Run, RunHistory, TaskMachine};
+use longshore_wire::StatusMessage;
+use longshore_wire::delivery::{DeliveryStatus, EventLosses};
+use longshore_wire::task::TaskState;
 use serde::{Deserialize, Serialize};
 
 /// The only runtime whose exit codes have a defined meaning.
@@ -8,25 +13,73 @@ pub(super) const TROY_RUNTIME: &str = "troy";
 /// The exit code of a Troy flow that finished normally but dropped events earlier. A restart would not recover them.
 const EXIT_FINISHED_WITH_LOSS: i32 = 3;
 
-/// The numbers of dropped and invalid events that a task has reported. They are stored in `task.json`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EventLosses {
-    pub(crate) dropped: u64,
-    pub(crate) invalid: u64,
+/// The losses of a task's finished runs, over all its revisions. They are stored in `task.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TotalLosses {
+    counts: EventLosses,
+    /// Why the last event was dropped.
+    drop_cause: Option<StatusMessage>,
 }
 
-impl EventLosses {
-    pub(super) const fn saturating_add(self, other: Self) -> Self {
-        Self {
-            dropped: self.dropped.saturating_add(other.dropped),
-            invalid: self.invalid.saturating_add(other.invalid),
+impl TotalLosses {
+    pub(super) fn add_run(&mut self, run: &Run) {
+        self.counts = self.counts.saturating_add(run.losses);
+        if run.losses.dropped > 0 {
+            self.drop_cause.clone_from(&run.drop_cause);
+        }
+    }
+}
+
+/// Describes a count of events for the task's status message, such as `3 events dropped`.
+pub(super) fn describe_count(count: u64, participle: &str) -> String {
+    format!("{count} event{} {participle}", if count == 1 { "" } else { "s" })
+}
+
+impl TaskMachine {
+    /// Builds the part of the status that says whether the task is blocked, and what it has lost.
+    pub(super) fn delivery_status(&self, state: TaskState) -> DeliveryStatus {
+        let mut total = self.total_losses.clone();
+        let mut throughput = Throughput::default();
+        if let Some(run) = &self.run {
+            total.add_run(run);
+            throughput.clone_from(&run.throughput.published);
+        }
+        DeliveryStatus {
+            blocked: if state == TaskState::Running { throughput.blocked } else { None },
+            backlog: throughput.backlog,
+            losses: total.counts,
+            drop_cause: total.drop_cause,
         }
     }
 
-    /// Describes each non-zero count, for the task's status message.
-    pub(super) fn descriptions(self) -> impl Iterator<Item = String> {
-        let counts = [(self.dropped, "dropped"), (self.invalid, "invalid")].into_iter().filter(|(count, _)| *count > 0);
-        counts.map(|(count, kind)| format!("{count} event{} {kind}", if count == 1 { "" } else { "s" }))
+    /// Adds warnings to a status message: lost events, a failed drain, failing templates, and a blockage.
+    pub(super) fn with_warnings(&self, message: Option<String>, delivery: &DeliveryStatus) -> Option<String> {
+        let RunHistory { exit_code, restarts, is_restart, losses, .. } = self.history;
+        let recent = self.run.as_ref().map_or(losses, |run| losses.saturating_add(run.losses));
+        let total = delivery.losses;
+        let mut parts = Vec::new();
+        for (recent, total, participle) in
+            [(recent.dropped, total.dropped, "dropped"), (recent.invalid, total.invalid, "invalid")]
+        {
+            if total > recent {
+                parts.push(format!("{} in total", describe_count(total, participle)));
+            } else if recent > 0 {
+                parts.push(describe_count(recent, participle));
+            }
+        }
+        // Without a restart or a schedule, the exit code is that of the previous revision's process.
+        if let Some(code) = exit_code
+            && restarts == 0
+            && !is_restart
+            && self.spec.settings.schedule.is_none()
+        {
+            parts.push(format!("the previous process did not drain (code {code})"));
+        }
+        parts.extend(self.run.as_ref().and_then(|run| run.render_error.clone()));
+        parts.extend(self.clock_warning());
+        parts.extend(message);
+        parts.extend(delivery.blocked.as_ref().map(ToString::to_string));
+        if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 }
 

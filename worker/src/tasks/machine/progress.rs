@@ -70,7 +70,7 @@ impl TaskMachine {
     /// Describes the progress of the desired specification that has not replaced the active one yet.
     fn staged_change(&self, state: &DeploymentState, staged: &Staged, now: u64) -> Change {
         if let Some(reason) = &staged.trial_failure {
-            return with_reason(Phase::RolledBack, reason.clone());
+            return Change { exit_code: staged.trial_exit_code, ..with_reason(Phase::RolledBack, reason.clone()) };
         }
         if staged.preparation.prepared_at.is_none() {
             return preparation_change(state, &staged.spec, &staged.preparation);

@@ -1,11 +1,14 @@
 //! The pure state of one run of a task, from the start of its guard to its exit: readiness, lease, partitions, and the
 //! reason for stopping it.
 
-use super::losses::{EventLosses, TROY_RUNTIME};
+use super::delivery::Damper;
+use super::losses::TROY_RUNTIME;
 use crate::socket::Partitions;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::millis;
 use crate::tasks::guard::{Deadlines, DesiredState, Lease, StopCause};
+use longshore_wire::StatusMessage;
+use longshore_wire::delivery::EventLosses;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -99,6 +102,10 @@ pub(crate) struct Run {
     pub(super) lease: Option<Lease>,
     /// The numbers of dropped and invalid events that this run has reported.
     pub(crate) losses: EventLosses,
+    /// Why this run last dropped an event.
+    pub(crate) drop_cause: Option<StatusMessage>,
+    /// Whether this run is blocked, and its backlog.
+    pub(crate) throughput: Damper,
     /// Why the templates no longer render after a label change.
     pub(crate) render_error: Option<String>,
 }
@@ -122,6 +129,8 @@ impl Run {
             cause: None,
             lease,
             losses: EventLosses::default(),
+            drop_cause: None,
+            throughput: Damper::default(),
             render_error: None,
         }
     }
@@ -257,7 +266,12 @@ impl Run {
 
     /// Returns when `tick` must next be called, in boot-clock milliseconds.
     pub(super) fn deadline(&self) -> Option<u64> {
-        self.ready_at().into_iter().chain(self.restart_at()).chain(self.timeout_at()).min()
+        self.ready_at()
+            .into_iter()
+            .chain(self.restart_at())
+            .chain(self.timeout_at())
+            .chain(self.throughput.deadline)
+            .min()
     }
 
     /// Returns when a scheduled run times out.

@@ -2,10 +2,12 @@
 //! and a new field needs a default. The fields are documented on [`TaskMachine`], [`RunHistory`] and [`Run`].
 
 use super::calendar::Calendar;
+use super::delivery::{Damper, Throughput};
 use super::deployment::DeploymentState;
 use super::run::{PendingStop, StopReason};
-use super::{EventLosses, Run, RunHistory, TaskMachine};
+use super::{EventLosses, Run, RunHistory, TaskMachine, TotalLosses};
 use crate::tasks::guard::{Deadlines, StopCause};
+use longshore_wire::StatusMessage;
 use longshore_wire::data::is_default;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::task::{TaskSpec, TaskState};
@@ -21,6 +23,8 @@ pub(in crate::tasks) struct StoredTask {
     stop_requested: bool,
     run: Option<StoredRun>,
     history: StoredHistory,
+    #[serde(default, skip_serializing_if = "is_default")]
+    total_losses: TotalLosses,
     /// The last reported state, and when the task entered it, in Unix milliseconds.
     since: Option<(TaskState, u64)>,
     /// The state of the task's schedule, if it has had one.
@@ -94,6 +98,11 @@ struct StoredRun {
     /// The numbers of dropped and invalid events that this run has reported.
     #[serde(default, skip_serializing_if = "is_default")]
     losses: EventLosses,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    drop_cause: Option<StatusMessage>,
+    /// What the status last showed. Without it, a restart of the worker would look like the end of a blockage.
+    #[serde(default, skip_serializing_if = "is_default")]
+    throughput: Throughput,
 }
 
 /// The form of `PendingStop` in `task.json`.
@@ -133,6 +142,7 @@ impl From<TaskMachine> for StoredTask {
             stop_requested,
             run,
             history,
+            total_losses,
             since,
             calendar,
             lease: _,
@@ -155,12 +165,13 @@ impl From<TaskMachine> for StoredTask {
         } = history;
         let history =
             StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses };
-        Self { spec, stop_requested, run: run.map(Into::into), history, since, calendar, deployment }
+        Self { spec, stop_requested, run: run.map(Into::into), history, total_losses, since, calendar, deployment }
     }
 }
 
 impl From<StoredTask> for TaskMachine {
-    fn from(StoredTask { spec, stop_requested, run, history, since, calendar, deployment }: StoredTask) -> Self {
+    fn from(stored: StoredTask) -> Self {
+        let StoredTask { spec, stop_requested, run, history, total_losses, since, calendar, deployment } = stored;
         let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses } =
             history;
         let history = RunHistory {
@@ -175,8 +186,15 @@ impl From<StoredTask> for TaskMachine {
             losses,
             ..RunHistory::default()
         };
-        let mut machine =
-            Self { stop_requested, run: run.map(Into::into), history, since, calendar, ..Self::new(spec) };
+        let mut machine = Self {
+            stop_requested,
+            run: run.map(Into::into),
+            history,
+            total_losses,
+            since,
+            calendar,
+            ..Self::new(spec)
+        };
         if let Some(StoredDeployment { revision, run_revision, state }) = deployment {
             machine.spec.revision = revision;
             machine.deployment = Some(state);
@@ -203,6 +221,8 @@ impl From<Run> for StoredRun {
             pending_stop,
             cause,
             losses,
+            drop_cause,
+            throughput,
             lease: _,
             render_error: _,
             is_confirmed: _,
@@ -225,6 +245,8 @@ impl From<Run> for StoredRun {
             pending_stop,
             cause,
             losses,
+            drop_cause,
+            throughput: throughput.published,
         }
     }
 }
@@ -244,6 +266,8 @@ impl From<StoredRun> for Run {
             pending_stop,
             cause,
             losses,
+            drop_cause,
+            throughput,
         }: StoredRun,
     ) -> Self {
         let pending_stop =
@@ -261,6 +285,8 @@ impl From<StoredRun> for Run {
             pending_stop,
             cause,
             losses,
+            drop_cause,
+            throughput: Damper::resume(throughput),
             lease: None,
             render_error: None,
             is_confirmed: false,

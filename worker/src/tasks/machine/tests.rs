@@ -247,3 +247,33 @@ fn task_that_dropped_events_in_an_earlier_run_does_not_complete() {
         (TaskState::Failed, "2 events dropped; 1 event invalid; ended")
     );
 }
+
+#[test]
+fn losses_survive_a_new_revision_and_a_restart_of_the_worker() {
+    let mut machine = started(spec());
+    let run = machine.run_mut().unwrap();
+    run.losses = EventLosses { dropped: 2, invalid: 0 };
+    run.drop_cause = Some("rejected".to_owned().into());
+    machine.apply_spec(TaskSpec { revision: spec().revision + 1, ..spec() }, 0);
+    machine.finish_run(exited(0), 0);
+    machine = reload(&machine);
+    start(&mut machine, 0);
+    let TaskStatus { message, delivery, .. } = machine.status(0);
+    assert_eq!(message.unwrap().to_string(), "2 events dropped in total");
+    let delivery = delivery.unwrap();
+    assert_eq!((delivery.losses.dropped, &*delivery.drop_cause.unwrap().to_string()), (2, "rejected"));
+}
+
+#[test]
+fn blockage_survives_a_restart_of_the_worker_and_ends_with_its_process() {
+    let mut machine = started(spec());
+    let cause = "refused".to_owned().into();
+    let blocked = Some(longshore_wire::delivery::Blockage { cause, since_ms: 1, intermittent: false });
+    let run = machine.run_mut().unwrap();
+    run.ready = true;
+    run.throughput.update(Throughput { blocked, ..Throughput::default() }, 0);
+    machine = reload(&machine);
+    assert_eq!(machine.status(0).message.unwrap().to_string(), "blocked: refused");
+    machine.finish_run(exited(1), 0);
+    assert_eq!(machine.status(0).delivery, None);
+}

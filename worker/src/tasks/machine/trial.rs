@@ -105,6 +105,10 @@ impl TaskMachine {
             self.reset_history();
         }
         let is_interrupted = run.is_interrupted(&outcome);
+        let exit_code = match outcome {
+            RunOutcome::Exited { code, .. } => code,
+            RunOutcome::NotStarted { .. } => None,
+        };
         let failures = self.history.failures;
         self.record_outcome(run, outcome, now);
         let Some(state) = &mut self.deployment else { return };
@@ -119,7 +123,7 @@ impl TaskMachine {
             // Otherwise a few power cuts would look like a crash loop, which ignores the window.
             self.history.failures = self.history.failures.min(failures);
         } else if self.pending_trial().is_some() {
-            self.roll_back(now);
+            self.roll_back(exit_code, now);
         } else if run.spec.secrets != self.spec.secrets && !run.must_finish() && self.has_inputs(&self.spec) {
             // The process has exited before it could be restarted for the new values.
             self.reset_history();
@@ -127,18 +131,20 @@ impl TaskMachine {
     }
 
     /// Returns to the last good specification after the active one has failed its trial.
-    fn roll_back(&mut self, now: u64) {
+    fn roll_back(&mut self, exit_code: Option<i32>, now: u64) {
         let Some(state) = &mut self.deployment else { return };
         let Some(mut last_good) = state.last_good.clone() else { return };
         let staged = state.staged.get_or_insert_with(|| Staged {
             spec: self.spec.clone(),
             trial: state.trial,
             trial_failure: None,
+            trial_exit_code: None,
             preparation: Preparation::default(),
         });
         // If another specification has been staged during the trial, that one still gets its turn.
         if staged.spec.is_same_workload(&self.spec) {
             staged.trial_failure = Some(self.history.message.take().unwrap_or_default());
+            staged.trial_exit_code = exit_code;
             staged.preparation = Preparation::default();
         }
         state.has_been_ready = true;

@@ -17,6 +17,7 @@ fn failed_version_stays_rolled_back_until_it_is_requested_again() {
     site.reboot();
     site.deploy(Deployment { attempt: 5, ..on_trial(deployment(2, 6)) });
     assert_eq!((site.phase(), site.status().revision, site.progress().version), (Some(Phase::RolledBack), 6, 1));
+    assert_eq!(site.progress().change.unwrap().exit_code, Some(1));
     assert_eq!(fall_back(&site.machine).status(0).revision, 1);
     site.deploy(on_trial(deployment(2, 7)));
     assert_eq!(site.starts, [1, 2, 1, 1, 2]);

@@ -1,0 +1,98 @@
+//! Describes blocked tasks, their backlog and their losses.
+
+use longshore_api::instances::{BlockedTask, InstanceDelivery};
+use longshore_api::tasks;
+use longshore_state::{Instance, LossHistory, State, Task};
+use longshore_wire::data::is_default;
+use longshore_wire::delivery::{Backlog, Blockage};
+
+/// The delivery of all tasks of an instance. Tasks on disconnected workers count only with their losses.
+#[derive(Default)]
+pub(super) struct Totals<'a> {
+    /// The number of blocked tasks.
+    pub(super) blocked: usize,
+    /// The task that has been blocked for the longest time, and since when in Unix milliseconds.
+    longest_blocked: Option<(&'a Task, u64)>,
+    pub(super) backlog: Backlog,
+    pub(super) losses: LossHistory,
+}
+
+impl<'a> Totals<'a> {
+    pub(super) fn new(state: &'a State, instance: &Instance, now_ms: u64) -> Self {
+        let mut totals = Self { losses: instance.losses_of_removed_tasks().clone(), ..Self::default() };
+        for task in state.tasks_of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
+            let worker = state.node(task.node).map(|node| state.node_state(node));
+            if let Some(Blockage { since_ms, .. }) = state.blockage(task, worker, now_ms) {
+                totals.blocked += 1;
+                if totals.longest_blocked.is_none_or(|(_, earliest)| *since_ms < earliest) {
+                    totals.longest_blocked = Some((task, *since_ms));
+                }
+            }
+            let Backlog { bytes, lag } = state.backlog(task, worker, now_ms);
+            totals.backlog.bytes = totals.backlog.bytes.saturating_add(bytes);
+            totals.backlog.lag = totals.backlog.lag.saturating_add(lag);
+            totals.losses.merge(&task.losses());
+        }
+        totals
+    }
+
+    /// Converts the totals to the API's type. Returns `None` if there is nothing to report.
+    pub(super) fn describe(self, state: &State, now_ms: u64) -> Option<InstanceDelivery> {
+        let Self { blocked, longest_blocked, backlog, losses } = self;
+        if blocked == 0 && is_default(&backlog) && is_default(&losses) {
+            return None;
+        }
+        let longest_blocked = longest_blocked.and_then(|(task, _)| {
+            let worker = state.node(task.node).map(|node| state.node_state(node));
+            Some(BlockedTask {
+                task: task.id.to_string(),
+                node: state.node_name(task.node),
+                blocked: describe_blockage(state, task, state.blockage(task, worker, now_ms)?),
+            })
+        });
+        Some(InstanceDelivery {
+            blocked,
+            longest_blocked,
+            backlog_bytes: backlog.bytes,
+            lag: backlog.lag,
+            dropped: losses.counts.dropped,
+            invalid: losses.counts.invalid,
+            last_dropped: losses.last_dropped_ms,
+            drop_cause: losses.cause.map(|cause| cause.to_string()),
+        })
+    }
+}
+
+pub(super) fn describe_blockage(state: &State, task: &Task, blockage: &Blockage) -> tasks::Blockage {
+    tasks::Blockage {
+        cause: blockage.cause.to_string(),
+        since: blockage.since_ms,
+        intermittent: blockage.intermittent,
+        advice: advice(state, task),
+    }
+}
+
+/// Says what the operator can do about a blocked task, including how to skip the records of a topic that it reads.
+fn advice(state: &State, task: &Task) -> String {
+    let id = task.id.as_str();
+    let mut advice =
+        format!("the task resumes by itself once the cause is removed; `longshore task logs {id}` has details");
+    if let Some((topic, group)) = consumed_topic(state, task) {
+        advice += &format!(
+            ". To skip its unread records instead, run `longshore topic commit {topic} {group} end`, or give an offset with `--partition`"
+        );
+    }
+    advice
+}
+
+/// Finds a topic that the task's flow declares and reads, with its consumer group. A Troy source names its group after
+/// the instance or the task.
+fn consumed_topic<'a>(state: &'a State, task: &'a Task) -> Option<(&'a str, &'a str)> {
+    let instance = state.instance(&task.instance)?;
+    let flow = state.app(&task.app)?.versions.get(&task.version)?.manifest.flows.get(&instance.flow)?;
+    flow.topics.iter().find_map(|name| {
+        let topic = state.topics().get(name)?;
+        let group = [task.id.as_str(), &task.instance].into_iter().find(|group| topic.has_group(group))?;
+        Some((name.as_str(), group))
+    })
+}
