@@ -10,28 +10,39 @@
 
 mod context;
 mod failures;
+mod health;
+mod in_flight;
 mod ledger;
 mod metrics;
 mod outlet;
 mod queue;
+mod refusals;
 mod retry;
+mod stall;
 mod ticket;
+mod traffic;
 mod unacked;
 mod vnode;
 
 pub(crate) use context::Context;
+pub(crate) use health::{Backlog, Blocked, ConnectorStatus};
+pub(crate) use in_flight::InFlight;
 pub(crate) use ledger::Ledger;
 pub(crate) use outlet::{Outlet, READ_BUFFER_BYTES};
 pub(crate) use queue::Queue;
 pub(crate) use retry::{Reconnect, Retry};
+pub(crate) use stall::StallTimer;
 pub(crate) use ticket::{Delivery, Ticket};
+pub(crate) use traffic::Traffic;
 pub(crate) use unacked::{SendQueueGauge, TicketBatch, UnackedEvents, attach_gauge};
 pub(crate) use vnode::{Clock, Vnode};
 
 use crate::event::{Event, Outcome, Port, Pressure, VnodeId};
 use crate::operators::DrainMode;
 use crate::pipeline::{Pipeline, PipelineOutputs, RejectedEvent, fan_out};
-use failures::{Failures, MAX_RETRY_BYTES};
+use failures::Failures;
+use health::{Health, Work};
+use refusals::Refusals;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -70,6 +81,10 @@ pub(crate) struct Hub {
     pub(crate) is_resuming: Cell<bool>,
     /// Whether the `exit` connector has stopped the flow.
     pub(crate) has_exited: Cell<bool>,
+    /// Whether a source, such as a UDP port, loses its input while the flow is not running.
+    pub(crate) loses_input_while_stopped: Cell<bool>,
+    /// The reason why the hub has given up on a sink. The engine takes it, and stops the flow.
+    pub(crate) fatal_error: Cell<Option<anyhow::Error>>,
 }
 
 /// A pipeline and the links from its outputs.
@@ -103,10 +118,10 @@ pub(crate) struct WiredConnector {
     pub(crate) down_count: Cell<usize>,
     /// The last connection error that was logged, and when.
     pub(crate) last_logged_outage: RefCell<Option<(Instant, String)>>,
-    /// The total size of the events that are waiting to be retried at this sink.
-    pub(crate) retry_bytes: Cell<usize>,
-    /// The number of consecutive distinct events for which the peer returned a server error.
-    pub(crate) server_errors: Cell<u64>,
+    /// The events that are waiting to be retried at this sink.
+    pub(crate) refusals: Refusals,
+    pub(crate) health: Rc<Health>,
+
     /// The number of events that the connector has dropped.
     pub(crate) dropped: Cell<u64>,
     /// The number of events that were sent to the connector's inputs.
@@ -158,26 +173,39 @@ impl Activity {
 }
 
 /// Keeps the flow running. Held by each source that may still emit events, and by each undelivered event.
-pub(crate) struct BusyGuard(Rc<Activity>);
+pub(crate) struct BusyGuard {
+    activity: Rc<Activity>,
+    /// The counters of the connector that the work belongs to.
+    health: Rc<Health>,
+    work: Work,
+}
 
 impl BusyGuard {
-    fn new(activity: &Rc<Activity>) -> Self {
+    fn new(activity: &Rc<Activity>, health: &Rc<Health>, work: Work) -> Self {
         activity.busy_count.update(|busy| busy + 1);
-        Self(activity.clone())
+        health.guards[work as usize].update(|guards| guards + 1);
+        Self { activity: activity.clone(), health: health.clone(), work }
+    }
+
+    /// Records that a delivery has finished.
+    fn record_progress(&self) {
+        self.health.has_progressed.set(true);
+        self.activity.record_progress();
     }
 }
 
 impl Clone for BusyGuard {
     fn clone(&self) -> Self {
-        Self::new(&self.0)
+        Self::new(&self.activity, &self.health, self.work)
     }
 }
 
 impl Drop for BusyGuard {
     fn drop(&mut self) {
-        self.0.busy_count.update(|busy| busy - 1);
-        if self.0.busy_count.get() == 0 {
-            self.0.changed.notify_waiters();
+        self.health.guards[self.work as usize].update(|guards| guards - 1);
+        self.activity.busy_count.update(|busy| busy - 1);
+        if self.activity.busy_count.get() == 0 {
+            self.activity.changed.notify_waiters();
         }
     }
 }
@@ -207,7 +235,7 @@ impl Hub {
         }
         if phase == Phase::Closing {
             self.connectors.iter().flat_map(|connector| &connector.queues).for_each(Queue::close);
-            self.requeue_due_retries();
+            self.retry_held_events(Instant::now());
         }
     }
 
@@ -233,8 +261,8 @@ impl Hub {
         self.pipelines.iter().any(|wired| wired.pipeline.borrow().needs_tick())
     }
 
-    pub(crate) fn busy_guard(&self) -> BusyGuard {
-        BusyGuard::new(&self.activity)
+    fn busy_guard(&self, connector: usize, work: Work) -> BusyGuard {
+        BusyGuard::new(&self.activity, &self.connectors[connector].health, work)
     }
 
     /// Fires the timeouts of windows and batches, and requeues due retries. `now` is in nanoseconds since the epoch.
@@ -247,7 +275,8 @@ impl Hub {
                 self.run_pipeline(index, vnode, |pipeline, results| pipeline.tick(now, results));
             }
         }
-        self.requeue_due_retries();
+        self.retry_held_events(Instant::now());
+        self.update_stalls(Instant::now());
         self.activity.changed.notify_waiters();
     }
 
@@ -291,8 +320,10 @@ impl Hub {
             Link::Sink { index, queue } => {
                 let connector = &self.connectors[index];
                 connector.received_events.update(|events| events + 1);
+                let is_replayable = event.watchers.has_max_age() && event.watchers.is_recoverable();
+                let busy = self.busy_guard(index, if is_replayable { Work::ReplayableEvent } else { Work::Event });
                 // Events that a closed sink drops are not logged individually, but summarized at exit.
-                if let Err(error) = connector.queues[queue].push(Delivery::new(event, index, queue, self.busy_guard()))
+                if let Err(error) = connector.queues[queue].push(Delivery::new(event, index, queue, busy))
                     && !connector.queues[queue].is_closed()
                 {
                     Context::new(self, index).log_error(&error);
@@ -345,11 +376,13 @@ impl Hub {
                 // The sources wait instead, even for queues that only replies reach.
                 sink if sink.emits_replies && self.connectors[path[0]].emits_replies => Pressure::Open,
                 sink if sink.down_count.get() > 0 => Pressure::Down,
-                sink if sink.queues[queue].is_full() || sink.retry_bytes.get() >= MAX_RETRY_BYTES => Pressure::Full,
-                sink if sink.emits_replies && !path.contains(&index) => {
-                    self.pressure(&[path, &[index]].concat(), vnode)
-                }
-                _ => Pressure::Open,
+                sink => match sink.refusals.pressure(sink.queues[queue].len()) {
+                    Pressure::Open if sink.queues[queue].is_full() => Pressure::Full,
+                    Pressure::Open if sink.emits_replies && !path.contains(&index) => {
+                        self.pressure(&[path, &[index]].concat(), vnode)
+                    }
+                    pressure => pressure,
+                },
             },
         });
         pressures.max().unwrap_or_default()

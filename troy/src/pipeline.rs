@@ -182,7 +182,7 @@ impl Pipeline {
             Err(_) => "the interpreter panicked on an event".to_owned(),
         };
         self.errors += 1;
-        let error = format!("pipeline {}: {error}", self.name);
+        let error = crate::log::redact(format_args!("pipeline {}: {error}", self.name));
         log_line(format_args!("error: {error}"));
         Some(error)
     }

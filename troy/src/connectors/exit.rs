@@ -27,7 +27,7 @@ impl Connector for Exit {
         while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
             let overrides = event.elements().next().map(|(value, _)| value);
             if let Some(delay) = overrides.get_u64("delay").or(self.delay) {
-                context.run_until(Phase::Draining, tokio::time::sleep(Duration::from_nanos(delay))).await;
+                context.run_until(Phase::Draining, wait(context, Duration::from_nanos(delay))).await;
             }
             let is_graceful = overrides.get_bool("graceful").or(self.graceful).unwrap_or(true);
             context.hub.has_exited.set(true);
@@ -35,5 +35,15 @@ impl Connector for Exit {
             ticket.ack();
         }
         Ok(())
+    }
+}
+
+/// Waits for the delay, during which the connector must not appear blocked.
+async fn wait(context: Context<'_>, mut remaining: Duration) {
+    while !remaining.is_zero() {
+        let step = remaining.min(Duration::from_secs(1));
+        tokio::time::sleep(step).await;
+        context.record_progress();
+        remaining -= step;
     }
 }

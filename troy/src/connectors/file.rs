@@ -1,5 +1,6 @@
 //! `file`: reads a file to its end, follows a log, or writes a file.
 
+mod missed;
 mod reader;
 mod rotation;
 mod sink;

@@ -47,8 +47,8 @@ impl Connector for Stdio {
         let queues = &context.connector().queues;
         let (output, stdout_gauge) = attach_gauge(Stdout::new()?);
         let (errors, stderr_gauge) = attach_gauge(stderr());
-        let output = queues[0].write(context, output, &self.0, UnackedEvents::for_output(context.hub, stdout_gauge));
-        let errors = queues[1].write(context, errors, &self.0, UnackedEvents::for_output(context.hub, stderr_gauge));
+        let output = queues[0].write(context, output, &self.0, UnackedEvents::for_output(context, stdout_gauge));
+        let errors = queues[1].write(context, errors, &self.0, UnackedEvents::for_output(context, stderr_gauge));
         tokio::try_join!(read, output, errors).map(drop)
     }
 }

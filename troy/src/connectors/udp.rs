@@ -1,6 +1,5 @@
 //! `udp_server` and `udp_client`. UDP has no back-pressure, so the server counts the datagrams that the kernel drops.
 
-use super::shared::messages::next_message;
 use super::shared::net::{Address, peer_meta};
 use super::{Connector, ConnectorSettings, InputPorts};
 use crate::format::Format;
@@ -82,6 +81,7 @@ impl Connector for Server {
         SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
         let mut drops =
             DropCounter { context, inode: rustix::fs::fstat(&socket)?.st_ino.to_string(), reported_drops: 0 };
+        context.hub.loses_input_while_stopped.set(true);
         let _busy = context.busy_guard();
         context.mark_ready();
         let origin = EventOriginUri {
@@ -161,7 +161,7 @@ impl DropCounter<'_> {
         });
         if let Some(total) = total.filter(|total| *total > self.reported_drops) {
             let error = anyhow!("the UDP receive buffer overflowed; add a `wal`, or raise net.core.rmem_max");
-            self.context.count_dropped(total - self.reported_drops, &error);
+            self.context.count_unread(total - self.reported_drops, &error);
             self.reported_drops = total;
         }
     }
@@ -193,10 +193,22 @@ impl Connector for Client {
         let Address { host, port, .. } = &self.config.url;
         let mut connection = None;
         context.mark_ready();
-        while let Some((delivery, datagram)) = next_message(context.input(), &self.format).await {
+        while let Some(delivery) = context.input().next().await {
+            if delivery.event.batch.is_some() {
+                context.input().requeue(delivery.unbatch());
+                continue;
+            }
+            let (value, meta) = delivery.event.data.parts();
+            let datagrams = match self.format.encode_datagrams(value, meta).await {
+                Ok(datagrams) => datagrams,
+                Err(error) => {
+                    delivery.ticket.reject(&error);
+                    continue;
+                }
+            };
             let mut retry = context.retry();
             loop {
-                match self.send(&mut connection, &datagram).await {
+                match self.send(&mut connection, &datagrams).await {
                     Ok(()) => break delivery.ticket.ack(),
                     Err(error) if error.downcast_ref().and_then(Errno::from_io_error) == Some(Errno::MSGSIZE) => {
                         break delivery.ticket.reject(&error);
@@ -210,14 +222,16 @@ impl Connector for Client {
 }
 
 impl Client {
-    /// Sends one datagram. `connection` caches the connected socket, with the time when the host name was resolved.
-    async fn send(&self, connection: &mut Option<(UdpSocket, Instant)>, datagram: &[u8]) -> Result<()> {
+    /// Sends an event's datagrams. `connection` caches the connected socket, with the time when the host name was resolved.
+    async fn send(&self, connection: &mut Option<(UdpSocket, Instant)>, datagrams: &[Vec<u8>]) -> Result<()> {
         let (socket, resolved_at) =
             match connection.take().filter(|(_, resolved_at)| resolved_at.elapsed() < RESOLVE_INTERVAL) {
                 Some(connection) => connection,
                 None => (self.connect().await?, Instant::now()),
             };
-        socket.send(datagram).await?;
+        for datagram in datagrams {
+            socket.send(datagram).await?;
+        }
         // A closed port on this machine reports its error immediately.
         if let Some(error) = socket.take_error()? {
             return Err(error.into());

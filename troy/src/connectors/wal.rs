@@ -9,7 +9,7 @@ use super::shared::local_origin;
 use super::shared::messages::next_if_ready;
 use super::{Connector, ConnectorSettings};
 use crate::event::{Event, Port};
-use crate::hub::{BusyGuard, Context, Delivery, Ledger, Outlet, Phase};
+use crate::hub::{Backlog, BusyGuard, Context, Delivery, Ledger, Outlet, Phase};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use record::{MAX_PAYLOAD_BYTES, Record};
@@ -17,6 +17,7 @@ use serde::Deserialize;
 use std::cell::Cell;
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use store::Store;
 use tokio::sync::watch;
 
@@ -53,6 +54,7 @@ impl Connector for Wal {
         if store.torn_bytes > 0 {
             context.log_error(&anyhow!("truncated {} bytes of a torn write from the WAL", store.torn_bytes));
         }
+        context.set_backlog(Backlog::Bytes(store.backlog_bytes()));
         let first = store.acknowledged;
         if first > 0 {
             context.hub.is_resuming.set(true);
@@ -65,6 +67,7 @@ impl Connector for Wal {
             space_freed: watch::Sender::new(()),
             unread_guard: Cell::new(context.busy_guard()),
             store: Blocking::new(store),
+            backlog_bytes: Arc::default(),
         };
         context.mark_ready();
         let read = async {
@@ -82,6 +85,8 @@ struct Buffer<'a> {
     config: &'a Wal,
     context: Context<'a>,
     store: Blocking<Store>,
+    /// Written while the store is locked, so that two changes cannot be reported in the wrong order.
+    backlog_bytes: Arc<AtomicU64>,
     /// Tracks which record numbers are acknowledged downstream.
     ledger: Ledger<'a, u64>,
     /// One past the number of the last synced record.
@@ -124,10 +129,24 @@ impl Buffer<'_> {
         }
     }
 
+    /// Changes the store, and reports the resulting backlog.
+    async fn update<R: Send + 'static>(&self, change: impl FnOnce(&mut Store) -> R + Send + 'static) -> R {
+        let backlog_bytes = self.backlog_bytes.clone();
+        let change = move |store: &mut Store| {
+            let result = change(store);
+            backlog_bytes.store(store.backlog_bytes(), Ordering::Relaxed);
+            result
+        };
+        let result = self.store.call(change).await;
+        self.context.set_backlog(Backlog::Bytes(self.backlog_bytes.load(Ordering::Relaxed)));
+        result
+    }
+
     async fn wait_for_space(&self) {
         let capacity = self.config.chunk_size.saturating_mul(self.config.max_chunks).get();
         let mut space_freed = self.space_freed.subscribe();
         while self.store.call(|store| store.total_bytes()).await >= capacity {
+            self.context.set_stall_cause(&anyhow!("{} has reached its limit of {capacity} bytes", self.config.path));
             let _ = space_freed.changed().await;
         }
     }
@@ -139,7 +158,7 @@ impl Buffer<'_> {
         while stored < payloads.len() {
             let all = payloads.clone();
             let range = stored..payloads.len().min(stored + batch_len);
-            match self.store.call(move |store| store.append(&all[range]).map(|()| store.end)).await {
+            match self.update(move |store| store.append(&all[range]).map(|()| store.end)).await {
                 Ok(end) => {
                     stored += batch_len;
                     batch_len = payloads.len().min(2 * batch_len);
@@ -197,7 +216,7 @@ impl Buffer<'_> {
     /// Counts the records numbered `first..end` as dropped, and advances the ledger past them.
     fn skip_corrupt(&self, first: u64, end: u64) {
         if first < end {
-            self.context.count_dropped(end - first, &anyhow!("records in {} are corrupt", self.config.path));
+            self.context.count_unread(end - first, &anyhow!("records in {} are corrupt", self.config.path));
             self.ledger.mark(end);
         }
     }
@@ -205,7 +224,7 @@ impl Buffer<'_> {
     /// Stores the acknowledged position and frees the disk space before it, until the flow closes.
     async fn release_acknowledged(&self) -> Result<()> {
         while let Some(number) = self.ledger.acknowledged().await.and_then(|mut positions| positions.pop()) {
-            if let Err(error) = self.store.call(move |store| store.acknowledge(number)).await {
+            if let Err(error) = self.update(move |store| store.acknowledge(number)).await {
                 self.context.log_error(&anyhow!("cannot store the position, so events may be duplicated: {error}"));
             }
             self.space_freed.send_replace(());

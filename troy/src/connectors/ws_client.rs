@@ -2,21 +2,23 @@
 //! were sent before its ping.
 
 use super::shared::dial::Dialer;
-use super::shared::messages::{InFlight, run_with_reconnect};
-use super::shared::net::{Address, CONNECT_TIMEOUT, SocketOptions, parse_url};
+use super::shared::messages::run_with_reconnect;
+use super::shared::net::{Address, CONNECT_TIMEOUT, SocketOptions, Stream, parse_url};
 use super::shared::tls::{ClientTls, TlsSetting};
 use super::shared::ws::{self, Reader, Writer};
 use super::{Connector, ConnectorSettings};
 use crate::format::Format;
-use crate::hub::{Context, Outlet, Phase, Retry};
+use crate::hub::{Context, InFlight, Outlet, Phase, Retry, StallTimer, Traffic};
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::{FutureExt, SinkExt, StreamExt};
 use serde::Deserialize;
+use std::cell::Cell;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::timeout;
-use tokio_tungstenite::client_async_with_config;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 /// The maximum number of unacknowledged messages.
 const MAX_IN_FLIGHT: usize = 16 << 10;
@@ -26,6 +28,12 @@ const PING_PREFIX: &[u8] = b"sent";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of messages between two pings while more are queued.
 const MESSAGES_PER_PING: u64 = 64;
+/// The same in bytes, so that pongs arrive before the window of unacknowledged bytes is full.
+const BYTES_PER_PING: usize = 16 << 10;
+/// How long the server may take to read up to the next ping. It is long, because TCP itself detects a dead link.
+const PONG_TIMEOUT: Duration = Duration::from_secs(300);
+/// A disconnect without an error code counts as a refusal only this soon after a message. A later one is a timeout.
+const REFUSAL_WINDOW: Duration = Duration::from_secs(10);
 /// An idle connection is pinged too, to detect a dead link.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -65,6 +73,7 @@ impl Connector for WsClient {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let dialer = Dialer::new(&self.address, self.tls.clone(), self.options)?;
         context.mark_ready();
+        let suspects = Cell::new(0);
         let connection = async |retry: &mut Retry<'_>| {
             let connect = timeout(CONNECT_TIMEOUT, async {
                 let ((stream, _), outlet) = dialer.connect(context, "ws_client").await?;
@@ -72,31 +81,82 @@ impl Connector for WsClient {
             });
             let Some(connected) = context.run_until(Phase::Closing, connect).await else { return Ok(()) };
             let (socket, outlet) = connected.context("timed out").flatten().context("cannot connect")?;
-            retry.reset();
-            let (writer, reader) = socket.split();
-            let in_flight = InFlight::new(context.input());
-            let mut read = pin!(self.read(context, reader, outlet, &in_flight));
-            tokio::select! {
-                result = &mut read => result,
-                // After a failed write, still read what the server has already sent.
-                result = self.write(context, writer, &in_flight) => {
-                    let _ = timeout(CLOSE_TIMEOUT, read).await;
-                    result
-                }
+            // A connection alone does not show that the server accepts messages.
+            if context.input().len() == 0 {
+                retry.reset()
+            } else {
+                retry.mark_up()
             }
+            let session = Session {
+                context,
+                format: &self.format,
+                in_flight: InFlight::new(context.input()),
+                timer: StallTimer::new(context, PONG_TIMEOUT).watching(Traffic::to_port(self.address.port)),
+                suspects: &suspects,
+                has_delivered: Cell::new(false),
+                is_emitting: Cell::new(false),
+                solo_sent_at: Cell::new(None),
+                close_code: Cell::new(None),
+            };
+            let result = session.run(socket, outlet).await;
+            if session.has_delivered.get() {
+                retry.reset();
+            }
+            result.inspect_err(|error| session.report_disconnect(error))
         };
         run_with_reconnect(context, &format!("{}:{}", self.address.host, self.address.port), connection).await
     }
 }
 
-impl WsClient {
-    async fn read(
-        &self,
-        context: Context<'_>,
-        mut reader: Reader,
-        mut outlet: Outlet<'_>,
-        in_flight: &InFlight<'_>,
-    ) -> Result<()> {
+/// One connection to the server.
+struct Session<'a> {
+    context: Context<'a>,
+    format: &'a Format,
+    /// The id of a message is the number of messages before it.
+    in_flight: InFlight<'a, u64>,
+    timer: StallTimer<'a>,
+    /// How many of the next events are sent one at a time, to find the one on which the server disconnects.
+    suspects: &'a Cell<usize>,
+    has_delivered: Cell<bool>,
+    /// Whether the reader is waiting for the flow, and therefore cannot see pongs.
+    is_emitting: Cell<bool>,
+    /// When the latest message was sent, if it was sent alone.
+    solo_sent_at: Cell<Option<Instant>>,
+    close_code: Cell<Option<CloseCode>>,
+}
+
+impl Session<'_> {
+    async fn run(&self, socket: WebSocketStream<Stream>, outlet: Outlet<'_>) -> Result<()> {
+        let (writer, reader) = socket.split();
+        let mut read = pin!(self.read(reader, outlet));
+        tokio::select! {
+            result = &mut read => result,
+            // After a failed write, still read what the server has already sent.
+            result = self.write(writer) => {
+                let read_result = timeout(CLOSE_TIMEOUT, read).await.unwrap_or(Ok(()));
+                if result.is_err() && self.close_code.get().is_some() { read_result.and(result) } else { result }
+            }
+            error = self.timer.stalled_while(|| !self.in_flight.is_empty() && !self.is_emitting.get()) => Err(error),
+        }
+    }
+
+    /// Reports what a disconnect means for the events in flight. Those that it does not name are resent.
+    fn report_disconnect(&self, error: &anyhow::Error) {
+        let code = self.close_code.get();
+        let is_deliberate = code.is_some_and(|code| ![CloseCode::Normal, CloseCode::Away].contains(&code));
+        let is_reaction = |sent_at: &Instant| is_deliberate || sent_at.elapsed() < REFUSAL_WINDOW;
+        if self.in_flight.len() == 1
+            && self.solo_sent_at.get().filter(is_reaction).is_some()
+            && let Some(delivery) = self.in_flight.take_oldest()
+        {
+            self.suspects.set(1);
+            if code == Some(CloseCode::Size) { delivery.ticket.reject(error) } else { delivery.refuse(error) }
+        } else if is_deliberate || !self.has_delivered.get() {
+            self.suspects.set(self.in_flight.len().min(MESSAGES_PER_PING as usize));
+        }
+    }
+
+    async fn read(&self, mut reader: Reader, mut outlet: Outlet<'_>) -> Result<()> {
         let mut acknowledged = 0;
         while let Some(message) = reader.next().await.transpose()? {
             match message {
@@ -105,19 +165,29 @@ impl WsClient {
                         .strip_prefix(PING_PREFIX)
                         .and_then(|count| count.try_into().ok())
                         .map_or(0, u64::from_be_bytes);
-                    for _ in (acknowledged..count).take(MAX_IN_FLIGHT) {
-                        in_flight.ack();
+                    while acknowledged < count
+                        && let Some(delivery) = self.in_flight.take(&acknowledged)
+                    {
+                        acknowledged += 1;
+                        delivery.ticket.ack();
+                        self.has_delivered.set(true);
+                        self.timer.record_progress();
+                        self.suspects.update(|suspects| suspects.saturating_sub(1));
                     }
-                    acknowledged = acknowledged.max(count);
                 }
-                Message::Close(_) => {
+                Message::Close(frame) => {
+                    self.close_code.set(frame.as_ref().map(|frame| frame.code));
                     // The next read sends our close frame.
                     let _ = timeout(CLOSE_TIMEOUT, reader.next()).await;
-                    break;
+                    let Some(frame) = frame else { break };
+                    let reason = format!("{} {}", frame.code, frame.reason.escape_debug());
+                    bail!("the server closed the connection with code {}", reason.trim_end());
                 }
                 message => {
-                    let _busy = context.busy_guard();
-                    ws::emit(&mut outlet, message, &self.format).await?;
+                    let _busy = self.context.busy_guard();
+                    self.is_emitting.set(true);
+                    ws::emit(&mut outlet, message, self.format).await?;
+                    self.is_emitting.set(false);
                 }
             }
         }
@@ -125,20 +195,28 @@ impl WsClient {
     }
 
     /// Sends input events, with periodic pings that carry the number of messages sent so far.
-    async fn write(&self, context: Context<'_>, mut writer: Writer, in_flight: &InFlight<'_>) -> Result<()> {
+    async fn write(&self, mut writer: Writer) -> Result<()> {
+        let queue = self.context.input();
         let ping = |sent: u64| Message::Ping([PING_PREFIX, &sent.to_be_bytes()].concat().into());
+        let mut bytes_since_ping = 0;
         for sent in 0_u64.. {
             let mut next = pin!(async {
-                in_flight.wait_for_capacity(MAX_IN_FLIGHT).await;
-                ws::next_frame(context.input(), &self.format).await
+                let is_alone = self.solo_sent_at.get().is_some() || queue.starts_with_retry();
+                self.in_flight.wait_for_capacity(if is_alone { 1 } else { MAX_IN_FLIGHT }).await;
+                ws::next_frame(queue, self.format).await
             });
-            let mut ready = if sent % MESSAGES_PER_PING == 0 { None } else { next.as_mut().now_or_never() };
+            let is_ping_due = sent % MESSAGES_PER_PING == 0 || bytes_since_ping >= BYTES_PER_PING;
+            let mut ready = if is_ping_due { None } else { next.as_mut().now_or_never() };
             while ready.is_none() {
+                bytes_since_ping = 0;
                 writer.send(ping(sent)).await?;
                 ready = timeout(KEEP_ALIVE_INTERVAL, &mut next).await.ok();
             }
             let Some((delivery, message)) = ready.flatten() else { break };
-            in_flight.push(delivery, message.len());
+            let is_suspect = self.suspects.get() > 0 || delivery.ticket.is_retry();
+            self.solo_sent_at.set(is_suspect.then(Instant::now));
+            bytes_since_ping += message.len();
+            self.in_flight.push(sent, delivery, message.len());
             writer.feed(message).await?;
         }
         Ok(writer.close().await?)

@@ -70,12 +70,12 @@ impl WsServer {
         let (mut writer, reader) = socket.context("the WebSocket handshake timed out")??.split();
         let connection = self.peers.add(context, peer, &mut outlet);
         let queue = Rc::clone(&connection.queue);
-        let unacked = UnackedEvents::new(context.hub, Some(gauge), WRITE_TIMEOUT);
+        let unacked = UnackedEvents::new(context, Some(gauge), WRITE_TIMEOUT);
         let write = async {
             while let Some((delivery, message)) = ws::next_frame(&queue, &self.format).await {
                 let batch = TicketBatch::default();
                 let length = message.len();
-                timeout(WRITE_TIMEOUT, writer.send(message)).await.context("timed out writing to the peer")??;
+                unacked.while_moving(writer.send(message)).await??;
                 batch.add(delivery);
                 unacked.push(batch, length).await?;
             }

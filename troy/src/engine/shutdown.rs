@@ -16,6 +16,8 @@ use tokio::time::sleep;
 /// The minimum time without progress before a drain is aborted. It covers all retries of an event, and expires
 /// before a SIGKILL at 10 s.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(7);
+/// The time without progress after which a stop leaves replayable events at a stuck sink to the next run.
+const STUCK_SINK_TIMEOUT: Duration = Duration::from_millis(300);
 /// The grace period assumed if the worker does not report one: during its shutdown, or in release 0.1.
 const FALLBACK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// After an abort, the time for sources to store their positions and count the events that they have read.
@@ -108,18 +110,23 @@ impl<'a> Shutdown<'a> {
             }
             let limit = self.kill_at.get().map_or(limit, |at| limit.min(at - start));
             close_time = MAX_CLOSE_TIME.min(limit / 10);
+            let can_abandon = last_progress_at.elapsed() >= STUCK_SINK_TIMEOUT && hub.can_abandon_sinks();
             // Flush before aborting: a stuck sink must not withhold batches and windows from
             // healthy sinks such as a `wal`.
             if !has_flushed
-                && (last_progress_at.elapsed() + close_time >= stall_timeout
+                && (can_abandon
+                    || last_progress_at.elapsed() + close_time >= stall_timeout
                     || start.elapsed() + 3 * close_time >= limit)
             {
                 has_flushed = true;
                 hub.drain(if hub.has_exited.get() { DrainMode::Discard } else { DrainMode::Flush });
                 continue;
             }
+            if can_abandon {
+                hub.abandon_stuck_sinks();
+                self.abort("stopped without waiting for a blocked sink".to_owned());
             // Reserve half of the close time for the final report.
-            if start.elapsed() + close_time + close_time / 2 >= limit {
+            } else if start.elapsed() + close_time + close_time / 2 >= limit {
                 self.abort(format!("the stop timeout of {limit:.1?} was reached"));
             } else if last_progress_at.elapsed() >= stall_timeout {
                 self.abort(format!("the graceful stop made no progress for {} s", stall_timeout.as_secs()));
@@ -151,6 +158,8 @@ impl<'a> Shutdown<'a> {
         for connector in &hub.connectors {
             connector.abort();
         }
+        // This also fails the events that are waiting for a retry.
+        hub.enter_phase(Phase::Closing);
         hub.drain(DrainMode::Flush);
         hub.process_failures();
         if hub.unfinished_events() > 0 {

@@ -48,6 +48,11 @@ pub(crate) trait Watcher {
         None
     }
 
+    /// Whether the source has given up this watcher's position.
+    fn is_skipped(&self) -> bool {
+        false
+    }
+
     /// Returns false once the outcome is no longer needed.
     fn is_waiting(&self) -> bool {
         true
@@ -131,6 +136,13 @@ impl Watchers {
     pub(crate) fn is_recoverable(&self) -> bool {
         !self.has_unrecoverable
             && self.list.iter().any(|watcher| watcher.position().is_some() || watcher.notifies_sender())
+    }
+
+    /// Whether the sources have given up all events that this one contains.
+    pub(crate) fn is_skipped(&self) -> bool {
+        self.is_tracked()
+            && self.is_recoverable()
+            && self.list.iter().all(|watcher| watcher.position().is_none() || watcher.is_skipped())
     }
 
     /// Returns a copy that has only the watchers of sources, without those that operators added.

@@ -1,5 +1,6 @@
 //! A connector's interface to its flow.
 
+use super::health::Work;
 use super::{BusyGuard, Hub, Link, Phase, Queue, WiredConnector};
 use crate::event::{Pressure, StreamId, VnodeId};
 use crate::log::log_line;
@@ -9,7 +10,7 @@ use crate::log::log_line;
 pub(crate) struct Context<'a> {
     pub(crate) hub: &'a Hub,
     /// The index of the connector in the hub.
-    index: usize,
+    pub(super) index: usize,
     /// The per-partition pipeline copy that emitted events run through, or `None` for the original pipelines.
     pub(super) vnode: Option<VnodeId>,
 }
@@ -52,7 +53,12 @@ impl<'a> Context<'a> {
 
     /// Returns the guard that a source holds while it may emit events, or `None` if its output is not connected.
     pub(crate) fn busy_guard(self) -> Option<BusyGuard> {
-        if self.has_output() { Some(BusyGuard::new(&self.hub.activity)) } else { None }
+        if self.has_output() { Some(self.hub.busy_guard(self.index, Work::Source)) } else { None }
+    }
+
+    /// Returns the guard that a sink holds while it has to resend events that it has already acknowledged.
+    pub(crate) fn resend_guard(self) -> BusyGuard {
+        self.hub.busy_guard(self.index, Work::Resend)
     }
 
     /// Waits until the connector may emit events. Replies belong to in-flight work, so a pause does not apply to them.
@@ -83,7 +89,7 @@ impl<'a> Context<'a> {
 
     /// Counts and logs dropped events that have no `Ticket` through which their failure could be reported.
     pub(crate) fn count_dropped(self, events: u64, error: &anyhow::Error) {
-        self.connector().dropped.update(|dropped| dropped + events);
+        self.connector().record_loss(events, &format!("{error:#}"));
         self.log_error(&anyhow::anyhow!("{events} events dropped: {error:#}"));
     }
 

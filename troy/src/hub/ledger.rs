@@ -40,6 +40,7 @@ pub(super) struct Tracker {
     current: RefCell<Weak<Hold>>,
     /// The lowest sequence number with an unfinished event.
     first_unfinished: Cell<u64>,
+    is_abandoned: Cell<bool>,
     changed: Notify,
 }
 
@@ -51,18 +52,32 @@ struct Hold {
 
 impl<'a, P> Ledger<'a, P> {
     pub(crate) fn new(context: Context<'a>) -> Self {
+        context.connector().health.has_backlog.set(true);
         let activity = &context.hub.activity;
         let ledger = context.stream_id(activity.next_id());
         let next = Cell::new(Position { ledger, sequence: 0, vnode: context.vnode, expires: true });
-        let tracker =
-            Tracker { next, current: RefCell::default(), first_unfinished: u64::MAX.into(), changed: Notify::new() };
+        let tracker = Tracker {
+            next,
+            current: RefCell::default(),
+            first_unfinished: u64::MAX.into(),
+            is_abandoned: Cell::new(false),
+            changed: Notify::new(),
+        };
         Self { context, tracker: Rc::new(tracker), marks: RefCell::default(), compact_at: MAX_MARKS.into() }
     }
 
     /// Disables the default maximum age, for a finite input whose end closes all windows anyway.
     pub(crate) fn without_max_age(self) -> Self {
         self.tracker.next.update(|next| Position { expires: false, ..next });
+        self.context.connector().health.has_backlog.set(false);
         self
+    }
+
+    /// Discards this ledger's events that wait at a sink, because the source continues at another position. They do not
+    /// count as dropped. An event that a sink is already sending may still arrive.
+    pub(crate) fn abandon(&self) {
+        self.tracker.is_abandoned.set(true);
+        self.context.hub.discard_skipped_events();
     }
 
     /// Records that all events emitted so far precede `position`.
@@ -132,6 +147,10 @@ impl Watcher for Hold {
     fn position(&self) -> Option<&Position> {
         Some(&self.position)
     }
+
+    fn is_skipped(&self) -> bool {
+        self.tracker.is_abandoned.get()
+    }
 }
 
 impl Drop for Hold {
@@ -144,7 +163,7 @@ impl Drop for Hold {
 mod tests {
     use super::*;
     use crate::event::Watchers;
-    use crate::hub::Hub;
+    use crate::hub::{Hub, WiredConnector};
 
     /// Simulates one event that precedes `position`, and returns its watchers.
     fn emit(ledger: &Ledger<usize>, position: usize) -> Watchers {
@@ -156,7 +175,7 @@ mod tests {
 
     #[test]
     fn positions_are_acknowledged_in_order_and_never_past_an_unfinished_event() {
-        let hub = Hub::default();
+        let hub = Hub { connectors: vec![WiredConnector::default()], ..Hub::default() };
         let ledger = Ledger::new(Context::new(&hub, 0));
         let [first, second, third, fourth] = [1, 2, 3, 4].map(|position| emit(&ledger, position));
         drop(second);
@@ -169,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_long_window_holds_its_oldest_position_in_bounded_memory() {
-        let hub = Hub::default();
+        let hub = Hub { connectors: vec![WiredConnector::default()], ..Hub::default() };
         let ledger = Ledger::new(Context::new(&hub, 0));
         let mut window = Watchers::default();
         emit(&ledger, 0);

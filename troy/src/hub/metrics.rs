@@ -1,6 +1,6 @@
 //! Counts the events that have passed each port since the flow started.
 
-use super::{Hub, Queue, WiredConnector};
+use super::{Backlog, Blocked, ConnectorStatus, Hub, Queue, WiredConnector};
 use crate::pipeline::PortCounter;
 use crate::prelude::*;
 use crate::socket::Losses;
@@ -15,6 +15,22 @@ impl WiredConnector {
 
     pub(crate) fn queued_events(&self) -> usize {
         self.queues.iter().map(Queue::len).sum()
+    }
+}
+
+/// Adds the parts of a status that are set to a connector's entry in the `metrics` response.
+fn add_status(fields: &mut Map<String, serde_json::Value>, status: ConnectorStatus) {
+    if let Some(Blocked { cause, .. }) = status.blocked {
+        fields.insert("blocked".to_owned(), cause.into());
+    }
+    match status.backlog {
+        Some(Backlog::Bytes(bytes)) => _ = fields.insert("backlog_bytes".to_owned(), bytes.into()),
+        Some(Backlog::Records(records)) => _ = fields.insert("backlog_records".to_owned(), records.into()),
+        None => {}
+    }
+    if let Some(cause) = status.last_loss {
+        fields.insert("unread".to_owned(), status.unread.into());
+        fields.insert("last_loss".to_owned(), cause.into());
     }
 }
 
@@ -52,12 +68,14 @@ impl Hub {
             let outputs = ports(&pipeline.outputs);
             (pipeline.name.clone(), json!({"inputs": inputs, "outputs": outputs, "errors": pipeline.errors}))
         });
-        let connectors = self.connectors.iter().map(|connector| {
+        let connectors = self.connectors.iter().zip(self.status()).map(|(connector, status)| {
             let counters = connector
                 .counts()
                 .into_iter()
                 .chain([("waiting", connector.queued_events() as u64), ("dropped", connector.dropped.get())]);
-            (connector.name(), counters.collect())
+            let mut fields = Map::from_iter(counters.map(|(name, count)| (name.to_owned(), count.into())));
+            add_status(&mut fields, status);
+            (connector.name(), fields.into())
         });
         let pipelines = Map::from_iter(pipelines);
         let connectors = Map::from_iter(connectors);

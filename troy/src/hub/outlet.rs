@@ -1,5 +1,6 @@
 //! Emits the events of one stream from a connector into the flow.
 
+use super::health::Work;
 use super::ledger::Tracker;
 use super::{Context, Ledger, Phase, Queue};
 use crate::event::{Event, EventId, Port, Receipt, StreamId, Watchers};
@@ -100,7 +101,7 @@ impl<'a> Outlet<'a> {
 
     /// Emits an error through `err`, with the failed event if given, so that the flow can store it.
     pub(crate) fn emit_failed(&mut self, error: &anyhow::Error, event: Option<Value<'static>>) {
-        let error = format!("{error:#}");
+        let error = crate::log::redact(format_args!("{error:#}"));
         let mut meta = self.meta.clone();
         meta.try_insert("error", error.clone());
         let source = self.context.connector().name();
@@ -127,6 +128,9 @@ impl<'a> Outlet<'a> {
         if message.is_empty() {
             return Ok(true);
         }
+        // A source with a backlog may also receive messages that it cannot replay. A stop must wait for those.
+        let is_replayable = self.tracker.is_some() || self.watchers.has_max_age();
+        let _busy = (!is_replayable).then(|| self.context.hub.busy_guard(self.context.index, Work::Routing));
         let is_body_valid = self.feed(&mut decoder, message).await;
         let is_end_valid = self.feed(&mut decoder, &[]).await;
         Ok(is_body_valid && is_end_valid)

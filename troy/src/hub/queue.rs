@@ -9,7 +9,6 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
-use tokio::time::timeout;
 
 /// Sources wait when the queue reaches this size. It is small so that a slow sink can drain it when the flow stops.
 const HIGH_WATER_BYTES: usize = 32 << 10;
@@ -28,6 +27,10 @@ pub(crate) struct Queue {
     is_closed: Cell<bool>,
     /// Whether the queue temporarily appears closed and empty, to stop the writer of a broken connection.
     is_interrupted: Cell<bool>,
+    /// How many more events may be dequeued while the hub probes a peer that refuses everything. `None` is no limit.
+    allowance: Cell<Option<usize>>,
+    /// Whether retries were put at the front, and no new event has been dequeued since.
+    owes_new_event: Cell<bool>,
     notify: Notify,
 }
 
@@ -45,11 +48,50 @@ impl Queue {
 
     /// Returns dequeued events to the front of the queue. `deliveries` is ordered oldest first.
     pub(crate) fn requeue(&self, deliveries: Vec<Delivery>) {
+        if !deliveries.is_empty() {
+            // An event that comes back, or a batch that was split, has not probed the peer yet.
+            self.allowance.update(|allowance| allowance.map(|events| events.max(1)));
+        }
         for delivery in deliveries.into_iter().rev() {
             self.bytes.update(|bytes| bytes + delivery.size);
             self.deliveries.borrow_mut().push_front(delivery);
         }
         self.notify.notify_one();
+    }
+
+    pub(super) fn set_allowance(&self, allowance: Option<usize>) {
+        self.allowance.set(allowance);
+        self.owes_new_event.set(false);
+        self.notify.notify_one();
+    }
+
+    /// Puts an event that has failed before at the front of the queue.
+    pub(super) fn retry(&self, delivery: Delivery) {
+        self.owes_new_event.set(true);
+        self.requeue(vec![delivery]);
+    }
+
+    /// Whether retries may be added without starving the new events, which could show that the peer works.
+    pub(super) fn accepts_retries(&self) -> bool {
+        self.len() == 0 || !self.owes_new_event.get()
+    }
+
+    /// Whether an earlier attempt to deliver the next event has failed.
+    pub(crate) fn starts_with_retry(&self) -> bool {
+        self.deliveries.borrow().front().is_some_and(|delivery| delivery.ticket.is_retry())
+    }
+
+    /// Removes and returns the events that their source has skipped.
+    pub(super) fn take_skipped(&self) -> VecDeque<Delivery> {
+        let (skipped, remaining): (VecDeque<_>, VecDeque<_>) =
+            self.deliveries.take().into_iter().partition(|delivery| delivery.ticket.is_skipped());
+        self.bytes.set(remaining.iter().map(|delivery| delivery.size).sum());
+        self.deliveries.replace(remaining);
+        skipped
+    }
+
+    pub(super) fn has_allowance(&self) -> bool {
+        self.allowance.get() != Some(0) || self.is_closed.get()
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -92,7 +134,7 @@ impl Queue {
     pub(crate) async fn next(&self) -> Option<Delivery> {
         // A connector that feeds its own input must not monopolize the thread.
         consume_budget().await;
-        while self.len() == 0 && !self.is_closed.get() && !self.is_interrupted.get() {
+        while (self.len() == 0 || !self.has_allowance()) && !self.is_closed.get() && !self.is_interrupted.get() {
             self.notify.notified().await;
         }
         self.pop()
@@ -100,16 +142,20 @@ impl Queue {
 
     /// Returns the next event without waiting.
     pub(crate) fn pop(&self) -> Option<Delivery> {
-        if self.is_interrupted.get() {
+        if self.is_interrupted.get() || !self.has_allowance() {
             return None;
         }
         let mut delivery = self.deliveries.borrow_mut().pop_front()?;
+        self.allowance.update(|allowance| allowance.map(|events| events.saturating_sub(1)));
         let was_full = self.is_full();
         self.bytes.update(|bytes| bytes - delivery.size);
         if was_full && !self.is_full() {
             delivery.ticket.wake_sources();
         }
-        delivery.ticket.record_dequeue_time();
+        if !delivery.ticket.is_retry() {
+            self.owes_new_event.set(false);
+        }
+        delivery.ticket.start_attempt();
         Some(delivery)
     }
 
@@ -133,7 +179,7 @@ impl Queue {
     ) -> Result<()> {
         let mut write = async |bytes: &[u8]| {
             let written = async { writer.write_all(bytes).await.and(writer.flush().await) };
-            anyhow::Ok(timeout(unacked.stall_timeout, written).await.context("timed out writing to the peer")??)
+            anyhow::Ok(unacked.while_moving(written).await??)
         };
         let mut encoder = format.encoder()?;
         let mut bytes = Vec::new();

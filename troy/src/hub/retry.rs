@@ -59,6 +59,16 @@ impl<'a> Context<'a> {
         Retry { context: self, retries: 0, is_down: false }
     }
 
+    /// Records an error as the cause of a stall. Logs it, unless the same error was logged within `LOG_INTERVAL`.
+    pub(super) fn report_outage(self, error: String, consequence: &str) {
+        let mut last = self.connector().last_logged_outage.borrow_mut();
+        if last.as_ref().is_none_or(|(at, logged)| *logged != error || at.elapsed() >= LOG_INTERVAL) {
+            self.log_error(&anyhow::anyhow!("{error}; {consequence}"));
+            *last = Some((Instant::now(), error.clone()));
+        }
+        self.connector().health.set_stall_cause(error);
+    }
+
     /// Opens a port or file. Retries only if `reconnect` is set.
     pub(crate) async fn open_with_retry<T>(self, mut try_open: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         let mut retry = self.retry();
@@ -74,6 +84,11 @@ impl<'a> Context<'a> {
 impl Retry<'_> {
     /// Waits until the next attempt is due, or returns the error if `reconnect` allows no more attempts.
     pub(crate) async fn back_off(&mut self, error: anyhow::Error) -> Result<()> {
+        self.back_off_at_least(Duration::ZERO, error).await
+    }
+
+    /// Like [`Self::back_off`], for a peer that has asked for a minimum delay.
+    pub(crate) async fn back_off_at_least(&mut self, min_delay: Duration, error: anyhow::Error) -> Result<()> {
         let backoff = match self.context.connector().reconnect {
             Some(Reconnect::None) => return Err(error),
             Some(Reconnect::Retry(backoff)) => backoff,
@@ -83,15 +98,20 @@ impl Retry<'_> {
             return Err(error);
         }
         self.mark_down();
-        self.log(&error);
+        self.context.report_outage(format!("{error:#}"), "retrying");
         self.retries += 1;
-        tokio::time::sleep(backoff.delay(self.retries - 1)).await;
+        tokio::time::sleep(backoff.delay(self.retries - 1).max(min_delay)).await;
         Ok(())
     }
 
     /// Resets the backoff after a success, and releases the back-pressure.
     pub(crate) fn reset(&mut self) {
         self.retries = 0;
+        let health = &self.context.connector().health;
+        // A connection alone is progress only if there is nothing to deliver.
+        if health.pending_events() == 0 {
+            health.has_progressed.set(true);
+        }
         self.mark_up();
     }
 
@@ -108,16 +128,6 @@ impl Retry<'_> {
         if std::mem::take(&mut self.is_down) {
             self.context.connector().down_count.update(|count| count - 1);
             self.context.hub.activity.changed.notify_waiters();
-        }
-    }
-
-    /// Logs a connection error, unless the same error was logged within `LOG_INTERVAL`.
-    fn log(&self, error: &anyhow::Error) {
-        let text = format!("{error:#}");
-        let mut last = self.context.connector().last_logged_outage.borrow_mut();
-        if last.as_ref().is_none_or(|(at, logged)| *logged != text || at.elapsed() >= LOG_INTERVAL) {
-            self.context.log_error(&anyhow::anyhow!("{text}; retrying"));
-            *last = Some((Instant::now(), text));
         }
     }
 }

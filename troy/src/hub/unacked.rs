@@ -8,7 +8,7 @@ mod gauge;
 
 pub(crate) use gauge::{SendQueueGauge, attach_gauge};
 
-use super::{Delivery, Hub, Phase, Ticket};
+use super::{Context, Delivery, Phase, Ticket};
 use anyhow::{Result, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -26,13 +26,18 @@ const MAX_MEMORY_BYTES: usize = 32 << 20;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How often a write that has to wait is checked for progress.
+const WRITE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A peer that resets each connection still acknowledges its first bytes, so they do not unblock the connector.
+const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
+
 /// The events that were written to a byte stream, and whose bytes the peer has not yet acknowledged.
 pub(crate) struct UnackedEvents<'a> {
-    hub: &'a Hub,
+    context: Context<'a>,
     /// Measures the bytes that have not reached the peer. Without it, events are acknowledged when they are written.
     gauge: Option<SendQueueGauge>,
     /// How long the peer may go without acknowledging any bytes.
-    pub(super) stall_timeout: Duration,
+    stall_timeout: Duration,
     /// Whether the stream is local and retains its bytes after this process exits.
     outlives_process: bool,
     /// Each batch with its end offset in the stream, its number of events, and their memory usage.
@@ -41,9 +46,10 @@ pub(crate) struct UnackedEvents<'a> {
     written: Cell<u64>,
     /// The stream offset up to which the peer has acknowledged the bytes.
     acknowledged: Cell<u64>,
-    /// The number of undelivered bytes at the gauge's last reading.
-    outstanding: Cell<u64>,
-    /// When `outstanding` last decreased.
+    /// The written minus the undelivered bytes at the gauge's last reading. It can be negative for a Unix socket.
+    moved: Cell<i128>,
+    created_at: Instant,
+    /// When `moved` last increased.
     last_progress_at: Cell<Instant>,
     /// The number of unacknowledged events.
     events: Cell<usize>,
@@ -79,16 +85,17 @@ impl TicketBatch {
 
 impl<'a> UnackedEvents<'a> {
     /// Creates a tracker. Without a gauge, events are acknowledged as soon as they are written.
-    pub(crate) fn new(hub: &'a Hub, gauge: Option<SendQueueGauge>, stall_timeout: Duration) -> Self {
+    pub(crate) fn new(context: Context<'a>, gauge: Option<SendQueueGauge>, stall_timeout: Duration) -> Self {
         Self {
-            hub,
+            context,
             gauge,
             stall_timeout,
             outlives_process: false,
             batches: RefCell::default(),
             written: Cell::new(0),
             acknowledged: Cell::new(0),
-            outstanding: Cell::new(0),
+            moved: Cell::new(0),
+            created_at: Instant::now(),
             last_progress_at: Cell::new(Instant::now()),
             events: Cell::new(0),
             memory: Cell::new(0),
@@ -98,8 +105,8 @@ impl<'a> UnackedEvents<'a> {
 
     /// Creates a tracker for standard output or a pipe. The reader may be waiting for this process to exit, so the exit
     /// does not wait for the reader.
-    pub(crate) fn for_output(hub: &'a Hub, gauge: SendQueueGauge) -> Self {
-        let mut unacked = Self::new(hub, Some(gauge), Duration::MAX);
+    pub(crate) fn for_output(context: Context<'a>, gauge: SendQueueGauge) -> Self {
+        let mut unacked = Self::new(context, Some(gauge), Duration::MAX);
         unacked.outlives_process = unacked.gauge.as_ref().is_some_and(SendQueueGauge::is_local);
         unacked
     }
@@ -111,6 +118,28 @@ impl<'a> UnackedEvents<'a> {
             result = writer => result,
             Err(error) = self.poll_acks() => Err(error),
         }
+    }
+
+    /// Runs a write, however long it takes. Fails if no byte reaches the peer for the stall timeout.
+    pub(crate) async fn while_moving<T>(&self, write: impl Future<Output = T>) -> Result<T> {
+        let watch = async {
+            let start = Instant::now();
+            loop {
+                sleep(WRITE_POLL_INTERVAL).await;
+                self.poll_gauge()?;
+                self.ensure_progress_since(start)?;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = write => Ok(result),
+            error = watch => error,
+        }
+    }
+
+    fn ensure_progress_since(&self, start: Instant) -> Result<()> {
+        ensure!(start.max(self.last_progress_at.get()).elapsed() < self.stall_timeout, "timed out writing to the peer");
+        Ok(())
     }
 
     /// Adds a batch whose `bytes` were written and flushed. Waits until there is capacity for more.
@@ -148,14 +177,11 @@ impl<'a> UnackedEvents<'a> {
             let before = self.acknowledged.get();
             let mut interval = MIN_POLL_INTERVAL;
             while !self.is_empty() && self.acknowledged.get() == before {
-                ensure!(
-                    start.max(self.last_progress_at.get()).elapsed() < self.stall_timeout,
-                    "timed out writing to the peer"
-                );
+                self.ensure_progress_since(start)?;
                 sleep(interval).await;
                 interval = MAX_POLL_INTERVAL.min(2 * interval);
                 self.poll_gauge()?;
-                let hub = self.hub;
+                let hub = self.context.hub;
                 if self.outlives_process
                     && (hub.phase() == Phase::Closing || hub.activity.busy_count.get() == hub.unread_events.get())
                 {
@@ -169,10 +195,14 @@ impl<'a> UnackedEvents<'a> {
     fn poll_gauge(&self) -> Result<()> {
         let (outstanding, error) = self.gauge.as_ref().map_or((Some(0), None), SendQueueGauge::read);
         // A Unix socket reports buffer memory, which far exceeds the payload of small writes. Its peer can read for a
-        // long time before any event is acknowledged, so every decrease counts as progress.
-        if outstanding.is_some_and(|bytes| bytes < self.outstanding.replace(bytes)) {
+        // long time before any event is acknowledged, so every increase counts as progress.
+        let written = self.gauge.as_ref().map_or(0, SendQueueGauge::written);
+        let moved = outstanding.map(|outstanding| i128::from(written) - i128::from(outstanding));
+        if moved.is_some_and(|moved| moved > self.moved.replace(moved)) {
             self.last_progress_at.set(Instant::now());
-            self.hub.activity.record_progress();
+            if self.created_at.elapsed() >= MIN_CONNECTION_AGE {
+                self.context.record_progress();
+            }
         }
         if let Some(position) = outstanding.and_then(|bytes| self.written.get().checked_sub(bytes)) {
             self.acknowledge(position);
@@ -199,7 +229,7 @@ impl<'a> UnackedEvents<'a> {
         self.events.update(&events);
         self.memory.update(memory);
         if self.outlives_process {
-            self.hub.unread_events.update(events);
+            self.context.hub.unread_events.update(events);
         }
     }
 }
@@ -211,5 +241,35 @@ impl Drop for UnackedEvents<'_> {
         }
         let events = self.events.get();
         self.update_totals(|sum| sum - events, |_| 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hub::{Hub, WiredConnector};
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
+
+    #[tokio::test]
+    async fn a_write_may_outlast_the_timeout_as_long_as_the_peer_reads() {
+        let hub = Hub { connectors: vec![WiredConnector::default()], ..Hub::default() };
+        let (writer, peer) = std::os::unix::net::UnixStream::pair().unwrap();
+        writer.set_nonblocking(true).and(peer.set_nonblocking(true)).unwrap();
+        let (mut writer, gauge) = attach_gauge(UnixStream::from_std(writer).unwrap());
+        let unacked = UnackedEvents::new(Context::new(&hub, 0), Some(gauge), Duration::from_secs(1));
+        let bytes = vec![0; 2 << 20];
+        let read_slowly = async {
+            loop {
+                let _ = std::io::Read::read(&mut &peer, &mut vec![0; 128 << 10]);
+                sleep(Duration::from_millis(150)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = read_slowly => {}
+            result = unacked.while_moving(writer.write_all(&bytes)) => result.unwrap().unwrap(),
+        }
+        assert!(unacked.while_moving(writer.write_all(&bytes)).await.is_err());
     }
 }

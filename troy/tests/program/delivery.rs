@@ -9,6 +9,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, frame::coding::CloseCode};
+use tokio_tungstenite::tungstenite::{self, Message};
 
 /// The number in each request that the HTTP sink received, and the status that it responded with.
 type Attempts = Arc<Mutex<Vec<(u64, u16)>>>;
@@ -117,6 +119,60 @@ fn wal_loses_no_events_while_server_fails_all_requests() {
     }
     flow.wait_for_exit(0);
     assert_eq!(delivered(&attempts), Vec::from_iter(0..10));
+}
+
+#[test]
+fn server_that_refuses_everything_loses_no_events_of_a_source_that_cannot_replay() {
+    let (sink, attempts) = http_sink("", |_, count| if count < 40 { 404 } else { 200 });
+    let errors = route_through("sink/err", "dead", PASSTHROUGH, "io");
+    let mut flow = FlowProcess::flow(&[sink, route_through("io", "p", PASSTHROUGH, "sink"), errors]);
+    flow.send(lines(200).trim_end());
+    flow.close_input().wait_for_exit(0);
+    assert_eq!((delivered(&attempts), flow.events()), (Vec::from_iter(0..200), vec![]));
+}
+
+#[test]
+fn stop_does_not_wait_for_a_blocked_sink_behind_a_wal() {
+    for status in [404, 503] {
+        let (sink, attempts) = http_sink("", move |_, _| status);
+        let statements = [
+            sink,
+            connector("buffer", "wal", r#"config = {"path": "wal", "chunk_size": 4096, "max_chunks": 4}"#),
+            route_through("numbers", "p", PASSTHROUGH, "buffer"),
+            route_through("buffer", "q", PASSTHROUGH, "sink"),
+        ];
+        let mut flow = start_file_flow(10, &statements, &["--stop-timeout=1h"]);
+        flow.wait(|_| attempts.lock().unwrap().pop());
+        flow.signal(Signal::TERM);
+        let log = flow.wait_for_exit(0);
+        assert!(log.contains("without waiting for a blocked sink") && !log.contains("dropped"), "{log}");
+    }
+}
+
+#[test]
+fn websocket_message_on_which_the_server_disconnects_does_not_block_the_others() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let settings = format!(r#"codec = "json", config = {{"url": "{}"}}"#, listener.local_addr().unwrap());
+    let received = Arc::new(Mutex::new(BTreeSet::new()));
+    let recorded = received.clone();
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten().flat_map(tungstenite::accept) {
+            while let Ok(message) = socket.read() {
+                match message {
+                    Message::Text(text) if text == "70" => {
+                        let _ = socket.close(Some(CloseFrame { code: CloseCode::Size, reason: "too big".into() }));
+                        while socket.read().is_ok() {}
+                    }
+                    Message::Text(text) => _ = recorded.lock().unwrap().insert(text.parse::<u64>().unwrap()),
+                    _ => {}
+                }
+            }
+        }
+    });
+    let statements = [connector("sink", "ws_client", &settings), route_through("numbers", "p", PASSTHROUGH, "sink")];
+    let log = start_file_flow(100, &statements, &[]).wait_for_exit(1);
+    assert!(log.contains("code 1009 too big") && log.contains("error: 1 events dropped"), "{log}");
+    assert_eq!(received.lock().unwrap().len(), 99);
 }
 
 #[test]

@@ -118,6 +118,55 @@ fn follow_detects_copytruncate_before_first_read() {
     assert_eq!(flow.wait_events(2), [1, 2]);
 }
 
+#[test]
+fn follow_reports_generations_that_were_deleted_while_the_sink_was_away() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("app.log");
+    let server = unique_address();
+    let write = |number: u64| {
+        append(&log, lines(number..number + 1));
+        File::open(&log).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(100 * number)).unwrap();
+    };
+    write(1);
+    let mut flow = FlowProcess::flow(&[
+        file("a", &log, "follow"),
+        connector("b", "tcp_client", &format!(r#"codec = "json", config = {{"url": "{server}"}}"#)),
+        route_through("a", "p", PASSTHROUGH, "b"),
+        route_through("a", "q", PASSTHROUGH, "io"),
+    ]);
+    flow.wait(|flow| flow.read_file("log").contains("retrying").then_some(()));
+    for number in 2..=4 {
+        fs::rename(&log, dir.path().join("app.log.1")).unwrap();
+        write(number);
+    }
+    let _listener = std::net::TcpListener::bind(server).unwrap();
+    assert_eq!(flow.wait_events(3), [1, 3, 4]);
+    flow.wait(|flow| flow.read_file("log").contains("deleted unread").then_some(()));
+}
+
+#[test]
+fn wal_that_cannot_write_is_blocked_and_recovers() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = r#"config = {"path": "buffer", "chunk_size": 4096, "max_chunks": 4}"#;
+    let mut flow = FlowProcess::with_data_dir(
+        dir.path(),
+        &[
+            connector("wal", "wal", settings),
+            route_through("io", "p", PASSTHROUGH, "wal"),
+            route_through("wal", "q", PASSTHROUGH, "io"),
+        ],
+    );
+    // The checkpoint is written after the directory has been listed.
+    flow.wait(|_| fs::read(dir.path().join("buffer/acknowledged")).ok().filter(|bytes| !bytes.is_empty()));
+    let obstacle = dir.path().join("buffer/00000000000000000000.wal");
+    fs::create_dir(&obstacle).unwrap();
+    flow.send("1");
+    flow.wait(|flow| flow.read_file("log").contains("main::wal is blocked: cannot write to buffer").then_some(()));
+    fs::remove_dir(&obstacle).unwrap();
+    assert_eq!(flow.wait_events(1), [1]);
+    flow.wait(|flow| flow.read_file("log").contains("main::wal: no longer blocked").then_some(()));
+}
+
 /// Defines a connector `wal` that keeps up to four 4 KiB chunks in the directory `buffer`.
 fn wal() -> String {
     connector("wal", "wal", r#"config = {"path": "buffer", "chunk_size": 4096, "max_chunks": 4}"#)

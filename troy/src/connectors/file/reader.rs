@@ -3,6 +3,7 @@
 //! A file is identified by the checksum of the bytes read so far. Inodes are unreliable: they change with each version
 //! of an archive and with `copytruncate`, and are reused after a deletion.
 
+use super::missed::{HEAD_BYTES, Missed, SeenGenerations};
 use super::rotation::{Generation, list_generations, modified_time};
 use flate2::read::MultiGzDecoder;
 use serde::{Deserialize, Serialize};
@@ -109,6 +110,12 @@ impl OpenFile {
         Ok(Some(bytes))
     }
 
+    /// Reads the bytes that identify a newly opened file, and returns them with the file's size on disk.
+    fn into_head(mut self) -> Option<(Vec<u8>, u64)> {
+        let head = self.read(HEAD_BYTES as u64).ok()??;
+        Some((head, self.file.metadata().ok()?.len()))
+    }
+
     /// Reads up to a stored position, and returns whether offset and checksum match this file.
     fn matches_prefix(&mut self, target: &Position) -> bool {
         const BLOCK_BYTES: u64 = 256 << 10;
@@ -142,6 +149,7 @@ pub(super) struct Reader {
     idle_since: Option<Instant>,
     /// The modification time of the newest bytes read from any file.
     newest_read_mtime: Option<SystemTime>,
+    seen: SeenGenerations,
 }
 
 impl Reader {
@@ -154,6 +162,7 @@ impl Reader {
             lost_position: None,
             idle_since: None,
             newest_read_mtime: None,
+            seen: SeenGenerations::default(),
         })
     }
 
@@ -166,6 +175,7 @@ impl Reader {
             lost_position: None,
             idle_since: None,
             newest_read_mtime: None,
+            seen: SeenGenerations::default(),
         })
     }
 
@@ -183,6 +193,39 @@ impl Reader {
     /// The read position in the open file, or `None` if no file is open.
     pub(super) fn position(&self) -> Option<Position> {
         self.current.as_ref().map(|open| open.position)
+    }
+
+    /// Records the log's generations, and returns the losses since the last call. Call this regularly, above all while
+    /// nothing is being read.
+    pub(super) fn take_missed(&mut self) -> Missed {
+        self.record_generations();
+        std::mem::take(&mut self.seen.missed)
+    }
+
+    /// The approximate number of bytes that have not been read yet.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        // A file that has not been started is among the generations ahead.
+        let started = self.current.as_ref().filter(|open| open.position.offset > 0);
+        let remaining = started.and_then(|open| open.file.metadata().ok()?.len().checked_sub(open.position.offset));
+        remaining.unwrap_or(0) + self.seen.bytes_ahead()
+    }
+
+    fn record_generations(&mut self) {
+        let newest = OpenFile::new(&self.path).ok().and_then(OpenFile::into_head).filter(|(head, _)| !head.is_empty());
+        let has_rotated = newest.as_ref().is_some_and(|(head, _)| !self.seen.contains(head));
+        if has_rotated && let Some(position) = self.position().or(self.lost_position) {
+            for generation in list_generations(&self.path, 0) {
+                if generation.modified > position.modified
+                    && let Some((head, length)) =
+                        OpenFile::from_generation(&generation).ok().and_then(OpenFile::into_head)
+                {
+                    self.seen.record(&head, length);
+                }
+            }
+        }
+        if let Some((head, length)) = newest {
+            self.seen.record(&head, length);
+        }
     }
 
     /// Finds the current or rotated file whose prefix matches `position`, and opens it at that position.
@@ -225,7 +268,12 @@ impl Reader {
             Ok(Some(bytes)) => {
                 self.idle_since = None;
                 self.newest_read_mtime = self.newest_read_mtime.max(Some(open.position.modified));
-                Ok(ReadStep::Data(bytes, Position { offset: before.offset, crc: before.crc, ..open.position }))
+                let start = Position { offset: before.offset, crc: before.crc, ..open.position };
+                if self.is_following && start.offset == 0 {
+                    self.record_generations();
+                    self.seen.start_reading(&bytes);
+                }
+                Ok(ReadStep::Data(bytes, start))
             }
             Ok(None) => {
                 self.current = self.locate(&before);
@@ -270,6 +318,13 @@ impl Reader {
         if !is_old && since.elapsed() < ROTATION_GRACE_PERIOD {
             return Ok(ReadStep::Idle);
         }
+        // Rotation deletes the oldest files first. If it has deleted this one, it may have deleted later ones too.
+        let is_next_rotated = !fs::metadata(&self.path).is_ok_and(|file| file.ino() == next.position.inode);
+        let is_deleted =
+            self.current.as_ref().is_some_and(|open| open.file.metadata().is_ok_and(|file| file.nlink() == 0));
+        if is_next_rotated && is_deleted && self.locate(&position).is_none() {
+            self.seen.missed.may_be_more = true;
+        }
         self.current = Some(next);
         self.idle_since = None;
         Ok(ReadStep::End(position))
@@ -307,5 +362,53 @@ fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rotates a log that keeps two old generations, and writes generation `number`.
+    fn rotate(log: &Path, number: u64, transfer: fn(&Path, &Path)) {
+        let modified = |number| SystemTime::UNIX_EPOCH + Duration::from_secs(100 * number);
+        if number > 1 {
+            let _ = fs::rename(log.with_extension("log.1"), log.with_extension("log.2"));
+            transfer(log, &log.with_extension("log.1"));
+            File::open(log.with_extension("log.1")).unwrap().set_modified(modified(number - 1)).unwrap();
+        }
+        fs::write(log, format!("{number}\n")).unwrap();
+        File::open(log).unwrap().set_modified(modified(number)).unwrap();
+    }
+
+    fn read_available(reader: &mut Reader) -> String {
+        let mut text = Vec::new();
+        for _ in 0..20 {
+            if let ReadStep::Data(bytes, _) = reader.read_next(100).unwrap() {
+                text.extend(bytes);
+            }
+        }
+        String::from_utf8(text).unwrap()
+    }
+
+    #[test]
+    fn generations_that_are_deleted_unread_are_counted() {
+        let rename: fn(&Path, &Path) = |from, to| fs::rename(from, to).unwrap();
+        let copy: fn(&Path, &Path) = |from, to| _ = fs::copy(from, to).unwrap();
+        for transfer in [rename, copy] {
+            for (newest, expected, missed_files) in [(3, "2\n3\n", 0), (6, "4\n5\n6\n", 2)] {
+                let dir = tempfile::tempdir().unwrap();
+                let log = dir.path().join("app.log");
+                rotate(&log, 1, transfer);
+                let mut reader = Reader::open_following(log.clone()).unwrap();
+                assert_eq!(read_available(&mut reader), "1\n");
+                for number in 2..=newest {
+                    rotate(&log, number, transfer);
+                    assert_eq!(reader.take_missed(), Missed::default());
+                }
+                assert_eq!(read_available(&mut reader), expected);
+                assert_eq!((reader.take_missed().files, reader.backlog_bytes()), (missed_files, 0));
+            }
+        }
     }
 }

@@ -26,10 +26,7 @@ impl File {
         context.mark_ready();
         if !file.metadata().await?.is_file() {
             let (file, gauge) = attach_gauge(file);
-            return context
-                .input()
-                .write(context, file, &self.format, UnackedEvents::for_output(context.hub, gauge))
-                .await;
+            return context.input().write(context, file, &self.format, UnackedEvents::for_output(context, gauge)).await;
         }
         let should_append = mode == Mode::Append || self.has_earlier_output(context).await?;
         if !should_append && mode == Mode::Truncate {
@@ -49,7 +46,7 @@ impl File {
             file.write_all(&[terminator]).await?;
         }
         let handle = Arc::new(file.try_clone().await?.into_std().await);
-        let unacked = UnackedEvents::new(context.hub, None, Duration::MAX);
+        let unacked = UnackedEvents::new(context, None, Duration::MAX);
         context.input().write(context, SyncedFile { file, handle, pending_sync: None }, &self.format, unacked).await
     }
 

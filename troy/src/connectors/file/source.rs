@@ -1,11 +1,12 @@
 //! The `read` and `follow` modes of `file`: emits the reader's data, and checkpoints the acknowledged position.
 
+use super::missed::Missed;
 use super::reader::{Position, ReadStep, Reader};
 use super::{File, Mode};
 use crate::connectors::shared::disk::{Blocking, replace_file, run_blocking, state_file};
 use crate::connectors::shared::{local_origin, read_size};
 use crate::format::Decoder;
-use crate::hub::{Context, Ledger, Outlet, Phase};
+use crate::hub::{Backlog, Context, Ledger, Outlet, Phase};
 use crate::log::log_line;
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -17,6 +18,8 @@ use tokio::time::sleep;
 
 /// How often an idle log is checked for new data.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the generations of a log are recorded. One that exists for a shorter time may be lost uncounted.
+const GENERATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the position is stored. After a crash, up to this interval's worth of events is replayed.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of bytes read between two positions that can be checkpointed. A stop has to deliver up to this many
@@ -79,7 +82,33 @@ impl File {
             };
             self.emit(context, &reader, decoder?, (outlet.tracked(&ledger), &ledger)).await
         };
-        tokio::try_join!(emit, store_positions(context, &ledger, checkpoint)).map(drop)
+        let watch = async {
+            if is_following {
+                self.watch_generations(context, &reader).await;
+            }
+            Ok(())
+        };
+        tokio::try_join!(emit, watch, store_positions(context, &ledger, checkpoint)).map(drop)
+    }
+
+    /// Reports the backlog of a followed log, and the generations that were deleted unread, until the flow stops.
+    async fn watch_generations(&self, context: Context<'_>, reader: &Blocking<Reader>) {
+        let path = &self.config.path;
+        let mut is_running = context.has_output();
+        while is_running {
+            is_running = context.run_until(Phase::Draining, sleep(GENERATION_POLL_INTERVAL)).await.is_some();
+            let (missed, backlog) = reader.call(|reader| (reader.take_missed(), reader.backlog_bytes())).await;
+            context.set_backlog(Backlog::Bytes(backlog));
+            let Missed { files, bytes, may_be_more } = missed;
+            if files > 0 {
+                let error = anyhow!("{files} generations of {path} with at least {bytes} bytes were deleted unread");
+                context.count_unread(files, &error);
+            } else if may_be_more {
+                context.log_error(&anyhow!(
+                    "{path} rotates faster than it is read; generations may have been deleted unread"
+                ));
+            }
+        }
     }
 
     /// Restores the preprocessors' state at `start` by rereading the file, because a compressed stream is not seekable.
@@ -144,7 +173,7 @@ impl File {
         let message = format!("{} was truncated or replaced, and there is no readable copy", self.config.path);
         match unread {
             0 => context.log_error(&anyhow!("{message}; any lines written after the last read are lost")),
-            _ => context.count_dropped(1, &anyhow!("{message}; at least {unread} bytes were not read")),
+            _ => context.count_unread(1, &anyhow!("{message}; at least {unread} bytes were not read")),
         }
     }
 }

@@ -21,7 +21,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// The size of the resend buffer. It exceeds Linux's default socket buffers: 4 MiB to send and 6 MiB to receive.
 const RESEND_BUFFER_BYTES: usize = 16 << 20;
-/// How long a message stays in the resend buffer: twice the time that it takes to detect a dead connection.
+/// How long a message stays in the resend buffer, in time on a working connection: twice the time that it takes to
+/// detect a dead one.
 const RESEND_BUFFER_MAX_AGE: Duration = Duration::from_secs(60);
 /// Queued events are coalesced into writes of about this size.
 const WRITE_CHUNK_BYTES: usize = 32 << 10;
@@ -61,6 +62,8 @@ struct Chunk {
     /// The handles that acknowledge the chunk's events. Empty once the peer has acknowledged the chunk.
     tickets: TicketBatch,
     written_at: Instant,
+    /// For how long earlier connections kept accepting writes after this chunk.
+    earlier_age: Duration,
 }
 
 impl StreamClient {
@@ -121,6 +124,7 @@ impl StreamClient {
                         if result.is_ok() || start.elapsed() >= MIN_STABLE_UPTIME {
                             retry.reset();
                         }
+                        resend_buffer.age_chunks(start);
                         resend_buffer.on_disconnect(result).context(format!("disconnected from {peer}"))
                     }
                 });
@@ -139,7 +143,7 @@ impl StreamClient {
         let context = resend_buffer.context;
         let (mut reader, mut writer) = io::split(stream);
         // TCP has its own timeout. A local peer that does not read applies back-pressure to the sources.
-        let unacked = UnackedEvents::new(context.hub, Some(gauge), Duration::MAX);
+        let unacked = UnackedEvents::new(context, Some(gauge), Duration::MAX);
         let read = async {
             let read = async {
                 outlet.read(&mut reader, &self.format, self.read_size).await?;
@@ -186,17 +190,18 @@ impl StreamClient {
             chunk.write(writer, &mut out, unacked).await?;
         }
         unacked.wait_until_empty().await;
-        resend_buffer.busy = None;
-        let resent_at = Instant::now();
-        for chunk in &mut resend_buffer.chunks {
-            chunk.written_at = resent_at;
+        if let Some(last) = resend_buffer.chunks.back() {
+            // A peer that resets every connection must not get new events, which would leave their source's backlog.
+            sleep_until(last.written_at + RESET_WAIT).await;
         }
+        resend_buffer.busy = None;
         while let Some(first) = context.input().next().await {
             let mut chunk = Chunk {
                 bytes: Vec::new(),
                 message_ends: Vec::new(),
                 tickets: TicketBatch::default(),
-                written_at: resent_at,
+                written_at: Instant::now(),
+                earlier_age: Duration::ZERO,
             };
             let mut next = Some(first);
             while let Some(delivery) = next {
@@ -253,7 +258,7 @@ impl Chunk {
         out: &mut Vec<u8>,
         unacked: &UnackedEvents<'_>,
     ) -> Result<()> {
-        writer.write_all(out).await.and(writer.flush().await)?;
+        unacked.while_moving(async { writer.write_all(out).await.and(writer.flush().await) }).await??;
         self.written_at = Instant::now();
         unacked.push(self.tickets.clone(), out.len()).await?;
         out.clear();
@@ -271,13 +276,28 @@ impl ResendBuffer<'_> {
     fn push(&mut self, chunk: Chunk) -> &mut Chunk {
         while let Some(old) = self.chunks.pop_front_if(|old| {
             old.tickets.len() == 0
-                && (self.bytes - old.size() >= RESEND_BUFFER_BYTES || old.written_at.elapsed() > RESEND_BUFFER_MAX_AGE)
+                && (self.bytes - old.size() >= RESEND_BUFFER_BYTES
+                    || old.earlier_age + old.written_at.elapsed() > RESEND_BUFFER_MAX_AGE)
         }) {
             self.bytes -= old.size();
         }
         self.bytes += chunk.size();
         self.chunks.push_back(chunk);
         self.chunks.back_mut().expect("a chunk was just pushed")
+    }
+
+    /// Ages the chunks that were written to a connection, and evicts the expired ones. Otherwise a slow link that often
+    /// breaks would resend the same chunks forever.
+    fn age_chunks(&mut self, connected_at: Instant) {
+        let Some(last_write) = self.chunks.iter().map(|chunk| chunk.written_at).max() else { return };
+        for chunk in self.chunks.iter_mut().filter(|chunk| chunk.written_at >= connected_at) {
+            chunk.earlier_age += last_write - chunk.written_at;
+        }
+        while let Some(old) =
+            self.chunks.pop_front_if(|old| old.tickets.len() == 0 && old.earlier_age > RESEND_BUFFER_MAX_AGE)
+        {
+            self.bytes -= old.size();
+        }
     }
 
     /// Updates the buffer for the result of a connection, and returns the reason for the disconnect.
@@ -288,7 +308,7 @@ impl ResendBuffer<'_> {
             return anyhow!("the server closed the connection");
         };
         let messages: usize = self.chunks.iter().map(|chunk| chunk.message_ends.len()).sum();
-        self.busy = if messages > 0 { Some(self.context.hub.busy_guard()) } else { None };
+        self.busy = if messages > 0 { Some(self.context.resend_guard()) } else { None };
         if messages > 0 { anyhow!("{error:#}; the last {messages} events may not have arrived") } else { error }
     }
 }

@@ -7,9 +7,13 @@ use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use rustls::pki_types::ServerName;
+use socket2::SockRef;
 use std::sync::Arc;
 use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
+
+/// Limits the unsent bytes in a socket's buffer, which would otherwise hold minutes of data for a slow link.
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
 /// Opens TCP connections, with or without TLS, to one configured address.
 pub(crate) struct Dialer<'c> {
@@ -51,6 +55,7 @@ impl<'c> Dialer<'c> {
         let stream = self.dial().await?;
         // Without this, a dead connection accepts writes for about 15 minutes.
         set_tcp_user_timeout(&stream, WRITE_TIMEOUT.as_millis().try_into()?)?;
+        SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
         let scheme = origin_scheme(kind);
         let path = vec![stream.local_addr()?.port().to_string()];
         let mut outlet = Outlet::new(context, EventOriginUri { scheme, host: host.clone(), port: Some(*port), path });

@@ -5,9 +5,6 @@ use crate::format::Format;
 use crate::hub::{Context, Delivery, Phase, Queue, Retry};
 use crate::prelude::*;
 use anyhow::Result;
-use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
-use tokio::sync::Notify;
 use tokio::task::yield_now;
 
 /// Returns the next event, if a source can produce one without waiting for input.
@@ -77,60 +74,4 @@ pub(crate) async fn run_with_reconnect<'a>(
         Ok(())
     };
     tokio::try_join!(hold_until_drain, connections).map(drop)
-}
-
-/// The events sent on one connection that the peer has not yet acknowledged, oldest first. Dropping this requeues them.
-pub(crate) struct InFlight<'a> {
-    queue: &'a Queue,
-    /// Each unacknowledged event, with the size of its encoded message in bytes.
-    sent: RefCell<VecDeque<(Delivery, usize)>>,
-    /// The total size of the messages in `sent`.
-    bytes: Cell<usize>,
-    changed: Notify,
-}
-
-impl<'a> InFlight<'a> {
-    /// The limit on unacknowledged bytes: the bandwidth-delay product of a 100 Mbit/s link with a 300 ms round trip.
-    const MAX_BYTES: usize = 4 << 20;
-
-    pub(crate) fn new(queue: &'a Queue) -> Self {
-        Self { queue, sent: RefCell::default(), bytes: Cell::new(0), changed: Notify::new() }
-    }
-
-    /// Whether fewer than `limit` events, and fewer than `MAX_BYTES` bytes, are in flight.
-    pub(crate) fn has_capacity(&self, limit: usize) -> bool {
-        self.sent.borrow().len() < limit && self.bytes.get() < Self::MAX_BYTES
-    }
-
-    pub(crate) async fn wait_for_capacity(&self, limit: usize) {
-        while !self.has_capacity(limit) {
-            self.changed.notified().await;
-        }
-    }
-
-    pub(crate) fn push(&self, delivery: Delivery, size: usize) {
-        self.bytes.update(|bytes| bytes + size);
-        self.sent.borrow_mut().push_back((delivery, size));
-    }
-
-    /// Removes the oldest event.
-    pub(crate) fn pop(&self) -> Option<Delivery> {
-        let (delivery, size) = self.sent.borrow_mut().pop_front()?;
-        self.bytes.update(|bytes| bytes - size);
-        self.changed.notify_one();
-        Some(delivery)
-    }
-
-    /// Acknowledges and removes the oldest event.
-    pub(crate) fn ack(&self) {
-        if let Some(delivery) = self.pop() {
-            delivery.ticket.ack();
-        }
-    }
-}
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.queue.requeue(std::iter::from_fn(|| self.pop()).collect());
-    }
 }

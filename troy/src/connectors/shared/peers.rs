@@ -91,7 +91,7 @@ impl<K: Eq + Hash> Connection<'_, K> {
         let (reader, mut writer) = tokio::io::split(stream);
         let mut outlet = outlet;
         outlet.responses = Some(&queue);
-        let unacked = UnackedEvents::new(context.hub, Some(gauge), WRITE_TIMEOUT);
+        let unacked = UnackedEvents::new(context, Some(gauge), WRITE_TIMEOUT);
         self.run(outlet.read(reader, format, size), queue.write(context, &mut writer, format, unacked)).await?;
         let _ = timeout(WRITE_TIMEOUT, writer.shutdown()).await;
         Ok(())

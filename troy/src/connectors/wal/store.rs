@@ -86,6 +86,16 @@ impl Store {
         self.chunks.values().sum()
     }
 
+    /// The size of the unacknowledged records. For a partly acknowledged chunk it assumes records of equal size.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        let ends = self.chunks.keys().skip(1).chain([&self.end]);
+        let sizes = self.chunks.iter().zip(ends).map(|((&first, &length), &end)| {
+            let unacknowledged = end.saturating_sub(self.acknowledged.max(first));
+            (u128::from(length) * u128::from(unacknowledged) / u128::from(end.saturating_sub(first).max(1))) as u64
+        });
+        sizes.sum()
+    }
+
     /// Stores all payloads durably, or none.
     pub(super) fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         let mut bytes = Vec::new();

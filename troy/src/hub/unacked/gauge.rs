@@ -33,10 +33,12 @@ pub(crate) struct SendQueueGauge {
 /// A stream with a [`SendQueueGauge`]. It is closed when both are dropped.
 pub(crate) struct Gauged<S>(Rc<Shared<S>>);
 
-/// The stream and its reset flag, shared by a `Gauged` stream and its gauge.
+/// The stream and its counters, shared by a `Gauged` stream and its gauge.
 struct Shared<S: ?Sized> {
     /// Whether the connection was reset. The kernel reports a reset only once, perhaps to the reader.
     was_reset: Cell<bool>,
+    /// The total number of bytes that the stream has accepted.
+    written: Cell<u64>,
     stream: RefCell<S>,
 }
 
@@ -54,7 +56,7 @@ enum Kind {
 /// Wraps a stream, and returns it with a gauge that measures its undelivered bytes.
 pub(crate) fn attach_gauge<S: AsFd + 'static>(stream: S) -> (Gauged<S>, SendQueueGauge) {
     let kind = Kind::detect(stream.as_fd()).unwrap_or(Kind::Other);
-    let shared = Rc::new(Shared { was_reset: Cell::new(false), stream: RefCell::new(stream) });
+    let shared = Rc::new(Shared { was_reset: Cell::new(false), written: Cell::new(0), stream: RefCell::new(stream) });
     (Gauged(shared.clone()), SendQueueGauge { shared, kind })
 }
 
@@ -78,6 +80,11 @@ impl SendQueueGauge {
     /// Whether the stream is a Unix socket or a pipe.
     pub(super) fn is_local(&self) -> bool {
         matches!(self.kind, Kind::Unix(_) | Kind::Pipe)
+    }
+
+    /// The total number of bytes written to the stream, including those of an unfinished write.
+    pub(super) fn written(&self) -> u64 {
+        self.shared.written.get()
     }
 
     /// Returns an upper bound on the written bytes that have not reached the peer, and any error that prevents their
@@ -147,7 +154,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gauged<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Gauged<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_stream(|stream| stream.poll_write(context, bytes))
+        let result = self.poll_stream(|stream| stream.poll_write(context, bytes));
+        if let Poll::Ready(Ok(length)) = result {
+            self.0.written.update(|written| written + length as u64);
+        }
+        result
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
