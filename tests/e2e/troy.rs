@@ -1,5 +1,6 @@
 //! Apps in Troy on a cluster.
 
+mod bad_lines;
 mod cached_reads;
 mod deployment;
 mod helpers;

@@ -9,8 +9,10 @@
 
 use longshore_testkit::or_skip;
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::Write as _;
 use std::net::Ipv4Addr;
+use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -80,6 +82,23 @@ impl Net {
     /// Returns the name of a host's namespace.
     pub(crate) fn host(&self, number: u8) -> String {
         format!("{}-h{number}", self.name)
+    }
+
+    /// Moves the calling thread to a host. The threads and processes that it then starts run there too.
+    pub(crate) fn enter(&self, number: u8) {
+        let namespace = std::fs::File::open(format!("/run/netns/{}", self.host(number))).unwrap();
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+    }
+
+    /// Runs `action` on a host. The sockets that it opens stay there.
+    pub(crate) fn run_on<T: Send>(&self, number: u8, action: impl FnOnce() -> T + Send) -> T {
+        std::thread::scope(|scope| {
+            let run = scope.spawn(|| {
+                self.enter(number);
+                action()
+            });
+            run.join().unwrap()
+        })
     }
 
     /// Returns the initial address of a host.
