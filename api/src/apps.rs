@@ -228,6 +228,9 @@ responses! {
         pub retention_days: Option<u64>,
         /// A warning that lists the workers whose release deletes unused data on a timer.
         pub data_warning: Option<String>,
+        /// A warning for each consumer group of the app that keeps a topic from dropping records.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub group_warnings: Vec<String>,
     }
 }
 

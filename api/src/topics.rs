@@ -84,6 +84,9 @@ requests! {
         /// The offsets to commit. Partitions that are not listed keep their offsets.
         #[serde(default)]
         pub offsets: Vec<CommitOffset>,
+        /// Rejects the commit unless the topic has this id, because the offsets mean nothing in a recreated topic.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub topic_id: Option<u64>,
     }
 
     /// A group's new offset in one partition.
@@ -96,6 +99,9 @@ requests! {
         /// Rejects the commit unless the group's current offset equals this value.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub expect: Option<u64>,
+        /// Rejects the commit unless this is the `number` of the partition's `seek`, or 0 if it has none.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub last_seek: Option<u64>,
     }
 
     /// The quota of all topics.
@@ -154,6 +160,9 @@ responses! {
         pub offsets: Vec<PartitionOffsets>,
         /// The consumer groups, sorted by name.
         pub groups: Vec<ConsumerGroup>,
+        /// Distinguishes the topic from deleted ones with the same name. Releases up to 0.4.2 omit it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub topic_id: Option<u64>,
     }
 
     /// The offsets and size of one partition.
@@ -178,6 +187,9 @@ responses! {
         pub lag: u64,
         /// The group's offset in each partition, sorted by partition number.
         pub offsets: Vec<GroupOffset>,
+        /// The id of the topic that the offsets belong to. Releases up to 0.4.2 omit it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub topic_id: Option<u64>,
     }
 
     /// A group's progress in one partition.
@@ -188,6 +200,17 @@ responses! {
         pub offset: u64,
         /// The number of stored records at or after `offset`.
         pub lag: u64,
+        /// The last commit through the API of a control node. Only the route of a single group shows it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub seek: Option<GroupSeek>,
+    }
+
+    /// An operator's commit in one partition, which running consumers follow.
+    pub struct GroupSeek {
+        /// Increases with each such commit to the topic.
+        pub number: u64,
+        /// The offset at which consumers continue.
+        pub offset: u64,
     }
 
     /// The storage used by all topics except `events`.
@@ -196,6 +219,9 @@ responses! {
         pub bytes: u64,
         /// The maximum total size in bytes.
         pub quota: u64,
+        /// A warning if a control node has too little memory or disk space for the quota.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub warning: Option<String>,
     }
 }
 

@@ -46,6 +46,9 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
             let remote = remote().await?;
             let removed = remote.api.call(apps::REMOVE, [&app]).query(&RemoveAppQuery { purge }).await?;
             flow::warn(removed.data_warning.as_deref());
+            for warning in &removed.group_warnings {
+                flow::warn(Some(warning));
+            }
             remote.print(&removed, |removed| {
                 output::message(&format!(
                     "removed app {}; {}",
@@ -116,6 +119,9 @@ pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> any
     let mut out = BufWriter::new(out);
     let report = longshore_archive::pack(dir, &PackOptions { name }, &mut out)?;
     out.flush().context("cannot write the app archive")?;
+    for note in &report.notes {
+        output::message(&output::sanitize(note));
+    }
     for warning in &report.warnings {
         output::message(&format!("warning: {}", output::sanitize(warning)));
     }

@@ -2,6 +2,7 @@
 
 mod append;
 
+use super::flow::warn;
 use super::{Remote, advise_local};
 use crate::args::topic::{Commit, Read, Topic};
 use crate::error::CliError;
@@ -17,6 +18,10 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
     match command {
         Topic::Create { topic, partitions, keep } => {
             let response = api.call(topics::CREATE, [&topic]).body(&NewTopic { partitions, keep }).await?;
+            // The default quota may already be too large. The topic exists even if this request fails.
+            if let Ok(usage) = api.call(topics::QUOTA, []).without_retries().await {
+                warn(usage.warning.as_deref());
+            }
             remote.print(&response, |_| output::line(&format!("topic '{topic}' is ready")))
         }
         Topic::List { read_options: reading } => {
@@ -45,6 +50,7 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
                 Some(bytes) => api.call(topics::SET_QUOTA, []).body(&TopicQuota { bytes }).await?,
                 None => api.call(topics::QUOTA, []).await?,
             };
+            warn(usage.warning.as_deref());
             let text =
                 format!("topics use {} of {}", output::format_size(usage.bytes), output::format_size(usage.quota));
             remote.print(&usage, |_| output::line(&text))
@@ -165,7 +171,7 @@ fn describe_gap(RecordGap { partition, from, to, reason }: &RecordGap) -> String
 
 /// Runs `longshore topic commit`: sets a consumer group's offset in one or all partitions.
 async fn commit(remote: &Remote, Commit { topic, group, offset, partition }: Commit) -> anyhow::Result<()> {
-    let mut partitions = remote.api.call(topics::SHOW, [&topic]).await?.offsets;
+    let topics::Topic { offsets: mut partitions, topic_id, .. } = remote.api.call(topics::SHOW, [&topic]).await?;
     partitions.retain(|part| partition.is_none_or(|selected| selected == part.partition));
     if let (Some(partition), []) = (partition, partitions.as_slice()) {
         return Err(CliError::usage(format!("topic '{topic}' has no partition {partition}")).into());
@@ -180,9 +186,17 @@ async fn commit(remote: &Remote, Commit { topic, group, offset, partition }: Com
             }
             (_, Err(_)) => return Err(CliError::usage(format!("'{offset}' is not an offset, `start` or `end`"))),
         };
-        Ok(CommitOffset { partition: part.partition, offset, expect: None })
+        Ok(CommitOffset { partition: part.partition, offset, ..CommitOffset::default() })
     };
     let offsets = partitions.iter().map(resolve).collect::<Result<_, _>>()?;
-    let response = remote.api.call(topics::COMMIT, [&topic, &group]).body(&topics::Commit { offsets }).await?;
+    let response =
+        remote.api.call(topics::COMMIT, [&topic, &group]).body(&topics::Commit { offsets, topic_id }).await?;
+    if let Ok(stored) = remote.api.call(topics::SHOW_GROUP, [&topic, &group]).without_retries().await
+        && stored.offsets.iter().all(|offset| offset.seek.is_none())
+    {
+        warn(Some(
+            "below feature level 9 a running flow ignores and overwrites these offsets; stop the flow before you set them",
+        ));
+    }
     remote.print(&response, |_| output::line(&format!("set the offsets of group '{group}'")))
 }

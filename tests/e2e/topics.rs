@@ -4,4 +4,5 @@ mod app_socket;
 mod chat;
 mod chat_page;
 mod faults;
+mod full_disk;
 mod operator;

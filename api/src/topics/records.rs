@@ -120,6 +120,9 @@ responses! {
         pub caught_up: bool,
         /// The value to pass as `topic_id` to resume the read.
         pub topic_id: u64,
+        /// Changes whenever an operator commits offsets of one of the topic's groups. Omitted before the first time.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub seeks: u64,
     }
 
     /// An error that ended a read early.

@@ -4,6 +4,7 @@ pub(super) mod describe;
 
 use super::access::CallerName;
 use super::requests::data::{announce_removal, expiry_warning};
+use super::topics::abandoned_group_warnings;
 use super::{Api, Routes};
 use crate::resources::upload::UPLOAD_MEMORY_BYTES;
 use axum::body::Body;
@@ -63,14 +64,15 @@ async fn show(api: Api, Input { path: [app], query, .. }: Input<1, ReadQuery>) -
 async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved, Problem> {
     let CallerName(caller) = input.extension();
     let [app] = input.path;
-    let mut response = AppRemoved { app: app.clone(), removed: true, ..AppRemoved::default() };
+    let state = api.read(Consistency::Linearizable).await?;
+    let group_warnings = abandoned_group_warnings(&state, &app);
+    let mut response = AppRemoved { app: app.clone(), removed: true, group_warnings, ..AppRemoved::default() };
     if input.query.purge {
         api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;
         let state = api.read_after_write().await;
         response.data = Some(RemovedData::Purged);
         response.workers_pending = Some(announce_removal(&api, &state, &app, caller).await);
     } else {
-        let state = api.read(Consistency::Linearizable).await?;
         state.app(&app).ok_or_else(|| not_found(&app))?;
         api.group.propose_one(Command::RemoveApp { app }).await?;
         response.data = Some(RemovedData::SetAside);

@@ -12,8 +12,11 @@ mod recording;
 use super::{Context, audit};
 use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::Request;
+use axum::http::Method;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
+use longshore_api::route::Spec;
+use longshore_api::{instances, tasks, topics};
 use longshore_http::kv::write_id;
 use longshore_http::{BufferedRequest, Endpoint, Problem};
 use longshore_state::{Command, ResponseCommand};
@@ -79,6 +82,17 @@ async fn serve_idempotent(
     Ok(response.await.map_err(|_| Failure::unknown(Code::Unavailable, "this control node is stopping"))?)
 }
 
+/// Whether a route frees space on the control nodes, or must precede one that does.
+fn frees_space(route: &Spec) -> bool {
+    let paths = [
+        topics::SET_RETENTION.spec().path,
+        topics::SET_QUOTA.spec().path,
+        instances::STOP.spec().path,
+        tasks::STOP.spec().path,
+    ];
+    route.method == Method::DELETE || paths.contains(&route.path)
+}
+
 /// One attempt to execute a request with a request id.
 struct Attempt {
     context: Arc<Context>,
@@ -107,6 +121,11 @@ impl Attempt {
                         .await;
                 }
                 Err(failure) if failure.code == Code::Conflict && Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                // A full disk has no space for the claim. Repeating a removal is harmless, so it runs without one.
+                Err(failure) if failure.code == Code::NoSpace && frees_space(endpoint.spec) => {
+                    let _ = response_tx.send(audit::run_audited(&self.context.group, &endpoint, received).await);
+                    return;
+                }
                 Err(failure) if failure.outcome == Outcome::NotDone => break Err(failure),
                 Err(failure) => {
                     let _ = response_tx.send(Problem::from(failure).into_response());

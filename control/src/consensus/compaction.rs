@@ -1,16 +1,26 @@
 //! Triggers snapshots and log purges by size. openraft only counts entries, which may hold a thousand proposals each,
 //! and does not know which part of the log is still needed by a node that is receiving a snapshot.
 
+mod reclaim;
+
+use super::adapter::types::Types;
 use super::engine::{CompactionLimits, Engine};
+use longshore_storage::SpaceLevel;
+use openraft::errors::Fatal;
+use reclaim::{Reclaimer, Usage};
 use std::sync::Arc;
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 /// Periodically compacts the Raft log until the Raft group stops.
 pub(super) async fn run(engine: Arc<Engine>) {
     let compaction_loop = async {
+        let mut reclaimer = Reclaimer::new(engine.snapshots.newest().map_or(0, |file| file.size));
+        let mut pending = None;
         loop {
             sleep(engine.limits.check_interval).await;
-            if let Err(fatal) = compact_if_needed(&engine).await {
+            let reclaimed = reclaim_space(&engine, &mut reclaimer, &mut pending).await;
+            if let Err(fatal) = reclaimed.and(compact_if_needed(&engine).await) {
                 tracing::debug!(%fatal, "log compaction stopped");
                 return;
             }
@@ -24,13 +34,61 @@ pub(super) async fn run(engine: Arc<Engine>) {
 }
 
 /// Triggers a snapshot if one is due, and purges the log entries that are no longer needed.
-async fn compact_if_needed(engine: &Engine) -> Result<(), openraft::errors::Fatal<super::adapter::types::Types>> {
+async fn compact_if_needed(engine: &Engine) -> Result<(), Fatal<Types>> {
     let newest = engine.snapshots.newest();
-    let snapshot = newest.as_ref().and_then(|file| file.meta.applied).map(|position| position.index);
+    let snapshot = snapshot_index(engine);
     if is_snapshot_due(&engine.limits, engine.log.bytes_after(snapshot), newest.map_or(0, |file| file.size)) {
         engine.raft.trigger().snapshot().await?;
     }
     let Some(upto) = snapshot.and_then(|snapshot| purge_index(engine, snapshot)) else { return Ok(()) };
+    purge(engine, upto).await
+}
+
+/// Gives disk space back after data was deleted, and while the disk is nearly full. `pending` is the log index that a
+/// snapshot must include before everything older is deleted.
+async fn reclaim_space(
+    engine: &Engine,
+    reclaimer: &mut Reclaimer,
+    pending: &mut Option<u64>,
+) -> Result<(), Fatal<Types>> {
+    let is_disk_low = engine.disk.level() < SpaceLevel::Sufficient;
+    let snapshot = snapshot_index(engine);
+    let (state, applied) = engine.view.state_with_position();
+    let usage = Usage {
+        data_bytes: state.data_bytes(),
+        new_log_bytes: engine.log.bytes_after(snapshot) as u64,
+        low_disk_free: engine.disk.free_and_total_bytes().filter(|_| is_disk_low).map(|(free, _)| free),
+    };
+    drop(state);
+    if reclaimer.is_due(usage, Instant::now()) {
+        *pending = applied.map(|position| position.index);
+    }
+    if snapshot < *pending {
+        // openraft ignores the trigger while it writes a snapshot, so it is repeated at each check.
+        engine.raft.trigger().snapshot().await?;
+    }
+    let Some(snapshot) = snapshot else { return Ok(()) };
+    let is_ready = pending.is_some_and(|index| index <= snapshot);
+    if !is_ready && !is_disk_low {
+        return Ok(());
+    }
+    let snapshots = engine.snapshots.clone();
+    let _ = spawn_blocking(move || snapshots.remove_previous()).await;
+    // A follower is better off with the new snapshot than with the rest of one that is twice as large.
+    engine.held_snapshot.release_if_larger(engine.snapshots.newest().map_or(0, |file| 2 * file.size));
+    let upto = if is_disk_low { snapshot } else { engine.held_snapshot.cap_purge_index(snapshot) };
+    if is_ready && upto == snapshot {
+        *pending = None;
+    }
+    purge(engine, upto).await
+}
+
+/// The last log index that the newest snapshot includes.
+fn snapshot_index(engine: &Engine) -> Option<u64> {
+    Some(engine.snapshots.newest()?.meta.applied?.index)
+}
+
+async fn purge(engine: &Engine, upto: u64) -> Result<(), Fatal<Types>> {
     engine.held_snapshot.record_purge(upto);
     engine.raft.trigger().purge_log(upto).await
 }

@@ -7,10 +7,13 @@
 //!                             too few have space ─▶ reject writes as `no_space`, and name the nodes
 //! ```
 //!
-//! If all disks are full, the leader stays in place so that linearizable reads keep working.
+//! If all disks are full, the leader stays in place so that linearizable reads keep working. It also commits the
+//! commands that free space.
 
+use super::engine::Engine;
 use super::group::Group;
 use bytes::Bytes;
+use longshore_state::{SpacePriority, decode_proposals};
 use longshore_storage::SpaceLevel;
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
@@ -21,6 +24,24 @@ use tokio::time::sleep;
 
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HEALTH_REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// The lowest priority among the proposals of a log entry.
+pub(super) fn space_priority(entry: &[u8]) -> SpacePriority {
+    let proposals = decode_proposals(entry).unwrap_or_default();
+    proposals.iter().map(|proposal| proposal.command.space_priority()).min().unwrap_or(SpacePriority::None)
+}
+
+/// Checks that the leader may append this entry.
+///
+/// # Errors
+/// The failure of the write gate, unless that is a lack of space and the entry only frees space.
+pub(super) fn admit_as_leader(engine: &Engine, entry: &[u8]) -> Result<(), Failure> {
+    let Err(failure) = engine.write_gate.check() else { return Ok(()) };
+    // The log's last segment is left to votes and to the operator.
+    let has_spare_segment = engine.log.space_error().borrow().is_none();
+    let required = if has_spare_segment { SpacePriority::Automatic } else { SpacePriority::Operator };
+    if failure.code == Code::NoSpace && space_priority(entry) >= required { Ok(()) } else { Err(failure) }
+}
 
 /// Checks the disks periodically, and whenever the local disk's level changes, until the group stops.
 pub(super) async fn run(group: Group) {

@@ -3,6 +3,7 @@
 use super::adapter::convert;
 use super::adapter::types::Batch;
 use super::confirm::{self, ResponsiveVoters};
+use super::disk_guard;
 use super::engine::{Engine, no_quorum_failure};
 use super::messages;
 use super::status::Leadership;
@@ -84,7 +85,7 @@ pub(super) async fn commit_as_leader(
     batch: Bytes,
     deadline: Instant,
 ) -> Result<Vec<Outcome>, Failure> {
-    engine.write_gate.check()?;
+    disk_guard::admit_as_leader(engine, &batch)?;
     let (responder, written) = ProgressResponder::complete_only();
     let mut request = engine.raft.write(Batch(batch)).responder(responder);
     if let Some(term) = term {

@@ -6,7 +6,9 @@ use longshore_storage::{Log, LogError, SpaceLevel};
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::Duration;
+use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System};
 use tokio::task::JoinSet;
 
 /// Timeout for a health request. It is short because operators check health mostly when some nodes are unresponsive.
@@ -14,6 +16,17 @@ const HEALTH_REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A node with more unapplied committed entries than this is still catching up.
 const MAX_LAG_ENTRIES: u64 = 10_000;
+
+/// The memory of the machine in bytes, or the limit of this process's control group if that is lower.
+static MEMORY_TOTAL: LazyLock<Option<u64>> = LazyLock::new(|| {
+    let mut system = System::new().ok()?;
+    system.refresh_memory();
+    let pid = sysinfo::get_current_pid().ok()?;
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, ProcessRefreshKind::nothing());
+    let limits = system.process(pid).and_then(Process::cgroup_limits).or_else(|| system.cgroup_limits());
+    let totals = limits.map(|limits| limits.total_memory).into_iter().chain([system.total_memory()]);
+    totals.filter(|bytes| *bytes > 0).min()
+});
 
 /// The state of this node's log and snapshots.
 pub(crate) struct StorageStatus {
@@ -93,6 +106,8 @@ impl Group {
             disk_free,
             disk_total,
             disk_short: self.low_disk_error().is_some(),
+            snapshot_bytes: self.engine().snapshots.total_bytes(),
+            memory_total: *MEMORY_TOTAL,
         }
     }
 

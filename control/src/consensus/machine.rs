@@ -19,6 +19,7 @@ pub(crate) use view::StateView;
 use longshore_state::{EntryError, LEVEL, Outcome, State};
 use longshore_storage::{Entry, Payload, SnapshotFile, SnapshotFileError, SnapshotMetadata, Snapshots};
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// The replicated state machine.
 #[derive(Debug)]
@@ -35,6 +36,8 @@ pub(crate) struct StateMachine {
     events: Vec<Event>,
     /// Whether the group's members have changed since the last publish.
     members_changed: bool,
+    /// The image that [`StateMachine::track_image`] has returned, as long as it is in use.
+    tracked_image: Weak<Mutex<StateImage>>,
     /// The highest feature level that this binary supports. Tests lower it.
     pub(super) level: u32,
 }
@@ -57,7 +60,17 @@ impl StateMachine {
         let (state, meta) = snapshots.load_newest()?.unwrap_or_default();
         let membership = MembershipView::new(&state, &meta);
         let view = StateView::new(&state, membership.clone());
-        Ok(Self { snapshots, state, meta, view, membership, events: Vec::new(), members_changed: false, level: LEVEL })
+        Ok(Self {
+            snapshots,
+            state,
+            meta,
+            view,
+            membership,
+            events: Vec::new(),
+            members_changed: false,
+            tracked_image: Weak::new(),
+            level: LEVEL,
+        })
     }
 
     /// The last applied entry and the members of the group.
@@ -105,6 +118,16 @@ impl StateMachine {
     pub(crate) fn publish(&mut self) {
         let members_changed = std::mem::take(&mut self.members_changed);
         self.view.publish(&self.state, members_changed, self.membership.clone(), std::mem::take(&mut self.events));
+        if let Some(tracked) = self.tracked_image.upgrade() {
+            *tracked.lock().unwrap_or_else(PoisonError::into_inner) = self.image();
+        }
+    }
+
+    /// Returns an image that each publish replaces, until it is dropped or this is called again.
+    pub(crate) fn track_image(&mut self) -> Arc<Mutex<StateImage>> {
+        let tracked = Arc::new(Mutex::new(self.image()));
+        self.tracked_image = Arc::downgrade(&tracked);
+        tracked
     }
 
     /// Captures the current state for a snapshot.
@@ -123,6 +146,15 @@ impl StateMachine {
 }
 
 impl StateImage {
+    /// A lower bound for the size of the snapshot file.
+    pub(crate) fn min_bytes(&self) -> u64 {
+        self.state.data_bytes()
+    }
+
+    pub(crate) const fn snapshots(&self) -> &Snapshots {
+        &self.snapshots
+    }
+
     /// Writes the snapshot file. Blocks on file I/O.
     ///
     /// # Errors

@@ -8,6 +8,7 @@
 //! A log entry costs about as much as 20 proposals, so under load a few large entries give more throughput than many
 //! small ones.
 
+use super::disk_guard::space_priority;
 use super::engine::{Engine, stopping_failure};
 use super::forward;
 use bytes::Bytes;
@@ -79,8 +80,7 @@ pub(super) async fn run(engine: Arc<Engine>, queue: mpsc::Receiver<Submission>) 
         if batch.is_empty() {
             continue;
         }
-        let (packed, deadline) = pack(&batch);
-        let committed = stop.run_until_cancelled(forward::commit(&engine, packed, deadline)).await;
+        let committed = stop.run_until_cancelled(commit(&engine, &mut batch)).await;
         // The outcome is unknown, because the leader may still commit the batch.
         let stopping = || Err(Failure::unknown(Code::Unavailable, "this control node is stopping"));
         batches.predict_next(&batch);
@@ -89,6 +89,30 @@ pub(super) async fn run(engine: Arc<Engine>, queue: mpsc::Receiver<Submission>) 
     batches.queue.close();
     while let Some(submission) = batches.overflow.take().or_else(|| batches.queue.try_recv().ok()) {
         let _ = submission.reply.send(Err(stopping_failure()));
+    }
+}
+
+/// Commits a batch. If the disks are too full for it, rejects and removes the submissions with the lowest
+/// [`SpacePriority`](longshore_state::SpacePriority), and retries the others, which free space.
+async fn commit(engine: &Engine, batch: &mut Vec<Submission>) -> SubmissionResult {
+    loop {
+        let (packed, deadline) = pack(batch);
+        let failure = match forward::commit(engine, packed.clone(), deadline).await {
+            Err(failure) if failure.code == Code::NoSpace => failure,
+            result => return result,
+        };
+        let lowest = space_priority(&packed);
+        let is_rejected =
+            |submission: &mut Submission| space_priority(&pack(std::slice::from_ref(submission)).0) == lowest;
+        let rejected: Vec<_> = batch.extract_if(.., is_rejected).collect();
+        if rejected.is_empty() {
+            return Err(failure);
+        }
+        send_outcomes(rejected, Err(failure.clone()));
+        // After an unknown outcome the batch may be in the log, so a later rejection must not report "not done".
+        if batch.is_empty() || failure.outcome != longshore_wire::Outcome::NotDone {
+            return Err(failure);
+        }
     }
 }
 

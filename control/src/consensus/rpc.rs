@@ -4,6 +4,7 @@ use super::adapter::convert;
 use super::adapter::machine_store::Snapshot;
 use super::adapter::types::Types;
 use super::confirm;
+use super::disk_guard::space_priority;
 use super::forward::not_leader_failure;
 use super::group::Group;
 use super::join;
@@ -13,7 +14,8 @@ use super::messages::{
 use super::proposals;
 use super::snapshot_transfer::{self, IncomingSnapshot};
 use bytes::Bytes;
-use longshore_storage::{Entry, Payload, SnapshotFile};
+use longshore_state::SpacePriority;
+use longshore_storage::{Entry, Payload, SnapshotFile, SpaceLevel};
 use longshore_transport::{Head, Request, Session, SessionHandler, Stream};
 use longshore_wire::peer::{ConfirmLeaderReply, ConfirmLeaderRequest, ReadIndex, ReadIndexRequest, SnapshotStream};
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
@@ -87,8 +89,15 @@ impl Group {
 
     async fn handle_append(&self, message: Append) -> Result<Vec<u8>, Failure> {
         // Only proposals count: blank and membership entries are small, and must be stored even when the disk is full.
-        let proposals = message.entries.iter().filter(|entry| matches!(entry.payload, Payload::Proposals(_)));
-        self.engine().disk.admit_entries(proposals.map(Entry::size).sum())?;
+        // The same holds for proposals that free space.
+        let disk = &self.engine().disk;
+        if disk.level() == SpaceLevel::Full {
+            let needs_space = |entry: &&Entry| match &entry.payload {
+                Payload::Proposals(proposals) => space_priority(proposals) == SpacePriority::None,
+                Payload::Blank | Payload::Members(_) => false,
+            };
+            disk.admit_entries(message.entries.iter().filter(needs_space).map(Entry::size).sum())?;
+        }
         let request = AppendEntriesRequest::<Types> {
             vote: convert::to_raft_vote(message.leader),
             prev_log_id: message.previous.map(convert::to_log_id),
@@ -183,7 +192,12 @@ impl Group {
     async fn receive_and_install(&self, incoming: &IncomingSnapshot, stream: &mut Stream) -> InstallResult {
         let engine = self.engine();
         // The snapshot temporarily needs twice its size: once for the received file and once for the installed one.
-        if !engine.disk.fits(incoming.id.size.saturating_mul(2)) {
+        let needed = incoming.id.size.saturating_mul(2);
+        // A node that is too full for the leader's entries learns of a deletion only through a smaller snapshot.
+        let replaced = engine.snapshots.total_bytes() + engine.log.bytes_after(None) as u64;
+        let frees_space =
+            needed < replaced && engine.disk.free_and_total_bytes().is_some_and(|(free, _)| needed < free);
+        if !engine.disk.fits(needed) && !frees_space {
             return Err(engine.disk.no_space_error());
         }
         let permit = engine.snapshot_receiver.acquire().await?;

@@ -7,7 +7,8 @@ use crate::consensus::Group;
 use longshore_http::topics::Store;
 use longshore_state::{Command, Reply, State, Topic, TopicCommand, check_append, check_commit};
 use longshore_wire::kv::{Consistency, WriteId};
-use longshore_wire::topic::{Page, Read, Start, TopicReply, TopicRequest};
+use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::topic::{Commit, Page, Read, Start, TopicReply, TopicRequest};
 use longshore_wire::worker::{Fence, TaskTopic, TopicResponse};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::sync::Arc;
@@ -37,7 +38,11 @@ pub(crate) struct Topics {
 }
 
 impl Store for Topics {
-    async fn request(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {
+    /// Executes a request of the API, where a commit also moves running consumers.
+    async fn request(&self, id: Option<WriteId>, mut request: TopicRequest) -> Result<TopicReply, Failure> {
+        if let TopicRequest::Commit(commit) = &mut request {
+            commit.seek = !commit.offsets.is_empty();
+        }
         self.execute(id, request).await
     }
 }
@@ -57,7 +62,7 @@ impl Topics {
     pub(crate) async fn execute_for_task(
         &self,
         worker: NodeId,
-        operation: TaskTopic,
+        mut operation: TaskTopic,
     ) -> Result<TopicResponse, Failure> {
         let fence = {
             let state = self.group.state();
@@ -66,6 +71,9 @@ impl Topics {
             caller.fence()
         };
         let topics = Self { fence, follower_permits: Arc::clone(&self.task_follower_permits), ..self.clone() };
+        if let TopicRequest::Commit(commit) = &mut operation.request {
+            commit.seek = false;
+        }
         let reply = topics.execute(operation.write, operation.request).await?;
         Ok(TopicResponse { index: self.group.committed_index(), reply })
     }
@@ -84,18 +92,45 @@ impl Topics {
                     _ => Err(reused_id_failure()),
                 }
             }
-            TopicRequest::Commit(commit) => {
+            TopicRequest::Commit(mut commit) => {
                 check_commit(&commit)?;
+                self.fit_to_level(&mut commit).await?;
                 match self.write(id, Command::Topic(TopicCommand::Commit(commit))).await? {
                     Reply::Done => Ok(TopicReply::Committed),
                     _ => Err(reused_id_failure()),
                 }
             }
-            TopicRequest::Read(read) => self.read(read).await.map(TopicReply::Page),
-            TopicRequest::Show { topic, consistency } => {
-                Ok(TopicReply::Info(self.read_state(consistency).await?.topics().find(&topic)?.info()))
+            TopicRequest::Read(read) => {
+                let is_packed = read.packed;
+                let mut page = self.read(read).await?;
+                if is_packed {
+                    page.pack();
+                }
+                Ok(TopicReply::Page(page))
+            }
+            TopicRequest::Show { topic, consistency, group } => {
+                let state = self.read_state(consistency).await?;
+                let topic = state.topics().find(&topic)?;
+                Ok(TopicReply::Info(group.map_or_else(|| topic.info(), |group| topic.info_of_group(&group))))
             }
         }
+    }
+
+    /// Removes the fields of a commit that the cluster's feature level cannot apply, and checks the topic's id here
+    /// instead.
+    async fn fit_to_level(&self, commit: &mut Commit) -> Result<(), Failure> {
+        if !commit.has_seek_fields() || self.group.state().level() >= SAFE_CHANGES {
+            return Ok(());
+        }
+        let state = self.read_state(Consistency::Linearizable).await?;
+        if state.level() < SAFE_CHANGES {
+            state.topics().find(&commit.topic)?.check_id(commit.topic_id.take())?;
+            commit.seek = false;
+            for offset in &mut commit.offsets {
+                offset.last_seek = None;
+            }
+        }
+        Ok(())
     }
 
     async fn write(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
@@ -123,7 +158,9 @@ impl Topics {
         read.id = Some(page.id);
         read.from = Start::Position(page.next.clone());
         let deadline = Instant::now() + KEEPALIVE_INTERVAL;
-        while page.items.is_empty() && Instant::now() < deadline {
+        // A seek ends the wait, so that an idle consumer notices it at once.
+        let seeks = page.seeks;
+        while page.items.is_empty() && page.seeks == seeks && Instant::now() < deadline {
             let Ok(state) = timeout_at(deadline, self.wait_for_change(&read.topic, &page)).await else { break };
             page = state.topics().read(&read)?;
         }
@@ -153,7 +190,9 @@ impl Topics {
         let mut advanced = self.group.subscribe_applied();
         loop {
             let state = self.group.state();
-            if state.topics().get(topic).map(Topic::version) != Some((last_page.id, last_page.appended)) {
+            if state.topics().get(topic).map(Topic::version)
+                != Some((last_page.id, last_page.appended, last_page.seeks))
+            {
                 return state;
             }
             drop(state);

@@ -10,7 +10,9 @@ pub use retention::{format_retention, parse_retention};
 use crate::kv::write_id;
 use crate::{Input, Problem, Routes, convert};
 use axum::extract::State;
-use longshore_api::topics::{self as api, ConsumerGroup, GroupName, GroupOffset, PartitionOffsets, TopicSummary};
+use longshore_api::topics::{
+    self as api, ConsumerGroup, GroupName, GroupOffset, GroupSeek, PartitionOffsets, TopicSummary,
+};
 use longshore_api::{Empty, ReadQuery};
 use longshore_wire::kv::WriteId;
 use longshore_wire::topic::{Commit, CommitOffset, GroupInfo, PartitionInfo, TopicInfo, TopicReply, TopicRequest};
@@ -40,7 +42,8 @@ pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
 
 /// Handles the request that describes one topic.
 async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<api::Topic, Problem> {
-    let TopicInfo { name, keep, partitions, groups } = fetch_info(&store, &input.path[0], &input.query).await?;
+    let TopicInfo { name, keep, partitions, groups, id } =
+        fetch_info(&store, &input.path[0], None, &input.query).await?;
     let summary = TopicSummary {
         keep: format_retention(&name, keep),
         name,
@@ -52,30 +55,44 @@ async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
     let offsets = (0..).zip(partitions).map(|(partition, PartitionInfo { start, end, records, bytes })| {
         PartitionOffsets { partition, start, end, records, bytes }
     });
-    Ok(api::Topic { summary, offsets: offsets.collect(), groups: groups.into_iter().map(describe_group).collect() })
+    let groups = groups.into_iter().map(|group| describe_group(group, None)).collect();
+    Ok(api::Topic { summary, offsets: offsets.collect(), groups, topic_id: id })
 }
 
 /// Handles the request that describes one consumer group of a topic.
 async fn show_group<S: Store>(State(store): State<S>, input: Input<2, ReadQuery>) -> Result<ConsumerGroup, Problem> {
     let [topic, name] = &input.path;
-    let group = fetch_info(&store, topic, &input.query).await?.groups.into_iter().find(|group| group.name == *name);
+    let TopicInfo { groups, id, .. } = fetch_info(&store, topic, Some(name.clone()), &input.query).await?;
+    let group = groups.into_iter().find(|group| group.name == *name);
     let not_found = || Failure::new(Code::NotFound, format!("topic '{topic}' has no group '{name}'")).into();
-    group.map(describe_group).ok_or_else(not_found)
+    group.map(|group| describe_group(group, id)).ok_or_else(not_found)
 }
 
 /// Commits the offsets of a consumer group.
 async fn commit<S: Store>(State(store): State<S>, input: Input<2, Empty, api::Commit>) -> Result<GroupName, Problem> {
     let Input { path: [topic, group], body, parts, .. } = input;
-    let convert = |api::CommitOffset { partition, offset, expect }| CommitOffset { partition, offset, expect };
+    let convert = |api::CommitOffset { partition, offset, expect, last_seek }| CommitOffset {
+        partition,
+        offset,
+        expect,
+        last_seek,
+    };
     let offsets = body.offsets.into_iter().map(convert).collect();
-    let request = TopicRequest::Commit(Commit { topic: topic.clone(), group: group.clone(), offsets });
+    let commit = Commit { topic: topic.clone(), group: group.clone(), offsets, topic_id: body.topic_id, seek: false };
+    let request = TopicRequest::Commit(commit);
     store.request(write_id(&parts.headers)?, request).await?;
     Ok(GroupName { topic, group })
 }
 
 /// Requests a topic's description from the store, at the consistency that the query specifies.
-async fn fetch_info(store: &impl Store, topic: &str, query: &ReadQuery) -> Result<TopicInfo, Failure> {
-    let request = TopicRequest::Show { topic: topic.to_owned(), consistency: convert::consistency(query.consistency) };
+async fn fetch_info(
+    store: &impl Store,
+    topic: &str,
+    group: Option<String>,
+    query: &ReadQuery,
+) -> Result<TopicInfo, Failure> {
+    let consistency = convert::consistency(query.consistency);
+    let request = TopicRequest::Show { topic: topic.to_owned(), consistency, group };
     match store.request(None, request).await? {
         TopicReply::Info(info) => Ok(info),
         _ => Err(unexpected_reply()),
@@ -83,10 +100,14 @@ async fn fetch_info(store: &impl Store, topic: &str, query: &ReadQuery) -> Resul
 }
 
 /// Converts a consumer group and its offsets to the HTTP API's type.
-fn describe_group(GroupInfo { name, offsets }: GroupInfo) -> ConsumerGroup {
+fn describe_group(GroupInfo { name, offsets, seeks }: GroupInfo, topic_id: Option<u64>) -> ConsumerGroup {
     let lag = offsets.iter().map(|(_, lag)| lag).sum();
-    let offsets = (0..).zip(offsets).map(|(partition, (offset, lag))| GroupOffset { partition, offset, lag });
-    ConsumerGroup { name, lag, offsets: offsets.collect() }
+    let offsets = (0..).zip(offsets).map(|(partition, (offset, lag))| {
+        let seek = seeks.iter().find(|seek| seek.partition == partition);
+        let seek = seek.map(|seek| GroupSeek { number: seek.number, offset: seek.offset });
+        GroupOffset { partition, offset, lag, seek }
+    });
+    ConsumerGroup { name, lag, offsets: offsets.collect(), topic_id }
 }
 
 /// The internal error for a store reply whose kind does not match the request.

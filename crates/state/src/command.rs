@@ -4,6 +4,9 @@
 //! but never change or reuse one.
 
 mod level;
+mod space;
+
+pub use space::SpacePriority;
 
 use crate::auth::admission::AdmissionCommand;
 use crate::auth::credentials::Holder;

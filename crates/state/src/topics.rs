@@ -3,6 +3,8 @@
 //! ```text
 //! stored     topics as snapshot records
 //! read       pages of records, merged across partitions
+//! quota      which appends fit, and who holds the space
+//! events     removal of selected records from the built-in topic
 //! groups     committed offsets and lag
 //! topic      one topic: chooses partitions, applies retention
 //! partition  chunks by offset, and the gaps that restores have left
@@ -10,14 +12,17 @@
 //! ```
 
 mod chunk;
+mod events;
 mod groups;
 mod partition;
+mod quota;
 mod read;
 mod stored;
 mod topic;
 
 pub use chunk::RecordRef;
 pub use groups::check_commit;
+pub(crate) use quota::QuotaRule;
 pub(crate) use stored::TopicRecord;
 pub use topic::Topic;
 
@@ -168,7 +173,12 @@ impl Topics {
     }
 
     /// Appends records to a topic, and returns their offsets. Fails without effect if they exceed the quota.
-    pub(crate) fn append(&mut self, append: &Append, now_ms: u64) -> Result<Vec<OffsetRange>, Failure> {
+    pub(crate) fn append(
+        &mut self,
+        append: &Append,
+        now_ms: u64,
+        rule: QuotaRule,
+    ) -> Result<Vec<OffsetRange>, Failure> {
         let added = (check_append(append)? + append.records.len() * chunk::HEADER_BYTES) as u64;
         let topic = self.find(&append.topic)?;
         append.records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
@@ -178,13 +188,10 @@ impl Topics {
         let ranges = self.modify(&append.topic, |topic| topic.append(&append.records, now_ms))?;
         if let Some(before) = before
             && self.bytes > quota.max(used)
+            && (rule == QuotaRule::Strict || !before.may_exceed_quota(before.find(&append.topic)?, self.bytes))
         {
             *self = before;
-            let message = format!(
-                "the topic quota is full: {used} of {quota} bytes are used, and this append to '{}' needs {added}; consume records, reduce a topic's retention, or raise the quota with `longshore topic quota`",
-                append.topic
-            );
-            return Err(Failure::new(Code::NoSpace, message));
+            return Err(self.quota_failure(&append.topic, added));
         }
         Ok(ranges)
     }

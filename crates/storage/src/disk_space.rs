@@ -196,7 +196,8 @@ impl fmt::Display for DiskSpace {
         write!(
             f,
             "{free_mib} MiB free in the data directory {dir}; below {threshold_mib} MiB (limits.disk_low_mib) this \
-             control node rejects writes and does not lead; free some space there, and it resumes automatically at \
+             control node rejects writes and does not lead; free some space there, or delete topics, keys or apps, and it \
+             resumes automatically at \
              {resume_mib} MiB"
         )
     }

@@ -221,15 +221,25 @@ impl Snapshots {
         Ok(file)
     }
 
-    /// Removes old snapshots, and partial snapshots up to `index`. A failure only wastes space, so it is not an error.
-    fn prune(&self, index: u64) {
-        let (Ok(()), Ok(mut paths)) = (self.remove_stale_partials(index), self.list_complete()) else { return };
-        paths.truncate(paths.len().saturating_sub(RETAINED_SNAPSHOTS));
-        for path in paths {
-            if let Err(error) = fs::remove_file(&path) {
-                tracing::warn!(path = %path.display(), %error, "failed to remove an old snapshot");
-            }
+    /// Removes the snapshots before the newest durable one, which the node does not need, to free their space.
+    pub fn remove_previous(&self) {
+        let (Some(newest), Ok(paths)) = (self.newest(), self.list_complete()) else { return };
+        // The operator may need the previous snapshot in place of a corrupt one.
+        if !self.is_newest_corrupt() {
+            remove_old(paths.iter().filter(|path| **path < newest.path));
         }
+    }
+
+    /// The total size of the complete snapshots.
+    pub fn total_bytes(&self) -> u64 {
+        let paths = self.list_complete().unwrap_or_default();
+        paths.iter().filter_map(|path| fs::metadata(path).ok()).map(|metadata| metadata.len()).sum()
+    }
+
+    /// Removes old snapshots, and partial snapshots up to `index`.
+    fn prune(&self, index: u64) {
+        let (Ok(()), Ok(paths)) = (self.remove_stale_partials(index), self.list_complete()) else { return };
+        remove_old(paths.iter().rev().skip(RETAINED_SNAPSHOTS));
     }
 
     /// Opens or creates the partial file for this snapshot, and removes all other partial files.
@@ -251,6 +261,15 @@ impl Snapshots {
             partial::remove(&self.dir.join(name));
         }
         Ok(())
+    }
+}
+
+/// Removes old snapshots. A failure only wastes space, so it is not an error.
+fn remove_old<'a>(paths: impl Iterator<Item = &'a PathBuf>) {
+    for path in paths {
+        if let Err(error) = fs::remove_file(path) {
+            tracing::warn!(path = %path.display(), %error, "failed to remove an old snapshot");
+        }
     }
 }
 

@@ -42,6 +42,12 @@ pub struct NodeHealth {
     /// Whether free space is too low for the node to be leader.
     #[serde(default)]
     pub disk_short: bool,
+    /// The total size of the snapshot files.
+    #[serde(default)]
+    pub snapshot_bytes: u64,
+    /// The memory of the machine, or the limit of the node's control group if that is lower.
+    #[serde(default)]
+    pub memory_total: Option<u64>,
 }
 
 /// Opens a stream that relays a worker's connection through one control node to the control node that manages the

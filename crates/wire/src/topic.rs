@@ -1,6 +1,7 @@
 //! Topics: partitioned, append-only logs of records. [`Retention`], [`Append`], [`Commit`] and [`OffsetRange`] are also
 //! stored on disk.
 
+use crate::data::is_default;
 use crate::kv::Consistency;
 use serde::{Deserialize, Serialize};
 
@@ -64,16 +65,40 @@ pub struct OffsetRange {
 }
 
 /// Sets offsets of a consumer group, and creates the group if it is new.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Commit {
     pub topic: String,
     pub group: String,
     /// The new offset in each affected partition; may be empty.
     pub offsets: Vec<CommitOffset>,
+    /// If set, the commit is rejected unless the topic has this id. From level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic_id: Option<u64>,
+    /// Whether running consumers must continue at these offsets; see [`Seek`]. From level 9. The control node sets
+    /// this for callers of the API, and clears it for tasks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub seek: bool,
+}
+
+impl Commit {
+    /// Whether the commit has fields that need feature level 9.
+    pub fn has_seek_fields(&self) -> bool {
+        self.seek || self.topic_id.is_some() || self.offsets.iter().any(|offset| offset.last_seek.is_some())
+    }
+}
+
+/// The last time that an operator set a group's offset in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seek {
+    pub partition: u32,
+    /// Counts the seeks of the whole topic, from 1.
+    pub number: u64,
+    /// The offset at which consumers continue.
+    pub offset: u64,
 }
 
 /// A group's new offset in one partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CommitOffset {
     pub partition: u32,
     /// The next offset to read.
@@ -81,6 +106,10 @@ pub struct CommitOffset {
     /// If set, the commit is rejected unless the group is at this offset, or only a gap separates it from this offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expect: Option<u64>,
+    /// If set, the commit is rejected unless this is the number of the partition's last [`Seek`], or 0 if it has none.
+    /// From level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_seek: Option<u64>,
 }
 
 /// The position at which a read starts.
@@ -117,6 +146,9 @@ pub struct Read {
     /// Whether to wait up to 10 s for the first item.
     pub wait: bool,
     pub consistency: Consistency,
+    /// Whether the reader accepts [`Page::packed`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub packed: bool,
 }
 
 /// The reply to a [`Read`].
@@ -132,6 +164,35 @@ pub struct Page {
     pub next: Vec<(u32, u64)>,
     /// Whether the reader has reached the end of the topic.
     pub caught_up: bool,
+    /// The number of the topic's last [`Seek`], in any group.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub seeks: u64,
+    /// Records that follow `items`. They omit the field names, which would take a fifth of a slow link.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packed: Vec<PackedRecord>,
+}
+
+/// A [`Record`] as an array: partition, offset, time, key and value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackedRecord(u32, u64, u64, Option<String>, #[serde(with = "serde_bytes")] Vec<u8>);
+
+impl Page {
+    /// Moves the records after the last gap from `items` to `packed`.
+    pub fn pack(&mut self) {
+        let start = self.items.iter().rposition(|item| matches!(item, Item::Gap(_))).map_or(0, |gap| gap + 1);
+        for item in self.items.drain(start..) {
+            if let Item::Record(Record { partition, offset, time_ms, key, value }) = item {
+                self.packed.push(PackedRecord(partition, offset, time_ms, key, value));
+            }
+        }
+    }
+
+    /// Moves the packed records back to `items`.
+    pub fn unpack(&mut self) {
+        for PackedRecord(partition, offset, time_ms, key, value) in self.packed.drain(..) {
+            self.items.push(Item::Record(Record { partition, offset, time_ms, key, value }));
+        }
+    }
 }
 
 /// One element of a [`Page`].
@@ -176,6 +237,9 @@ pub struct TopicInfo {
     pub partitions: Vec<PartitionInfo>,
     /// The topic's consumer groups, ordered by name.
     pub groups: Vec<GroupInfo>,
+    /// As [`Page::id`]. Releases up to 0.4.2 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<u64>,
 }
 
 /// The offset range and size of a partition.
@@ -197,6 +261,9 @@ pub struct GroupInfo {
     pub name: String,
     /// For each partition: the next offset to read, and the number of stored records from there on.
     pub offsets: Vec<(u64, u64)>,
+    /// The last seek in each partition that has one. Listed only if the request names this group.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub seeks: Vec<Seek>,
 }
 
 /// The topic operations that both the API and the app socket offer.
@@ -210,7 +277,13 @@ pub enum TopicRequest {
     /// Reads one page of records. Reply: [`TopicReply::Page`].
     Read(Read),
     /// Describes a topic. Reply: [`TopicReply::Info`].
-    Show { topic: String, consistency: Consistency },
+    Show {
+        topic: String,
+        consistency: Consistency,
+        /// If set, the reply may omit the other groups.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        group: Option<String>,
+    },
 }
 
 impl TopicRequest {

@@ -10,6 +10,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::SmSnapshotOf;
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
 
 pub(in crate::consensus) type Raft = openraft::Raft<Types, MachineStore>;
 pub(in crate::consensus) type Snapshot = SmSnapshotOf<Types, MachineStore>;
@@ -31,6 +32,8 @@ pub(crate) struct MachineStore {
 pub(crate) struct SnapshotBuilder {
     /// The point-in-time copy of the state that the snapshot will contain.
     image: StateImage,
+    /// The newest state. It replaces `image` on a full disk, because the data may have been deleted in the meantime.
+    latest: Arc<Mutex<StateImage>>,
     disk: DiskSpace,
 }
 
@@ -55,8 +58,26 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let image = self.image.clone();
-        run_blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(to_raft_snapshot)
+        let Self { image, latest, disk } = self;
+        let mut is_first = true;
+        let attempt = || {
+            let is_retry = !std::mem::take(&mut is_first);
+            // The latest image waits for the next attempt, by which time openraft knows that its entries are applied.
+            let image = std::mem::replace(image, latest.lock().unwrap_or_else(PoisonError::into_inner).clone());
+            let disk = disk.clone();
+            let task = tokio::task::spawn_blocking(move || {
+                if is_retry {
+                    image.snapshots().remove_previous();
+                    // An attempt that cannot succeed would only take the last free bytes from the log.
+                    if disk.free_and_total_bytes().is_some_and(|(free, _)| free < image.min_bytes()) {
+                        return Err(io::ErrorKind::StorageFull.into());
+                    }
+                }
+                image.save().map_err(SnapshotFileError::into_io)
+            });
+            async move { task.await.map_err(io::Error::other)? }
+        };
+        disk.retry_while_full("writing a snapshot", attempt).await.map(to_raft_snapshot)
     }
 }
 
@@ -94,7 +115,7 @@ impl RaftStateMachine<Types> for MachineStore {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { image: self.machine.image(), disk: self.disk.clone() }
+        SnapshotBuilder { image: self.machine.image(), latest: self.machine.track_image(), disk: self.disk.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {

@@ -77,6 +77,11 @@ impl HeldSnapshot {
         self.state().current().map_or(target, |file| target.min(last_index(file)))
     }
 
+    /// Releases the held snapshot if it has more than `max_bytes`.
+    pub(in crate::consensus) fn release_if_larger(&self, max_bytes: u64) {
+        self.state().file.take_if(|file| file.size > max_bytes);
+    }
+
     /// Records that the log is purged up to `upto`, and releases the held snapshot if it ends before that.
     pub(in crate::consensus) fn record_purge(&self, upto: u64) {
         let mut state = self.state();

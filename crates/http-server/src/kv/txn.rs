@@ -79,8 +79,18 @@ fn parse_op(mut body: api::TxnOp) -> Result<TxnOp, Problem> {
         TxnOp::Append(Append { records: take_records(&topic, &mut body)?, topic })
     } else {
         let (topic, offset) = body.commit.take().zip(body.offset.take()).ok_or_else(invalid_op)?;
-        let offset = CommitOffset { partition: body.partition.take().unwrap_or(0), offset, expect: body.expect.take() };
-        TxnOp::Commit(Commit { topic, group: body.group.take().unwrap_or_default(), offsets: vec![offset] })
+        let offset = CommitOffset {
+            partition: body.partition.take().unwrap_or(0),
+            offset,
+            expect: body.expect.take(),
+            last_seek: None,
+        };
+        TxnOp::Commit(Commit {
+            topic,
+            group: body.group.take().unwrap_or_default(),
+            offsets: vec![offset],
+            ..Commit::default()
+        })
     };
     match body {
         api::TxnOp {

@@ -58,7 +58,7 @@ impl<S: Store> Feed for RecordFeed<S> {
 
     async fn read(&mut self, request: &Read) -> Result<ReadResult<Read>, Failure> {
         let mut out = Vec::new();
-        let Page { id, appended, items, next, caught_up } = match self.fetch(request).await {
+        let Page { id, appended, items, next, caught_up, seeks, .. } = match self.fetch(request).await {
             Ok(page) => page,
             Err(Failure { code, message, outcome }) => {
                 let error = ReadError { code: convert::code(code), message, outcome: convert::outcome(outcome) };
@@ -76,7 +76,7 @@ impl<S: Store> Feed for RecordFeed<S> {
                 next.iter().map(|(number, offset)| format!("{number}:{offset}")).collect::<Vec<_>>().join(",");
             write_line(
                 &mut out,
-                &RecordLine::Progress { progress: ReadProgress { position, caught_up, topic_id: id } },
+                &RecordLine::Progress { progress: ReadProgress { position, caught_up, topic_id: id, seeks } },
             );
         }
         let wait = self.query.follow;

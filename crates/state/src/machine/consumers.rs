@@ -18,7 +18,7 @@ impl State {
         let on = Distribution::Partitions(self.topics.find(topic)?.partitions());
         // Create the group now. Otherwise another group's commit could delete records before a task has read them.
         let mut topics = self.topics.clone();
-        topics.commit(&Commit { topic: topic.clone(), group: spec.instance.clone(), offsets: Vec::new() })?;
+        topics.commit(&Commit { topic: topic.clone(), group: spec.instance.clone(), ..Commit::default() })?;
         let started = self.start_instance(ctx, &InstanceSpec { on, ..spec.clone() })?;
         self.topics = topics;
         Ok(started)

@@ -3,8 +3,9 @@
 use crate::kv::check_txn;
 use crate::machine::{MAX_ENTRY_REPLY_BYTES, State};
 use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
-use crate::topics::{TopicCommand, Topics};
+use crate::topics::{QuotaRule, Topic, TopicCommand, Topics};
 use longshore_wire::kv::{KvReply, Txn, TxnOp};
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::topic::Append;
 use longshore_wire::{Code, Failure};
 
@@ -16,7 +17,16 @@ impl State {
     /// Appends records to a topic, if the reply fits the log entry's reply budget.
     pub(super) fn append(&mut self, ctx: ApplyContext, append: &Append) -> Outcome {
         self.budget_after_append(ctx.reply_budget, append)?;
-        self.topics.append(append, ctx.now_ms).map(Reply::Appended)
+        self.topics.append(append, ctx.now_ms, self.quota_rule()).map(Reply::Appended)
+    }
+
+    /// The size of all keys and records. A snapshot is at least this large.
+    pub fn data_bytes(&self) -> u64 {
+        self.kv.usage().0 + self.topics.iter().map(Topic::bytes).sum::<u64>()
+    }
+
+    fn quota_rule(&self) -> QuotaRule {
+        if self.level() >= SAFE_CHANGES { QuotaRule::WithReserve } else { QuotaRule::Strict }
     }
 
     /// Applies a transaction atomically. Topics are changed in a clone, which is discarded if any operation is
@@ -28,10 +38,11 @@ impl State {
             _ => Ok(reply_budget),
         })?;
         let mut topics = self.topics.clone();
+        let quota_rule = self.quota_rule();
         // The first reply in an entry gets the full budget, so that a transaction within the limits can always succeed.
         let reply_budget = if ctx.reply_budget == MAX_ENTRY_REPLY_BYTES { MAX_ENTRY_REPLY_BYTES } else { reply_budget };
         let reply = self.kv.txn(txn, reply_budget, |op| match op {
-            TxnOp::Append(append) => topics.append(append, ctx.now_ms).map(KvReply::Appended),
+            TxnOp::Append(append) => topics.append(append, ctx.now_ms, quota_rule).map(KvReply::Appended),
             TxnOp::Commit(commit) => topics.commit(commit).map(|()| KvReply::Committed),
             _ => Err(Failure::new(Code::Internal, "expected a topic operation (append or commit) in the transaction")),
         })?;

@@ -68,7 +68,7 @@ impl Topic {
             heap.push(Reverse((records.peek().map(|record| record.seq), source)));
         }
         drop(sources);
-        Ok(Page { id: self.id, appended: self.appended, items, next, caught_up })
+        Ok(Page { id: self.id, appended: self.appended, items, next, caught_up, seeks: self.seeks, packed: Vec::new() })
     }
 
     /// The starting offset in each partition that is read.

@@ -3,7 +3,8 @@
 
 use super::chunk::Chunk;
 use super::{Topic, Topics};
-use longshore_wire::topic::Retention;
+use longshore_wire::data::is_default;
+use longshore_wire::topic::{Retention, Seek};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -40,6 +41,9 @@ pub(crate) struct StoredTopic {
     last_ms: u64,
     partitions: Vec<StoredPartition>,
     groups: Vec<StoredGroup>,
+    /// The number of the last seek in any group.
+    #[serde(default, skip_serializing_if = "is_default")]
+    seeks: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -56,6 +60,8 @@ struct StoredGroup {
     name: String,
     /// The committed offset of each partition, as partition number and offset.
     offsets: Vec<(u32, u64)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    seeks: Vec<Seek>,
 }
 
 impl Topics {
@@ -91,7 +97,7 @@ impl Topics {
 
 impl From<&Topic> for StoredTopic {
     fn from(topic: &Topic) -> Self {
-        let Topic { id, keep, appended, round_robin, last_ms, .. } = *topic;
+        let Topic { id, keep, appended, round_robin, last_ms, seeks, .. } = *topic;
         let partitions = topic
             .partitions
             .values()
@@ -99,28 +105,35 @@ impl From<&Topic> for StoredTopic {
         let groups = topic.groups.iter().map(|(name, offsets)| StoredGroup {
             name: name.to_string(),
             offsets: offsets.iter().map(|(number, offset)| (*number, *offset)).collect(),
+            seeks: topic.seeks_of(name),
         });
         let name = topic.name().to_owned();
         let partitions = partitions.collect();
         let groups = groups.collect();
-        Self { id, name, keep, appended, round_robin, last_ms, partitions, groups }
+        Self { id, name, keep, appended, round_robin, last_ms, partitions, groups, seeks }
     }
 }
 
 impl From<StoredTopic> for Topic {
     fn from(stored: StoredTopic) -> Self {
-        let StoredTopic { id, name, keep, appended, round_robin, last_ms, partitions, groups } = stored;
+        let StoredTopic { id, name, keep, appended, round_robin, last_ms, partitions, groups, seeks } = stored;
         let mut topic = Self::new(id, &name, u32::try_from(partitions.len()).unwrap_or(1), keep);
         topic.appended = appended;
         topic.round_robin = round_robin;
         topic.last_ms = last_ms;
+        topic.seeks = seeks;
         for (number, StoredPartition { end, gaps }) in (0..).zip(partitions) {
             topic.modify_partition(number, |partition| {
                 partition.end = end;
                 partition.gaps = gaps;
             });
         }
-        for StoredGroup { name, offsets } in groups {
+        for StoredGroup { name, offsets, seeks } in groups {
+            if !seeks.is_empty() {
+                topic
+                    .last_seeks
+                    .insert(name.as_str().into(), seeks.into_iter().map(|seek| (seek.partition, seek)).collect());
+            }
             topic.groups.insert(name.into(), offsets.into_iter().collect());
         }
         topic

@@ -3,7 +3,7 @@
 use super::chunk::{Chunk, RecordRef};
 use super::partition::Partition;
 use imbl::{OrdMap, OrdSet};
-use longshore_wire::topic::{NewRecord, OffsetRange, Retention};
+use longshore_wire::topic::{NewRecord, OffsetRange, Retention, Seek};
 use longshore_wire::{Code, Failure};
 use std::fmt;
 use std::sync::Arc;
@@ -31,6 +31,10 @@ pub struct Topic {
     pub(super) partitions: OrdMap<u32, Arc<Partition>>,
     /// Committed offsets by group and partition.
     pub(super) groups: OrdMap<Arc<str>, OrdMap<u32, u64>>,
+    /// The last seek by group and partition.
+    pub(super) last_seeks: OrdMap<Arc<str>, OrdMap<u32, Seek>>,
+    /// The number of the last seek in any group; 0 before the first.
+    pub(super) seeks: u64,
     /// The `seq` and partition number of each partition's oldest record.
     oldest: OrdSet<(u64, u32)>,
     /// The number of stored records.
@@ -69,10 +73,9 @@ impl Topic {
         self.appended
     }
 
-    /// Returns the topic's id and its number of appended records. The pair changes whenever records are appended or the
-    /// topic is recreated, so readers can poll it.
-    pub const fn version(&self) -> (u64, u64) {
-        (self.id, self.appended)
+    /// Returns the topic's id, and its numbers of appended records and of seeks. Readers wait for a change of these.
+    pub const fn version(&self) -> (u64, u64, u64) {
+        (self.id, self.appended, self.seeks)
     }
 
     /// Iterates over a partition's stored records from offset `from` on. Does not report gaps.
@@ -98,6 +101,8 @@ impl Topic {
             last_ms: 0,
             partitions: (0..partitions.max(1)).map(|number| (number, Arc::clone(&empty))).collect(),
             groups: OrdMap::new(),
+            last_seeks: OrdMap::new(),
+            seeks: 0,
             oldest: OrdSet::new(),
             records: 0,
             bytes: 0,

@@ -2,7 +2,9 @@
 #![allow(clippy::unwrap_used)]
 
 mod model;
+mod quota;
 mod rules;
+mod seeks;
 
 use longshore_state::{Command, ControlNode, LEVEL, Outcome, Proposal, State, TopicCommand, snapshot};
 use longshore_wire::topic::{Append, Commit, CommitOffset, Item, NewRecord, Read, Retention, Start, TopicInfo};
@@ -18,6 +20,11 @@ struct Fixture {
 impl Fixture {
     /// Creates a state with the topic `t`, which has this number of partitions and the retention policy `keep`.
     fn new(partitions: u32, keep: Retention) -> Self {
+        Self::at_level(LEVEL, partitions, keep)
+    }
+
+    /// Like [`Fixture::new`], in a cluster with this feature level.
+    fn at_level(level: u32, partitions: u32, keep: Retention) -> Self {
         let mut fixture = Self { state: State::default(), now_ms: 0 };
         let node = NodeId::from_u128(1);
         let boot = RequestId::default();
@@ -32,7 +39,7 @@ impl Fixture {
                 release: String::new(),
                 level: LEVEL,
             }),
-            Command::SetLevel { level: LEVEL },
+            Command::SetLevel { level },
             Command::Topic(TopicCommand::Create { topic: "t".into(), partitions: Some(partitions), keep: Some(keep) }),
         ] {
             fixture.run(command).unwrap();
@@ -110,5 +117,6 @@ fn batch(count: usize) -> Append {
 
 /// Builds a commit of a group's offset in partition 0 of `t`. If set, `expect` must match the current offset.
 fn commit(group: &str, offset: u64, expect: Option<u64>) -> Commit {
-    Commit { topic: "t".into(), group: group.into(), offsets: vec![CommitOffset { partition: 0, offset, expect }] }
+    let offsets = vec![CommitOffset { offset, expect, ..CommitOffset::default() }];
+    Commit { topic: "t".into(), group: group.into(), offsets, ..Commit::default() }
 }

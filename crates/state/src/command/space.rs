@@ -1,0 +1,57 @@
+//! Which commands the cluster still commits while the disks of its control nodes are nearly full.
+
+use crate::command::Command;
+use crate::flows::record::DesiredInstanceState;
+use crate::secrets::SecretCommand;
+use crate::topics::TopicCommand;
+use crate::webhooks::WebhookCommand;
+use longshore_wire::kv::{KvRequest, TxnOp};
+
+/// A command's claim to the last free disk space, from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SpacePriority {
+    /// The command stores data, and is rejected.
+    None,
+    /// The cluster or a task sends the command by itself, to free space or to let a stop complete. There is no end to
+    /// such commands, so they must leave space for the operator's.
+    Automatic,
+    /// An operator frees space with the command.
+    Operator,
+}
+
+impl Command {
+    /// Whether this command may enter the log although the disks are nearly full.
+    pub fn space_priority(&self) -> SpacePriority {
+        match self {
+            Self::Audited { command, .. } if command.space_priority() > SpacePriority::None => SpacePriority::Operator,
+            Self::Fenced { write, .. } => write.space_priority(),
+            Self::Txn(txn) if !txn.operations().any(|op| matches!(op, TxnOp::Put { .. } | TxnOp::Append(_))) => {
+                SpacePriority::Automatic
+            }
+            Self::Topic(TopicCommand::Create { .. }) => SpacePriority::None,
+            Self::Topic(_)
+            | Self::Kv(KvRequest::Delete { .. })
+            // Not the expiry of a lease, whose renewals are being rejected.
+            | Self::RevokeLease { renewals: None, .. }
+            | Self::RemoveApp { .. }
+            | Self::PurgeApp { .. }
+            | Self::DropVersions(_)
+            | Self::SetDataLocation { present: false, .. }
+            | Self::Secret(SecretCommand::Remove(_))
+            | Self::Webhook(WebhookCommand::Remove(_))
+            | Self::RemoveNode { .. }
+            // An app or a topic can be removed only after its tasks have stopped and their workers have reported that,
+            // which may be after a restart of the nodes.
+            | Self::SetInstance { desired: DesiredInstanceState::Stopped, .. }
+            | Self::StopTask(_)
+            | Self::ReportTasks { .. }
+            | Self::ReportChanges { .. }
+            | Self::RegisterControl(_)
+            | Self::RegisterWorker(_)
+            | Self::SetAlive { .. }
+            | Self::SetRing { .. }
+            | Self::SetConnected { .. } => SpacePriority::Automatic,
+            _ => SpacePriority::None,
+        }
+    }
+}
