@@ -1,15 +1,17 @@
 //! `cluster_kv`: accesses the cluster's key-value store. Each event carries a command in `$kv`. Commands run one at a
 //! time, in order.
 
+use super::cluster_topic::upload;
 use super::shared::{local_origin, retry_transient};
 use super::{Connector, ConnectorSettings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
 use crate::legacy::CAS_ERROR;
 use crate::prelude::*;
-use crate::socket::{AppSocket, Consistency, is_offline, is_transient};
+use crate::socket::{AppSocket, Consistency, error_code, is_offline, is_transient};
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use longshore_api::Code;
 use serde::Deserialize;
 use std::fmt;
 use tremor_value::utils::sorted_serialize;
@@ -24,6 +26,10 @@ const OPERATIONS: [(&str, Operation); 6] = [
 ];
 /// Limits the attempts of a read-modify-write that conflicts with other writers.
 const MAX_WRITE_ATTEMPTS: usize = 100;
+/// The store's limit on a key, including the prefix `apps/APP/`.
+const MAX_KEY_BYTES: usize = 1024;
+/// The store's limit on a value.
+const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The current value did not match the value that a `cas` expected.
 #[derive(Debug)]
@@ -154,10 +160,14 @@ impl Store<'_> {
     async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, outlet: &mut Outlet<'_>) -> Result<()> {
         let (value, meta) = event.data.parts();
         let mut replier = Replier { outlet, correlation: meta.get("correlation"), stale_seconds: None };
+        let mut is_outage = false;
         let (result, kv_meta) = match Command::parse(meta) {
             Ok(command) => {
                 let kv_meta = literal!({"op": command.name, "key": command.key.to_owned()});
-                (self.execute(&command, value, &mut replier).await, kv_meta)
+                let result = self.execute_until_accepted(&command, value, &mut replier).await;
+                is_outage =
+                    result.as_ref().is_err_and(|error| is_transient(error) || self.is_refusal(error, &command, value));
+                (result, kv_meta)
             }
             Err(error) => (Err(error), Value::null()),
         };
@@ -165,13 +175,50 @@ impl Store<'_> {
             Ok(()) => ticket.ack(),
             // A failed comparison is a regular result, so it does not count as a dropped event.
             Err(error) if self.context.has_error_output() || error.is::<CasMismatchError>() => {
-                replier.send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": kv_meta})).await;
+                replier
+                    .send(
+                        Port::Err,
+                        Value::null(),
+                        literal!({"error": crate::log::redact(format_args!("{error:#}")), "kv": kv_meta}),
+                    )
+                    .await;
                 ticket.divert();
             }
-            Err(error) if is_transient(&error) => return Err(error),
+            Err(error) if is_outage => return Err(error),
             Err(error) => ticket.reject(&error),
         }
         Ok(())
+    }
+
+    /// Executes a command, and waits while the cluster refuses it, as far as `reconnect` allows.
+    async fn execute_until_accepted(
+        &self,
+        command: &Command<'_>,
+        value: &Value<'_>,
+        replier: &mut Replier<'_, '_>,
+    ) -> Result<()> {
+        let mut retry = self.context.retry();
+        loop {
+            match self.execute(command, value, replier).await {
+                Err(error) if self.is_refusal(&error, command, value) => retry.back_off(error).await?,
+                result => return result,
+            }
+        }
+    }
+
+    /// Whether the cluster has rejected a valid command: the quota is full, or the task has lost its assignment.
+    fn is_refusal(&self, error: &anyhow::Error, command: &Command<'_>, value: &Value<'_>) -> bool {
+        match error_code(error) {
+            Some(Code::Forbidden | Code::Conflict) => true,
+            // A full quota has the same code as an oversized key or value.
+            Some(Code::TooLarge) => {
+                let app = std::env::var("LONGSHORE_APP").unwrap_or_default();
+                matches!(command.operation, Operation::Put | Operation::Swap | Operation::Cas)
+                    && format!("apps/{app}/{}{}", self.prefix, command.key).len() <= MAX_KEY_BYTES
+                    && sorted_serialize(value).is_ok_and(|bytes| bytes.len() <= MAX_VALUE_BYTES)
+            }
+            _ => false,
+        }
     }
 
     async fn execute(&self, command: &Command<'_>, value: &Value<'_>, replier: &mut Replier<'_, '_>) -> Result<()> {
@@ -179,7 +226,11 @@ impl Store<'_> {
         let reply = match command.operation {
             Operation::Get => self.get(&key, command, replier).await?,
             Operation::Put => {
-                retry_transient(self.context, async || self.socket.put(&key, sorted_serialize(value)?).await).await?;
+                let put = async || {
+                    let bytes = sorted_serialize(value)?;
+                    upload(self.context, bytes.len(), self.socket.put(&key, bytes)).await
+                };
+                retry_transient(self.context, put).await?;
                 Some(value.clone_static())
             }
             Operation::Swap => self.read_modify_write(&key, command, Some(value)).await?,

@@ -10,6 +10,11 @@ use crate::hub::Context;
 use crate::socket::AppSocket;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// An upload counts as advancing for one second for each this many bytes, which is a link of 128 kbit/s.
+const MIN_UPLOAD_BYTES_PER_SECOND: usize = 16 << 10;
 
 /// The `cluster_topic` connector, which reads records from a topic of the cluster or appends records to it.
 pub(super) struct ClusterTopic {
@@ -62,6 +67,22 @@ impl Connector for ClusterTopic {
         };
         tokio::try_join!(read, sink::run(&self, context, &socket)).map(drop)
     }
+}
+
+/// Runs a request that sends `bytes` to the cluster. Only the worker sees them move, and it fails the request if they
+/// do not, so a large first attempt does not show the connector as blocked.
+pub(super) async fn upload<T>(context: Context<'_>, bytes: usize, request: impl Future<Output = T>) -> T {
+    let mut request = std::pin::pin!(request);
+    if context.connector().down_count.get() == 0 {
+        for _ in 0..bytes / MIN_UPLOAD_BYTES_PER_SECOND {
+            tokio::select! {
+                biased;
+                result = &mut request => return result,
+                () = sleep(Duration::from_secs(1)) => context.record_progress(),
+            }
+        }
+    }
+    request.await
 }
 
 /// Returns the validated topic name from the settings of a `cluster_topic` connector.

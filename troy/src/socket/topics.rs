@@ -5,10 +5,15 @@ pub(crate) use longshore_api::socket::PartitionsEvent as Assignment;
 use super::{AppSocket, REQUEST_TIMEOUT, SocketError};
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
-use longshore_api::topics::{self, Commit, CommitOffset, NDJSON, RecordLine, RecordsQuery};
-use longshore_api::{Events, Lines, Response, socket};
+use longshore_api::topics::{self, Commit, ConsumerGroup, NDJSON, RecordLine, RecordsQuery};
+use longshore_api::{Code, Events, Lines, Response, socket};
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The timeout of a request that may carry or return a megabyte. Only the worker can see whether such a transfer
+/// advances: it fails the request after 30 s without progress, and after ten minutes at the latest.
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 
 /// A read position in one partition of a topic.
 #[derive(Clone, Copy)]
@@ -43,35 +48,47 @@ impl AppSocket {
 
     /// Appends records, given as JSON lines.
     pub(crate) async fn append(&self, topic: &str, lines: Bytes) -> Result<()> {
-        let call = || self.client.call(topics::APPEND, [topic]).header("content-type", NDJSON).bytes(lines.clone());
+        let call = || {
+            let call = self.client.call(topics::APPEND, [topic]).timeout(TRANSFER_TIMEOUT);
+            call.header("content-type", NDJSON).bytes(lines.clone())
+        };
         Ok(self.execute(call).await?)
     }
 
-    /// Returns a group's next offset in each partition.
-    /// Creates the group if it is new, so that the topic retains records for it.
-    pub(crate) async fn join_group(&self, topic: &str, group: &str) -> Result<BTreeMap<u32, u64>> {
-        self.commit(topic, group, &[]).await?;
-        let stored = self.fetch(|| self.client.call(topics::SHOW, [topic])).await?.offsets;
-        let committed = self.fetch(|| self.client.call(topics::SHOW_GROUP, [topic, group])).await?.offsets;
-        let mut next: BTreeMap<u32, u64> = stored.iter().map(|entry| (entry.partition, entry.start)).collect();
-        next.extend(committed.iter().map(|entry| (entry.partition, entry.offset)));
-        Ok(next)
+    /// Returns a group's offsets. Creates the group if it is new, so that the topic retains records for it.
+    pub(crate) async fn join_group(&self, topic: &str, group: &str) -> Result<ConsumerGroup> {
+        self.commit(topic, group, &Commit::default()).await?;
+        self.group(topic, group).await
+    }
+
+    /// Returns a group's offset, lag and last seek in each partition.
+    pub(crate) async fn group(&self, topic: &str, group: &str) -> Result<ConsumerGroup> {
+        Ok(self.fetch(|| self.client.call(topics::SHOW_GROUP, [topic, group])).await?)
     }
 
     /// Commits the offsets of a consumer group.
-    pub(crate) async fn commit(&self, topic: &str, group: &str, offsets: &[Offset]) -> Result<()> {
-        let offsets =
-            offsets.iter().map(|&Offset { partition, offset }| CommitOffset { partition, offset, expect: None });
-        let commit = Commit { offsets: offsets.collect() };
-        Ok(self.execute(|| self.client.call(topics::COMMIT, [topic, group]).body(&commit)).await?)
+    pub(crate) async fn commit(&self, topic: &str, group: &str, commit: &Commit) -> Result<()> {
+        Ok(self.execute(|| self.client.call(topics::COMMIT, [topic, group]).body(commit)).await?)
     }
 
-    /// Opens an endless stream of the topic's records, starting at the given offsets.
-    pub(crate) async fn follow_records(&self, topic: &str, from: &[Offset]) -> Result<RecordStream> {
+    /// Opens an endless stream of the topic's records, starting at the given offsets. Fails if the topic does not have
+    /// the id `topic_id`.
+    pub(crate) async fn follow_records(
+        &self,
+        topic: &str,
+        topic_id: Option<u64>,
+        from: &[Offset],
+    ) -> Result<RecordStream> {
         let from: Vec<_> = from.iter().map(|entry| format!("{}:{}", entry.partition, entry.offset)).collect();
-        let query =
-            RecordsQuery { from: Some(from.join(",")), follow: true, progress: true, ..RecordsQuery::default() };
-        let response = self.send(|| self.client.call(topics::READ, [topic]).query(&query)).await?;
+        let query = RecordsQuery {
+            from: Some(from.join(",")),
+            follow: true,
+            progress: true,
+            topic_id,
+            ..RecordsQuery::default()
+        };
+        let response =
+            self.send(|| self.client.call(topics::READ, [topic]).query(&query).timeout(TRANSFER_TIMEOUT)).await?;
         Ok(RecordStream { response: response.idle_timeout(REQUEST_TIMEOUT), buffer: BytesMut::new() })
     }
 }
@@ -111,6 +128,12 @@ fn parse_line(line: &[u8]) -> serde_json::Result<Option<RecordLine>> {
 /// Whether a request was rejected for its content, so that a retry cannot succeed.
 pub(crate) fn is_invalid(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(|SocketError(error)| matches!(error.status(), Some(400 | 413)))
+}
+
+/// The error code with which the worker or the cluster has rejected a request.
+pub(crate) fn error_code(error: &anyhow::Error) -> Option<Code> {
+    let SocketError(error) = error.downcast_ref()?;
+    error.status().map(|_| error.code())
 }
 
 #[cfg(test)]

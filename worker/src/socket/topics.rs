@@ -49,7 +49,10 @@ impl TaskTopics {
 }
 
 impl Store for TaskTopics {
-    async fn request(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {
+    async fn request(&self, id: Option<WriteId>, mut request: TopicRequest) -> Result<TopicReply, Failure> {
+        if let TopicRequest::Read(read) = &mut request {
+            read.packed = true;
+        }
         let call = TaskTopic { task: self.store.task.clone(), fence: FENCE.try_get().ok(), write: None, request };
         if matches!(&call.request, TopicRequest::Read(read) if read.wait) {
             return self.follow(&call).await;

@@ -26,8 +26,12 @@ use ulid::Ulid;
 
 /// How long a request waits for a session.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Total timeout for a request, including all retries.
+/// Total timeout for a request, including all retries. It is extended while the link is busy with a transfer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A link that moves this much within [`REQUEST_TIMEOUT`] carries more than heartbeats.
+const MIN_PROGRESS_BYTES: u64 = 32 * 1024;
+/// Limits the extensions, because other traffic could hide that the owner never responds.
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(600);
 /// Limit for one task's concurrent requests. The session needs capacity for leases, reports and other tasks.
 const MAX_REQUESTS_PER_TASK: usize = 128;
 const RETRY_BACKOFF_INITIAL: Duration = Duration::from_millis(50);
@@ -154,8 +158,11 @@ impl Uplink {
     /// Like [`Uplink::call_kv`], for a topic request.
     pub(super) async fn call_topic(&self, request: &TaskTopic) -> Result<TopicReply, Failure> {
         let body = Bytes::from(encode(request));
-        let TopicResponse { index, reply } =
+        let TopicResponse { index, mut reply } =
             retry(|deadline| self.attempt(class::TOPIC, body.clone(), deadline)).await?;
+        if let TopicReply::Page(page) = &mut reply {
+            page.unpack();
+        }
         self.log_index.record(index);
         Ok(reply)
     }
@@ -200,7 +207,10 @@ impl Uplink {
     /// Sends a request to the owner once, after waiting for a session, and decodes the response.
     async fn attempt<A: DeserializeOwned>(&self, class: &str, body: Bytes, deadline: Instant) -> Result<A, Failure> {
         let session = self.wait_for_session(deadline).await?;
-        let reply = session.request(class, body, deadline.saturating_duration_since(Instant::now())).await?;
+        let request = session.request(class, body, MAX_TRANSFER_TIME);
+        let reply = while_advancing(request, deadline, REQUEST_TIMEOUT, || session.link_bytes())
+            .await
+            .ok_or_else(|| Failure::unknown(Code::Timeout, "timed out waiting for a reply from the control node"))??;
         decode(&reply)
             .map_err(|error| Failure::unknown(Code::Internal, format!("cannot decode the owner's response: {error}")))
     }
@@ -217,6 +227,27 @@ impl Uplink {
                 Err(not_connected(format!("no connection to the cluster for {seconds} s; try again later")))
             }
         }
+    }
+}
+
+/// Waits for `request` until `deadline`, and beyond it as long as `link_bytes` keeps growing: on a slow link, a large
+/// request or reply takes longer, and so does a small one behind it. Returns `None` on a timeout.
+async fn while_advancing<T>(
+    request: impl Future<Output = T>,
+    mut deadline: Instant,
+    extension: Duration,
+    link_bytes: impl Fn() -> u64,
+) -> Option<T> {
+    let mut request = std::pin::pin!(request);
+    loop {
+        let before = link_bytes();
+        if let Ok(result) = timeout_at(deadline, &mut request).await {
+            return Some(result);
+        }
+        if link_bytes() - before < MIN_PROGRESS_BYTES {
+            return None;
+        }
+        deadline = Instant::now() + extension;
     }
 }
 
@@ -260,4 +291,24 @@ const fn is_rejected_by_store(code: Code) -> bool {
 /// Whether the failure is caused by the connection or by a transient cluster state, so that a retry may succeed.
 pub(super) const fn is_retryable(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::NotOwner | Code::StaleEpoch | Code::NoQuorum | Code::Busy | Code::Timeout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+    use std::future::poll_fn;
+    use std::task::Poll;
+
+    #[tokio::test]
+    async fn a_request_times_out_only_when_the_link_stops_moving() {
+        // Time is counted in readings of the link, and the reply arrives after 20 of them.
+        for (step_bytes, busy_readings, completes) in [(40_000, 99, true), (40_000, 6, false), (500, 99, false)] {
+            let readings = Cell::new(0);
+            let link_bytes = || readings.replace(readings.get() + 1).min(busy_readings) * step_bytes;
+            let request = poll_fn(|_| if readings.get() >= 20 { Poll::Ready(()) } else { Poll::Pending });
+            let result = while_advancing(request, Instant::now(), Duration::from_millis(1), link_bytes).await;
+            assert_eq!(result.is_some(), completes);
+        }
+    }
 }

@@ -1,26 +1,33 @@
 //! Appends events in batches. Only one batch is in flight at a time, which preserves order, while the next one fills.
+//! A batch holds about two seconds of the link, because the worker's heartbeats wait behind it.
 
-use super::ClusterTopic;
+use super::{ClusterTopic, upload};
 use crate::event::Event;
 use crate::format::Encoder;
 use crate::hub::{Context, Ticket};
 use crate::prelude::*;
-use crate::socket::{AppSocket, is_invalid};
+use crate::socket::{AppSocket, error_code, is_invalid};
 use anyhow::{Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::future::{Fuse, FusedFuture as _, FutureExt as _};
+use longshore_api::Code;
 use serde::Serialize;
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::mem::{replace, take};
 use std::pin::pin;
+use std::time::{Duration, Instant};
 use tremor_value::utils::sorted_serialize;
 
 /// The maximum number of records in a batch. This and the byte limit are half of the limits of one append request.
 const MAX_BATCH_RECORDS: usize = 5000;
 const MAX_BATCH_BYTES: usize = 512 << 10;
-/// After a timeout the batch is halved, down to this size, so that appends succeed over a slow link.
-const MIN_BATCH_BYTES: usize = 8 << 10;
+const INITIAL_BATCH_BYTES: usize = 64 << 10;
+/// A smaller batch would not be faster, because the round trip dominates.
+const MIN_BATCH_BYTES: usize = 16 << 10;
+/// The size of a batch adapts so that its append takes about this long.
+const TARGET_APPEND_TIME: Duration = Duration::from_secs(2);
 const MAX_KEY_BYTES: usize = 1024;
 
 /// Encoded records for one append request, as JSON lines.
@@ -44,15 +51,16 @@ struct Record<'a> {
 pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
     let mut writer = RecordEncoder { connector, encoder: connector.format.encoder()?, value: Vec::new() };
     let mut batch = Batch::default();
+    let max_bytes = Cell::new(INITIAL_BATCH_BYTES);
     let mut sending = pin!(Fuse::terminated());
     let mut is_open = true;
     loop {
         if sending.is_terminated() && !batch.records.is_empty() {
-            sending.set(take(&mut batch).send(&connector.topic, context, socket).fuse());
+            sending.set(take(&mut batch).send(&connector.topic, context, socket, &max_bytes).fuse());
         }
         let mut next = tokio::select! {
             result = &mut sending, if !sending.is_terminated() => { result?; continue }
-            next = context.input().next(), if is_open && batch.has_capacity() => next,
+            next = context.input().next(), if is_open && batch.has_capacity(max_bytes.get()) => next,
             else => return Ok(()),
         };
         is_open = next.is_some();
@@ -64,7 +72,7 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
                     Err(error) => element.ticket.reject(&error),
                 }
             }
-            next = if batch.has_capacity() { context.input().pop() } else { None };
+            next = if batch.has_capacity(max_bytes.get()) { context.input().pop() } else { None };
         }
     }
 }
@@ -103,28 +111,47 @@ impl RecordEncoder<'_> {
 }
 
 impl Batch {
-    fn has_capacity(&self) -> bool {
-        self.records.len() < MAX_BATCH_RECORDS && self.lines.len() < MAX_BATCH_BYTES
+    fn has_capacity(&self, max_bytes: usize) -> bool {
+        self.records.len() < MAX_BATCH_RECORDS && self.lines.len() < max_bytes
     }
 
-    /// Appends the batch. A rejected append is bisected until the invalid record is isolated.
-    async fn send(mut self, topic: &str, context: Context<'_>, socket: &AppSocket) -> Result<()> {
+    /// Appends the batch, and adapts `max_bytes` to the link. A rejected append is bisected until the invalid record is
+    /// isolated, or until it fits into the rest of the quota.
+    async fn send(
+        mut self,
+        topic: &str,
+        context: Context<'_>,
+        socket: &AppSocket,
+        max_bytes: &Cell<usize>,
+    ) -> Result<()> {
         let mut lines = Bytes::from(self.lines);
         let mut retry = context.retry();
         let mut count = MAX_BATCH_RECORDS;
         while !self.records.is_empty() {
             count = count.min(self.records.len()).min(MAX_BATCH_RECORDS);
             let length: usize = self.records[..count].iter().map(|(length, _)| length).sum();
-            match socket.append(topic, lines.slice(..length)).await {
-                Ok(()) => self.records.drain(..count).for_each(|(_, ticket)| ticket.ack()),
+            let started = Instant::now();
+            match upload(context, length, socket.append(topic, lines.slice(..length))).await {
+                Ok(()) => {
+                    max_bytes.update(|limit| next_batch_bytes(limit, length, started.elapsed()));
+                    self.records.drain(..count).for_each(|(_, ticket)| ticket.ack());
+                }
                 Err(error) if is_invalid(&error) && count == 1 => self.records.remove(0).1.reject(&error),
+                Err(error) if count > 1 && (is_invalid(&error) || error_code(&error) == Some(Code::NoSpace)) => {
+                    count = count.div_ceil(2);
+                    continue;
+                }
                 Err(error) => {
-                    if is_invalid(&error) || length > MIN_BATCH_BYTES {
+                    // The append may have been stored, so smaller retries cause fewer duplicates.
+                    if length > MIN_BATCH_BYTES {
                         count = count.div_ceil(2);
                     }
-                    // This also retries if the topic is full or does not exist yet.
-                    if !is_invalid(&error) {
-                        retry.back_off(error.context(format!("cannot append to topic '{topic}'"))).await?;
+                    // This also waits while the quota is full or the topic does not exist.
+                    retry.back_off(error.context(format!("cannot append to topic '{topic}'"))).await?;
+                    let skipped = self.records.iter().take_while(|(_, ticket)| ticket.is_skipped()).count();
+                    for (length, ticket) in self.records.drain(..skipped) {
+                        lines = lines.slice(length..);
+                        ticket.divert();
                     }
                     continue;
                 }
@@ -134,5 +161,30 @@ impl Batch {
             count *= 2;
         }
         Ok(())
+    }
+}
+
+/// The size limit of the next batch, after an append of `length` bytes has taken `elapsed`.
+fn next_batch_bytes(limit: usize, length: usize, elapsed: Duration) -> usize {
+    let fitting = (length as f64 * TARGET_APPEND_TIME.div_duration_f64(elapsed)) as usize;
+    // A small batch that was fast says nothing against the current limit.
+    let next = if elapsed > TARGET_APPEND_TIME { fitting.max(limit / 2) } else { fitting.clamp(limit, 2 * limit) };
+    next.clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_converge_to_two_seconds_of_the_link() {
+        for (bytes_per_second, expected) in [(1e9, MAX_BATCH_BYTES), (65_536.0, 128 << 10), (1000.0, MIN_BATCH_BYTES)] {
+            for mut limit in [MIN_BATCH_BYTES, MAX_BATCH_BYTES] {
+                for _ in 0..8 {
+                    limit = next_batch_bytes(limit, limit, Duration::from_secs_f64(limit as f64 / bytes_per_second));
+                }
+                assert_eq!(limit, expected);
+            }
+        }
     }
 }

@@ -1,16 +1,18 @@
-//! Reads all held partitions over one stream, which is reopened when the assignment changes.
+//! Reads all held partitions over one stream, which is reopened when the assignment changes or an operator
+//! moves the group.
 
-use super::partitions::{Partition, Partitions};
+use super::partitions::{GroupSync, Partition, Partitions};
 use super::{ClusterTopic, GroupScope};
 use crate::connectors::shared::{local_origin, retry_transient};
 use crate::event::Port;
 use crate::format::Decoder;
 use crate::hub::{Clock, Context, Outlet, Phase, Retry};
 use crate::prelude::*;
-use crate::socket::{AppSocket, Assignment, Offset, RecordStream, is_transient};
+use crate::socket::{AppSocket, Assignment, Offset, RecordStream, error_code, is_transient};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use longshore_api::Code;
 use longshore_api::topics::{GapReason, Record, RecordGap, RecordLine};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::pending;
@@ -46,18 +48,21 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
         assignment: watch::Sender::new(has_vnodes.then(Assignment::default)),
         clock: Rc::new(Clock::Replay(0).into()),
         held: RefCell::default(),
+        sync: GroupSync::default(),
     };
+    let has_started = Cell::new(false);
     let mut assignment = partitions.assignment.subscribe();
     context.mark_ready();
     let read = async {
         let _busy = busy;
         loop {
             tokio::select! {
-                biased;
-                () = context.wait_for_phase(Phase::Draining) => return Ok(()),
-                _ = assignment.changed() => {}
-                Err(error) = read(connector, &partitions) => return Err(error),
-            }
+                            biased;
+                            () = context.wait_for_phase(Phase::Draining) => return Ok(()),
+                            _ = assignment.changed() => {}
+            () = partitions.sync.reopen.notified() => {}
+                            Err(error) = read(connector, &partitions, &has_started) => return Err(error),
+                        }
         }
     };
     let commit = async {
@@ -72,16 +77,22 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
 
 /// Reads this task's partitions, and reconnects after transient errors. Cancel safe: a record whose offset is not yet
 /// recorded in the ledger is read again.
-async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infallible> {
+async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>, has_started: &Cell<bool>) -> Result<Infallible> {
     let mut retry = partitions.context.retry();
     let error_context = || format!("cannot read topic '{}'", connector.topic);
     loop {
         let error = match Reader::open(connector, partitions).await {
             Ok((mut reader, lines)) => {
+                has_started.set(true);
                 let Err(error) = reader.read_lines(lines, &mut retry).await;
                 error
             }
             Err(error) if is_transient(&error) => error,
+            // The topic was deleted. A new one with its name is read from the start.
+            Err(error) if has_started.get() && error_code(&error) == Some(Code::NotFound) => {
+                partitions.forget_topic();
+                error
+            }
             Err(error) => return Err(error.context(error_context())),
         };
         retry.back_off(error.context(error_context())).await?;
@@ -111,7 +122,7 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         if from.is_empty() {
             return pending().await;
         }
-        let lines = partitions.socket.follow_records(&connector.topic, &from).await?;
+        let lines = partitions.socket.follow_records(&connector.topic, partitions.sync.topic_id.get(), &from).await?;
         Ok((Self { connector, partitions, outlets, decoder: connector.format.decoder()? }, lines))
     }
 
@@ -119,13 +130,16 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         loop {
             let line = lines.next().await?;
             if let RecordLine::Error { error } = &line {
+                if error.code == Code::NotFound {
+                    self.partitions.forget_topic();
+                }
                 bail!("{}", error.message);
             }
             retry.reset();
             match line {
                 RecordLine::Record(record) => self.emit(record).await?,
                 RecordLine::Gap { gap } => self.skip_gap(&gap),
-                RecordLine::Progress { progress } if progress.caught_up => self.partitions.clock.set(Clock::Live),
+                RecordLine::Progress { progress } => self.partitions.record_progress(&progress),
                 _ => {}
             }
         }
@@ -133,6 +147,8 @@ impl<'a, 'hub> Reader<'a, 'hub> {
 
     async fn emit(&mut self, mut record: Record) -> Result<()> {
         let Record { partition, offset, time_ms, .. } = record;
+        self.partitions.sync.is_caught_up.set(false);
+        self.partitions.sync.needs_check.set(true);
         let (outlet, held) =
             self.outlets.get_mut(&partition).context("received a record for a partition that was not requested")?;
         let key = record.key.take().map_or_else(Value::null, Value::from);
@@ -161,7 +177,7 @@ impl<'a, 'hub> Reader<'a, 'hub> {
             context
                 .log_error(&anyhow!("{description} resumes at offset {to}: the cluster was restored from a snapshot"));
         } else {
-            context.count_dropped(
+            context.count_unread(
                 to.saturating_sub(*from),
                 &anyhow!("retention removed unread records from {description}"),
             );
