@@ -4,6 +4,7 @@
 mod cluster_kv;
 mod cluster_topic;
 mod crononome;
+mod elastic;
 mod exit;
 mod file;
 mod http_client;
@@ -12,6 +13,7 @@ mod metrics;
 mod metronome;
 mod mqtt;
 mod nats;
+mod reassembly;
 mod shared;
 mod stdio;
 mod tcp_client;
@@ -24,14 +26,16 @@ mod ws_server;
 
 pub(crate) use cluster_topic::configured_topic;
 
-use crate::format::{Format, NamedConfig};
+use crate::format::{Format, NamedConfig, Reassembler};
 use crate::hub::{Context, Reconnect};
 use crate::log::reject_unused_setting;
 use anyhow::{Context as _, Result};
 use futures_util::future::LocalBoxFuture;
+use reassembly::ReassemblyTimer;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 
 /// A source or sink of events, such as a file, a socket or a message broker.
 trait Connector: Sized + 'static {
@@ -59,6 +63,7 @@ const CONNECTOR_KINDS: &[(&str, PrepareFn)] = &[
     ("cluster_kv", prepare::<cluster_kv::ClusterKv>),
     ("cluster_topic", prepare::<cluster_topic::ClusterTopic>),
     ("crononome", prepare::<crononome::Crononome>),
+    ("elastic", prepare::<elastic::Elastic>),
     ("exit", prepare::<exit::Exit>),
     ("file", prepare::<file::File>),
     ("http_client", prepare::<http_client::HttpClient>),
@@ -109,11 +114,21 @@ fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnect
         }
     }
     let inputs = connector.inputs();
-    Ok(PreparedConnector {
-        emits_replies: C::EMITS_REPLIES,
-        inputs,
-        run: Box::new(|context| Box::pin(connector.run(context))),
-    })
+    let reassembler = settings.reassembler.clone();
+    let run: RunFn = if settings.preprocessors.iter().any(NamedConfig::is_gelf_chunking) {
+        Box::new(|context| {
+            Box::pin(async move {
+                let timer = ReassemblyTimer { context, reassembler };
+                tokio::select! {
+                    result = connector.run(context) => result,
+                    never = timer.run() => match never {},
+                }
+            })
+        })
+    } else {
+        Box::new(|context| Box::pin(connector.run(context)))
+    };
+    Ok(PreparedConnector { emits_replies: C::EMITS_REPLIES, inputs, run })
 }
 
 /// Returns the constructor for a connector type such as `file`, or an error that lists the known types.
@@ -140,6 +155,9 @@ pub(crate) struct ConnectorSettings {
     /// Whether the connector read the codec and processor settings. Used to detect settings that have no effect.
     #[serde(skip)]
     has_read_format: Cell<bool>,
+    /// The state of `gelf-chunking`, which all formats of the connector share.
+    #[serde(skip)]
+    reassembler: Rc<RefCell<Reassembler>>,
 }
 
 impl ConnectorSettings {
@@ -157,6 +175,6 @@ impl ConnectorSettings {
     /// Builds the format from the configured processors, with `codec` in place of the `codec` setting.
     fn format_with(&self, codec: &NamedConfig) -> Result<Format> {
         self.has_read_format.set(true);
-        Format::new(codec, &self.preprocessors, &self.postprocessors)
+        Ok(Format::new(codec, &self.preprocessors, &self.postprocessors)?.with_reassembler(self.reassembler.clone()))
     }
 }

@@ -8,11 +8,11 @@ use super::shared::net::{Address, ListenOptions, SocketOptions, Stream};
 use super::shared::tls::ServerTls;
 use super::{Connector, ConnectorSettings};
 use crate::event::{Event, StreamId};
-use crate::hub::{Context, Delivery, Outlet, Phase};
+use crate::hub::{Context, Delivery, Outlet, Phase, StallTimer, Traffic};
 use crate::prelude::*;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
@@ -27,10 +27,13 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// The timeout for reading a request body and waiting for the flow's response. Proxies commonly use the same timeout.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for the last responses to be sent when the flow closes.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for the flow: for capacity before its body is read, and then for its response. Proxies
+/// commonly use the same timeout.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
+/// An upload fails after this long without a byte.
+const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// When the flow closes, the last responses are sent until they make no progress for this long.
+const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Response = hyper::Response<Full<Bytes>>;
 
@@ -71,7 +74,8 @@ impl Connector for HttpServer {
         let Config { url, tls, .. } = &self.config;
         let listen =
             ListenOptions { address: url, tls: tls.as_ref(), options: SocketOptions::default(), backlog: None };
-        let serve = listen.serve(context, async |(stream, _), _| self.serve_connection(context, stream).await);
+        let serve =
+            listen.serve(context, async |(stream, _), peer| self.serve_connection(context, stream, peer.port()).await);
         let respond = async {
             while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
                 match self.respond(context, &event).await {
@@ -86,12 +90,8 @@ impl Connector for HttpServer {
 }
 
 impl HttpServer {
-    async fn serve_connection(&self, context: Context<'_>, stream: Stream) -> Result<()> {
-        let service = service_fn(|request| async move {
-            let on_timeout =
-                |_| Ok(text_response(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the flow's response"));
-            timeout(REQUEST_TIMEOUT, self.handle(context, request)).await.unwrap_or_else(on_timeout)
-        });
+    async fn serve_connection(&self, context: Context<'_>, stream: Stream, peer_port: u16) -> Result<()> {
+        let service = service_fn(|request| self.handle(context, request));
         let mut builder = http1::Builder::new();
         // With `half_close`, a client that disconnects does not cancel the events of its request.
         let connection =
@@ -101,7 +101,12 @@ impl HttpServer {
             Some(result) => result,
             None => {
                 connection.as_mut().graceful_shutdown();
-                timeout(SHUTDOWN_TIMEOUT, connection).await.unwrap_or(Ok(()))
+                let traffic = Traffic::between(self.config.url.port, peer_port);
+                StallTimer::new(context, SHUTDOWN_STALL_TIMEOUT)
+                    .watching(traffic)
+                    .run(connection)
+                    .await
+                    .unwrap_or(Ok(()))
             }
         };
         // Idle connections normally close with a timeout.
@@ -109,20 +114,23 @@ impl HttpServer {
     }
 
     async fn handle(&self, context: Context<'_>, request: Request<Incoming>) -> Result<Response> {
-        let stopping = || text_response(StatusCode::SERVICE_UNAVAILABLE, "the flow is stopping");
         let (head, body) = request.into_parts();
-        let read = async {
-            context.wait_to_emit().await;
-            read_body(body).await
-        };
-        let body = match context.run_until(Phase::Draining, read).await {
+        let body = match context.run_until(Phase::Draining, receive_body(context, body)).await {
             Some(Ok(body)) => body,
-            Some(Err(error)) => return Ok(text_response(StatusCode::BAD_REQUEST, &error.to_string())),
-            None => return Ok(stopping()),
+            Some(Err((status, text))) => return Ok(text_response(status, &text)),
+            None => return Ok(stopping_response()),
         };
+        let response = timeout(FLOW_TIMEOUT, self.emit_request(context, &head, body)).await;
+        response.unwrap_or_else(|_| {
+            Ok(text_response(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the flow's response"))
+        })
+    }
+
+    /// Emits the events of a request, and waits for their response.
+    async fn emit_request(&self, context: Context<'_>, head: &Parts, body: Bytes) -> Result<Response> {
         let busy = context.busy_guard();
         let mut outlet = Outlet::new(context, local_origin("http-server", None));
-        outlet.meta = self.request_meta(&head, outlet.stream_id());
+        outlet.meta = self.request_meta(head, outlet.stream_id());
         let (response_tx, response_rx) = oneshot::channel();
         let receipt = outlet.receipt();
         self.pending_requests.borrow_mut().retain(|_, sender| !sender.is_closed());
@@ -142,7 +150,7 @@ impl HttpServer {
             biased;
             Ok(response) = response_rx => response,
             Some(response) = fallback_response => response,
-            () = context.wait_for_phase(Phase::Closing) => stopping(),
+            () = context.wait_for_phase(Phase::Closing) => stopping_response(),
         })
     }
 
@@ -192,6 +200,26 @@ impl HttpServer {
         *response.headers_mut() = headers;
         Ok(response)
     }
+}
+
+/// Reads a request's body once the flow has capacity for it. An error has the status and the text of the response.
+async fn receive_body(context: Context<'_>, body: Incoming) -> Result<Bytes, (StatusCode, String)> {
+    if timeout(FLOW_TIMEOUT, context.wait_to_emit()).await.is_err() {
+        return Err((StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the flow to accept events".to_owned()));
+    }
+    let timer = StallTimer::new(context, UPLOAD_STALL_TIMEOUT);
+    let body = body.map_frame(|frame| {
+        timer.record_progress();
+        frame
+    });
+    match timer.run(read_body(body)).await {
+        Ok(body) => body.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string())),
+        Err(stalled) => Err((StatusCode::REQUEST_TIMEOUT, format!("cannot read the body: {stalled}"))),
+    }
+}
+
+fn stopping_response() -> Response {
+    text_response(StatusCode::SERVICE_UNAVAILABLE, "the flow is stopping")
 }
 
 fn text_response(status: StatusCode, text: &str) -> Response {

@@ -3,12 +3,18 @@
 
 mod brokers;
 mod delivery;
+mod elastic;
 mod files;
+mod gelf;
 mod harness;
+mod http;
+mod http_mock;
 mod lifecycle;
 mod limits;
 mod network;
+mod opensearch;
 mod queries;
+mod secrets;
 mod sockets;
 mod streams;
 mod validation;

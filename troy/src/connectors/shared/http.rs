@@ -1,8 +1,14 @@
 //! Converts between HTTP headers and values, and selects the codec for a content type.
 
+pub(crate) mod client;
+pub(crate) mod retry;
+
 use crate::connectors::ConnectorSettings;
+use crate::event::Event;
 use crate::format::{Format, MAX_MESSAGE_BYTES, NamedConfig};
+use crate::hub::{Context, Outlet};
 use crate::prelude::*;
+use crate::troy::parse_json;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
@@ -101,6 +107,11 @@ pub(crate) fn headers_to_value(headers: &HeaderMap) -> Value<'static> {
     headers.keys().map(|name| (name.to_string(), headers.get_all(name).iter().map(text).collect::<Vec<_>>())).collect()
 }
 
+/// Parses the `headers` setting.
+pub(crate) fn headers_from_config(headers: &serde_json::Map<String, serde_json::Value>) -> Result<HeaderMap> {
+    headers_from_value(Some(&parse_json(serde_json::to_vec(headers)?)?))
+}
+
 /// Parses headers from a record that maps each name to a value or a list of values.
 pub(crate) fn headers_from_value(record: Option<&Value>) -> Result<HeaderMap> {
     let mut headers = HeaderMap::new();
@@ -113,4 +124,13 @@ pub(crate) fn headers_from_value(record: Option<&Value>) -> Result<HeaderMap> {
     // A Content-Length that a script copied from another message would be wrong.
     headers.remove(hyper::header::CONTENT_LENGTH);
     Ok(headers)
+}
+
+/// Creates the outlet for the reply to `request`, and copies the request's `$correlation` metadata to it.
+pub(crate) fn reply_outlet<'a>(context: Context<'a>, origin: EventOriginUri, request: &Event) -> Outlet<'a> {
+    let mut outlet = Outlet::new(context, origin).replying_to(&request.watchers);
+    if let Some(correlation) = request.elements().next().and_then(|(_, meta)| meta.get("correlation")) {
+        outlet.meta.try_insert("correlation", correlation.clone_static());
+    }
+    outlet
 }

@@ -1,0 +1,146 @@
+//! Converts events and their `$elastic` metadata into the operations of bulk requests.
+
+use crate::connectors::shared::messages::next_if_ready;
+use crate::event::Event;
+use crate::hub::{Delivery, Queue};
+use crate::prelude::*;
+use anyhow::{Result, bail, ensure};
+use std::rc::Rc;
+
+/// A request is sent once it has this size. It takes 4 s at 512 kbit/s, and is repeated if its connection breaks.
+const MAX_BULK_BYTES: usize = 256 << 10;
+/// Limits the size of the response, which has about 200 bytes per operation, and more for an error.
+const MAX_BULK_OPERATIONS: usize = 1000;
+/// The fields of `$elastic` that are query parameters, and therefore apply to a whole request.
+const REQUEST_FIELDS: [&str; 2] = ["refresh", "timeout"];
+/// The fields of a batch's `$elastic` that are defaults for its events.
+const BATCH_FIELDS: [&str; 5] = ["_index", "pipeline", "refresh", "routing", "timeout"];
+/// The fields of `$elastic` that are copied to the action line, each with the actions that accept it.
+const ACTION_FIELDS: &[(&str, &[&str])] = &[
+    ("_index", &["index", "create", "update", "delete"]),
+    ("_id", &["index", "create", "update", "delete"]),
+    ("routing", &["index", "create", "update", "delete"]),
+    ("pipeline", &["index", "create", "update"]),
+    ("version", &["index", "update", "delete"]),
+    ("version_type", &["index", "update", "delete"]),
+    ("if_seq_no", &["index", "update", "delete"]),
+    ("if_primary_term", &["index", "update", "delete"]),
+    ("retry_on_conflict", &["update"]),
+];
+
+/// One event's part of a bulk request.
+pub(super) struct Operation {
+    pub(super) delivery: Delivery,
+    /// The action line and, except for `delete`, the document line.
+    pub(super) lines: Vec<u8>,
+    /// The query parameters, which are the same for all operations of a request.
+    pub(super) parameters: Vec<(&'static str, String)>,
+}
+
+/// What the sink does next.
+pub(super) enum Work {
+    /// Send these operations, of which there is at least one, in one request.
+    Bulk(Vec<Operation>),
+    /// Fail an event whose metadata is invalid.
+    Invalid(Box<Delivery>, anyhow::Error),
+}
+
+/// Waits for an event, and adds those that are ready to its request. Returns `None` when the queue is closed.
+pub(super) async fn next_work(queue: &Queue) -> Option<Work> {
+    let mut operations: Vec<Operation> = Vec::new();
+    let mut bytes = 0;
+    while bytes < MAX_BULK_BYTES && operations.len() < MAX_BULK_OPERATIONS {
+        let next = if operations.is_empty() { Some(queue.next().await?) } else { next_if_ready(queue).await };
+        let Some(delivery) = next else { break };
+        if delivery.event.batch.is_some() {
+            queue.requeue(split_batch(delivery));
+            continue;
+        }
+        // A refused event is retried alone, so that no other event is blamed with it.
+        let is_retry = delivery.ticket.is_retry();
+        let parameters = request_parameters(&delivery.event);
+        match (encode(&delivery.event), operations.first()) {
+            (Err(error), None) => return Some(Work::Invalid(Box::new(delivery), error)),
+            (Ok(lines), first) if first.is_none_or(|first| !is_retry && first.parameters == parameters) => {
+                bytes += lines.len();
+                operations.push(Operation { delivery, lines, parameters });
+                if is_retry {
+                    break;
+                }
+            }
+            _ => {
+                queue.requeue(vec![delivery]);
+                break;
+            }
+        }
+    }
+    Some(Work::Bulk(operations))
+}
+
+/// Splits a batch into its events, and copies the batch's defaults into their metadata, where they survive a retry.
+fn split_batch(batch: Delivery) -> Vec<Delivery> {
+    let defaults = BATCH_FIELDS.iter().filter_map(|name| Some((*name, field(&batch.event, name)?.clone_static())));
+    let defaults = Vec::from_iter(defaults);
+    let mut deliveries = batch.unbatch();
+    if defaults.is_empty() {
+        return deliveries;
+    }
+    for delivery in &mut deliveries {
+        let event = &delivery.event;
+        let (value, meta) = event.data.parts();
+        let mut fields =
+            meta.get("elastic").filter(|own| own.is_object()).map_or_else(Value::object, Value::clone_static);
+        for (name, default) in &defaults {
+            if field(event, name).is_none() {
+                fields.try_insert(*name, default.clone());
+            }
+        }
+        let mut meta = if meta.is_object() { meta.clone_static() } else { Value::object() };
+        meta.try_insert("elastic", fields);
+        let data = (value.clone_static(), meta).into();
+        delivery.event =
+            Rc::new(Event { watchers: event.watchers.clone(), ..Event::new(event.id, data, event.ingest_ns) });
+    }
+    deliveries
+}
+
+/// Returns `$elastic.NAME`, unless it is missing or null.
+fn field<'a>(event: &'a Event, name: &str) -> Option<&'a Value<'a>> {
+    event.data.parts().1.get("elastic")?.get(name).filter(|value| !value.is_null())
+}
+
+fn request_parameters(event: &Event) -> Vec<(&'static str, String)> {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.encode(), str::to_owned);
+    REQUEST_FIELDS.iter().filter_map(|name| Some((*name, text(field(event, name)?)))).collect()
+}
+
+/// Encodes an event as the lines of one operation.
+fn encode(event: &Event) -> Result<Vec<u8>> {
+    let action = match field(event, "action").map(Value::as_str) {
+        None => "index",
+        Some(Some(action @ ("index" | "create" | "update" | "delete"))) => action,
+        Some(_) => bail!("$elastic.action must be index, create, update or delete"),
+    };
+    let needs_id = matches!(action, "update" | "delete");
+    ensure!(!needs_id || field(event, "_id").is_some(), "the action {action} requires $elastic[\"_id\"]");
+    ensure!(
+        field(event, "refresh").is_none_or(|value| value.is_bool() || value.as_str() == Some("wait_for")),
+        "$elastic.refresh must be true, false or \"wait_for\""
+    );
+    let mut arguments = Value::object();
+    for (name, actions) in ACTION_FIELDS {
+        if let Some(value) = field(event, name).filter(|_| actions.contains(&action)) {
+            ensure!(value.is_str() || value.is_integer(), "$elastic[\"{name}\"] must be a string or an integer");
+            arguments.try_insert(*name, value.clone_static());
+        }
+    }
+    let mut lines = format!("{{\"{action}\":{}}}\n", arguments.encode());
+    let document = event.data.parts().0;
+    let is_raw = field(event, "raw_payload").and_then(Value::as_bool) == Some(true);
+    match action {
+        "delete" => {}
+        "update" if !is_raw => lines += &format!("{{\"doc\":{}}}\n", document.encode()),
+        _ => lines += &format!("{}\n", document.encode()),
+    }
+    Ok(lines.into_bytes())
+}
