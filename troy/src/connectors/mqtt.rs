@@ -1,24 +1,21 @@
 //! `mqtt`: an MQTT 3.1.1 client. Source and sink use separate connections, so that neither delays the other's
 //! acknowledgements.
 
+mod connection;
 mod sink;
 mod source;
 
 use super::shared::broker::{Broker, durable_name};
 use super::shared::local_origin;
-use super::shared::net::WRITE_TIMEOUT;
+
 use super::shared::tls::TlsSetting;
 use super::{Connector, ConnectorSettings};
 use crate::format::Format;
 use crate::hub::Context;
-use anyhow::{Result, anyhow, ensure};
-use rumqttc::{AsyncClient, Event, EventLoop, MqttOptions, QoS, TlsConfiguration, Transport};
+use anyhow::{Result, ensure};
+use connection::KEEP_ALIVE_SECONDS;
+use rumqttc::{Connect, Login, QoS};
 use serde::Deserialize;
-use std::time::Duration;
-
-/// The packet size limit of MQTT. With a lower limit, a large message would break each connection that redelivers it.
-const MAX_PACKET_BYTES: usize = 256 << 20;
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The `mqtt` connector, which subscribes to topics on an MQTT broker or publishes events to it.
 pub(super) struct Mqtt {
@@ -72,8 +69,12 @@ impl Connector for Mqtt {
             format!("{}-{node}", durable_name(context))
         });
         let sink_id = if context.has_output() { format!("{id}-out") } else { id.clone() };
-        let source = self.options(id)?;
-        let sink = self.options(sink_id)?;
+        let source = Connect { clean_session: self.config.clean_session, ..self.connect_request(id) };
+        let sink = self.connect_request(sink_id);
+        if let Some(tls) = &self.broker.tls {
+            // Fail at startup if a certificate is missing.
+            tls.config()?;
+        }
         if context.has_output() {
             ensure!(!self.config.topics.is_empty(), "an MQTT source requires `topic` or `topics`");
             context.hub.is_resuming.set(true);
@@ -86,33 +87,12 @@ impl Connector for Mqtt {
 }
 
 impl Mqtt {
-    /// Builds the options for connecting to the broker with the MQTT client id `id`.
-    fn options(&self, id: String) -> Result<MqttOptions> {
-        let mut options = MqttOptions::new(id, &self.broker.host, self.broker.port);
-        options.set_keep_alive(KEEP_ALIVE_INTERVAL).set_max_packet_size(MAX_PACKET_BYTES, MAX_PACKET_BYTES);
-        if let Some(username) = &self.config.username {
-            options.set_credentials(username, self.config.password.as_deref().unwrap_or_default());
-        }
-        if let Some(tls) = &self.broker.tls {
-            options.set_transport(Transport::Tls(TlsConfiguration::Rustls(tls.config()?.into())));
-        }
-        Ok(options)
+    /// Builds the CONNECT packet for a clean session with the MQTT client id `id`.
+    fn connect_request(&self, id: String) -> Connect {
+        let password = self.config.password.as_deref().unwrap_or_default();
+        let login = self.config.username.as_ref().map(|username| Login::new(username, password));
+        Connect { keep_alive: KEEP_ALIVE_SECONDS, clean_session: true, login, ..Connect::new(id) }
     }
-}
-
-/// Creates a client, which connects on the first poll.
-fn new_client(options: &MqttOptions) -> (AsyncClient, EventLoop) {
-    // The request channel has capacity for one acknowledgement per packet id.
-    let (client, mut events) = AsyncClient::new(options.clone(), u16::MAX.into());
-    // The library uses this timeout for writes too.
-    events.network_options.set_connection_timeout(WRITE_TIMEOUT.as_secs());
-    events.network_options.set_tcp_nodelay(true);
-    (client, events)
-}
-
-/// Polls the event loop. Drops the error's source chain, which the library already includes in the message.
-async fn poll(events: &mut EventLoop) -> Result<Event> {
-    events.poll().await.map_err(|error| anyhow!("{error}"))
 }
 
 /// Whether `text` has 1 to 65,535 bytes and no control characters. Brokers disconnect clients that send other strings.

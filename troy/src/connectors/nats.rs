@@ -1,24 +1,20 @@
 //! `nats`: a client for core NATS, or for JetStream if `stream` is set. Source and sink use separate connections.
 
+mod connection;
 mod consumer;
 mod sink;
 mod subscriber;
 
 use super::shared::broker::Broker;
-use super::shared::net::CONNECT_TIMEOUT;
+
 use super::shared::tls::TlsSetting;
 use super::{Connector, ConnectorSettings};
 use crate::format::Format;
-use crate::hub::{Context, Outlet, Phase};
+use crate::hub::{Context, Outlet};
 use crate::prelude::*;
-use anyhow::{Result, anyhow, ensure};
-use async_nats::{Client, ConnectOptions, Event, Message, ServerError};
+use anyhow::{Result, ensure};
+use async_nats::Message;
 use serde::Deserialize;
-use std::time::Duration;
-use tokio::sync::watch;
-
-/// How often the server is pinged. The client library closes a connection after a few pings without a response.
-const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The `nats` connector, which receives or publishes messages through core NATS or JetStream.
 pub(super) struct Nats {
@@ -90,75 +86,7 @@ impl Connector for Nats {
     }
 }
 
-/// One connection. The library's own reconnect is not used, because it ignores `reconnect` and does not resend.
-struct Connection {
-    client: Client,
-    errors: watch::Receiver<ConnectionErrors>,
-}
-
-/// The errors that the NATS client has reported for one connection.
-#[derive(Default)]
-struct ConnectionErrors {
-    /// The first error that made the connection unusable.
-    fatal: Option<String>,
-    /// The number of publishes that the server denied for lack of permission.
-    denied_publishes: u64,
-}
-
-impl Connection {
-    async fn wait_for_disconnect(&self) -> anyhow::Error {
-        let _ = self.errors.clone().wait_for(|errors| errors.fatal.is_some()).await;
-        anyhow!("{}", self.errors.borrow().fatal.as_deref().unwrap_or("closed"))
-    }
-
-    /// Runs `work`, and fails early if the connection is lost.
-    async fn while_connected<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::select! {
-            biased;
-            error = self.wait_for_disconnect() => Err(error),
-            result = work => result,
-        }
-    }
-}
-
 impl Nats {
-    fn options(&self) -> Result<ConnectOptions> {
-        let mut options = ConnectOptions::new()
-            .connection_timeout(CONNECT_TIMEOUT)
-            .ping_interval(PING_INTERVAL)
-            .max_reconnects(1)
-            .ignore_discovered_servers();
-        if let Some((username, password)) = self.config.username.clone().zip(self.config.password.clone()) {
-            options = options.user_and_password(username, password);
-        }
-        if let Some(token) = self.config.token.clone() {
-            options = options.token(token);
-        }
-        if let Some(tls) = &self.broker.tls {
-            options = options.require_tls(true).tls_client_config(tls.config()?);
-            if let Some(domain) = &tls.domain {
-                options = options.tls_server_name(domain);
-            }
-        }
-        Ok(options)
-    }
-
-    /// Connects to the server. Returns `None` if the flow closes first.
-    async fn connect(&self, context: Context<'_>) -> Result<Option<Connection>> {
-        let (sender, errors) = watch::channel(ConnectionErrors::default());
-        let options = self.options()?.event_callback(move |event| {
-            let text = event.to_string();
-            sender.send_modify(|errors| match event {
-                Event::ServerError(error) if is_publish_denied(&error) => errors.denied_publishes += 1,
-                Event::Disconnected | Event::Closed | Event::ServerError(_) => _ = errors.fatal.get_or_insert(text),
-                _ => {}
-            });
-            async {}
-        });
-        let connected = context.run_until(Phase::Closing, options.connect(self.broker.address())).await.transpose();
-        Ok(connected.map_err(|error| anyhow!("cannot connect: {error}"))?.map(|client| Connection { client, errors }))
-    }
-
     async fn emit(&self, outlet: &mut Outlet<'_>, message: &Message) -> Result<()> {
         let mut headers = Value::object();
         for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
@@ -181,22 +109,4 @@ fn is_valid_subject(subject: &str) -> bool {
     subject.len() <= MAX_SUBJECT_BYTES
         && !subject.split('.').any(str::is_empty)
         && !subject.contains(|c: char| c == ' ' || c.is_control())
-}
-
-/// Whether the server denied a publish. The NATS protocol reports that only as text, in `-ERR`.
-fn is_publish_denied(error: &ServerError) -> bool {
-    matches!(error, ServerError::Other(text) if text.to_lowercase().contains("violation for publish"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn denied_publish_is_distinguished_from_other_server_errors() {
-        let check = |text: &str| is_publish_denied(&ServerError::Other(text.to_owned()));
-        assert!(check(r#"Permissions Violation for Publish to "a""#));
-        assert!(!check(r#"Permissions Violation for Subscription to "a""#));
-        assert!(!is_publish_denied(&ServerError::AuthorizationViolation));
-    }
 }

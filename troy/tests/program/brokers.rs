@@ -1,5 +1,8 @@
 //! Tests of `mqtt` and `nats` against real servers.
 
+mod mqtt;
+mod nats;
+
 use crate::files::{lines, to_dead_sink};
 use crate::harness::{FlowProcess, PASSTHROUGH, route_through};
 use crate::network::unique_address;

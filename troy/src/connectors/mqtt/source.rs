@@ -1,77 +1,103 @@
 //! Subscribes in a persistent session, and sends a PUBACK only after the message's events are delivered.
 
-use super::{Mqtt, new_client, poll};
+use super::Mqtt;
+use super::connection::Connection;
 use crate::connectors::shared::messages::run_with_reconnect;
+use crate::connectors::shared::net::WRITE_TIMEOUT;
 use crate::format::MAX_MESSAGE_BYTES;
-use crate::hub::{Context, Ledger, Outlet, Phase, Retry};
+use crate::hub::{Context, Ledger, Outlet, Phase, Retry, StallTimer};
 use crate::prelude::*;
 use anyhow::{Result, anyhow, ensure};
-use rumqttc::{AsyncClient, Event, MqttOptions, Outgoing, Packet, Publish, QoS, SubscribeFilter, SubscribeReasonCode};
-use std::cell::{Cell, RefCell};
-use std::mem::take;
-use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
+use rumqttc::{Connect, Packet, PubAck, Publish, QoS, Subscribe, SubscribeFilter, SubscribeReasonCode};
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// Capacity of the receive buffer. It exceeds brokers' default in-flight limit, so keep-alives survive back-pressure.
+/// The limits on messages that are received but not yet emitted. One message of any size always fits.
 const READ_AHEAD_MESSAGES: usize = 128;
-/// How long the broker gets to read the last acknowledgements and close the connection.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_AHEAD_BYTES: usize = 4 << 20;
 
-/// A message, and the client of the connection on which its packet id is valid.
-type ReceivedMessage = (Publish, AsyncClient);
+/// A message that waits to be emitted.
+struct Received {
+    message: Publish,
+    /// The number of the connection on which the packet id is valid.
+    connection: u64,
+    /// The message's share of `READ_AHEAD_BYTES`.
+    _bytes: OwnedSemaphorePermit,
+}
 
 struct Source<'a> {
     mqtt: &'a Mqtt,
     context: Context<'a>,
-    ledger: Ledger<'a, ReceivedMessage>,
-    /// The client of the most recent connection to the broker. `None` before the first connection attempt and after
-    /// the final disconnect.
-    client: RefCell<Option<AsyncClient>>,
+    /// Its positions are a connection's number and a packet id.
+    ledger: Ledger<'a, (u64, u16)>,
+    sender: mpsc::Sender<Received>,
+    read_ahead_bytes: Arc<Semaphore>,
+    /// The number of the current connection.
+    connections: Cell<u64>,
     has_subscribed: Cell<bool>,
+    /// Whether reading has stopped because the flow takes no more messages.
+    is_back_pressured: Cell<bool>,
 }
 
 impl Mqtt {
     /// Runs the source: subscribes to the configured topics, and reconnects after errors.
-    pub(super) async fn subscribe(&self, context: Context<'_>, mut options: MqttOptions) -> Result<()> {
-        options.set_manual_acks(true).set_clean_session(self.config.clean_session);
-        let client = RefCell::new(None);
-        let has_subscribed = Cell::new(false);
-        let source = Source { mqtt: self, context, ledger: Ledger::new(context), client, has_subscribed };
+    pub(super) async fn subscribe(&self, context: Context<'_>, request: Connect) -> Result<()> {
         let (sender, receiver) = mpsc::channel(READ_AHEAD_MESSAGES);
+        let source = Source {
+            mqtt: self,
+            context,
+            ledger: Ledger::new(context),
+            sender,
+            read_ahead_bytes: Arc::new(Semaphore::new(READ_AHEAD_BYTES)),
+            connections: Cell::new(0),
+            has_subscribed: Cell::new(false),
+            is_back_pressured: Cell::new(false),
+        };
         let address = self.broker.address();
-        let receive =
-            run_with_reconnect(context, &address, async |retry| source.receive(&options, &sender, retry).await);
-        tokio::try_join!(source.emit(receiver), receive, source.acknowledge()).map(drop)
+        let connections = run_with_reconnect(context, &address, async |retry| source.run(request.clone(), retry).await);
+        tokio::try_join!(source.emit(receiver), connections).map(drop)
     }
 }
 
 impl Source<'_> {
-    /// Runs one connection: subscribes if necessary, and forwards the received messages to `sender`.
-    async fn receive(
-        &self,
-        options: &MqttOptions,
-        sender: &mpsc::Sender<ReceivedMessage>,
-        retry: &mut Retry<'_>,
-    ) -> Result<()> {
-        let (client, mut events) = new_client(options);
-        let Some(first) = self.context.run_until(Phase::Closing, poll(&mut events)).await else { return Ok(()) };
-        let has_session = matches!(first?, Event::Incoming(Packet::ConnAck(ack)) if ack.session_present);
-        self.client.replace(Some(client.clone()));
+    /// Runs one connection, until it breaks or the flow closes.
+    async fn run(&self, request: Connect, retry: &mut Retry<'_>) -> Result<()> {
+        let context = self.context;
+        let open = Connection::open(&self.mqtt.broker, request);
+        let Some(connection) = context.run_until(Phase::Closing, open).await.transpose()? else { return Ok(()) };
+        self.connections.update(|number| number + 1);
+        self.is_back_pressured.set(false);
         // Subscribing again would redeliver the retained messages.
-        if has_session && self.has_subscribed.get() {
+        if connection.has_session && self.has_subscribed.get() {
             retry.reset();
         } else {
-            if self.has_subscribed.take() && !options.clean_session() {
-                self.context.log_error(&anyhow!("the broker lost the session, including any queued messages"));
+            if self.has_subscribed.take() && !self.mqtt.config.clean_session {
+                context.log_error(&anyhow!("the broker lost the session, including any queued messages"));
             }
             let filters =
                 self.mqtt.config.topics.iter().map(|topic| SubscribeFilter::new(topic.clone(), self.mqtt.qos));
-            client.subscribe_many(filters).await?;
+            connection.send([Packet::Subscribe(Subscribe { pkid: 1, filters: filters.collect() })]).await;
         }
+        let timer = StallTimer::new(context, WRITE_TIMEOUT).watching(connection.traffic());
+        let expects_data = || connection.is_ping_unanswered() && !self.is_back_pressured.get();
+        tokio::select! {
+            biased;
+            () = self.acknowledge(&connection) => {}
+            Err(error) = self.receive(&connection, retry) => return Err(error),
+            never = connection.keep_alive() => match never {},
+            error = timer.stalled_while(expects_data) => return Err(error),
+        }
+        connection.disconnect().await;
+        Ok(())
+    }
+
+    /// Queues the received messages to be emitted.
+    async fn receive(&self, connection: &Connection, retry: &mut Retry<'_>) -> Result<Infallible> {
         loop {
-            match poll(&mut events).await? {
-                Event::Incoming(Packet::SubAck(ack)) => {
+            match connection.receive().await? {
+                Packet::SubAck(ack) => {
                     ensure!(
                         !ack.return_codes.contains(&SubscribeReasonCode::Failure),
                         "the MQTT broker rejected a subscription"
@@ -79,18 +105,24 @@ impl Source<'_> {
                     self.has_subscribed.set(true);
                     retry.reset();
                 }
-                // The send fails during a stop. The broker then retains the message for the next run.
-                Event::Incoming(Packet::Publish(message)) => _ = sender.send((message, client.clone())).await,
-                Event::Outgoing(Outgoing::Disconnect) => break,
+                Packet::Publish(message) => {
+                    // The SUBACK may be far behind the messages that the session has queued.
+                    retry.mark_up();
+                    self.is_back_pressured.set(true);
+                    let size = message.payload.len().min(READ_AHEAD_BYTES) as u32;
+                    let bytes = self.read_ahead_bytes.clone().acquire_many_owned(size).await?;
+                    let received = Received { message, connection: self.connections.get(), _bytes: bytes };
+                    // This fails during a stop. The broker then retains the message for the next run.
+                    let _ = self.sender.send(received).await;
+                    self.is_back_pressured.set(false);
+                }
                 _ => {}
             }
         }
-        let _ = timeout(DISCONNECT_TIMEOUT, async { while events.poll().await.is_ok() {} }).await;
-        Ok(())
     }
 
     /// Emits the received messages as events until the flow stops.
-    async fn emit(&self, mut receiver: mpsc::Receiver<ReceivedMessage>) -> Result<()> {
+    async fn emit(&self, mut receiver: mpsc::Receiver<Received>) -> Result<()> {
         let context = self.context;
         let _busy = self.context.busy_guard();
         let outlet = || Outlet::new(context, self.mqtt.broker.origin("tremor-mqtt"));
@@ -101,13 +133,13 @@ impl Source<'_> {
                 receiver.close();
                 receiver.try_recv().ok()
             });
-            let Some((mut message, client)) = received else { return Ok(()) };
+            let Some(Received { message, connection, _bytes }) = received else { return Ok(()) };
             let can_redeliver = message.qos != QoS::AtMostOnce && !self.mqtt.config.clean_session;
             if can_redeliver && receiver.is_closed() {
                 continue;
             }
             let outlet = if can_redeliver { &mut tracked } else { &mut untracked };
-            let payload = take(&mut message.payload);
+            let payload = &message.payload;
             outlet.meta = literal!({"mqtt": {"source_topic": message.topic.clone(), "qos": message.qos as u8, "retained": message.retain}});
             if payload.len() > MAX_MESSAGE_BYTES {
                 outlet.emit_error(&anyhow!(
@@ -115,10 +147,10 @@ impl Source<'_> {
                     payload.len()
                 ));
             } else if self.matches_filters(&message.topic) {
-                outlet.emit_message(&payload, &self.mqtt.format).await?;
+                outlet.emit_message(payload, &self.mqtt.format).await?;
             }
             if message.qos != QoS::AtMostOnce {
-                self.ledger.mark((message, client));
+                self.ledger.mark((connection, message.pkid));
             }
         }
     }
@@ -132,17 +164,12 @@ impl Source<'_> {
         })
     }
 
-    /// Sends a PUBACK for each message whose events were delivered, and disconnects when the flow closes.
-    async fn acknowledge(&self) -> Result<()> {
-        while let Some(acknowledged) = self.ledger.acknowledged().await {
-            for (message, client) in acknowledged {
-                // This fails if the connection has closed. The broker then redelivers the message.
-                let _ = client.ack(&message).await;
-            }
+    /// Sends a PUBACK for each message whose events were delivered, until the flow closes.
+    async fn acknowledge(&self, connection: &Connection) {
+        while let Some(mut delivered) = self.ledger.acknowledged().await {
+            // The broker redelivers the messages of earlier connections.
+            delivered.retain(|(number, _)| *number == self.connections.get());
+            connection.send(delivered.into_iter().map(|(_, id)| Packet::PubAck(PubAck::new(id)))).await;
         }
-        if let Some(client) = self.client.take() {
-            let _ = client.disconnect().await;
-        }
-        Ok(())
     }
 }

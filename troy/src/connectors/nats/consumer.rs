@@ -1,59 +1,113 @@
 //! The JetStream source: a durable pull consumer that acknowledges a message after its events are delivered.
+//!
+//! ```text
+//!   Puller ──▶ accept ──▶ emit ──▶ ledger ──▶ acknowledge
+//! ```
+//!
+//! Only the two ends belong to a connection. A disconnect therefore loses no message that has been received.
 
-use super::{Connection, Nats};
+mod history;
+mod pull_size;
+mod puller;
+
+use super::Nats;
+use super::connection::{Connection, RARE_PING_INTERVAL, denial_error};
 use crate::connectors::shared::broker::durable_name;
 use crate::connectors::shared::messages::run_with_reconnect;
-use crate::hub::{Context, Ledger, Outlet, Phase, Retry};
+use crate::hub::{Backlog, Context, Ledger, Outlet, Phase, Retry};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
-use async_nats::jetstream::{self, AckKind};
-use async_nats::{Client, Subject};
-use futures_util::StreamExt;
-use std::cell::RefCell;
+use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
+use async_nats::jetstream::{self, AckKind, stream};
+use async_nats::{Client, Message, Subject};
+use history::History;
+use pull_size::{Batch, MAX_BATCH_MESSAGES};
+use puller::Puller;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::time::Duration;
-use tokio::time::{Instant, interval_at};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// After this time the server redelivers the messages of a crashed task.
 const ACK_WAIT: Duration = Duration::from_secs(15);
 /// The maximum number of unacknowledged messages that the server delivers to the consumer.
 const MAX_ACK_PENDING: i64 = 10_000;
-const PULL_BATCH_MESSAGES: usize = 256;
-/// How long one JetStream pull request stays open. A stop waits for the last one to expire, so that no message is left
-/// to time out.
-const PULL_EXPIRY: Duration = Duration::from_secs(1);
 
 struct Source<'a> {
     nats: &'a Nats,
     context: Context<'a>,
-    /// Tracks which messages are delivered. Its positions are the messages' acknowledgement subjects, which stay valid
-    /// across connections.
-    ledger: Ledger<'a, Subject>,
-    /// The subjects of all unacknowledged messages.
-    unacked: RefCell<VecDeque<Subject>>,
+    /// Tracks which messages are delivered. Its positions count the received messages from 1.
+    ledger: Ledger<'a, u64>,
+    /// Passes the received messages to [`Self::emit`]. A duplicate is `None`: it is acknowledged, but not emitted.
+    sender: mpsc::Sender<Option<Message>>,
+    /// The numbers of received and of emitted messages.
+    received: Cell<u64>,
+    emitted: Cell<u64>,
+    /// The received messages that are not yet acknowledged, oldest first.
+    unacked: RefCell<VecDeque<Unacked>>,
+    /// The number of messages that the consumer has yet to deliver.
+    undelivered: Cell<u64>,
+    /// Signals that messages were emitted or acknowledged.
+    changed: Notify,
+    /// The JetStream API of the latest connection, and the history of its consumer.
+    session: RefCell<Option<(jetstream::Context, History)>>,
+    /// Whether the consumer should receive every message of the stream, so that a gap is a loss.
+    reads_whole_stream: Cell<bool>,
+}
+
+struct Unacked {
+    /// The position in the ledger.
+    number: u64,
+    /// Where to send the acknowledgement. It stays valid across connections.
+    subject: Subject,
+    /// When the message was received, or its deadline was last extended.
+    extended_at: Instant,
 }
 
 impl Nats {
     /// Runs the JetStream source: pulls messages from `stream`, and reconnects after errors.
     pub(super) async fn consume(&self, context: Context<'_>, stream: &str) -> Result<()> {
-        let source = Source { nats: self, context, ledger: Ledger::new(context), unacked: RefCell::default() };
-        let connection = async |retry: &mut Retry<'_>| {
-            let Some(connection) = self.connect(context).await? else { return Ok(()) };
-            let open = connection.while_connected(source.open(&connection, stream));
-            let Some(consumer) = context.run_until(Phase::Closing, open).await.transpose()? else { return Ok(()) };
-            retry.reset();
-            // Messages that the previous connection received but did not emit are left to time out and be redelivered.
-            source.unacked.borrow_mut().truncate(source.ledger.pending_marks());
-            let acknowledge = source.acknowledge(&connection.client, consumer.cached_info().config.ack_wait);
-            connection.while_connected(async { tokio::try_join!(source.pull(&consumer), acknowledge).map(drop) }).await
+        let (sender, receiver) = mpsc::channel(MAX_BATCH_MESSAGES);
+        let source = Source {
+            nats: self,
+            context,
+            ledger: Ledger::new(context),
+            sender,
+            received: Cell::new(0),
+            emitted: Cell::new(0),
+            unacked: RefCell::default(),
+            undelivered: Cell::new(0),
+            changed: Notify::new(),
+            session: RefCell::default(),
+            reads_whole_stream: Cell::new(false),
         };
-        run_with_reconnect(context, &self.broker.address(), connection).await
+        let connection = async |retry: &mut Retry<'_>| {
+            let Some(connection) = self.connect(context, RARE_PING_INTERVAL).await? else { return Ok(()) };
+            tokio::select! {
+                result = connection.while_connected(source.run(&connection, stream, retry)) => result,
+                subjects = connection.next_denials() => Err(denial_error(&subjects[0])),
+            }
+        };
+        let address = self.broker.address();
+        tokio::try_join!(source.emit(receiver), run_with_reconnect(context, &address, connection)).map(drop)
     }
 }
 
 impl Source<'_> {
+    /// Pulls and acknowledges messages on one connection.
+    async fn run(&self, connection: &Connection, stream: &str, retry: &mut Retry<'_>) -> Result<()> {
+        let context = self.context;
+        let client = &connection.client;
+        let open = context.run_until(Phase::Closing, self.open(client, stream));
+        let Some(consumer) = open.await.transpose()? else { return Ok(()) };
+        retry.mark_up();
+        let puller = Puller::new(self, client, &consumer).await?;
+        let pull = async { context.run_until(Phase::Closing, puller.run(retry)).await.unwrap_or(Ok(())) };
+        tokio::try_join!(pull, self.acknowledge(client, consumer.cached_info().config.ack_wait)).map(drop)
+    }
+
     /// Gets or creates the durable consumer, and checks that its configuration is compatible.
-    async fn open(&self, connection: &Connection, stream: &str) -> Result<PullConsumer> {
+    async fn open(&self, client: &Client, stream: &str) -> Result<PullConsumer> {
         let name = self.nats.config.consumer.clone().unwrap_or_else(|| durable_name(self.context));
         let subject = self.nats.config.subject.clone().unwrap_or_default();
         let config = pull::Config {
@@ -63,47 +117,79 @@ impl Source<'_> {
             max_ack_pending: MAX_ACK_PENDING,
             ..pull::Config::default()
         };
-        let stream_result = jetstream::new(connection.client.clone()).get_stream(stream).await;
-        let consumer =
-            stream_result.with_context(|| format!("stream '{stream}'"))?.get_or_create_consumer(&name, config).await?;
-        let actual = &consumer.cached_info().config;
+        let api = jetstream::new(client.clone());
+        let stream = api.get_stream(stream).await.with_context(|| format!("stream '{stream}'"))?;
+        let consumer = stream.get_or_create_consumer(&name, config).await?;
+        let info = consumer.cached_info();
         let may_differ = subject.is_empty() && self.nats.config.consumer.is_some();
         ensure!(
-            may_differ || actual.filter_subject == subject,
+            may_differ || info.config.filter_subject == subject,
             "consumer '{name}' already exists with a different subject; set `consumer` to a new name"
         );
-        ensure!(actual.ack_policy == AckPolicy::Explicit, "consumer '{name}' must have the ack policy `explicit`");
+        ensure!(info.config.ack_policy == AckPolicy::Explicit, "consumer '{name}' must have the ack policy `explicit`");
+        // Somebody else's consumer may have a list of filters, which the client library does not show.
+        let is_unfiltered = !may_differ && covers_stream(&subject, &stream.cached_info().config);
+        self.reads_whole_stream.set(is_unfiltered && info.config.deliver_policy == DeliverPolicy::All);
+        let history = match self.session.take() {
+            Some((_, history)) if history.created == info.created => history,
+            _ => {
+                let position = (info.delivered.consumer_sequence, info.delivered.stream_sequence);
+                History::new(info.created, (position.0 > 0).then_some(position))
+            }
+        };
+        self.session.replace(Some((api, history)));
+        self.undelivered.set(info.num_pending);
+        self.report_backlog();
         Ok(consumer)
     }
 
-    /// Pulls batches of messages and emits them as events until the flow stops.
-    async fn pull(&self, consumer: &PullConsumer) -> Result<()> {
-        let context = self.context;
-        let _busy = self.context.busy_guard();
-        let mut outlet = Outlet::new(context, self.nats.broker.origin("tremor-nats")).tracked(&self.ledger);
-        while context.run_until(Phase::Draining, context.wait_to_emit()).await.is_some() {
-            let mut batch = consumer
-                .batch()
-                .max_messages(PULL_BATCH_MESSAGES)
-                .expires(PULL_EXPIRY)
-                .messages()
-                .await?
-                .ready_chunks(PULL_BATCH_MESSAGES);
-            while let Some(messages) = batch.next().await {
-                self.unacked.borrow_mut().extend(messages.iter().flatten().filter_map(|message| message.reply.clone()));
-                for message in messages {
-                    let message = message.map_err(|error| anyhow!("{error}"))?;
-                    if context.hub.phase() < Phase::Draining {
-                        self.nats.emit(&mut outlet, &message).await?;
-                        self.ledger.mark(message.reply.clone().context("the message has no acknowledgement subject")?);
-                    }
-                }
-            }
+    /// Adds a message from the server to `batch`, and queues it to be emitted.
+    async fn accept(&self, message: Message, batch: &mut Batch) -> Result<()> {
+        // This fails during a stop. The message then gets a NAK.
+        let slot = self.sender.reserve().await;
+        let mut session = self.session.borrow_mut();
+        let (api, history) = session.as_mut().expect("the consumer is opened before the first pull request");
+        let subject = message.reply.clone().context("the message has no acknowledgement subject")?;
+        let message = jetstream::Message { message, context: api.clone() };
+        let info = message.info().map_err(|error| anyhow!("{error}"))?;
+        batch.messages += 1;
+        batch.bytes += message.length;
+        batch.largest = batch.largest.max(message.length);
+        batch.has_redeliveries |= info.delivered > 1;
+        let skipped = history.skipped_before(&info);
+        if skipped > 0 && self.reads_whole_stream.get() {
+            let error = anyhow!("stream '{}' removed messages before they were read", info.stream);
+            self.context.count_unread(skipped, &error);
+        }
+        let is_duplicate = history.is_duplicate(&info);
+        self.received.update(|received| received + 1);
+        let unacked = Unacked { number: self.received.get(), subject, extended_at: Instant::now() };
+        self.unacked.borrow_mut().push_back(unacked);
+        self.undelivered.set(info.pending);
+        self.report_backlog();
+        if let Ok(slot) = slot {
+            slot.send(if is_duplicate { None } else { Some(message.message) });
         }
         Ok(())
     }
 
-    /// Acknowledges delivered messages, and periodically extends the deadline of those still in progress.
+    /// Emits the received messages as events until the flow stops.
+    async fn emit(&self, mut receiver: mpsc::Receiver<Option<Message>>) -> Result<()> {
+        let context = self.context;
+        let _busy = context.busy_guard();
+        let mut outlet = Outlet::new(context, self.nats.broker.origin("tremor-nats")).tracked(&self.ledger);
+        while let Some(Some(message)) = context.run_until(Phase::Draining, receiver.recv()).await {
+            if let Some(message) = message {
+                self.nats.emit(&mut outlet, &message).await?;
+            }
+            self.emitted.update(|emitted| emitted + 1);
+            self.ledger.mark(self.emitted.get());
+            self.changed.notify_waiters();
+        }
+        Ok(())
+    }
+
+    /// Acknowledges delivered messages, and extends the deadline of those that take long.
     async fn acknowledge(&self, client: &Client, ack_wait: Duration) -> Result<()> {
         let send = async |subjects: Vec<Subject>, kind: AckKind| {
             for subject in subjects {
@@ -111,24 +197,62 @@ impl Source<'_> {
             }
             anyhow::Ok(())
         };
-        let period = (ack_wait / 3).max(Duration::from_millis(100));
-        let mut timer = interval_at(Instant::now() + period, period);
+        let mut timer = interval((ack_wait / 10).max(Duration::from_millis(50)));
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let (subjects, kind) = tokio::select! {
+            tokio::select! {
                 acknowledged = self.ledger.acknowledged() => {
-                    let Some(acknowledged) = acknowledged else { break };
-                    let mut unacked = self.unacked.borrow_mut();
-                    for subject in &acknowledged {
-                        while unacked.pop_front().is_some_and(|first| first != *subject) {}
-                    }
-                    (acknowledged, AckKind::Ack)
+                    let Some(&last) = acknowledged.as_ref().and_then(|numbers| numbers.last()) else { break };
+                    send(self.take_unacked(last), AckKind::Ack).await?;
+                    self.changed.notify_waiters();
                 }
-                _ = timer.tick() => (self.unacked.borrow().clone().into(), AckKind::Progress),
-            };
-            send(subjects, kind).await?;
+                _ = timer.tick() => send(self.extend_older_than(ack_wait / 3), AckKind::Progress).await?,
+            }
         }
         // NAK the remaining messages, so that the next run receives them immediately.
-        send(self.unacked.take().into(), AckKind::Nak(None)).await?;
+        send(self.take_unacked(u64::MAX), AckKind::Nak(None)).await?;
         Ok(client.flush().await?)
     }
+
+    /// Removes the messages up to this position, and returns their acknowledgement subjects.
+    fn take_unacked(&self, last: u64) -> Vec<Subject> {
+        let next = || self.unacked.borrow_mut().pop_front_if(|unacked| unacked.number <= last);
+        let subjects = std::iter::from_fn(next).map(|unacked| unacked.subject).collect();
+        self.report_backlog();
+        subjects
+    }
+
+    /// Returns the acknowledgement subjects of the messages whose deadline is due to be extended.
+    fn extend_older_than(&self, age: Duration) -> Vec<Subject> {
+        let now = Instant::now();
+        let mut subjects = Vec::new();
+        for unacked in self.unacked.borrow_mut().iter_mut().filter(|unacked| unacked.extended_at + age <= now) {
+            unacked.extended_at = now;
+            subjects.push(unacked.subject.clone());
+        }
+        subjects
+    }
+
+    fn report_backlog(&self) {
+        self.context.set_backlog(Backlog::Records(self.undelivered.get() + self.unacked.borrow().len() as u64));
+    }
+
+    async fn wait_until_emitted(&self) {
+        while self.emitted.get() < self.received.get() {
+            self.changed.notified().await;
+        }
+    }
+
+    async fn wait_until_acknowledged(&self) {
+        while !self.unacked.borrow().is_empty() {
+            self.changed.notified().await;
+        }
+    }
+}
+
+/// Whether a consumer with this filter receives all messages of the stream, unless the stream's limits remove them.
+fn covers_stream(filter: &str, stream: &stream::Config) -> bool {
+    let matches_all = filter.is_empty() || (stream.subjects == [filter] && stream.sources.is_none());
+    // A stream with a limit per subject replaces messages by design, and a mirror copies the gaps of its origin.
+    matches_all && stream.max_messages_per_subject <= 0 && stream.mirror.is_none()
 }

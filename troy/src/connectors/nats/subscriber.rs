@@ -1,20 +1,25 @@
 //! The core NATS source. The server has no flow control, so messages that overflow the library's buffer are counted
 //! as dropped.
 
-use super::{Connection, Nats};
+use super::Nats;
+use super::connection::Connection;
 use crate::connectors::shared::messages::run_with_reconnect;
 use crate::hub::{Context, Outlet, Phase, Retry};
 use anyhow::{Context as _, Result, anyhow};
 use async_nats::{Message, Subscriber};
 use futures_util::{FutureExt, StreamExt};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::task::coop::unconstrained;
+
+/// How often the server is pinged. The client library closes a connection after a few pings without a response.
+const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 impl Nats {
     /// Runs the core NATS source: subscribes to `subject`, and reconnects after errors.
     pub(super) async fn subscribe(&self, context: Context<'_>, subject: &str) -> Result<()> {
         let connection = async |retry: &mut Retry<'_>| {
-            let Some(connection) = self.connect(context).await? else { return Ok(()) };
+            let Some(connection) = self.connect(context, PING_INTERVAL).await? else { return Ok(()) };
             let subscriber = match self.config.queue.clone() {
                 Some(queue) => connection.client.queue_subscribe(subject.to_owned(), queue).await?,
                 None => connection.client.subscribe(subject.to_owned()).await?,

@@ -1,4 +1,8 @@
-//! Settings that the message broker clients share.
+//! What the message broker clients share.
+
+mod publishes;
+
+pub(crate) use publishes::{Publishes, SEND_QUEUE_POLL_INTERVAL, SendQueue};
 
 use super::net::parse_url;
 use super::tls::{ClientTls, TlsSetting};

@@ -1,0 +1,156 @@
+//! The messages that a sink has published on one connection, and whose outcome is not yet known.
+
+use crate::connectors::shared::net::WRITE_TIMEOUT;
+use crate::hub::{Context, Delivery, InFlight, StallTimer, Traffic};
+use anyhow::anyhow;
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A message counts as lost between one and two of these intervals after the broker has responded to a later one.
+const OVERTAKEN_INTERVAL: Duration = Duration::from_secs(15);
+/// A tunnel or proxy can acknowledge a large message long before the broker has it. That part of the transfer is
+/// invisible, so it is assumed to reach at least this many bytes per second.
+const MIN_HIDDEN_RATE: f64 = 8192.0;
+/// How often the socket's send queue is read while unconfirmed messages are in flight.
+pub(crate) const SEND_QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The published messages in flight, oldest first. Dropping this returns their events to the front of the queue.
+pub(crate) struct Publishes<'a, T> {
+    pub(crate) in_flight: InFlight<'a, Published<T>>,
+    timer: StallTimer<'a>,
+    last_id: Cell<u64>,
+    /// The highest id to which the broker has responded.
+    newest_answered: Cell<u64>,
+    /// The total size of all messages so far.
+    pushed_bytes: Cell<u64>,
+    /// The part of `pushed_bytes` that the connection has taken.
+    written_bytes: Cell<u64>,
+    /// When the messages in flight will have arrived at `MIN_HIDDEN_RATE`.
+    hidden_until: Cell<Instant>,
+}
+
+/// Identifies a message in flight.
+#[derive(PartialEq)]
+pub(crate) struct Published<T> {
+    /// Counts from 1 on each connection.
+    pub(crate) id: u64,
+    /// The total size of the messages up to and including this one.
+    pub(crate) end_offset: u64,
+    /// What else the sink needs to know about the message.
+    pub(crate) tag: T,
+}
+
+impl<'a, T: PartialEq> Publishes<'a, T> {
+    /// `traffic` selects the connection.
+    pub(crate) fn new(context: Context<'a>, traffic: Traffic) -> Self {
+        Self {
+            in_flight: InFlight::new(context.input()),
+            timer: StallTimer::new(context, WRITE_TIMEOUT).watching(traffic),
+            last_id: Cell::new(0),
+            newest_answered: Cell::new(0),
+            pushed_bytes: Cell::new(0),
+            written_bytes: Cell::new(0),
+            hidden_until: Cell::new(Instant::now()),
+        }
+    }
+
+    /// Adds a message of at least `bytes` bytes before it is written, and returns its id.
+    pub(crate) fn push(&self, delivery: Delivery, bytes: usize, tag: T) -> u64 {
+        let arrival = Instant::now() + Duration::from_secs_f64(bytes as f64 / MIN_HIDDEN_RATE);
+        self.hidden_until.update(|until| if self.in_flight.is_empty() { arrival } else { until.max(arrival) });
+        self.last_id.update(|id| id + 1);
+        self.pushed_bytes.update(|total| total + bytes as u64);
+        let published = Published { id: self.last_id.get(), end_offset: self.pushed_bytes.get(), tag };
+        self.in_flight.push(published, delivery, bytes);
+        self.last_id.get()
+    }
+
+    pub(crate) fn last_id(&self) -> u64 {
+        self.last_id.get()
+    }
+
+    /// Records that the connection has taken all messages so far.
+    pub(crate) fn mark_written(&self) {
+        self.written_bytes.set(self.pushed_bytes.get());
+    }
+
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.written_bytes.get()
+    }
+
+    /// Removes the message to which the broker has responded, if it is still in flight.
+    pub(crate) fn take(&self, id: u64) -> Option<Delivery> {
+        let delivery = self.in_flight.take_first(|published| published.id == id)?;
+        self.newest_answered.update(|newest| newest.max(id));
+        self.timer.record_progress();
+        Some(delivery)
+    }
+
+    /// Acknowledges the events of all matching messages. Returns their number.
+    pub(crate) fn ack_all(&self, matches: impl Fn(&Published<T>) -> bool) -> u64 {
+        self.settle_all(matches, |delivery| delivery.ticket.ack())
+    }
+
+    /// Reports the events of all matching messages as refused. Returns their number.
+    pub(crate) fn refuse_all(&self, matches: impl Fn(&Published<T>) -> bool, error: &anyhow::Error) -> u64 {
+        self.settle_all(matches, |delivery| delivery.refuse(error))
+    }
+
+    fn settle_all(&self, matches: impl Fn(&Published<T>) -> bool, settle: impl Fn(Delivery)) -> u64 {
+        let mut count = 0;
+        while let Some(delivery) = self.in_flight.take_first(&matches) {
+            self.timer.record_progress();
+            settle(delivery);
+            count += 1;
+        }
+        count
+    }
+
+    /// Returns a [`crate::hub::StalledError`] once messages are in flight and nothing moves. Until then, it reports
+    /// single messages that the broker ignores as refused.
+    pub(crate) async fn wait_for_stall(&self) -> anyhow::Error {
+        let stalled = async {
+            loop {
+                let error = self.timer.stalled_while(|| !self.in_flight.is_empty()).await;
+                if Instant::now() >= self.hidden_until.get() {
+                    return error;
+                }
+            }
+        };
+        tokio::select! {
+            error = stalled => error,
+            never = self.refuse_overtaken() => match never {},
+        }
+    }
+
+    async fn refuse_overtaken(&self) -> Infallible {
+        let error = anyhow!("the broker has acknowledged later messages, but not this one");
+        loop {
+            let answered = self.newest_answered.get();
+            sleep(OVERTAKEN_INTERVAL).await;
+            self.refuse_all(|published| published.id < answered, &error);
+        }
+    }
+}
+
+/// Measures how much of the data written to a connection has reached the broker's host.
+pub(crate) struct SendQueue {
+    /// `None` without socket diagnostics. A write then counts as a transfer.
+    traffic: Option<Traffic>,
+}
+
+impl SendQueue {
+    /// `traffic` selects the connection, which must be open.
+    pub(crate) fn new(traffic: Traffic) -> Self {
+        Self { traffic: traffic.unacknowledged_bytes().is_some().then_some(traffic) }
+    }
+
+    /// Returns a lower bound on the transferred part of `flushed_bytes`. Protocol overhead and later writes lower it.
+    pub(crate) fn transferred(&self, flushed_bytes: u64) -> u64 {
+        let Some(traffic) = &self.traffic else { return flushed_bytes };
+        // Nothing is known about a connection that has closed.
+        traffic.unacknowledged_bytes().map_or(0, |bytes| flushed_bytes.saturating_sub(bytes))
+    }
+}

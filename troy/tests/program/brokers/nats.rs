@@ -1,0 +1,143 @@
+//! Tests of `nats` with permissions, mirrors and stream limits, against a real server.
+
+use super::{Server, sink, source, wait_log};
+use crate::files::lines;
+use crate::harness::{FlowProcess, WAIT_TIMEOUT, route_through};
+use crate::network::unique_address;
+use crate::sockets::json_connector;
+use async_nats::jetstream::{self, stream};
+use longshore_testkit::has_executables;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// The user `site` may publish only to `logs.allowed`, and may not use the JetStream API.
+const USERS: &str = r#"no_auth_user: admin
+    authorization { users: [{user: admin, password: a}, {user: site, password: s, permissions: {publish: "logs.allowed"}}] }"#;
+
+/// A server with the stream `LOGS`, and a client with all permissions.
+struct Fixture {
+    address: SocketAddr,
+    api: jetstream::Context,
+    _server: Server,
+}
+
+impl Fixture {
+    /// Returns `None` if `nats-server` is not installed.
+    async fn start(logs: stream::Config) -> Option<Self> {
+        if !has_executables(&["nats-server"]) {
+            return None;
+        }
+        let address = unique_address();
+        let config = format!("listen: \"{address}\"\njetstream {{ store_dir: \"store\" }}\n{USERS}");
+        let server = Server::start("nats-server", &config);
+        let client = poll(async || async_nats::connect(address.to_string()).await.ok()).await;
+        let mut api = jetstream::new(client);
+        api.set_timeout(WAIT_TIMEOUT);
+        api.create_stream(stream::Config { name: "LOGS".into(), subjects: vec!["logs.*".into()], ..logs })
+            .await
+            .unwrap();
+        Some(Self { address, api, _server: server })
+    }
+
+    /// Waits until a stream has at least `count` messages, and returns the numbers in them.
+    async fn wait_numbers(&self, name: &str, count: u64) -> Vec<u64> {
+        let stream = poll(async || {
+            let stream = self.api.get_stream(name).await.unwrap();
+            (stream.cached_info().state.messages >= count).then_some(stream)
+        })
+        .await;
+        let mut numbers = Vec::new();
+        for sequence in 1..=stream.cached_info().state.messages {
+            numbers.push(serde_json::from_slice(&stream.get_raw_message(sequence).await.unwrap().payload).unwrap());
+        }
+        numbers
+    }
+
+    async fn publish(&self, numbers: std::ops::Range<u64>) {
+        for number in numbers {
+            self.api.publish("logs.allowed", number.to_string().into()).await.unwrap().await.unwrap();
+        }
+    }
+}
+
+async fn poll<T>(mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        if let Some(result) = probe().await {
+            return result;
+        }
+        assert!(start.elapsed() < WAIT_TIMEOUT, "the wait timed out");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Publishes 100 numbers, one of them to a forbidden subject, and checks that only that one is lost and none repeated.
+async fn check_forbidden_subject(stream: Value) {
+    let Some(nats) = Fixture::start(stream::Config::default()).await else { return };
+    let mut config = json!({"url": nats.address, "subject": "logs.allowed", "username": "site", "password": "s"});
+    if !stream.is_null() {
+        config["stream"] = stream;
+    }
+    let route = r#"define script s script
+          let $nats = {"subject": match event of case 7 => "logs.forbidden" case _ => "logs.allowed" end}; event
+        end;
+        create script s; select event from in into s; select event from s into out;"#;
+    let mut flow = FlowProcess::flow(&[json_connector("a", "nats", &config), route_through("io", "p", route, "a")]);
+    flow.send(lines(0..100).trim_end());
+    wait_log(flow.close_input(), "1 events dropped");
+    assert!(flow.read_file("log").contains("logs.forbidden"));
+    assert_eq!(nats.wait_numbers("LOGS", 99).await, Vec::from_iter((0..100).filter(|number| *number != 7)));
+}
+
+#[tokio::test]
+async fn jetstream_drops_only_the_event_with_a_forbidden_subject() {
+    check_forbidden_subject("LOGS".into()).await;
+}
+
+#[tokio::test]
+async fn core_nats_drops_only_the_event_with_a_forbidden_subject() {
+    check_forbidden_subject(Value::Null).await;
+}
+
+#[tokio::test]
+async fn jetstream_sink_keeps_mirrors_working_and_does_not_write_to_another_stream() {
+    let Some(nats) = Fixture::start(stream::Config::default()).await else { return };
+    let mirror = Some(stream::Source { name: "LOGS".into(), ..Default::default() });
+    nats.api.create_stream(stream::Config { name: "COPY".into(), mirror, ..Default::default() }).await.unwrap();
+    let mut mistaken = sink("nats", &json!({"url": nats.address, "subject": "logs.a", "stream": "OTHER"}));
+    mistaken.send("99");
+    wait_log(&mut mistaken, "belongs to stream 'LOGS'");
+    drop(mistaken);
+    let mut flow = sink("nats", &json!({"url": nats.address, "subject": "logs.a", "stream": "LOGS"}));
+    flow.send(lines(0..20).trim_end());
+    flow.close_input().wait_for_exit(0);
+    assert_eq!(nats.wait_numbers("COPY", 20).await, Vec::from_iter(0..20));
+}
+
+#[tokio::test]
+async fn jetstream_source_reports_messages_that_the_stream_removed_unread() {
+    let Some(nats) = Fixture::start(stream::Config { max_messages: 10, ..Default::default() }).await else { return };
+    let config = json!({"url": nats.address, "stream": "LOGS", "subject": "logs.*", "consumer": "reader"});
+    nats.publish(0..5).await;
+    let mut first = source("nats", &config);
+    first.wait_events(5);
+    first.signal(Signal::TERM);
+    first.wait_for_exit(0);
+    nats.publish(5..40).await;
+    let mut second = source("nats", &config);
+    assert_eq!(second.wait_events(10), Vec::from_iter(30..40));
+    wait_log(&mut second, "25 events dropped: stream 'LOGS' removed messages before they were read");
+}
+
+#[tokio::test]
+async fn jetstream_source_keeps_the_order_when_messages_exceed_its_pull_size() {
+    let Some(nats) = Fixture::start(stream::Config::default()).await else { return };
+    let sizes = [10, 10, 500_000, 10, 900_000, 20_000, 10];
+    for size in sizes {
+        nats.api.publish("logs.a", json!("x".repeat(size)).to_string().into()).await.unwrap().await.unwrap();
+    }
+    let events = source("nats", &json!({"url": nats.address, "stream": "LOGS"})).wait_events(sizes.len());
+    assert_eq!(Vec::from_iter(events.iter().map(|event| event.as_str().unwrap().len())), sizes);
+}
