@@ -50,6 +50,9 @@ fn main() -> ExitCode {
 }
 
 fn run(command: commands::Command) -> anyhow::Result<()> {
+    if matches!(command, commands::Command::Task) {
+        log::hide_task_secrets()?;
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(command.run());
     // A read of standard input cannot be cancelled.

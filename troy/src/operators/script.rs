@@ -2,6 +2,7 @@
 
 use super::{EmittedEvents, Operator};
 use crate::event::{Event, Port};
+use crate::log::redact;
 use crate::prelude::*;
 use crate::troy::{ExtractorLimiter, error_at};
 use std::mem::take;
@@ -53,7 +54,7 @@ impl Operator for Script {
                 Some(Err(error)) => Dumb::error_to_string(&error).unwrap_or_else(|_| error.to_string()),
                 None => format!("unknown port: `{port}`"),
             };
-            *value = literal!({"error": error, "event": take(value)});
+            *value = literal!({"error": redact(error), "event": take(value)});
             Some(Port::Err)
         });
         if let Some(port) = output_port {
