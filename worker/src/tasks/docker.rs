@@ -82,12 +82,21 @@ impl Engine {
     }
 
     /// Removes this worker's stopped containers, and the images whose archives are gone. The archive cache directory
-    /// identifies the worker.
+    /// identifies the worker. A step that fails does not prevent the others.
     pub(super) async fn sweep(&self, archives: &Path) -> Result<(), Error> {
         let docker = self.client()?;
+        let containers = self.remove_stopped(&docker, archives, &["created", "exited"]).await;
+        // Podman has no such state, and rejects a filter that names it.
+        let _ = self.remove_stopped(&docker, archives, &["dead"]).await;
+        let images = image::remove_unused(&docker, archives).await;
+        containers.and(images)
+    }
+
+    /// Removes this worker's containers that have been in one of these states for long enough.
+    async fn remove_stopped(&self, docker: &Docker, archives: &Path, states: &[&str]) -> Result<(), Error> {
         let filters = HashMap::from([
             ("label".to_owned(), vec![format!("{WORKER_LABEL}={}", short_hash(archives))]),
-            ("status".to_owned(), ["created", "exited", "dead"].map(str::to_owned).into()),
+            ("status".to_owned(), states.iter().map(ToString::to_string).collect()),
         ]);
         let options = ListContainersOptions { all: true, filters: Some(filters), ..Default::default() };
         for container in docker.list_containers(Some(options)).await? {
@@ -95,12 +104,12 @@ impl Engine {
                 SystemTime::UNIX_EPOCH + Duration::from_secs(container.created.unwrap_or_default().unsigned_abs());
             if let Some(id) = container.id
                 && created.elapsed().is_ok_and(|age| age > SWEEP_MIN_AGE)
-                && !exited_recently(&docker, &id).await
+                && !exited_recently(docker, &id).await
             {
                 self.remove(&id).await;
             }
         }
-        image::remove_unused(&docker, archives).await
+        Ok(())
     }
 }
 
@@ -150,4 +159,56 @@ fn describe_error(error: Error) -> String {
 /// Returns the first 12 hex digits of the path's SHA-256 hash, for use in Docker labels and tags.
 fn short_hash(path: &Path) -> String {
     Sha256::digest(path.as_os_str().as_encoded_bytes()).iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::UnixListener;
+
+    /// Answers like Podman 4.3 with one old container and one image. Adds the path of each `DELETE` to `removed`.
+    async fn serve_like_podman(listener: UnixListener, tag: &str, removed: &mut Vec<String>) {
+        loop {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
+            let Some(path) = head.split(' ').nth(1) else { continue };
+            let (status, body) = if head.starts_with("DELETE") {
+                removed.push(path.to_owned());
+                (200, json!([]))
+            } else if path.contains("dead%22") {
+                (500, json!({"message": "unknown container state: dead"}))
+            } else if path.contains("/containers/json") {
+                (200, json!([{"Id": "old", "Created": 1}]))
+            } else if path.contains("/images/json") {
+                let image = json!({"Id": "1", "ParentId": "", "RepoTags": [tag], "RepoDigests": [], "Created": 1,
+                    "Size": 1, "SharedSize": 0, "Labels": null, "Containers": 0});
+                (200, json!([image]))
+            } else {
+                (404, json!({"message": "not found"}))
+            };
+            let body = body.to_string();
+            let response =
+                format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn sweep_removes_containers_and_images_although_the_engine_rejects_the_state_dead() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("engine.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let tag = format!("longshore.invalid/{}:gone-file", short_hash(dir.path()));
+        let engine = Engine { socket: socket.display().to_string() };
+        let mut removed = Vec::new();
+        tokio::select! {
+            result = engine.sweep(dir.path()) => result.unwrap(),
+            () = serve_like_podman(listener, &tag, &mut removed) => {}
+        }
+        assert_eq!(removed.len(), 2, "{removed:?}");
+        assert!(removed[0].contains("/containers/old") && removed[1].contains("gone-file"), "{removed:?}");
+    }
 }

@@ -6,7 +6,7 @@ use crate::tasks::guard::check::{self, CheckJob, CheckResult};
 use crate::tasks::spawn::{health_check_launch_spec, render_templates};
 use http_body_util::BodyExt as _;
 use hyper::Request;
-use hyper::header::{CONNECTION, HOST, USER_AGENT};
+use hyper::header::{ACCEPT, CONNECTION, HOST, USER_AGENT};
 use hyper_util::rt::TokioIo;
 use longshore_archive::template::Rendered;
 use longshore_archive::{check_address, http_target};
@@ -116,6 +116,8 @@ async fn get(url: &str) -> ProbeResult {
         Request::get(format!("{}{}", uri.path(), uri.query().map(|query| format!("?{query}")).unwrap_or_default()))
             .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
             .header(USER_AGENT, "longshore-health")
+            // Some frameworks answer 406 or 400 to a request without this header.
+            .header(ACCEPT, "*/*")
             .header(CONNECTION, "close")
             .body(String::new())
             .map_err(io::Error::other)?;
@@ -140,4 +142,27 @@ async fn request_status(stream: TcpStream, request: Request<String>) -> hyper::R
         Ok(status)
     };
     tokio::join!(exchange, connection).0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn http_probe_accepts_any_media_type() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/health", listener.local_addr().unwrap());
+        let serve = async {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            head
+        };
+        let (result, head) = tokio::join!(get(&url), serve);
+        assert_eq!(result.unwrap(), Ok(()));
+        assert!(head.contains("accept: */*\r\n"), "{head}");
+    }
 }
