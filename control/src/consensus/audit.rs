@@ -89,7 +89,7 @@ impl Group {
         let state = self.state();
         for nodes in nodes.chunks(MAX_NODES_PER_COMMAND) {
             let names: Vec<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
-            self.record(caller, event.clone().with("outcome", "requested").on_nodes(&names));
+            self.record(caller, event.clone().with("outcome", "requested").on_nodes(&names).with_node_ids(nodes));
         }
     }
 

@@ -76,6 +76,11 @@ impl NewEvent {
         Self { text: format!("{}{suffix}", self.text), ..self }.with("nodes", names)
     }
 
+    /// Adds the ids of the nodes that [`Self::on_nodes`] has named, in the same order.
+    pub fn with_node_ids(self, ids: &[NodeId]) -> Self {
+        self.with("node_ids", ids)
+    }
+
     /// The event's kind, such as `node.lost`.
     pub fn kind(&self) -> &str {
         &self.kind

@@ -206,7 +206,8 @@ impl State {
             Command::Admission(command) => self.apply_admission_command(ctx, command),
             Command::Audited { command, .. } => self.execute(ctx, command),
             Command::RecordEvent { who, time_ms, event } => {
-                self.topics.record_event(who, *time_ms, event);
+                let level = self.level();
+                self.topics.record_event(level, who, *time_ms, event);
                 Ok(Reply::Done)
             }
             Command::EndLeaseWait => self.end_lease_wait(),

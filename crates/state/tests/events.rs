@@ -6,7 +6,7 @@ use longshore_state::{
     check_kind, snapshot,
 };
 use longshore_wire::kv::{Compare, Condition, KvRequest, Txn, TxnOp};
-use longshore_wire::level::TOPICS;
+use longshore_wire::level::{SAFE_CHANGES, TOPICS};
 use longshore_wire::{ClusterId, NodeId, RequestId};
 
 /// The id of the test cluster's only control node.
@@ -107,6 +107,92 @@ fn flooding_other_categories_does_not_evict_audit_events() {
     for after in 0..125 {
         assert!(ids(0).into_iter().filter(|id| *id > after).eq(ids(after)), "after {after}");
     }
+}
+
+/// Records `count` events of `who` with `bytes` of details each.
+fn flood(state: &mut State, who: &str, event: &NewEvent, bytes: usize, count: usize) {
+    let event = event.clone().with("data", "x".repeat(bytes));
+    for _ in 0..count {
+        apply(state, Command::RecordEvent { who: who.into(), time_ms: 0, event: event.clone() }).unwrap();
+    }
+}
+
+/// Counts the stored events whose record contains `part`.
+fn count(state: &State, part: &str) -> usize {
+    let records = state.topics().event_records(0);
+    records.filter(|(_, record)| std::str::from_utf8(record.value).unwrap().contains(part)).count()
+}
+
+#[test]
+fn flood_of_commands_displaces_only_records_like_its_own() {
+    for (level, expected) in [(SAFE_CHANGES, [1, 40, 1, 1]), (SAFE_CHANGES - 1, [0; 4])] {
+        let mut state = cluster(level);
+        let exec = |text: &str| NewEvent::action("exec", text.to_owned());
+        apply(&mut state, audited(Command::SetVoters { desired: 5 })).unwrap();
+        flood(&mut state, "ci", &exec("by another caller"), 100_000, 40);
+        flood(&mut state, "site0", &exec("of another size"), 10, 1);
+        flood(&mut state, "site0", &NewEvent::action("file.send", "of another kind".to_owned()), 100_000, 1);
+        for site in 0..3 {
+            flood(&mut state, &format!("site{site}"), &exec("noise"), 100_000, 130);
+        }
+        let parts = ["set voters", "by another caller", "of another size", "of another kind"];
+        assert_eq!(parts.map(|part| count(&state, part)), expected, "level {level}");
+        assert!(state.topics().get("events").unwrap().bytes() <= (32 << 20) + 1000);
+    }
+}
+
+#[test]
+fn noisy_node_displaces_only_its_own_events_on_every_replica() {
+    let mut state = cluster(SAFE_CHANGES);
+    let mut replica = cluster(SAFE_CHANGES);
+    let about = |number, name| {
+        NewEvent::new(Category::Cluster, "leader.changed", String::new()).with_node(NodeId::from_u128(number), name)
+    };
+    for _ in 0..10 {
+        for state in [&mut state, &mut replica] {
+            flood(state, "cluster", &about(2, "quiet"), 10_000, 1);
+            flood(state, "cluster", &about(3, "noisy"), 10_000, 40);
+        }
+        replica = reloaded(&replica);
+    }
+    assert_eq!(count(&state, "quiet"), 10);
+    assert!(state.topics().event_records(0).eq(replica.topics().event_records(0)));
+    let ids = |after| state.topics().event_records(after).map(|(id, _)| id).collect::<Vec<_>>();
+    assert!(ids(390).into_iter().eq(391..=411), "the newest events must be complete");
+    for after in (0..411).step_by(7) {
+        assert!(ids(0).into_iter().filter(|id| *id > after).eq(ids(after)), "after {after}");
+    }
+}
+
+#[test]
+fn site_sees_no_action_on_a_removed_worker_of_the_same_name() {
+    let mut state = cluster(SAFE_CHANGES);
+    let [old, new, other] = [2, 3, 4].map(NodeId::from_u128);
+    let register =
+        |node, name: &str| Command::RegisterWorker(WorkerNode { node, name: name.into(), ..Default::default() });
+    let label = |nodes, set: &str| audited(Command::SetLabels { nodes, set: set.parse().unwrap(), removed: vec![] });
+    let without_ids = NewEvent::action("exec", "ran a command".to_owned()).on_nodes(&["till".to_owned()]);
+    for command in [
+        register(old, "till"),
+        label(vec![old], "site=south"),
+        Command::RecordEvent { who: "ci".into(), time_ms: 0, event: without_ids },
+        Command::RemoveNode { node: old },
+        register(new, "till"),
+        register(other, "other"),
+        label(vec![new], "site=north"),
+        label(vec![other, new], "gpu"),
+    ] {
+        apply(&mut state, command).unwrap();
+    }
+    let site = Selector::parse("site=north").unwrap();
+    let visible = Vec::from_iter(state.events_after(0).filter_map(|event| event.filter_for_site(&site, &state)));
+    assert_eq!(visible[2].details["node_ids"], serde_json::json!([new]));
+    let expected = [
+        "cluster node.joined: worker till joined",
+        "ci node.labelled: set labels site=north on till",
+        "ci node.labelled: set labels gpu on till",
+    ];
+    assert_eq!(lines(visible.into_iter()), expected);
 }
 
 #[test]

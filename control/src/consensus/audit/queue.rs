@@ -4,7 +4,7 @@
 use longshore_state::NewEvent;
 use longshore_wire::kv::WriteId;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -12,6 +12,11 @@ use tokio::time::timeout;
 
 /// Capacity of the queue: about 30,000 records.
 const MAX_QUEUE_BYTES: usize = 8 * 1024 * 1024;
+/// A full queue still takes the records of callers that have less than this in it, so that a flood by one caller does
+/// not hide the actions of the others.
+const CALLER_RESERVE_BYTES: usize = 256 * 1024;
+/// Capacity of the queue including the reserves of all callers.
+const MAX_QUEUE_BYTES_WITH_RESERVES: usize = 2 * MAX_QUEUE_BYTES;
 /// How long an action waits for its record to be saved or committed. An operator must be able to repair a cluster in
 /// which both the disk and the log are stuck.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,19 +49,25 @@ pub(crate) struct QueueContents {
     pub(crate) dropped: u64,
     /// Total number of records that were added since the process started.
     pushed: u64,
-    /// Total size of the queued events, which is limited to `MAX_QUEUE_BYTES`.
+    /// Total size of the queued events.
     bytes: usize,
+    /// The size of the queued events of each caller that has any.
+    bytes_by_caller: BTreeMap<String, usize>,
 }
 
 impl AuditQueue {
     /// Appends a record. If the queue is full, drops the record and counts it.
     pub(crate) fn push(&self, record: QueuedRecord) {
         self.content.send_modify(|content| {
-            if content.bytes >= MAX_QUEUE_BYTES {
+            let has_reserve =
+                content.bytes_by_caller.get(&record.who).is_none_or(|bytes| *bytes < CALLER_RESERVE_BYTES);
+            let capacity = if has_reserve { MAX_QUEUE_BYTES_WITH_RESERVES } else { MAX_QUEUE_BYTES };
+            if content.bytes >= capacity {
                 content.dropped += 1;
                 return;
             }
             content.bytes += record.event.size();
+            *content.bytes_by_caller.entry(record.who.clone()).or_default() += record.event.size();
             content.pushed += 1;
             content.records.push_back(Arc::new(record));
         });
@@ -74,7 +85,13 @@ impl AuditQueue {
     pub(crate) fn pop(&self, count: usize) -> u64 {
         let mut dropped = 0;
         self.content.send_if_modified(|content| {
-            content.bytes -= content.records.drain(..count).map(|record| record.event.size()).sum::<usize>();
+            for record in content.records.drain(..count) {
+                content.bytes -= record.event.size();
+                if let Some(bytes) = content.bytes_by_caller.get_mut(&record.who) {
+                    *bytes -= record.event.size();
+                }
+            }
+            content.bytes_by_caller.retain(|_, bytes| *bytes > 0);
             if content.bytes < MAX_QUEUE_BYTES / 2 {
                 dropped = std::mem::take(&mut content.dropped);
             }
@@ -123,5 +140,17 @@ mod tests {
         }
         assert!(queue.subscribe().borrow().records.iter().map(|record| record.time_ms).eq(0..8));
         assert_eq!([queue.pop(1), queue.pop(6), queue.pop(1)], [0, 3, 0]);
+    }
+
+    #[test]
+    fn flood_by_one_caller_leaves_room_for_the_others() {
+        let queue = AuditQueue::default();
+        let event = NewEvent::action("exec", String::new()).with("command", "x".repeat(MAX_QUEUE_BYTES / 8));
+        for who in ["site"; 20].into_iter().chain(["admin"]) {
+            let write = WriteId { id: Default::default(), since: 0 };
+            queue.push(QueuedRecord { write, who: who.to_owned(), time_ms: 0, event: event.clone() });
+        }
+        let content = queue.subscribe().borrow().clone();
+        assert_eq!((content.records.back().unwrap().who.as_str(), content.dropped), ("admin", 12));
     }
 }

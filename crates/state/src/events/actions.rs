@@ -15,6 +15,7 @@ use crate::secrets::reseal::KeyRotationCommand;
 use crate::secrets::{SecretCommand, SecretName};
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{NodeId, TaskId};
 
@@ -22,7 +23,10 @@ use longshore_wire::{NodeId, TaskId};
 #[allow(clippy::too_many_lines, reason = "one arm for each command")]
 #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Option<NewEvent> {
-    let node_names = |nodes: &[NodeId]| nodes.iter().map(|node| flows.node_name(*node)).collect::<Vec<_>>();
+    let on_nodes = |event: NewEvent, nodes: &[NodeId]| {
+        let event = event.on_nodes(&Vec::from_iter(nodes.iter().map(|node| flows.node_name(*node))));
+        if flows.level() >= SAFE_CHANGES { event.with_node_ids(nodes) } else { event }
+    };
     let node_event = |kind, verb, id: NodeId| {
         let name = flows.node_name(id);
         NewEvent::action(kind, format!("{verb} node {name}")).with_node(id, &name)
@@ -60,7 +64,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
                 DesiredNodeState::Standby => "node.standby",
                 DesiredNodeState::Drained => "node.drain",
             };
-            NewEvent::action(kind, format!("requested state {desired}")).on_nodes(&node_names(nodes))
+            on_nodes(NewEvent::action(kind, format!("requested state {desired}")), nodes)
         }
         Command::SetLabels { nodes, set, removed } => {
             let mut parts = Vec::new();
@@ -71,9 +75,11 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
                 parts.push(format!("removed labels {}", removed.join(", ")));
             }
             let text = parts.join(" and ");
-            NewEvent::action("node.labelled", text).with("labels", set).with("removed", removed).on_nodes(&node_names(nodes))
+            on_nodes(NewEvent::action("node.labelled", text).with("labels", set).with("removed", removed), nodes)
         }
-        Command::Admission(AdmissionCommand::Admit(id)) => node_event("admission.granted", "admitted", *id),
+        Command::Admission(AdmissionCommand::Admit(id) | AdmissionCommand::AdmitWithLabels { node: id, .. }) => {
+            node_event("admission.granted", "admitted", *id)
+        }
         Command::Admission(AdmissionCommand::Remove(id)) => node_event("admission.removed", "dropped the admission of", *id),
         Command::Admission(AdmissionCommand::ReplaceKey(_)) => {
             NewEvent::action("admission.rekeyed", "replaced the ticket key".to_owned())

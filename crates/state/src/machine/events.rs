@@ -27,7 +27,8 @@ impl State {
         }
         let before = self.inner.clone();
         let outcome = self.execute(ctx, command);
-        if self.level() < TOPICS {
+        let level = self.level();
+        if level < TOPICS {
             return outcome;
         }
         match command {
@@ -43,6 +44,9 @@ impl State {
             }
             _ => (),
         }
+        if outcome.is_ok() {
+            self.invalidate_past_ticks(ctx, &before, command);
+        }
         // These commands may remove the last task that uses an old specification.
         let moves_tasks = matches!(command, Command::Assign(_) | Command::RestartTask(_) | Command::RemoveNode { .. });
         if moves_tasks || !self.instances.ptr_eq(&before.instances) || !self.secrets.is_same(&before.secrets) {
@@ -54,10 +58,10 @@ impl State {
         {
             // Avoid a duplicate: an operator's removal of a node is both an action and a change of the same kind.
             changes.retain(|change| change.kind != action.kind);
-            self.topics.record_event(who, ctx.now_ms, &action);
+            self.topics.record_event(level, who, ctx.now_ms, &action);
         }
         for change in &changes {
-            self.topics.record_event(CLUSTER_ACTOR, ctx.now_ms, change);
+            self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, change);
         }
         outcome
     }

@@ -91,9 +91,11 @@ impl State {
         // The key history restarts here, so every older watch gets a gap.
         self.kv.restore_revision(min_revision.max(self.kv.revision() + 1));
         self.topics.skip_to(min_revision);
-        if self.level() >= TOPICS {
+        let level = self.level();
+        if level >= TOPICS {
             let text = "the cluster was restored or recovered; events before this one may be missing".to_owned();
             self.topics.record_event(
+                level,
                 CLUSTER_ACTOR,
                 seconds.saturating_mul(1000),
                 &NewEvent::action("cluster.restored", text),

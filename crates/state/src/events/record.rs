@@ -1,0 +1,135 @@
+//! Appends events to the history, and decides which ones a full partition drops.
+//!
+//! A full partition keeps its newest records, whoever caused them. The rest of it is shared equally among the actors
+//! that need more than their share, and likewise among the kinds of each actor's records. A flood therefore displaces
+//! only records like its own.
+
+use crate::event::{CLUSTER_ACTOR, Category, NewEvent, format_time};
+use crate::topics::{RecordRef, Topics};
+use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::topic::EVENTS;
+use serde_json::json;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The newest records, up to this fraction (1/N) of a partition's limit, are never dropped. Followers and webhooks can
+/// thus read a burst, however many actors share the partition.
+const RECENT_DIVISOR: u64 = 4;
+/// A full partition frees this fraction (1/N) of its limit at once, because that copies the partition.
+const FREED_DIVISOR: u64 = 8;
+
+/// A stored event that may be dropped.
+struct Candidate<'a> {
+    offset: u64,
+    bytes: u64,
+    /// The caller. For the cluster's own events, also the id of the node that they are about.
+    actor: (&'a str, &'a str),
+    /// The event's kind and the magnitude of its size, so that a few huge records cannot displace many ordinary ones.
+    class: (&'a str, u32),
+}
+
+impl Topics {
+    /// Assigns the next id to an event, and appends it to its category's partition of the `events` topic. `level` is the
+    /// cluster's feature level.
+    pub(crate) fn record_event(&mut self, level: u32, who: &str, time_ms: u64, event: &NewEvent) {
+        const MIB: u64 = 1024 * 1024;
+        let NewEvent { category, kind, text, details } = event;
+        let (partition, max_bytes) = match category {
+            Category::Audit => (0, 32 * MIB),
+            Category::Cluster => (1, MIB),
+            Category::Nodes => (2, 8 * MIB),
+            Category::Tasks => (3, 8 * MIB),
+            Category::Custom => (4, 4 * MIB),
+            Category::Data => (5, 8 * MIB),
+            Category::Summary => (6, 2 * MIB),
+        };
+        self.create_events_topic(7);
+        let id = self.last_event_id() + 1;
+        let time = format_time(time_ms);
+        let mut record = json!({"id": id, "time": time, "kind": kind, "who": who, "text": text}).to_string();
+        record.insert_str(record.len() - 1, details);
+        if level < SAFE_CHANGES {
+            return self.append_event(partition, time_ms, Some(kind), record.as_bytes(), max_bytes);
+        }
+        self.append_event(partition, time_ms, Some(kind), record.as_bytes(), u64::MAX);
+        let bytes = self.event_bytes(partition);
+        if bytes > max_bytes
+            && let Some(topic) = self.get(EVENTS)
+        {
+            let offsets = offsets_to_drop(topic.scan(partition, 0), bytes, max_bytes);
+            self.remove_events(partition, &offsets);
+        }
+    }
+}
+
+/// Returns the offsets of the records that a partition of `bytes` drops to get below `max_bytes`.
+fn offsets_to_drop<'a>(records: impl Iterator<Item = RecordRef<'a>>, bytes: u64, max_bytes: u64) -> BTreeSet<u64> {
+    let mut candidates = Vec::new();
+    let mut newer_bytes = bytes;
+    for candidate in records.map(Candidate::new) {
+        newer_bytes -= candidate.bytes;
+        if newer_bytes < max_bytes / RECENT_DIVISOR {
+            break;
+        }
+        candidates.push(candidate);
+    }
+    let mut by_actor = BTreeMap::<_, Vec<&Candidate<'_>>>::new();
+    for candidate in &candidates {
+        by_actor.entry(candidate.actor).or_default().push(candidate);
+    }
+    let excess = bytes - (max_bytes - max_bytes / FREED_DIVISOR);
+    let mut excess_by_actor = BTreeMap::<_, u64>::new();
+    for candidate in select_fairly(&Vec::from_iter(&candidates), |candidate| candidate.actor, excess) {
+        *excess_by_actor.entry(candidate.actor).or_default() += candidate.bytes;
+    }
+    let mut offsets = BTreeSet::new();
+    for (actor, excess) in excess_by_actor {
+        let selected = select_fairly(&by_actor[&actor], |candidate| candidate.class, excess);
+        offsets.extend(selected.iter().map(|candidate| candidate.offset));
+    }
+    offsets
+}
+
+/// Selects at least `excess` bytes of `candidates`, which are ordered oldest first. Each time it takes the oldest
+/// record of the group that then retains the most.
+fn select_fairly<'c, 'a, G: Ord>(
+    candidates: &[&'c Candidate<'a>],
+    group: impl Fn(&Candidate<'a>) -> G,
+    mut excess: u64,
+) -> Vec<&'c Candidate<'a>> {
+    let mut newer_bytes = BTreeMap::<G, u64>::new();
+    let mut ranked = Vec::with_capacity(candidates.len());
+    for candidate in candidates.iter().rev() {
+        let newer_in_group = newer_bytes.entry(group(candidate)).or_default();
+        ranked.push((*newer_in_group, *candidate));
+        *newer_in_group += candidate.bytes;
+    }
+    ranked.sort_unstable_by_key(|(newer_in_group, candidate)| (Reverse(*newer_in_group), candidate.offset));
+    let mut selected = Vec::new();
+    for (_, candidate) in ranked {
+        if excess == 0 {
+            break;
+        }
+        excess = excess.saturating_sub(candidate.bytes);
+        selected.push(candidate);
+    }
+    selected
+}
+
+impl<'a> Candidate<'a> {
+    fn new(record: RecordRef<'a>) -> Self {
+        let json = std::str::from_utf8(record.value).unwrap_or_default();
+        // Parsing a whole partition would stall apply. A search is exact, because quotes in strings are escaped, and
+        // these fields precede all JSON that users supply.
+        let field = |prefix| json.split_once(prefix).and_then(|(_, rest)| rest.split('"').next()).unwrap_or_default();
+        let who = field("\"who\":\"");
+        let node = if who == CLUSTER_ACTOR { field("\"node\":\"") } else { "" };
+        let bytes = Topics::stored_bytes(record);
+        Self {
+            offset: record.offset,
+            bytes,
+            actor: (who, node),
+            class: (record.key.unwrap_or_default(), bytes.ilog(4)),
+        }
+    }
+}
