@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 pub(crate) mod context;
 pub(crate) mod credential;
 pub(crate) mod data;
+mod empty;
 pub(crate) mod events;
 pub(crate) mod file;
 pub(crate) mod fleet;
@@ -25,8 +26,9 @@ pub(crate) mod webhook;
 pub(crate) use longshore_input::parse_size as bytes;
 
 use crate::output::Format;
-use clap::{Args as ClapArgs, Parser, Subcommand};
+use clap::{Args as ClapArgs, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use longshore_control::Selector;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -40,6 +42,18 @@ pub(crate) struct Args {
     pub(crate) globals: Globals,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+impl Args {
+    /// Parses a command line, and rejects empty values.
+    pub(crate) fn try_parse_checked(
+        words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+    ) -> Result<Self, clap::Error> {
+        let mut command = Self::command();
+        let matches = command.try_get_matches_from_mut(words)?;
+        empty::check(&command, &matches)?;
+        Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    }
 }
 
 /// Options that every command accepts.
@@ -174,7 +188,7 @@ pub(crate) enum Command {
     Bench {
         /// The benchmark (rpc, push, workers, fanout, kv, apply or edge), followed by its options
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<std::ffi::OsString>,
+        arguments: Vec<OsString>,
     },
     /// Print the version
     Version,
@@ -235,7 +249,6 @@ mod reference;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory as _;
 
     #[test]
     fn clap_definitions_are_valid() {

@@ -26,12 +26,22 @@ pub(crate) async fn control_client(globals: &Globals) -> anyhow::Result<Client> 
             }
             Some(token)
         }
-        None => std::env::var("LONGSHORE_TOKEN").ok().filter(|token| !token.is_empty()),
+        None => match std::env::var("LONGSHORE_TOKEN") {
+            Ok(token) if token.is_empty() && saved_token.is_some() => {
+                return Err(empty_variable_error("LONGSHORE_TOKEN", "unset it to use the token of the context"));
+            }
+            token => token.ok().filter(|token| !token.is_empty()),
+        },
     };
     match token.or(saved_token) {
         Some(token) => Ok(client.with_token(longshore_input::trim(&token))?),
         None => Ok(client),
     }
+}
+
+/// Creates the error for an environment variable that is set but empty, where ignoring it would select a saved context.
+fn empty_variable_error(name: &str, advice: &str) -> anyhow::Error {
+    CliError::usage(format!("{name} is empty (is a shell variable unset?); {advice}")).into()
 }
 
 /// Reads a token file and trims surrounding whitespace.
@@ -49,7 +59,18 @@ async fn resolve_target(globals: &Globals) -> anyhow::Result<(Client, Option<Str
         (None, Some(address)) => return Ok((Client::new(address)?, None)),
         (None, None) => (),
     }
-    if let Some(name) = contexts::current()? {
+    let current_context = contexts::current()?;
+    // An empty `--api` has been rejected, so the value is that of the environment variable.
+    if globals.api.is_some() {
+        if let Some(name) = &current_context {
+            return Err(empty_variable_error(
+                "LONGSHORE_API",
+                &format!("to use the current context, add --context {name}"),
+            ));
+        }
+        output::message("warning: LONGSHORE_API is empty, so the control node of this machine is used");
+    }
+    if let Some(name) = current_context {
         if let Some(dev) = find::dev_node().await? {
             output::message(&format!(
                 "using the running `longshore dev`; for the context '{name}', add --context {name}"

@@ -16,7 +16,7 @@ mod run;
 mod running;
 
 use args::{Args, Command};
-use clap::Parser as _;
+
 use commands::Remote;
 use error::{CliError, Exit};
 use longshore_api::dashboard::NewLink;
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
     if let Some(code) = longshore_worker::run_guard(std::env::args_os().skip(1)) {
         return code;
     }
-    let args = Args::parse();
+    let args = Args::try_parse_checked(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let result = logging::init(args.command.default_log_level()).and_then(|()| {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let result = runtime.block_on(dispatch(args));

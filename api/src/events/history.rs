@@ -81,6 +81,9 @@ responses! {
 /// interpreted as UTC.
 pub fn parse_since(text: &str) -> Result<String, String> {
     let text = text.trim();
+    if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
+        return Err(format!("invalid time '{text}': the unit `M` is ambiguous; write `m` for minutes, or `months`"));
+    }
     let time = match humantime::parse_duration(text) {
         Ok(age) => SystemTime::now().checked_sub(age).or(Some(UNIX_EPOCH)),
         Err(_) => parse_time(text),
@@ -94,14 +97,21 @@ pub fn parse_since(text: &str) -> Result<String, String> {
 
 /// Parses a date or a timestamp. Returns `None` if `text` is neither.
 fn parse_time(text: &str) -> Option<SystemTime> {
-    let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "00:00"));
+    // `date --iso-8601=ns` separates the fraction with a comma.
+    let text = text.to_ascii_uppercase().replace(',', ".");
+    let (date, clock) = text.split_once(['T', ' ']).unwrap_or((&text, "00:00"));
     let parse = |date: &str, clock: &str| {
         let seconds = if clock.len() == "00:00".len() { ":00" } else { "" };
         humantime::parse_rfc3339(&format!("{date}T{clock}{seconds}Z")).ok()
     };
-    let Some((local, offset)) = clock.split_once(['+', '-']) else { return parse(date, clock.trim_end_matches('Z')) };
-    let local = parse(date, local)?;
-    let offset = parse("1970-01-01", offset)?.duration_since(UNIX_EPOCH).ok()?;
+    let Some((local, offset)) = clock.split_once(['+', '-']) else {
+        return parse(date, clock.trim_end_matches("UTC").trim_end_matches('Z').trim_end());
+    };
+    let local = parse(date, local.trim_end())?;
+    // The offset is `01`, `0100` or `01:00`.
+    let (hours, minutes) = offset.split_at_checked(2)?;
+    let minutes = if minutes.is_empty() { "00" } else { minutes.strip_prefix(':').unwrap_or(minutes) };
+    let offset = parse("1970-01-01", &format!("{hours}:{minutes}"))?.duration_since(UNIX_EPOCH).ok()?;
     if clock.contains('+') { local.checked_sub(offset) } else { local.checked_add(offset) }
 }
 
@@ -117,10 +127,22 @@ mod tests {
             "2030-01-31T00:00:00.000Z",
             "2030-01-31T02:00:00+02:00",
             "2030-01-30T18:30-05:30",
+            "2030-01-31T01:00:00+0100",
+            "2030-01-31 01:00:00 +0100",
+            "2030-01-30T18:30:00,000-0530",
+            "2030-01-31 01:00:00+01",
+            "2030-01-31 00:00:00 UTC",
+            "2030-01-31t00:00:00z",
         ] {
             assert_eq!(parse_since(text).as_deref(), Ok("2030-01-31T00:00:00.000Z"), "{text}");
         }
         assert!(parse_since("1d") < parse_since("1h"));
+        assert!(["30M", "1h30M"].iter().all(|text| parse_since(text).is_err_and(|error| error.contains("ambiguous"))));
+        assert!(
+            ["2030-01-31T01:00+1", "2030-01-31T01:00+100", "2030-01-31 01:00 CET"]
+                .iter()
+                .all(|text| parse_since(text).is_err())
+        );
         assert_eq!(parse_since("99999years").as_deref(), Ok("1970-01-01T00:00:00.000Z"));
         assert!(
             ["", "5", "yesterday", "-1d", "2030-13-01", "2030-01-31Té+ü"].iter().all(|text| parse_since(text).is_err())

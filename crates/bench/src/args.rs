@@ -25,13 +25,29 @@ pub(crate) struct Args {
     #[arg(long, global = true, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Duration of each case in each round
-    #[arg(long, global = true, default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, default_value = "1s", value_parser = longshore_input::parse_duration)]
     time: Duration,
     /// Run one short round as a smoke test; the results are not meaningful
     #[arg(long, global = true)]
     quick: bool,
+    #[command(flatten)]
+    _ignored: ClientOptions,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+// The global options of `longshore`, which `longshore bench` passes on if they follow the benchmark's name. They have no
+// effect, because each benchmark starts its own cluster.
+#[derive(Debug, clap::Args)]
+struct ClientOptions {
+    #[arg(long = "api", global = true, hide = true)]
+    _api: Option<String>,
+    #[arg(long = "token-file", global = true, hide = true)]
+    _token_file: Option<PathBuf>,
+    #[arg(long = "context", global = true, hide = true)]
+    _context: Option<String>,
+    #[arg(long = "timeout", global = true, hide = true, value_parser = longshore_input::parse_duration)]
+    _timeout: Option<Duration>,
 }
 
 /// The number and duration of benchmark rounds.
@@ -185,7 +201,7 @@ pub(crate) struct Workers {
     #[arg(long, default_value = "wss")]
     pub(crate) transport: Transport,
     /// How long to measure the idle workers
-    #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "30s", value_parser = longshore_input::parse_duration)]
     pub(crate) idle: Duration,
     /// Delay before memory is measured; the default lets every worker send a heartbeat and a report
     #[arg(long, default_value = "15s", value_parser = longshore_input::parse_duration)]
@@ -316,5 +332,12 @@ mod tests {
             ["64", "64MiB", "1GiB", "2GiB"].map(|text| parse_mebibytes(text).ok()),
             [Some(64), Some(64), Some(1023), None]
         );
+    }
+
+    #[test]
+    fn global_options_of_longshore_are_accepted() {
+        let line = "longshore-bench kv --quick --api http://127.0.0.1:8138 --timeout 5s --token-file token -o json";
+        assert!(Args::try_parse_from(line.split(' ')).is_ok());
+        assert!(Args::try_parse_from(["longshore-bench", "kv", "--time", "5M"]).is_err());
     }
 }

@@ -106,6 +106,11 @@ fn flags_variables_and_dev_take_precedence_over_the_current_context() {
     user.assert_fails(&format!("--api {api} kv get place"), 7, "requires a token");
     assert_eq!(user.command("kv get place").env("LONGSHORE_API", &api).output().unwrap().status.code(), Some(7));
     user.assert_fails("--token-file wrong kv get place", 7, "token is unknown");
+    // An unset shell variable must not select the current context or its token.
+    user.assert_fails("--api= kv put place lost", 2, "is empty");
+    for variable in ["LONGSHORE_API", "LONGSHORE_TOKEN"] {
+        assert_eq!(user.command("kv put place lost").env(variable, "").output().unwrap().status.code(), Some(2));
+    }
     user.assert_fails(
         &format!("--context prod --api {} kv get place", single.cli().api),
         2,
