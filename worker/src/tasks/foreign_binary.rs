@@ -1,5 +1,5 @@
-//! Detects executables built for another CPU or operating system. The C library would pass them to `/bin/sh`, which
-//! reports a misleading syntax error.
+//! Detects executables that are corrupt, or built for another CPU or operating system. The C library would pass them to
+//! `/bin/sh`, which reports a misleading syntax error, or runs whatever looks like a command.
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
@@ -7,11 +7,71 @@ use std::env::consts::ARCH;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// An ELF header up to and including `e_machine`.
 type FileHeader = [u8; 20];
+
+/// The kinds of program header that the kernel reads from the file: `PT_LOAD` and `PT_INTERP`.
+const LOADED_SEGMENT: u64 = 1;
+const INTERPRETER_SEGMENT: u64 = 3;
+
+/// Whether an executable is an ELF file that the kernel cannot load, or has lost its first bytes.
+pub(super) fn is_corrupt(executable: &Path) -> bool {
+    let Ok(file) = File::open(executable) else { return false };
+    let mut magic = [0; 4];
+    match file.read_exact_at(&mut magic, 0).map(|()| magic) {
+        Ok([0x7f, b'E', b'L', b'F']) => check_elf(&file).is_none(),
+        Ok(magic) => magic == [0; 4],
+        Err(_) => false,
+    }
+}
+
+/// Checks an ELF file's header, and that its segments are inside the file. Returns `None` if it is corrupt.
+fn check_elf(file: &File) -> Option<()> {
+    let mut header = FileHeader::default();
+    file.read_exact_at(&mut header, 0).ok()?;
+    if parse_target(&header).is_none() && is_rejected(&header) {
+        return None;
+    }
+    let read = |offset: u64, size: u64| {
+        let mut buffer = [0; 8];
+        let bytes = &mut buffer[..size as usize];
+        file.read_exact_at(bytes, offset).ok()?;
+        if header[5] == 2 {
+            bytes.reverse();
+        }
+        Some(u64::from_le_bytes(buffer))
+    };
+    // The offsets of the fields depend on the size of an address.
+    let (word, entry_size) = if header[4] == 1 { (4, 32) } else { (8, 56) };
+    let is_executable = matches!(read(16, 2)?, 2 | 3);
+    let table = read(24 + word, word)?;
+    let count = read(32 + 3 * word, 2)?;
+    if !is_executable || read(30 + 3 * word, 2)? != entry_size || count == 0 || count * entry_size > 1 << 16 {
+        return None;
+    }
+    let file_size = file.metadata().ok()?.len();
+    if table.checked_add(count * entry_size)? > file_size {
+        return None;
+    }
+    for entry in (0..count).map(|index| table + index * entry_size) {
+        let size = read(entry + 4 * word, word)?;
+        let end = read(entry + word, word)?.saturating_add(size);
+        let is_valid = match read(entry, 4)? {
+            LOADED_SEGMENT => size == 0 || end <= file_size,
+            // The interpreter's path ends with a NUL byte.
+            INTERPRETER_SEGMENT => (2..=4096).contains(&size) && read(end - 1, 1)? == 0,
+            _ => true,
+        };
+        if !is_valid {
+            return None;
+        }
+    }
+    Some(())
+}
 
 /// Returns the architecture or operating system that an executable was built for, if this machine cannot run it.
 pub(super) fn unsupported_target(executable: &Path) -> Option<&'static str> {
@@ -19,9 +79,12 @@ pub(super) fn unsupported_target(executable: &Path) -> Option<&'static str> {
     File::open(executable).ok()?.read_exact(&mut header).ok()?;
     let target = parse_target(&header)?;
     let is_native = ARCH.starts_with(target) || matches!((ARCH, target), ("aarch64", "arm"));
-    let is_rejected =
-        || probe_emulator(&header).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::NOEXEC));
-    (!is_native && is_rejected()).then_some(target)
+    (!is_native && is_rejected(&header)).then_some(target)
+}
+
+/// Whether the kernel has no emulator for files with this header.
+fn is_rejected(header: &FileHeader) -> bool {
+    probe_emulator(header).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::NOEXEC))
 }
 
 /// Returns the CPU architecture or foreign operating system that an executable's header names.
@@ -63,6 +126,30 @@ fn probe_emulator(header: &FileHeader) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn truncated_and_overwritten_executables_are_corrupt() {
+        let intact = std::fs::read("/bin/sh").unwrap();
+        let overwritten = |range: std::ops::Range<usize>| {
+            let mut bytes = intact.clone();
+            bytes[range].fill(0);
+            bytes
+        };
+        for (content, expected) in [
+            (intact.clone(), false),
+            (b"echo a script without an interpreter\n".to_vec(), false),
+            (b"\x7fELF\necho garbage\n".to_vec(), true),
+            (intact[..40].to_vec(), true),
+            (intact[..intact.len() / 4].to_vec(), true),
+            (overwritten(16..18), true),
+            (overwritten(20..64), true),
+            (overwritten(0..4096), true),
+        ] {
+            let mut file = tempfile::NamedTempFile::new().unwrap();
+            file.write_all(&content).unwrap();
+            assert_eq!(is_corrupt(file.path()), expected, "{:?}", &content[..8]);
+        }
+    }
 
     #[test]
     fn reports_the_target_of_foreign_executables_only() {

@@ -43,6 +43,8 @@ pub(super) enum SpawnError {
     /// The executable's name, and the CPU architecture or operating system that it was built for.
     #[error("'{0}' is built for another CPU or system: {1}; this worker is Linux on {arch}", arch = std::env::consts::ARCH)]
     ForeignBinary(String, &'static str),
+    #[error("'{0}' is a corrupt or truncated executable; build or copy it again, and deploy the app")]
+    CorruptBinary(String),
     #[error("the flow's entry point '{0}' is not a file in the archive")]
     InvalidEntry(String),
     #[error("cannot run tasks as user '{0}'; the worker must run as root and list that user in worker.users")]
@@ -67,7 +69,11 @@ impl SpawnError {
     pub(super) const fn is_permanent(&self) -> bool {
         matches!(
             self,
-            Self::UnknownRuntime(..) | Self::ForeignBinary(..) | Self::InvalidEntry(_) | Self::UserNotAllowed(_)
+            Self::UnknownRuntime(..)
+                | Self::ForeignBinary(..)
+                | Self::CorruptBinary(_)
+                | Self::InvalidEntry(_)
+                | Self::UserNotAllowed(_)
         )
     }
 }
@@ -255,6 +261,9 @@ pub(super) fn set_entry(launch: &mut LaunchSpec, entry: &[String]) -> Result<(),
     launch.program = program.ok_or_else(|| SpawnError::InvalidEntry(name.to_owned()))?;
     if let Some(target) = super::foreign_binary::unsupported_target(&launch.program) {
         return Err(SpawnError::ForeignBinary(name.to_owned(), target));
+    }
+    if super::foreign_binary::is_corrupt(&launch.program) {
+        return Err(SpawnError::CorruptBinary(name.to_owned()));
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use super::cgroup::EnforcedLimits;
 use super::{PLAN_FILE, RUN_ID_VAR, RunOutcome, RunPlan, read_json, send_json};
 use crate::tasks::account::Account;
 use crate::tasks::bind_mounts::BindMounts;
+use crate::tasks::foreign_binary;
 use crate::users::UnixIdentity;
 use rustix::process::{
     Gid, Resource, Rlimit, Signal, Uid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
@@ -142,7 +143,9 @@ fn exec_task(dir: &Path) -> Result<Infallible, RunOutcome> {
     if let Some(container) = &plan.container {
         std::process::exit(container.run(&plan, || send_json(io::stdin(), &"started"))?);
     }
-    let error = command.exec();
+    // The worker has checked an executable in the archive, but only the task's user may open an installed one.
+    let is_corrupt = plan.launch.is_installed && foreign_binary::is_corrupt(&plan.launch.program);
+    let error = if is_corrupt { io::Error::other("the executable is corrupt or truncated") } else { command.exec() };
     // An archive never changes, but a missing executable of the machine can be installed later.
     let permanent = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidInput);
     Err(RunOutcome::NotStarted {
