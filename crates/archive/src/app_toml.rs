@@ -1,6 +1,7 @@
 //! Parses and validates `app.toml`, the user-written description of an app.
 
 pub(crate) mod diagnostics;
+mod pitfalls;
 mod secrets;
 mod supervision;
 mod templates;
@@ -349,6 +350,8 @@ impl Source<'_> {
             user: self.convert_value(raw.user, "a user name", single_word)?,
             // Packing computes the digest, once the build command has run.
             watch_digest: None,
+            // Packing sets the level when it checks the templates.
+            syntax_level: 0,
         };
         Ok(Flow { settings, args, data: raw.data, topics, secrets })
     }

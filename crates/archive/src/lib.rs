@@ -37,6 +37,6 @@ pub use pack::{PackOptions, PackReport, TEMP_FILE_PREFIX, pack};
 pub use probe::{check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;
-pub use timetable::CronSchedule;
+pub use timetable::{CronSchedule, cron_warnings, is_clock_set};
 pub use unpack::{Fingerprint, remove, repair, unpack, verify};
 pub use watch::workload_digest;

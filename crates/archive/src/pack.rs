@@ -5,10 +5,11 @@ mod warnings;
 
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
-use crate::{ArchiveError, Hashing, Limits, link, manifest, template};
+use crate::{ArchiveError, Hashing, Limits, link, manifest, template, timetable};
 use collect::Selection;
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
+use longshore_wire::level::SAFE_CHANGES;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
@@ -37,6 +38,8 @@ pub struct PackReport {
     pub size: u64,
     /// Warnings to display to the user.
     pub warnings: Vec<String>,
+    /// Other messages for the user: when each scheduled flow would run.
+    pub notes: Vec<String>,
 }
 
 /// Runs the app's build command, if it has one, and packs the directory `dir` into `out`.
@@ -55,7 +58,9 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     app.normalize_secrets(&name)?;
     run_build_command(dir, &app.build)?;
     let libraries = if app.runtime == TROY { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
-    check_templates(dir, &app)?;
+    let mut warnings = app.warnings();
+    warnings.extend(check_syntax(dir, &mut app)?);
+    let notes = app.describe_schedules(jiff::Timestamp::now().as_millisecond().unsigned_abs());
     let limits = Limits::default();
     let mut files = Vec::new();
     let selection = Selection::new(dir, &name, &app.include)?;
@@ -76,8 +81,8 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     manifest::check(&manifest, &limits)?;
     manifest::check_templated_executables(&manifest)?;
     let (digest, size) = write_archive(dir, &libraries, &manifest, &limits, out)?;
-    let warnings = warnings::find(&selection, &manifest.files);
-    Ok(PackReport { manifest, digest, size, warnings })
+    warnings.extend(warnings::find(&selection, &manifest.files));
+    Ok(PackReport { manifest, digest, size, warnings, notes })
 }
 
 fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
@@ -94,8 +99,10 @@ fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
     }
 }
 
-fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
-    for (name, flow) in &app.flows {
+/// Checks the templates of each flow, and records the syntax level that they and its schedule need. Returns warnings.
+fn check_syntax(dir: &Path, app: &mut AppToml) -> Result<Vec<String>, ArchiveError> {
+    let mut warnings = Vec::new();
+    for (name, flow) in &mut app.flows {
         let invalid = |reason| ArchiveError::ManifestInvalid(format!("flow '{name}': {reason}"));
         template::check_names(&flow.settings.env, &flow.settings.files).map_err(invalid)?;
         let executable =
@@ -108,11 +115,18 @@ fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
             probe,
             env: &flow.settings.env,
             files: &flow.settings.files,
+            syntax_level: SAFE_CHANGES,
         };
         let secrets: Vec<&str> = flow.secrets.iter().map(|declared| template::secret_name(declared)).collect();
-        template::check_templates(&templates, &flow.args, &secrets)?;
+        let findings = template::check_templates(&templates, &flow.args, &secrets)?;
+        if findings.needs_extended_syntax
+            || flow.settings.schedule.as_ref().is_some_and(timetable::needs_extended_syntax)
+        {
+            flow.settings.syntax_level = SAFE_CHANGES;
+        }
+        warnings.extend(findings.warnings);
     }
-    Ok(())
+    Ok(warnings)
 }
 
 fn run_build_command(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {

@@ -5,14 +5,19 @@
 //! Input values are never evaluated as templates, and errors never contain a secret.
 
 mod check;
+mod coercion;
 mod engine;
+mod filters;
+mod program;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use check::{check_file_name, check_names, check_templates, check_variable_name, render_per_architecture};
+pub(crate) use check::{
+    check_file_name, check_names, check_templates, check_variable_name, referenced_roots, render_per_architecture,
+};
 
 use crate::app_toml::{APP_TOML, line_of};
-use engine::Engine;
+use engine::{Engine, Syntax};
 use longshore_wire::Labels;
 use longshore_wire::app::is_template;
 use longshore_wire::health::Probe;
@@ -24,6 +29,8 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+/// The names of the values that a template can use.
+pub(crate) const INPUT_NAMES: [&str; 5] = ["labels", "args", "secrets", "node", "dirs"];
 /// Maximum size of a template file.
 const MAX_SOURCE_BYTES: u64 = 256 << 10;
 /// Maximum total size of a task's variables, before and after rendering. Linux allows 128 KiB per variable.
@@ -46,6 +53,8 @@ pub struct Templates<'a> {
     pub env: &'a BTreeMap<String, String>,
     /// The template path of each rendered file, by file name.
     pub files: &'a BTreeMap<String, String>,
+    /// The flow's [`syntax_level`](longshore_wire::settings::TaskSettings::syntax_level).
+    pub syntax_level: u32,
 }
 
 /// The values available to templates. Does not implement `Debug`, because it contains secrets.
@@ -208,7 +217,8 @@ impl<'a> Templates<'a> {
                 result.map_err(|error| self.with_location(template, error))
             })
         };
-        Engine::run(visit_all).map_err(|error| TemplateError(format!("templates cannot be rendered: {error}")))?
+        Engine::run(Syntax::of_level(self.syntax_level), visit_all)
+            .map_err(|error| TemplateError(format!("templates cannot be rendered: {error}")))?
     }
 
     /// Returns a template's source text, reading it from the app's directory if it is a file.

@@ -1,16 +1,31 @@
 //! Computes the ticks of a cron schedule. Packing and workers share this parser, so a schedule that packs also runs.
 
-use croner::Cron;
+mod pitfalls;
+
+pub use pitfalls::cron_warnings;
+
 use croner::parser::{CronParser, FixedTimeRule, Year};
+use croner::{Cron, JobType};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
+use longshore_wire::deployment::LOCAL_TIME_ZONE;
 use longshore_wire::schedule::Schedule;
+
+/// The start of 2020, in Unix milliseconds. A machine without a hardware clock boots in an earlier year, mostly 1970.
+const MIN_PLAUSIBLE_TIME_MS: u64 = 1_577_836_800_000;
+
+/// Whether a clock that shows this Unix time, in milliseconds, has been set since the machine booted.
+pub const fn is_clock_set(time: u64) -> bool {
+    time >= MIN_PLAUSIBLE_TIME_MS
+}
 
 /// A parsed schedule. Times are Unix milliseconds.
 #[derive(Debug, Clone)]
 pub struct CronSchedule {
     pub(crate) cron: Cron,
     pub(crate) zone: TimeZone,
+    /// Whether `zone` was read from this machine's settings.
+    pub(crate) is_local: bool,
 }
 
 impl CronSchedule {
@@ -22,7 +37,33 @@ impl CronSchedule {
         let cron = parse_cron(&schedule.cron).map_err(|reason| format!("cron {:?}: {reason}", schedule.cron))?;
         let zone = find_time_zone(&schedule.time_zone)
             .map_err(|reason| format!("time zone {:?}: {reason}", schedule.time_zone))?;
-        Ok(Self { cron, zone })
+        Ok(Self { cron, zone, is_local: schedule.time_zone == LOCAL_TIME_ZONE })
+    }
+
+    /// Whether the schedule uses this machine's time zone, and that has changed since the schedule was parsed.
+    pub fn is_time_zone_outdated(&self) -> bool {
+        self.is_local && TimeZone::system() != self.zone
+    }
+
+    /// Whether the schedule describes an interval, with `*` or `/` in a time field, and not fixed times.
+    pub fn is_interval(&self) -> bool {
+        self.cron.determine_job_type() != JobType::FixedTime
+    }
+
+    /// Whether the schedule names certain hours, so that it cannot be followed without knowing the time of day.
+    pub fn needs_time_of_day(&self) -> bool {
+        let hours = self.cron.as_str().split_whitespace().nth_back(3).unwrap_or_default();
+        !hours.starts_with('*') && !hours.starts_with("0/")
+    }
+
+    /// Formats the next `count` ticks after `time` as wall-clock times in the schedule's zone.
+    pub(crate) fn format_ticks_after(&self, time: u64, count: usize) -> Vec<String> {
+        let ticks = std::iter::successors(self.next_tick_after(time), |tick| self.next_tick_after(*tick));
+        let format = |tick: u64| {
+            let tick = Timestamp::from_millisecond(tick.cast_signed()).ok()?;
+            Some(self.zone.to_datetime(tick).strftime("%a %Y-%m-%d %H:%M:%S").to_string())
+        };
+        ticks.take(count).filter_map(format).collect()
     }
 
     /// Returns the first scheduled time after `time`, both in Unix milliseconds.
@@ -41,24 +82,40 @@ impl CronSchedule {
     }
 }
 
+/// Parses a cron expression that matches at least one date. An error is a message for the user.
 pub(crate) fn parse_cron(text: &str) -> Result<Cron, String> {
     // As in Vixie cron, `30 2,14 * * *` specifies fixed times, which DST transitions neither skip nor repeat.
-    let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard).build();
-    let cron = parser.parse(text).map_err(|error| error.to_string())?;
+    let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard);
+    let cron =
+        parser.sloppy_ranges(true).build().parse(text).map_err(|error| match text.split_whitespace().count() {
+            6.. => format!(
+                "{}; of six fields the first is seconds, and there is no field for the year",
+                error.to_string().trim_end_matches('.')
+            ),
+            _ => error.to_string(),
+        })?;
     match cron.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC), false) {
         Ok(_) => Ok(cron),
         Err(_) => Err("the cron expression matches no date".to_owned()),
     }
 }
 
+/// Whether a valid schedule has the time zone `local` or a step such as `0/5`, which workers before level 9 reject.
+pub(crate) fn needs_extended_syntax(schedule: &Schedule) -> bool {
+    schedule.time_zone == LOCAL_TIME_ZONE || CronParser::new().parse(&schedule.cron).is_err()
+}
+
 /// Looks up a time zone. The system's tzdata takes precedence because it receives updates; the bundled copy is the
 /// fallback if it is missing or incomplete.
 pub(crate) fn find_time_zone(name: &str) -> Result<TimeZone, String> {
+    if name == LOCAL_TIME_ZONE {
+        return Ok(TimeZone::system());
+    }
     let found = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
     // Some systems list their local zone as `localtime`.
     let found = found.filter(|zone| !zone.is_unknown() && !name.eq_ignore_ascii_case("localtime"));
     found.ok_or_else(|| {
-        "the name is not in the IANA time zone database; expected a name such as \"Europe/Berlin\"".to_owned()
+        format!("the name is not in the IANA time zone database; expected a name such as \"Europe/Berlin\", or \"{LOCAL_TIME_ZONE}\"")
     })
 }
 
@@ -73,7 +130,7 @@ mod tests {
     /// Returns the next ticks in Europe/Berlin, using the bundled database, formatted in UTC.
     fn ticks(expression: &str, from: &str, count: usize) -> String {
         let zone = TimeZoneDatabase::bundled().get("Europe/Berlin").unwrap();
-        let schedule = CronSchedule { cron: parse_cron(expression).unwrap(), zone };
+        let schedule = CronSchedule { cron: parse_cron(expression).unwrap(), zone, is_local: false };
         let mut time = from.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs();
         let next = |_| {
             let tick = schedule.next_tick_after(time).unwrap();
@@ -94,6 +151,12 @@ mod tests {
     #[test]
     fn fixed_time_repeated_by_dst_runs_once() {
         assert_eq!(ticks("30 2 * * *", "2027-10-30T00:00Z", 3), "30 00:30, 31 00:30, 01 01:30");
+    }
+
+    #[test]
+    fn step_may_follow_a_single_number() {
+        assert_eq!(ticks("0/5 * * * *", "2027-01-01T00:52Z", 3), "01 00:55, 01 01:00, 01 01:05");
+        assert_eq!(ticks("10/20 * * * *", "2027-01-01T00:20Z", 3), "01 00:30, 01 00:50, 01 01:10");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! midnight or a daylight saving transition. Occurrences that overlap merge.
 
 use crate::timetable::{self, CronSchedule};
-use jiff::tz::TimeZone;
+
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, Window};
 
 /// Cron ticks have a resolution of one second.
@@ -31,11 +31,15 @@ pub fn check(window: &Window) -> Result<(), String> {
 }
 
 /// Returns the state of a window at `unix_ms`. The time zone `local` is that of this machine, or UTC if it has none.
+/// A window is closed while the clock is not set.
 ///
 /// # Errors
 /// As [`check`].
 pub fn state(window: &Window, unix_ms: u64) -> Result<WindowState, String> {
     let openings = parse(window)?;
+    if !timetable::is_clock_set(unix_ms) {
+        return Ok(WindowState { is_open: false, next_open_ms: None, changes_ms: None });
+    }
     let next_open_ms = openings.next_tick_after(unix_ms);
     // All occurrences have the same length, so the one that began last also ends last.
     let last_close_ms = openings.last_tick_until(unix_ms).map(|opened_ms| opened_ms + window.length_ms);
@@ -51,14 +55,9 @@ fn parse(Window { cron, length_ms, time_zone }: &Window) -> Result<CronSchedule,
     let cron = timetable::parse_cron(cron).map_err(|reason| {
         format!("the window {cron:?} never opens: {reason}; for example, \"0 2 * * *\" opens daily at 02:00")
     })?;
-    let zone = if time_zone == LOCAL_TIME_ZONE {
-        TimeZone::system()
-    } else {
-        timetable::find_time_zone(time_zone).map_err(|reason| {
-            format!("the window's time zone {time_zone:?} is invalid: {reason}, or \"{LOCAL_TIME_ZONE}\"")
-        })?
-    };
-    Ok(CronSchedule { cron, zone })
+    let zone = timetable::find_time_zone(time_zone)
+        .map_err(|reason| format!("the window's time zone {time_zone:?} is invalid: {reason}"))?;
+    Ok(CronSchedule { cron, zone, is_local: time_zone == LOCAL_TIME_ZONE })
 }
 
 #[cfg(test)]
@@ -105,6 +104,11 @@ mod tests {
         assert_eq!(describe(&nightly, "2027-10-31T01:40Z"), "closed until 01 01:30");
         let longer = window("30 2 * * *", 60, "Europe/Berlin");
         assert_eq!(describe(&longer, "2027-10-31T01:10Z"), "open until 31 01:30");
+    }
+
+    #[test]
+    fn window_is_closed_after_a_boot_in_1970() {
+        assert!(!state(&window("0 0 * * *", 180, "UTC"), 30_000).unwrap().is_open);
     }
 
     #[test]

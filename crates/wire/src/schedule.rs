@@ -15,7 +15,7 @@ pub const MAX_RUN_HISTORY: usize = 10;
 pub struct Schedule {
     /// The cron expression: five fields, or six with seconds first.
     pub cron: String,
-    /// An IANA time zone name.
+    /// An IANA time zone name, or `local` for the worker's own.
     pub time_zone: String,
     /// Milliseconds after which a run is stopped and counts as failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -42,6 +42,9 @@ pub struct TaskSettings {
     /// The digest of the archive files that the flow lists under `watch` in its manifest; `None` without `watch`. A new
     /// app version that changes only other files does not restart the flow's tasks.
     pub watch_digest: Option<Digest>,
+    /// The feature level whose template and schedule syntax the flow needs, or 0 for that of [`level::TASK_CONFIG`]. It
+    /// also selects how templates are evaluated, so that upgrading a worker never changes their output.
+    pub syntax_level: u32,
 }
 
 impl TaskSettings {
@@ -64,6 +67,7 @@ impl TaskSettings {
             files,
             registry_login,
             watch_digest,
+            syntax_level,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -74,6 +78,7 @@ impl TaskSettings {
             (!files.is_empty(), level::TASK_CONFIG),
             (registry_login.is_some(), level::TASK_CONFIG),
             (watch_digest.is_some(), level::SAFE_CHANGES),
+            (true, *syntax_level),
         ])
     }
 }
@@ -172,6 +177,8 @@ impl_flat_serde! {
             registry_login: Option<String>,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             watch_digest: Option<Digest>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            syntax_level: u32,
         }
     }
 }
@@ -246,6 +253,8 @@ impl_flat_serde! {
         settings {
             #[serde(default, skip_serializing_if = "Option::is_none")]
             watch_digest: Option<Digest>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            syntax_level: u32,
         }
     }
 }

@@ -41,7 +41,16 @@ pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instan
 pub(super) fn to_window(options: &WindowOptions) -> Result<Option<Window>, CliError> {
     let (Some(cron), Some(length)) = (&options.window, options.window_length) else { return Ok(None) };
     let window = build_window(cron, length, options.time_zone.as_deref());
-    window.map(Some).map_err(|reason| CliError::usage(output::sanitize(&reason)))
+    let window = window.map_err(|reason| CliError::usage(output::sanitize(&reason)))?;
+    warn_about_cron(&window);
+    Ok(Some(window))
+}
+
+/// Prints a warning if another scheduler would read a window's cron expression differently.
+pub(in crate::commands) fn warn_about_cron(window: &Window) {
+    for warning in longshore_archive::cron_warnings(&window.cron) {
+        output::message(&format!("warning: window: {}", output::sanitize(&warning)));
+    }
 }
 
 /// Builds a window. Fails with a message for the operator if it is invalid or never opens.

@@ -83,6 +83,8 @@ fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
         files,
         registry_login,
         watch_digest,
+        // It follows from the templates and the schedule.
+        syntax_level: _,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {

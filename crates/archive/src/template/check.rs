@@ -1,15 +1,18 @@
 //! Template checks that run without a worker: names, syntax and variable references.
 
-use super::engine::Engine;
+use super::engine::{Context, Engine, Syntax};
 use super::{Inputs, MAX_ENV_BYTES, RenderError, Template, TemplateError, Templates};
 use crate::app_toml::suggestion;
 use crate::path;
 use minijinja::Value;
 use minijinja::value::Serde;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Maximum number of entries in a flow's `env` table, and likewise in its `files` table.
 const MAX_ENTRIES: usize = 256;
+/// How long packing waits for one template. Fuel does not bound every operation, such as comparing nested lists.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The values of `arch` on Linux.
 const ARCHITECTURES: [&str; 10] =
     ["x86_64", "aarch64", "arm", "x86", "riscv64", "powerpc64", "s390x", "loongarch64", "mips", "mips64"];
@@ -58,14 +61,23 @@ pub(crate) fn check_names(env: &BTreeMap<String, String>, files: &BTreeMap<Strin
     }
 }
 
+/// The result of checking valid templates.
+#[derive(Default)]
+pub(crate) struct Findings {
+    /// Whether workers before level 9 may fail to render a template, or render it differently.
+    pub(crate) needs_extended_syntax: bool,
+    pub(crate) warnings: Vec<String>,
+}
+
 /// Checks the templates of a flow that declares these arguments and secrets.
 pub(crate) fn check_templates(
     templates: &Templates<'_>,
     args: &BTreeMap<String, serde_json::Value>,
     secrets: &[&str],
-) -> Result<(), TemplateError> {
-    // The placeholder "1" is valid both as a string and as a number.
+) -> Result<Findings, TemplateError> {
     let mut inputs = Inputs { args: args.clone(), ..Inputs::default() };
+    let defaults = inputs.context();
+    // The placeholder "1" is valid as a string, as a number and as a boolean.
     for value in inputs.args.values_mut() {
         if value.is_null() {
             *value = "1".into();
@@ -73,34 +85,95 @@ pub(crate) fn check_templates(
     }
     let mut context = inputs.context();
     context.insert("secrets", Value::from(Serde(BTreeMap::from_iter(secrets.iter().map(|name| (name, "1"))))));
+    let mut findings = Findings::default();
     templates.try_for_each(|engine, template, source| {
-        let names = engine.referenced_variables(source)?;
-        for name in &names {
-            let result = match template {
-                Template::Executable(_) if name.split('.').next() == Some("secrets") => {
-                    Err("secrets are not allowed here, because other users can see a command line; pass the secret in `env` or `files`".to_owned())
-                }
-                Template::Probe(_) if name.split('.').next() == Some("secrets") => {
-                    Err("secrets are not allowed here, because health checks are visible in status reports; pass the secret in `env`".to_owned())
-                }
-                _ => check_reference(name, &context),
-            };
-            result.map_err(|reason| RenderError { line: Some(line_of_reference(source, name)), reason })?;
+        let secrets_ban = match template {
+            Template::Executable(_) => Some("other users can see a command line; pass the secret in `env` or `files`"),
+            Template::Probe(_) => Some("health checks are visible in status reports; pass the secret in `env`"),
+            Template::Variable { .. } | Template::File { .. } => None,
+        };
+        let (owned_source, context) = (source.to_owned(), context.clone());
+        engine
+            .with_timeout(CHECK_TIMEOUT, move |engine| check_template(engine, &owned_source, context, secrets_ban))?;
+        let program = engine.compile(source)?;
+        findings.needs_extended_syntax |= program.needs_extended_syntax(&defaults);
+        let mut warn =
+            |line, reason| findings.warnings.push(templates.with_location(template, RenderError { line, reason }).0);
+        // The dry run has not reached these names, but other inputs may.
+        let unknown_filters = program.filters().map(|(_, name)| name).filter(|name| !engine.has_filter(name));
+        let unknown_tests = program.tests().filter(|name| !engine.has_test(name));
+        let unknown_methods = program.methods().filter(|name| !engine.has_method(name));
+        for name in unknown_filters.chain(unknown_tests).chain(unknown_methods).collect::<BTreeSet<_>>() {
+            let reason =
+                format!("'{name}' is not a known filter, test or method; rendering fails on a worker that reaches it");
+            warn(Some(line_of_reference(source, name)), reason);
         }
-        let labels = names.iter().filter_map(|name| name.strip_prefix("labels.")).map(|name| (name, "1"));
-        let mut context = context.clone();
-        context.insert("labels", Value::from(Serde(labels.collect::<BTreeMap<_, _>>())));
-        engine.dry_run(source, context)
-    })
+        for name in ["loop.previtem", "loop.nextitem"].into_iter().filter(|name| source.contains(name)) {
+            warn(
+                Some(line_of_reference(source, name)),
+                format!("{name} is always undefined; index the list with loop.index0"),
+            );
+        }
+        let is_script =
+            source.starts_with("#!") || matches!(template, Template::File { name, .. } if name.ends_with(".sh"));
+        if is_script && let Some((line, _)) = program.filters().find(|(_, name)| *name == "quote") {
+            warn(line, "`quote` adds double quotes, in which a shell expands $ and `; use `shellquote`".to_owned());
+        }
+        Ok(())
+    })?;
+    Ok(findings)
+}
+
+/// Checks the variables of one template, and renders it with placeholders. `secrets_ban` is the reason why it must not
+/// use secrets, if any.
+fn check_template(
+    engine: &mut Engine,
+    source: &str,
+    mut context: Context,
+    secrets_ban: Option<&str>,
+) -> Result<(), RenderError> {
+    let methods: BTreeSet<&str> = engine.compile(source)?.methods().collect();
+    let names = engine.referenced_variables(source)?;
+    // MiniJinja reports `labels.items()` as the variable `labels.items`.
+    let names = names.iter().map(|name| match name.rsplit_once('.') {
+        Some((receiver, method)) if methods.contains(method) => receiver,
+        _ => name,
+    });
+    let mut labels = BTreeMap::new();
+    for name in names {
+        let result = match secrets_ban {
+            Some(reason) if name.split('.').next() == Some("secrets") => {
+                Err(format!("secrets are not allowed here, because {reason}"))
+            }
+            _ => check_reference(name, &context),
+        };
+        result.map_err(|reason| RenderError { line: Some(line_of_reference(source, name)), reason })?;
+        labels.extend(name.strip_prefix("labels.").map(|label| (label, "1")));
+    }
+    context.insert("labels", Value::from(Serde(labels)));
+    engine.dry_run(source, context)
+}
+
+/// Returns the top-level variables that a text would use as a template, or `None` if it uses none or is not a template.
+pub(crate) fn referenced_roots(text: &str) -> Option<BTreeSet<String>> {
+    if !text.contains("{{") && !text.contains("{%") {
+        return None;
+    }
+    let names = Engine::run(Syntax::Extended, |engine| engine.referenced_variables(text).ok()).ok()??;
+    let roots: BTreeSet<String> = names.iter().filter_map(|name| name.split('.').next()).map(str::to_owned).collect();
+    if roots.is_empty() { None } else { Some(roots) }
 }
 
 /// Renders an executable's template for each architecture. The result is empty if the template needs other inputs.
 pub(crate) fn render_per_architecture(source: &str) -> Vec<String> {
     let render = |engine: &mut Engine, arch: &str| {
         let platform = Value::from(Serde(BTreeMap::from([("arch", arch), ("os", "linux")])));
-        engine.render(source, BTreeMap::from([("node", platform.clone()), ("labels", platform)])).ok()
+        let context = BTreeMap::from([("node", platform.clone()), ("labels", platform)]);
+        let source = source.to_owned();
+        engine.with_timeout(CHECK_TIMEOUT, move |engine| engine.render(&source, context)).ok()
     };
-    Engine::run(|engine| ARCHITECTURES.iter().filter_map(|arch| render(engine, arch)).collect()).unwrap_or_default()
+    Engine::run(Syntax::Extended, |engine| ARCHITECTURES.iter().filter_map(|arch| render(engine, arch)).collect())
+        .unwrap_or_default()
 }
 
 /// Checks that a dotted variable reference exists in the context, and suggests a correction if not.

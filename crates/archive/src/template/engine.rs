@@ -1,10 +1,14 @@
 //! Wraps MiniJinja with resource limits, and with error messages that do not leak secrets.
 
-use super::RenderError;
+use super::program::Program;
+use super::{RenderError, coercion, filters};
+use longshore_wire::level::SAFE_CHANGES;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::ValueKind;
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value, escape_formatter};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 use std::{io, thread};
 
 /// The fuel shared by all templates of a task. One unit covers an instruction or 64 bytes, so at most about 32 MB are
@@ -18,27 +22,67 @@ const MAX_QUOTED_CHARS: usize = 120;
 /// The variables available to a template, by name.
 pub(super) type Context = BTreeMap<&'static str, Value>;
 
+/// The language in which templates are evaluated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Syntax {
+    /// Plain MiniJinja, for the archives of releases before level 9.
+    Original,
+    /// Adds filters and Python's methods, and reads numbers and booleans from text where an operator needs them.
+    Extended,
+}
+
+impl Syntax {
+    pub(super) const fn of_level(syntax_level: u32) -> Self {
+        if syntax_level >= SAFE_CHANGES { Self::Extended } else { Self::Original }
+    }
+}
+
 /// A MiniJinja environment whose templates share one fuel budget.
+#[derive(Clone)]
 pub(super) struct Engine {
+    syntax: Syntax,
     environment: Environment<'static>,
 }
 
 impl Engine {
     /// Runs `work` on a thread with a large stack.
-    pub(super) fn run<T: Send>(work: impl FnOnce(&mut Self) -> T + Send) -> io::Result<T> {
+    pub(super) fn run<T: Send>(syntax: Syntax, work: impl FnOnce(&mut Self) -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let thread =
-                thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, || work(&mut Self::new()))?;
+                thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, || work(&mut Self::new(syntax)))?;
             thread.join().map_err(|_| io::Error::other("the template engine panicked"))
         })
     }
 
-    fn new() -> Self {
+    /// Runs `work` on a thread that is abandoned after a timeout. Only a process that exits after the error may call this.
+    pub(super) fn with_timeout<T: Send + 'static>(
+        &mut self,
+        timeout: Duration,
+        work: impl FnOnce(&mut Self) -> Result<T, RenderError> + Send + 'static,
+    ) -> Result<T, RenderError> {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let mut engine = self.clone();
+        let spawned = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
+            let result = work(&mut engine);
+            let _ = sender.send((engine, result));
+        });
+        spawned.map_err(|error| format!("cannot check the template: {error}"))?;
+        let (engine, result) = receiver.recv_timeout(timeout).map_err(|error| match error {
+            RecvTimeoutError::Timeout => {
+                format!("the template is still running after {} s, so it exceeds the CPU limit", timeout.as_secs())
+            }
+            RecvTimeoutError::Disconnected => "the template engine panicked".to_owned(),
+        })?;
+        *self = engine;
+        result
+    }
+
+    fn new(syntax: Syntax) -> Self {
         let mut environment = Environment::new();
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.set_auto_escape_callback(|_| AutoEscape::None);
-        let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
-        environment.set_syntax(syntax.expect("the default delimiters are valid"));
+        let delimiters = SyntaxConfig::builder().keep_trailing_newline(true).build();
+        environment.set_syntax(delimiters.expect("the default delimiters are valid"));
         // Print booleans as `true` and `false`, as configuration files expect, and not in Python's spelling.
         environment.set_formatter(|out, state, value| match value.kind() {
             ValueKind::Bool => Ok(out.write_str(if value.is_true() { "true" } else { "false" })?),
@@ -50,7 +94,31 @@ impl Engine {
         // `debug` prints all inputs. `namespace` would let a template build a reference cycle, which is never freed.
         environment.remove_global("debug");
         environment.remove_global("namespace");
-        Self { environment }
+        if syntax == Syntax::Extended {
+            filters::register(&mut environment);
+            coercion::register(&mut environment);
+        }
+        Self { syntax, environment }
+    }
+
+    /// Compiles a template.
+    pub(super) fn compile<'a>(&self, source: &'a str) -> Result<Program<'a>, RenderError> {
+        Program::compile(source, self.environment.syntax()).map_err(|error| to_render_error(&error))
+    }
+
+    /// Whether this engine has a filter of that name.
+    pub(super) fn has_filter(&self, name: &str) -> bool {
+        minijinja::tests::is_filter(&self.environment.empty_state(), name)
+    }
+
+    /// Whether this engine has a test of that name.
+    pub(super) fn has_test(&self, name: &str) -> bool {
+        minijinja::tests::is_test(&self.environment.empty_state(), name)
+    }
+
+    /// Whether some kind of value has a method of that name.
+    pub(super) fn has_method(&self, name: &str) -> bool {
+        filters::is_method(&mut self.environment.empty_state(), name)
     }
 
     /// Returns the context variables that a template references, such as `labels.site`.
@@ -76,21 +144,25 @@ impl Engine {
 
     /// Renders with placeholder inputs, and reports only the errors that do not depend on the inputs.
     pub(super) fn dry_run(&mut self, source: &str, context: Context) -> Result<(), RenderError> {
-        use ErrorKind::{UnknownFilter, UnknownFunction, UnknownMethod, UnknownTest};
-        match self.evaluate(source, context) {
-            Err(error) if matches!(error.kind(), UnknownFilter | UnknownFunction | UnknownMethod | UnknownTest) => {
-                Err(to_render_error(&error))
-            }
-            _ => Ok(()),
-        }
+        let Err(error) = self.evaluate(source, context) else { return Ok(()) };
+        let is_certain = match error.kind() {
+            ErrorKind::UnknownFilter | ErrorKind::UnknownFunction | ErrorKind::UnknownTest => true,
+            ErrorKind::TooManyArguments | ErrorKind::OutOfFuel => true,
+            // A placeholder lacks the methods of the map or list that it may stand for.
+            ErrorKind::UnknownMethod => !self.compile(source)?.methods().all(|name| self.has_method(name)),
+            _ => false,
+        };
+        if is_certain { Err(to_render_error(&error)) } else { Ok(()) }
     }
 
     /// Renders a template, and deducts the fuel that it used from the shared budget.
     fn evaluate(&mut self, source: &str, context: Context) -> Result<String, Error> {
-        let captured = self.environment.template_from_str(source)?.render_captured(context)?;
-        let remaining = captured.state().fuel_levels().map(|(_, remaining)| remaining);
-        let text = captured.into_output();
-        self.environment.set_fuel(remaining);
+        let mut program = Program::compile(source, self.environment.syntax())?;
+        if self.syntax == Syntax::Extended {
+            program.insert_coercions(&context);
+        }
+        let (text, remaining_fuel) = program.run(&self.environment, context)?;
+        self.environment.set_fuel(remaining_fuel);
         Ok(text)
     }
 }

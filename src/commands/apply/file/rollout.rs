@@ -3,7 +3,7 @@
 use super::{ApplyFile, text_or_number};
 use crate::args::parse_duration;
 use crate::args::rollout::{StorableOptions, parse_canary};
-use crate::commands::flow::options::{build_window, to_stored};
+use crate::commands::flow::options::{build_window, to_stored, warn_about_cron};
 use crate::error::CliError;
 use longshore_api::instances::{RolloutOptions, Window};
 use longshore_control::Batch;
@@ -75,6 +75,7 @@ impl ApplyFile {
             build_window(cron, length, None).map(|window| (length, window))
         })?;
         let (length, in_utc) = length.into_inner();
+        warn_about_cron(&in_utc);
         let in_zone = self.parse_optional(raw.time_zone, |zone| build_window(cron, length, Some(&zone)))?;
         Ok(Spanned::new(window.span(), in_zone.unwrap_or(in_utc)))
     }

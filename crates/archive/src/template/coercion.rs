@@ -1,0 +1,158 @@
+//! Converts the operands of an operator that mixes text with a number or a boolean.
+//!
+//! Labels are text, and MiniJinja orders all text after all numbers and repeats text that is multiplied. Here
+//! `labels.cores > 8` and `labels.cores * 2` are arithmetic, or an error if the label is not a number.
+
+use minijinja::value::{Kwargs, ValueKind};
+use minijinja::{Environment, Error, ErrorKind, State, Value};
+
+type Comparison = fn(&Value, &Value) -> bool;
+
+/// The tests that compare two values, with their aliases.
+pub(super) const COMPARISON_TESTS: [(&[&str], Operator, Comparison); 6] = [
+    (&["eq", "equalto", "=="], Operator::Equality, Value::eq),
+    (&["ne", "!="], Operator::Equality, Value::ne),
+    (&["lt", "lessthan", "<"], Operator::Order, Value::lt),
+    (&["le", "<="], Operator::Order, Value::le),
+    (&["gt", "greaterthan", ">"], Operator::Order, Value::gt),
+    (&["ge", ">="], Operator::Order, Value::ge),
+];
+
+/// The tests that expect a number.
+pub(super) const NUMERIC_TESTS: [&str; 3] = ["even", "odd", "divisibleby"];
+
+/// A group of binary operators whose operands are converted in the same way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operator {
+    Equality,
+    Order,
+    Product,
+    Membership,
+}
+
+impl Operator {
+    /// The name of the filter that converts the operands. It is not an identifier, so it collides with no other.
+    pub(super) const fn filter_name(self) -> &'static str {
+        match self {
+            Self::Equality => "(==)",
+            Self::Order => "(<)",
+            Self::Product => "(*)",
+            Self::Membership => "(in)",
+        }
+    }
+
+    /// Returns the operands to which the operator is applied.
+    fn coerce(self, left: &Value, right: &Value) -> Result<[Value; 2], Error> {
+        if self == Self::Order
+            && let (Some(left), Some(right)) = (parse_integer(left), parse_integer(right))
+        {
+            return Ok([left, right]);
+        }
+        let is_scalar = |value: &Value| matches!(value.kind(), ValueKind::String | ValueKind::Number | ValueKind::Bool);
+        if self == Self::Order && is_scalar(left) != is_scalar(right) && !left.is_undefined() && !right.is_undefined() {
+            return Err(invalid(format!("{} is not comparable with {}", left.kind(), right.kind())));
+        }
+        let converted_right = if self == Self::Membership { right.clone() } else { self.convert(right, left)? };
+        Ok([self.convert(left, right)?, converted_right])
+    }
+
+    /// Converts one operand, if it is text, to the kind of the other.
+    fn convert(self, operand: &Value, other: &Value) -> Result<Value, Error> {
+        let Some(text) = operand.as_str() else { return Ok(operand.clone()) };
+        let converted = match (self, other.kind()) {
+            (Self::Equality, ValueKind::Number) => parse_number(text),
+            (Self::Equality, ValueKind::Bool) => parse_bool(text).map(Value::from),
+            (Self::Order, ValueKind::Number) => Some(require_number(text)?),
+            // Text without a digit, such as `-`, is meant to be repeated.
+            (Self::Product, ValueKind::Number | ValueKind::String)
+                if text.contains(|letter: char| letter.is_ascii_digit()) =>
+            {
+                Some(require_number(text)?)
+            }
+            (Self::Membership, ValueKind::Seq) if !other.try_iter()?.any(|item| item == *operand) => parse_number(text),
+            _ => None,
+        };
+        Ok(converted.unwrap_or_else(|| operand.clone()))
+    }
+}
+
+/// Adds the filters that convert operands, and replaces the tests and filters that compare values.
+pub(super) fn register(environment: &mut Environment<'static>) {
+    for operator in [Operator::Equality, Operator::Order, Operator::Product, Operator::Membership] {
+        environment.add_filter(operator.filter_name(), move |left: &Value, right: &Value| {
+            // Unpacking a list leaves its first item on top of the stack.
+            operator.coerce(left, right).map(|[left, right]| Value::from(vec![right, left]))
+        });
+    }
+    for (names, operator, compare) in COMPARISON_TESTS {
+        for name in names {
+            environment.add_test(*name, move |left: &Value, right: &Value| {
+                operator.coerce(left, right).map(|[left, right]| compare(&left, &right))
+            });
+        }
+    }
+    environment.add_test("even", |value: &Value| to_number(value).map(minijinja::tests::is_even));
+    environment.add_test("odd", |value: &Value| to_number(value).map(minijinja::tests::is_odd));
+    environment.add_test("divisibleby", |value: &Value, divisor: &Value| {
+        match (i128::try_from(to_number(value)?)?, i128::try_from(to_number(divisor)?)?) {
+            (_, 0) => Err(invalid("the divisor is zero")),
+            (value, divisor) => Ok(value.wrapping_rem(divisor) == 0),
+        }
+    });
+    environment.add_filter("min", |state: &State, items: Value, options: Kwargs| {
+        minijinja::filters::min(state, coerce_items(state, items)?, options)
+    });
+    environment.add_filter("max", |state: &State, items: Value, options: Kwargs| {
+        minijinja::filters::max(state, coerce_items(state, items)?, options)
+    });
+}
+
+/// Converts the text in a list to numbers if the list also has a number, or has only integers.
+fn coerce_items(state: &State, list: Value) -> Result<Value, Error> {
+    if !matches!(list.kind(), ValueKind::Seq | ValueKind::Iterable) {
+        return Ok(list);
+    }
+    let items: Vec<Value> =
+        list.try_iter()?.map(|item| state.consume_fuel(1).map(|()| item)).collect::<Result<_, _>>()?;
+    if !items.iter().any(Value::is_number) && !items.iter().all(|item| parse_integer(item).is_some()) {
+        return Ok(Value::from(items));
+    }
+    items.iter().map(to_number).collect()
+}
+
+/// Converts text to a number, and returns any other value unchanged.
+fn to_number(value: &Value) -> Result<Value, Error> {
+    value.as_str().map_or_else(|| Ok(value.clone()), require_number)
+}
+
+/// Parses the words that Ansible accepts as booleans, in any case.
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Returns the integer that a text spells.
+pub(super) fn parse_integer(value: &Value) -> Option<Value> {
+    value.as_str()?.trim().parse::<i128>().ok().map(Value::from)
+}
+
+/// Parses a decimal number. Rust also accepts `inf` and `1e3`, which in a label are more likely names.
+fn parse_number(text: &str) -> Option<Value> {
+    let text = text.trim();
+    if text.contains(char::is_alphabetic) {
+        return None;
+    }
+    text.parse::<i128>().map(Value::from).or_else(|_| text.parse::<f64>().map(Value::from)).ok()
+}
+
+fn require_number(text: &str) -> Result<Value, Error> {
+    parse_number(text).ok_or_else(|| invalid(format!("{text:?} is used as a number, but is not one")))
+}
+
+/// Creates the error for a value that an operator or filter cannot use.
+pub(super) fn invalid(detail: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidOperation, detail.into())
+}
