@@ -63,6 +63,12 @@ fn schedules() {
     check("schedules");
 }
 
+/// Runs the script that tests which past ticks a moved task may claim.
+#[test]
+fn skipped_ticks() {
+    check("skipped_ticks");
+}
+
 /// Runs the script that tests storing secrets and resolving them for tasks.
 #[test]
 fn secrets() {

@@ -55,7 +55,7 @@ fn a_scheduled_flow_waits_runs_on_request_and_shows_a_failure() {
 fn a_pinned_schedule_runs_offline_and_reports_later() {
     let mut site = SiteFixture::start(1);
     site.write("code", "0");
-    site.deploy(JOB_SCRIPT, "schedule.cron = '* * * * * *'\ndata = 'pinned'");
+    site.deploy(JOB_SCRIPT, "schedule = { cron = '0/1 * * * * *', time_zone = 'local' }\ndata = 'pinned'");
     site.run("flow start site --on one --wait", 0);
     site.single.control.kill();
     site.workers[0].kill();

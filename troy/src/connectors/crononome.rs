@@ -7,9 +7,9 @@ use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, ensure};
-use chrono::{DateTime, Utc};
-use croner::Cron;
+use chrono::{DateTime, Datelike as _, TimeDelta, Utc};
 use croner::parser::CronParser;
+use croner::{Cron, JobType};
 use serde::Deserialize;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -17,6 +17,12 @@ use tremor_common::time::nanotime;
 
 /// The maximum duration of one sleep. It is short because the system clock may be changed during a sleep.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
+/// A smaller backward jump of the clock is waited out, so that no occurrence is repeated.
+const CLOCK_STEP_TOLERANCE: TimeDelta = TimeDelta::minutes(1);
+/// After a larger backward jump of the clock, an entry with a fixed time follows the new time, as in Vixie cron.
+const CLOCK_CORRECTION_THRESHOLD: TimeDelta = TimeDelta::hours(3);
+/// A machine without a hardware clock boots in an earlier year, mostly 1970.
+const MIN_PLAUSIBLE_YEAR: i32 = 2020;
 
 /// The `crononome` connector, which emits events on cron schedules.
 pub(super) struct Crononome(Vec<Schedule>);
@@ -76,13 +82,23 @@ impl Crononome {
     /// Emits an event each time a schedule is due. Returns when no schedule has a future occurrence.
     async fn run_schedules(&self, context: Context<'_>) {
         let mut due = Vec::from_iter(self.0.iter().map(|schedule| next_occurrence(&schedule.cron, now())));
-        for id in 0_u64.. {
+        let mut last_reading = now();
+        let mut id = 0_u64;
+        loop {
+            let reading = now();
+            for (due, schedule) in due.iter_mut().zip(&self.0) {
+                if follows_jump(&schedule.cron, last_reading, reading) {
+                    *due = next_occurrence(&schedule.cron, reading);
+                }
+            }
+            last_reading = reading;
             let Some((time, index)) = due.iter().enumerate().filter_map(|(index, time)| time.zip(Some(index))).min()
             else {
                 return;
             };
-            while let Ok(remaining) = (time - now()).to_std() {
+            if let Ok(remaining) = (time - reading).to_std() {
                 sleep(remaining.min(MAX_SLEEP)).await;
+                continue;
             }
             context.wait_to_emit().await;
             let Schedule { name, cron, trigger } = &self.0[index];
@@ -91,8 +107,16 @@ impl Crononome {
             let mut outlet = Outlet::new(context, local_origin("tremor-crononome", Some(name.clone())));
             outlet.emit(Port::Out, value, literal!({"crononome": {"trigger": name.clone()}})).await;
             due[index] = next_occurrence(cron, now().max(time));
+            id += 1;
         }
     }
+}
+
+/// Whether an entry starts anew because the clock was set or corrected between two readings.
+fn follows_jump(cron: &Cron, before: DateTime<Utc>, after: DateTime<Utc>) -> bool {
+    let is_fixed_time = cron.determine_job_type() == JobType::FixedTime;
+    let limit = if is_fixed_time { CLOCK_CORRECTION_THRESHOLD } else { CLOCK_STEP_TOLERANCE };
+    before - after > limit || (before.year() < MIN_PLAUSIBLE_YEAR && after.year() >= MIN_PLAUSIBLE_YEAR)
 }
 
 /// Parses a cron expression. Five fields have crontab semantics; six or more have Tremor's.

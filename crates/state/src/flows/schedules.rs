@@ -1,10 +1,13 @@
 //! Scheduled tasks: manual runs, and the claims that prevent a tick from running twice when a task moves.
 
+use crate::command::Command;
 use crate::flows::Flows;
-use crate::flows::options::Distribution;
+use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::data::is_default;
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::schedule::{RunResult, Schedule, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
@@ -21,6 +24,9 @@ pub(crate) struct TickClaims {
     tick_ms: u64,
     /// The workers that have claimed this scheduled run.
     holders: Vec<Claimant>,
+    /// Ticks before this time are not granted: the instance was paused, or had another schedule or number of tasks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    valid_from_ms: u64,
 }
 
 /// A worker that has claimed a schedule tick.
@@ -31,6 +37,14 @@ struct Claimant {
     token: u64,
     /// The partitions that the task held when it claimed the tick.
     partitions: Vec<u32>,
+}
+
+/// The settings that decide which ticks an instance's tasks claim, and how often each is granted.
+#[derive(PartialEq)]
+struct TickRules<'a> {
+    schedule: Option<&'a Schedule>,
+    on: Distribution,
+    when_lost: WhenLost,
 }
 
 impl Task {
@@ -103,7 +117,7 @@ impl Flows {
                 "cannot claim the scheduled run: the worker's clock is ahead of the control nodes' clocks",
             ));
         }
-        let TickClaims { tick_ms: newest, mut holders } = instance.claims.clone();
+        let TickClaims { tick_ms: newest, mut holders, valid_from_ms } = instance.claims.clone();
         if newest != *tick_ms {
             holders.clear();
         }
@@ -125,9 +139,65 @@ impl Flows {
                 "this scheduled run is already claimed, or was due before the instance started",
             ));
         }
+        if *tick_ms < valid_from_ms {
+            return Err(Failure::new(
+                Code::Conflict,
+                "this scheduled run was due before the instance was resumed or changed",
+            ));
+        }
         holders.push(Claimant { node, token: *token, partitions });
         let name = instance.name.clone();
-        self.modify_instance(&name, |instance| instance.claims = TickClaims { tick_ms: *tick_ms, holders });
+        self.modify_instance(&name, |instance| {
+            instance.claims = TickClaims { tick_ms: *tick_ms, holders, valid_from_ms }
+        });
         Ok(Reply::Done)
+    }
+
+    /// Invalidates an instance's past ticks if the command, which has succeeded, changes which ticks it runs. Nobody has
+    /// claimed those ticks, so a new task would take the last one for a run that was missed during its move.
+    pub(crate) fn invalidate_past_ticks<'a>(&mut self, ctx: ApplyContext, before: &'a Self, command: &'a Command) {
+        let if_changed = |name: &'a String| self.tick_rules_differ(before, name).then_some(name);
+        let name = match command {
+            _ if self.level() < SAFE_CHANGES => None,
+            Command::SetInstance { instance, desired: DesiredInstanceState::Running } => {
+                let was_paused =
+                    before.instance(instance).is_some_and(|old| old.desired_state == DesiredInstanceState::Paused);
+                was_paused.then_some(instance)
+            }
+            Command::RestartTask(task) => {
+                before.task(task).filter(|task| task.stop.is_some()).map(|task| &task.instance)
+            }
+            Command::Upgrade { instance, .. } | Command::Promote { instance, .. } => if_changed(instance),
+            Command::Update(update) => if_changed(&update.instance),
+            Command::EndWave(result) => if_changed(&result.instance),
+            _ => None,
+        };
+        if let Some(name) = name
+            && self
+                .tick_rules(name)
+                .iter()
+                .any(|rules| rules.schedule.is_some() && rules.when_lost == WhenLost::Replace)
+        {
+            self.modify_instance(name, |instance| instance.claims.valid_from_ms = ctx.now_ms);
+        }
+    }
+
+    /// Whether the specifications of an instance, before and after a command, differ in the ticks that they run.
+    fn tick_rules_differ(&self, before: &Self, name: &str) -> bool {
+        let mut rules = before.tick_rules(name);
+        rules.extend(self.tick_rules(name));
+        rules.iter().any(|each| *each != rules[0])
+    }
+
+    /// The rules of an instance's current specification, and of the target of its unfinished rollout.
+    fn tick_rules(&self, name: &str) -> Vec<TickRules<'_>> {
+        let Some(instance) = self.instance(name) else { return Vec::new() };
+        let numbers = instance.unfinished_rollout().map(|rollout| rollout.spec()).into_iter().chain([instance.spec()]);
+        let rules = numbers.map(|number| {
+            let spec = instance.specification(number);
+            let schedule = self.flow_of(instance, spec.version).and_then(|(_, flow)| flow.settings.schedule.as_ref());
+            TickRules { schedule, on: spec.on, when_lost: spec.when_lost }
+        });
+        rules.collect()
     }
 }

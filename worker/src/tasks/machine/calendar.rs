@@ -6,14 +6,18 @@
 //!
 //! Times are Unix milliseconds, except for `now`, which is a boot-clock time.
 
-use longshore_archive::CronSchedule;
+use longshore_archive::{CronSchedule, is_clock_set};
 use longshore_wire::schedule::{MAX_RUN_HISTORY, RunResult, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
 
-/// A larger backward jump of the clock counts as a correction, and the schedule follows the new time. Vixie cron uses
-/// the same limit.
+/// After a larger backward jump of the clock, a schedule with fixed times follows the new time. Vixie cron uses the same
+/// limit.
 const CLOCK_CORRECTION_THRESHOLD_MS: u64 = 3 * 3600 * 1000;
+/// A smaller backward jump of the clock is waited out by every schedule, so that no tick is repeated.
+const CLOCK_STEP_TOLERANCE_MS: u64 = 60_000;
+/// The cursor of a task that is to claim the latest tick, however old that is.
+const BEFORE_ALL_TICKS: u64 = 0;
 /// The maximum interval between two readings of the wall clock, which can be set at any time.
 const CLOCK_POLL_INTERVAL_MS: u64 = 10_000;
 
@@ -24,6 +28,9 @@ pub(super) struct Calendar {
     /// Scheduled times up to this Unix time, in milliseconds, have been handled. It is `None` until the clock is first
     /// read.
     cursor: Option<u64>,
+    /// The cursor before the clock last went back. If the clock returns, the ticks up to this time were not missed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cursor_before_jump: Option<u64>,
     /// The run that is waiting to start or is in progress.
     due: Option<DueRun>,
     /// The id of the latest manual run request whose run has finished.
@@ -34,6 +41,10 @@ pub(super) struct Calendar {
     failures: u64,
     /// The results of the most recent runs, oldest first.
     results: Vec<RunResult>,
+    /// The latest tick that an exclusive task has skipped during a run, and the token of its claim. Claiming it keeps the
+    /// task's next worker from running it.
+    #[serde(skip)]
+    skipped_claim: Option<(u64, u64)>,
     /// The parsed cron expression of the task's schedule.
     #[serde(skip)]
     timetable: Option<CronSchedule>,
@@ -74,12 +85,14 @@ impl Calendar {
     /// Creates the state for a task that is new on this worker. An exclusive task tries to claim the latest tick, which
     /// may have passed while the task was moving.
     pub(super) fn new(spec: &TaskSpec) -> Self {
-        Self { cursor: spec.exclusive.then_some(0), ..Self::default() }
+        Self { cursor: spec.exclusive.then_some(BEFORE_ALL_TICKS), ..Self::default() }
     }
 
     /// Resets the state after the schedule has changed, so that only future ticks count.
     pub(super) fn reset(&mut self, phase: Phase) {
         self.cursor = None;
+        self.cursor_before_jump = None;
+        self.skipped_claim = None;
         self.timetable = None;
         if phase == Phase::Idle {
             self.due = None;
@@ -93,35 +106,24 @@ impl Calendar {
     pub(super) fn advance(&mut self, spec: &TaskSpec, phase: Phase, time: u64) -> Result<(), String> {
         self.wall_time = time;
         let Some(schedule) = &spec.settings.schedule else { return Ok(()) };
-        let (table, is_new) = match &mut self.timetable {
-            Some(table) => (&*table, false),
-            none => (&*none.insert(CronSchedule::new(schedule)?), true),
-        };
-        let cursor = self.cursor.filter(|cursor| *cursor <= time + CLOCK_CORRECTION_THRESHOLD_MS).unwrap_or(time);
-        if self.cursor.replace(cursor) != Some(cursor) || is_new {
-            self.next = table.next_tick_after(cursor);
-            self.due.take_if(|due| {
-                phase == Phase::Idle && due.tick.is_some_and(|tick| tick > time + CLOCK_CORRECTION_THRESHOLD_MS)
-            });
+        if self.timetable.as_ref().is_some_and(CronSchedule::is_time_zone_outdated) {
+            self.timetable = None;
+            self.cursor = self.cursor.max(Some(time));
         }
-        if let Some(next) = self.next
-            && next <= time
-            && phase != Phase::Unconfirmed
-        {
-            let tick = table.last_tick_until(time).map_or(next, |latest| latest.max(next));
-            self.cursor = Some(tick);
-            self.next = table.next_tick_after(time);
-            // A machine that boots in 1970 passes its last tick again when its clock is set.
-            let has_run = self.results.iter().any(|result| result.tick_ms == Some(tick));
-            if phase == Phase::Running {
-                if let Some(due) = &mut self.due {
-                    due.skipped = due.skipped.saturating_add(1);
-                }
-            } else if !has_run {
-                self.due =
-                    Some(DueRun { tick: Some(tick), claim_token: spec.exclusive.then_some(time), ..DueRun::default() });
+        let table = match self.timetable.take() {
+            Some(table) => table,
+            None => {
+                self.next = None;
+                CronSchedule::new(schedule)?
             }
+        };
+        if is_clock_set(time) || !table.needs_time_of_day() {
+            self.follow_clock(&table, phase, time);
+            self.pass_ticks(&table, spec, phase, time);
+        } else {
+            self.next = None;
         }
+        self.timetable = Some(table);
         if phase == Phase::Idle {
             if spec.paused {
                 self.due = None;
@@ -133,6 +135,51 @@ impl Calendar {
         Ok(())
     }
 
+    /// Moves the cursor if the clock has been set or corrected, and computes the next tick.
+    fn follow_clock(&mut self, table: &CronSchedule, phase: Phase, time: u64) {
+        let mut cursor = self.cursor.unwrap_or(time);
+        let is_future = |due: &mut DueRun| phase == Phase::Idle && due.tick > Some(time + CLOCK_STEP_TOLERANCE_MS);
+        if let Some(before_jump) = self.cursor_before_jump.take_if(|before_jump| *before_jump <= time) {
+            if self.next.is_none_or(|next| next < before_jump) {
+                cursor = cursor.max(before_jump);
+            }
+        } else if cursor != BEFORE_ALL_TICKS && !is_clock_set(cursor) && is_clock_set(time) {
+            cursor = time;
+        } else if self.due.take_if(is_future).is_some() || is_correction(table, cursor, time) {
+            if is_clock_set(cursor) {
+                self.cursor_before_jump = Some(cursor);
+            }
+            cursor = time;
+        }
+        if self.cursor.replace(cursor) != Some(cursor) || self.next.is_none() {
+            self.next = table.next_tick_after(cursor);
+        }
+    }
+
+    /// Handles the ticks up to `time`: the latest one becomes due, or is skipped if a run is in progress.
+    fn pass_ticks(&mut self, table: &CronSchedule, spec: &TaskSpec, phase: Phase, time: u64) {
+        let Some(next) = self.next else { return };
+        if time < next || phase == Phase::Unconfirmed {
+            return;
+        }
+        let tick = table.last_tick_until(time).map_or(next, |latest| latest.max(next));
+        self.cursor = Some(tick);
+        self.next = table.next_tick_after(time);
+        // After a correction of the clock, only an interval schedule runs a tick again, and only on time.
+        let may_repeat = table.is_interval() && time < tick + CLOCK_STEP_TOLERANCE_MS;
+        let has_run = self.results.iter().any(|result| result.tick_ms == Some(tick));
+        if phase == Phase::Running {
+            if let Some(due) = &mut self.due {
+                due.skipped = due.skipped.saturating_add(1);
+            }
+            self.skipped_claim = spec.exclusive.then_some((tick, time));
+        } else if may_repeat || !has_run {
+            self.due =
+                Some(DueRun { tick: Some(tick), claim_token: spec.exclusive.then_some(time), ..DueRun::default() });
+            self.skipped_claim = None;
+        }
+    }
+
     /// Whether a scheduled or manually requested run is waiting to start or is in progress.
     pub(super) const fn is_due(&self) -> bool {
         self.due.is_some()
@@ -142,6 +189,22 @@ impl Calendar {
     pub(super) fn claim(&self, spec: &TaskSpec) -> Option<TickClaim> {
         let DueRun { tick, claim_token, .. } = self.due?;
         Some(TickClaim { task: spec.task.clone(), revision: spec.revision, tick_ms: tick?, token: claim_token? })
+    }
+
+    /// Returns the claim for a tick that was skipped, until the cluster has decided on it.
+    pub(super) fn skipped_claim(&self, spec: &TaskSpec) -> Option<TickClaim> {
+        let (tick_ms, token) = self.skipped_claim?;
+        Some(TickClaim { task: spec.task.clone(), revision: spec.revision, tick_ms, token })
+    }
+
+    /// Records that the cluster has granted or rejected the claim for a skipped tick.
+    pub(super) const fn finish_skipped_claim(&mut self) {
+        self.skipped_claim = None;
+    }
+
+    /// Whether the schedule is suspended because it names a time of day, and the clock is not set.
+    pub(super) fn awaits_clock(&self) -> bool {
+        !is_clock_set(self.wall_time) && self.timetable.as_ref().is_some_and(CronSchedule::needs_time_of_day)
     }
 
     /// Records that the cluster has granted the claim for the due tick, so that the run may start.
@@ -200,4 +263,15 @@ impl Calendar {
             run_request: self.run_request,
         }
     }
+}
+
+/// Whether the clock has gone back from `cursor` to `time` so far that the schedule must follow it instead of waiting.
+fn is_correction(table: &CronSchedule, cursor: u64, time: u64) -> bool {
+    if cursor <= time + CLOCK_STEP_TOLERANCE_MS || table.next_tick_after(time).is_none_or(|next| next >= cursor) {
+        return false;
+    }
+    // A cursor between two ticks is the time at which the schedule began, so no earlier tick has run.
+    table.is_interval()
+        || cursor > time + CLOCK_CORRECTION_THRESHOLD_MS
+        || table.last_tick_until(cursor) != Some(cursor)
 }

@@ -41,15 +41,21 @@ impl TaskMachine {
         self.calendar.as_ref()?.claim(&self.spec)
     }
 
-    /// Returns the claim to send now. Only a task that is able to start sends one, because a granted tick is lost if
-    /// the task moves.
+    /// Returns the claim to send now, for a due or a skipped tick. Only a task that is able to start claims a due tick,
+    /// because a granted tick is lost if the task moves.
     pub(in crate::tasks) fn claim_to_send(&self, now: u64) -> Option<TickClaim> {
         let could_start = self.run.is_none() && !self.is_finished() && !self.history.awaits_resend;
-        if could_start && self.blocked_state().is_none() && !self.lacks_lease(now) {
-            self.pending_claim()
-        } else {
-            None
+        match self.pending_claim() {
+            Some(claim) => (could_start && self.blocked_state().is_none() && !self.lacks_lease(now)).then_some(claim),
+            None if self.is_finished() => None,
+            None => self.calendar.as_ref()?.skipped_claim(&self.spec),
         }
+    }
+
+    /// Returns the reason if the task's schedule is suspended until the clock is set.
+    pub(super) fn clock_warning(&self) -> Option<String> {
+        let reason = "the worker's clock is not set, so no scheduled run starts; check its time synchronization";
+        self.calendar.as_ref()?.awaits_clock().then(|| reason.to_owned())
     }
 
     /// Handles a corrupt archive or secrets file. A scheduled or deployed task retains its state, and reports revision
@@ -66,6 +72,12 @@ impl TaskMachine {
     /// Applies the cluster's response to the pending claim, or the error of sending it.
     pub(in crate::tasks) fn handle_claim_response(&mut self, response: Result<(), Failure>) {
         let Some(calendar) = &mut self.calendar else { return };
+        if calendar.claim(&self.spec).is_none() {
+            if response.is_ok() || response.is_err_and(|failure| failure.code == Code::Conflict) {
+                calendar.finish_skipped_claim();
+            }
+            return;
+        }
         self.history.message = None;
         match response {
             Ok(()) => calendar.grant_claim(),
@@ -89,7 +101,7 @@ impl TaskMachine {
                 } else if code != Some(0) {
                     Some(description)
                 } else if run.losses.dropped > 0 {
-                    run.losses.descriptions().next()
+                    Some(super::losses::describe_count(run.losses.dropped, "dropped"))
                 } else {
                     None
                 };

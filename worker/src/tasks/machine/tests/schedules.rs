@@ -49,12 +49,68 @@ fn missed_ticks_are_coalesced_into_one_run() {
 }
 
 #[test]
-fn a_clock_that_goes_back_repeats_no_tick() {
-    let mut machine = idle_task(with_cron("0 * * * *"));
+fn a_clock_that_goes_back_repeats_no_fixed_time() {
+    let mut machine = idle_task(with_cron("0 4-6 * * *"));
     let times = [5 * HOUR_MS, 3 * HOUR_MS, 4 * HOUR_MS, 5 * HOUR_MS, 6 * HOUR_MS];
     assert_eq!(times.map(|time| runs_at(&mut machine, START_MS + time)), [true, false, false, false, true]);
     // Simulate a boot without a hardware clock.
     assert_eq!([MINUTE_MS, START_MS + 6 * HOUR_MS + MINUTE_MS].map(|time| runs_at(&mut machine, time)), [false, false]);
+}
+
+#[test]
+fn an_interval_follows_a_correction_of_two_hours_and_waits_out_a_small_one() {
+    let mut machine = idle_task(with_cron("*/15 * * * *"));
+    let quarter = |count: u64| START_MS + count * 15 * MINUTE_MS;
+    assert!((1..=12).all(|count| runs_at(&mut machine, quarter(count))));
+    assert_eq!([quarter(12) - 2000, quarter(12)].map(|time| runs_at(&mut machine, time)), [false, false]);
+    assert!(!runs_at(&mut machine, quarter(4) + MINUTE_MS));
+    assert!((5..=13).all(|count| runs_at(&mut machine, quarter(count))));
+}
+
+#[test]
+fn a_fixed_time_runs_if_the_schedule_began_under_a_clock_that_was_ahead() {
+    let mut machine = TaskMachine::new(with_cron("0 3 * * *"));
+    let times = [4 * HOUR_MS, 2 * HOUR_MS, 3 * HOUR_MS, 4 * HOUR_MS];
+    assert_eq!(times.map(|time| runs_at(&mut machine, START_MS + time)), [false, false, true, false]);
+}
+
+#[test]
+fn a_boot_with_an_unset_or_stale_clock_starts_no_nightly_run() {
+    let noon = START_MS + 12 * HOUR_MS;
+    for (cron, boot_time) in
+        [("0 3 * * *", MINUTE_MS), ("0 */12 * * *", MINUTE_MS), ("0 3 * * *", START_MS - 90 * DAY_MS)]
+    {
+        let mut machine = TaskMachine::new(with_cron(cron));
+        assert!(!runs_at(&mut machine, noon + MINUTE_MS));
+        assert!(!runs_at(&mut machine, boot_time));
+        assert!(!runs_at(&mut reload(&machine), noon + HOUR_MS), "{cron}");
+        assert!(runs_at(&mut machine, noon + DAY_MS), "{cron}: a tick that was really missed still runs");
+    }
+    let mut machine = TaskMachine::new(with_cron("0 3 * * *"));
+    assert_eq!([MINUTE_MS, 3 * HOUR_MS].map(|time| runs_at(&mut machine, time)), [false, false]);
+    assert!(machine.status(0).message.unwrap().to_string().contains("clock is not set"));
+    assert!(!runs_at(&mut machine, noon));
+    assert_eq!(machine.status(0).message, None);
+}
+
+#[test]
+fn an_interval_runs_while_the_clock_is_not_set() {
+    let mut machine = idle_task(with_cron("*/5 * * * *"));
+    assert_eq!([MINUTE_MS, 5 * MINUTE_MS].map(|time| runs_at(&mut machine, time)), [false, true]);
+}
+
+#[test]
+fn exclusive_task_claims_the_ticks_that_it_skips() {
+    let mut machine = idle_task(TaskSpec { exclusive: true, ..with_cron("0 * * * *") });
+    machine.grant_lease(spec().revision, super::lease(0, 30_000));
+    machine.handle_claim_response(Ok(()));
+    start(&mut machine, 0);
+    machine.advance_schedule(START_MS + HOUR_MS);
+    assert_eq!(machine.claim_to_send(0).unwrap().tick_ms, START_MS + HOUR_MS);
+    machine.handle_claim_response(Err(Failure::new(Code::Conflict, "taken")));
+    assert_eq!(machine.claim_to_send(0), None);
+    machine.finish_run(exited(0), 0);
+    assert_eq!(machine.status(0).schedule.unwrap().results[0].skipped, 1);
 }
 
 #[test]
