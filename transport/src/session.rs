@@ -242,6 +242,11 @@ impl Session {
         self.0.with_state(|state| state.last_received)
     }
 
+    /// Returns the number of bytes read from and written to the link, which grows while a large message is in transit.
+    pub fn link_bytes(&self) -> u64 {
+        self.0.link_bytes.load(Relaxed)
+    }
+
     /// Returns the smoothed round-trip time of pings, or `None` before the first pong.
     pub fn rtt(&self) -> Option<Duration> {
         self.0.with_state(|state| state.rtt)

@@ -38,7 +38,9 @@ pub(super) async fn run(
     let mut size = SMALL_READ_BYTES;
     loop {
         let read = match missing_bytes(&buffer) {
-            0..=LARGE_READ_BYTES => poll_fn(|cx| poll_fill(&mut io, cx, &mut buffer, size)).await,
+            0..=LARGE_READ_BYTES => poll_fn(|cx| poll_fill(&mut io, cx, &mut buffer, size))
+                .await
+                .inspect(|count| shared.count_link_bytes(*count)),
             // Boxed to keep the future of an idle session small.
             _ => Box::pin(read_large_frame(&shared, &mut io, &mut buffer)).await,
         };
@@ -103,6 +105,7 @@ async fn discard_large_frame(
 async fn read_frame_chunk(shared: &Shared, io: &mut ReadHalf<Box<dyn Io>>, buffer: &mut BytesMut) -> io::Result<usize> {
     let count = poll_fn(|cx| poll_fill(io, cx, buffer, LARGE_READ_BYTES)).await?;
     shared.with_state(|state| state.last_received = Instant::now());
+    shared.count_link_bytes(count);
     Ok(count)
 }
 

@@ -9,7 +9,7 @@ use longshore_wire::{Code, Failure, Outcome};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::pin;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
@@ -28,6 +28,8 @@ pub(super) struct Shared {
     pub(super) started: Instant,
     /// The number of live [`Session`](super::Session) handles.
     pub(super) handles: AtomicUsize,
+    /// The bytes read from and written to the link, including those of incomplete frames.
+    pub(super) link_bytes: AtomicU64,
     /// Free capacity of the data queue, one permit per byte.
     pub(super) data_permits: Arc<Semaphore>,
     /// Wakes the writer when there is output.
@@ -70,12 +72,17 @@ impl Shared {
             options,
             started: now,
             handles: AtomicUsize::new(0),
+            link_bytes: AtomicU64::new(0),
             data_permits: Arc::new(Semaphore::new(DATA_QUEUE_BYTES)),
             writer_notify: Notify::new(),
             driver_notify: Notify::new(),
             state_changed: Notify::new(),
             state: Mutex::new(State::new(now, is_client)),
         }
+    }
+
+    pub(super) fn count_link_bytes(&self, bytes: usize) {
+        self.link_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Runs `change` with the state locked, then wakes the affected tasks after releasing the lock.

@@ -46,8 +46,9 @@ async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: 
     shared.options.traffic.record_sent(control.len(), data.len());
     let mut bytes = control.chain(data);
     loop {
-        if io.write_buf(&mut bytes).await? == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
+        match io.write_buf(&mut bytes).await? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            count => shared.count_link_bytes(count),
         }
         if !bytes.has_remaining() {
             return Ok(());
