@@ -1,5 +1,7 @@
 //! Queries name servers through hickory's resolver. Nothing is cached between queries.
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use hickory_resolver::config::{NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
@@ -9,9 +11,12 @@ use hickory_resolver::{Resolver, TokioResolver, system_conf};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum length of a CNAME chain. A longer one is treated as a loop.
 const MAX_ALIASES: usize = 8;
+/// The default for [`ResolverOptions::timeout`].
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A DNS query in progress. An error means that no server responded; a missing record is an empty [`Answer`].
 pub type Lookup<'a> = Pin<Box<dyn Future<Output = Result<Answer, String>> + Send + 'a>>;
@@ -40,7 +45,7 @@ pub struct Answer {
 pub struct ResolverOptions {
     /// DNS servers. If empty, the system's are used (`/etc/resolv.conf`).
     pub nameservers: Vec<SocketAddr>,
-    /// Timeout for one query, divided among all servers.
+    /// How long each server may take to answer a query. All servers are asked within this time.
     pub timeout: Duration,
     /// Whether an unresolvable name yields an unresolved endpoint instead of an error, because a proxy will resolve it.
     pub proxy_resolves: bool,
@@ -48,7 +53,7 @@ pub struct ResolverOptions {
 
 impl Default for ResolverOptions {
     fn default() -> Self {
-        Self { nameservers: Vec::new(), timeout: Duration::from_secs(3), proxy_resolves: false }
+        Self { nameservers: Vec::new(), timeout: DEFAULT_TIMEOUT, proxy_resolves: false }
     }
 }
 
@@ -62,37 +67,75 @@ impl Resolve for NameServers {
 }
 
 impl NameServers {
-    /// Queries the servers in turn until one answers.
+    /// Queries the servers in order until one answers. The next server is asked when the previous one fails or has used
+    /// up its share of the timeout, and a late answer from an earlier one still counts.
     async fn query(&self, name: &str, kind: RecordType) -> Result<Answer, String> {
         let Ok(mut name) = Name::from_ascii(name) else {
             return Ok(Answer { missing_reason: "not a valid DNS name", ..Answer::default() });
         };
         // No search domains: a cluster's name must mean the same on every machine.
         name.set_fqdn(true);
-        let servers = self.servers();
-        let server_timeout = self.0.timeout / u32::try_from(servers.len()).unwrap_or(1).max(1);
+        let (servers, wait) = self.servers();
+        let share = self.0.timeout / u32::try_from(servers.len()).unwrap_or(1).max(1);
+        let negative_deadline = Instant::now() + self.0.timeout * 2 / 3;
+        let mut servers = servers.into_iter().enumerate();
+        let mut pending = FuturesUnordered::new();
         let mut failures = Vec::new();
-        for server in servers {
-            let address = address(&server);
-            match tokio::time::timeout(server_timeout, query_server(server, name.clone(), kind)).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) => failures.push(format!("{address}: {error}")),
-                Err(_) => failures.push(format!("{address}: no answer within {server_timeout:?}")),
+        loop {
+            pending.extend(servers.next().map(|(rank, server)| ask(rank, server, name.clone(), kind, wait)));
+            let finished = match timeout(share, pending.next()).await {
+                Ok(Some(finished)) => finished,
+                Ok(None) => return Err(failures.join(", ")),
+                Err(_) => continue,
+            };
+            match finished {
+                (rank, Ok(answer)) if answer.records.is_empty() && rank > failures.len() => {
+                    // A slow internal server may know a name that the public one after it does not.
+                    while let Ok(Some((_, late))) = timeout_at(negative_deadline, pending.next()).await {
+                        if let Some(late) = late.ok().filter(|late| !late.records.is_empty()) {
+                            return Ok(late);
+                        }
+                    }
+                    return Ok(answer);
+                }
+                (_, Ok(answer)) => return Ok(answer),
+                (_, Err(failure)) => failures.push(failure),
             }
         }
-        Err(failures.join(", "))
     }
 
-    /// The servers to query. Rereads `/etc/resolv.conf` each time, so that a machine can change networks without a
-    /// restart.
-    fn servers(&self) -> Vec<NameServerConfig> {
-        if self.0.nameservers.is_empty() {
-            // Without the file, fall back to a name server on localhost, as libc does.
-            let localhost = || vec![NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST))];
-            return system_conf::read_system_conf().map_or_else(|_| localhost(), |(config, _)| config.name_servers);
+    /// The servers to query, and how long to wait for each. Rereads `/etc/resolv.conf` each time, so that a machine can
+    /// change networks without a restart.
+    fn servers(&self) -> (Vec<NameServerConfig>, Duration) {
+        let ResolverOptions { nameservers, timeout, .. } = &self.0;
+        if !nameservers.is_empty() {
+            return (nameservers.iter().copied().map(server_config).collect(), *timeout);
         }
-        self.0.nameservers.iter().copied().map(server_config).collect()
+        match system_conf::read_system_conf() {
+            Ok((config, _)) if *timeout < DEFAULT_TIMEOUT => (config.name_servers, *timeout),
+            // Unless the operator has shortened the timeout, wait as long as other programs on this machine do.
+            Ok((config, options)) => (config.name_servers, options.timeout.max(*timeout)),
+            // Without the file, fall back to a name server on localhost, as libc does.
+            Err(_) => (vec![NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST))], *timeout),
+        }
     }
+}
+
+/// Queries one server for at most `wait`. Returns `rank`, the server's position in the list, with the result.
+async fn ask(
+    rank: usize,
+    server: NameServerConfig,
+    name: Name,
+    kind: RecordType,
+    wait: Duration,
+) -> (usize, Result<Answer, String>) {
+    let address = address(&server);
+    let result = match timeout(wait, query_server(server, name, kind, wait)).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(NetError::Timeout)) | Err(_) => Err(format!("{address}: no answer within {wait:?}")),
+        Ok(Err(error)) => Err(format!("{address}: {error}")),
+    };
+    (rank, result)
 }
 
 fn server_config(address: SocketAddr) -> NameServerConfig {
@@ -110,9 +153,16 @@ fn address(server: &NameServerConfig) -> SocketAddr {
 
 /// Queries a single server. A hickory resolver with several servers would give up when the first responds with REFUSED,
 /// although the next might answer.
-async fn query_server(server: NameServerConfig, mut name: Name, kind: RecordType) -> Result<Answer, NetError> {
+async fn query_server(
+    server: NameServerConfig,
+    mut name: Name,
+    kind: RecordType,
+    wait: Duration,
+) -> Result<Answer, NetError> {
     let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
-    let resolver = Resolver::builder_with_config(config, TokioRuntimeProvider::default()).build()?;
+    let mut builder = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
+    builder.options_mut().timeout = wait;
+    let resolver = builder.build()?;
     let mut answer = lookup(&resolver, &name, kind).await?;
     // hickory 0.26 does not find SRV records behind an alias, so follow the alias here.
     while kind == RecordType::SRV && answer.records.is_empty() && answer.aliases.len() < MAX_ALIASES {

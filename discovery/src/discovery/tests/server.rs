@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
 
 /// The default TTL and the SOA record that start every test zone.
 const SOA: &str = "$TTL 60\n@ SOA ns admin 1 60 60 60 1\n";
@@ -101,4 +102,41 @@ async fn name_too_long_for_srv_still_resolves_to_addresses() {
     let found =
         client(&[address]).resolve(&format!("longshore://{long};transport=tcp").parse().unwrap()).await.unwrap();
     assert!(!found.stale && found.endpoints.len() == 1);
+}
+
+/// Relays queries to the name server `upstream` after `delay`. Stops when the returned tasks are dropped.
+async fn delay_queries(upstream: SocketAddr, delay: Duration) -> (JoinSet<()>, SocketAddr) {
+    let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let address = socket.local_addr().unwrap();
+    let mut relay = JoinSet::new();
+    relay.spawn(async move {
+        let mut queries = JoinSet::new();
+        loop {
+            let mut packet = [0; 1500];
+            let (length, asker) = socket.recv_from(&mut packet).await.unwrap();
+            let socket = Arc::clone(&socket);
+            queries.spawn(async move {
+                tokio::time::sleep(delay).await;
+                let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+                client.send_to(&packet[..length], upstream).await.unwrap();
+                let length = client.recv(&mut packet).await.unwrap();
+                socket.send_to(&packet[..length], asker).await.unwrap();
+            });
+        }
+    });
+    (relay, address)
+}
+
+#[tokio::test]
+async fn answer_counts_after_the_next_server_was_asked() {
+    let (_knowing, knowing) = serve("127.0.0.1:0", "c A 127.0.0.7").await;
+    let (_unknowing, unknowing) = serve("127.0.0.1:0", "other A 127.0.0.8").await;
+    let (_relay, slow) = delay_queries(knowing, Duration::from_millis(1300)).await;
+    // Each server's share of the timeout is 1 s. The many servers leave a busy machine time for the late answer.
+    for others in [slow, unknowing] {
+        let nameservers = [vec![slow], vec![others; 14]].concat();
+        let options = ResolverOptions { nameservers, timeout: Duration::from_secs(15), proxy_resolves: false };
+        let found = Discovery::new(options).resolve(&"longshore://c.test:1".parse().unwrap()).await.unwrap();
+        assert_eq!(endpoint_strings(&found), ["tls://127.0.0.7:1 (c.test)"]);
+    }
 }
