@@ -7,7 +7,7 @@
 //! QUIC to the endpoint ─────────────────────────────────▶ Link
 //! ```
 //!
-//! This module does not resolve node names and does not retry. One timeout covers all layers.
+//! This module does not resolve node names and does not retry. One timeout covers all layers of a route.
 
 mod error;
 
@@ -22,11 +22,16 @@ use crate::trace::{self, Stage};
 use crate::ws;
 use longshore_wire::{Endpoint, Transport};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
 
 /// Default timeout for establishing all layers of a link.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a preferred direct connection may take before the proxy is tried in parallel. It covers TCP, TLS and the
+/// WebSocket between continents.
+const DIRECT_HEAD_START: Duration = Duration::from_secs(1);
 
 /// Settings for outbound connections.
 #[derive(Debug, Clone)]
@@ -36,6 +41,8 @@ pub struct DialOptions {
     /// How server certificates are verified.
     pub tls: ClientTls,
     pub proxy: Option<Proxy>,
+    /// Whether the proxy is used only for endpoints that cannot be reached directly.
+    pub prefers_direct: bool,
     /// Source address of direct TCP connections. If `None`, the operating system chooses it.
     pub source: Option<IpAddr>,
 }
@@ -43,7 +50,19 @@ pub struct DialOptions {
 impl DialOptions {
     /// Creates options with the default timeout, no proxy and no fixed source address.
     pub const fn new(tls: ClientTls) -> Self {
-        Self { connect_timeout: CONNECT_TIMEOUT, tls, proxy: None, source: None }
+        Self { connect_timeout: CONNECT_TIMEOUT, tls, proxy: None, prefers_direct: false, source: None }
+    }
+
+    /// Makes the proxy a fallback. A control node may have a proxy only for its webhooks, and its connections to other
+    /// nodes must then not depend on it.
+    #[must_use]
+    pub fn preferring_direct(self) -> Self {
+        Self { prefers_direct: true, ..self }
+    }
+
+    /// The proxy to try if `endpoint` cannot be reached directly.
+    fn fallback_proxy(&self, endpoint: &Endpoint) -> Option<&Proxy> {
+        self.proxy.as_ref().filter(|proxy| self.prefers_direct && proxy.applies_to(endpoint))
     }
 }
 
@@ -52,8 +71,53 @@ impl DialOptions {
 /// # Errors
 /// Fails if TCP, the proxy, TLS or the WebSocket fails, or if the connect timeout expires.
 pub async fn dial(endpoint: &Endpoint, options: &DialOptions) -> Result<Link, DialError> {
+    match options.fallback_proxy(endpoint) {
+        // Boxed, because two concurrent dials would double the size of every caller's future.
+        Some(proxy) => Box::pin(dial_with_fallback(endpoint, options, proxy)).await,
+        None => dial_route(endpoint, options, options.proxy.as_ref()).await,
+    }
+}
+
+/// Dials directly, and also through `proxy` once that has failed or used up its head start.
+async fn dial_with_fallback(endpoint: &Endpoint, options: &DialOptions, proxy: &Proxy) -> Result<Link, DialError> {
+    let mut direct = pin!(dial_route(endpoint, options, None));
+    let mut proxied = pin!(dial_route(endpoint, options, Some(proxy)));
+    let direct_result = match tokio::time::timeout(DIRECT_HEAD_START, &mut direct).await {
+        Ok(result) => result,
+        Err(_) => tokio::select! {
+            result = &mut direct => result,
+            result = &mut proxied => return match result {
+                Ok(link) => Ok(link),
+                Err(proxy_error) => direct.await.map_err(|direct_error| decisive_error(direct_error, proxy_error)),
+            },
+        },
+    };
+    match direct_result {
+        Ok(link) => Ok(link),
+        Err(direct_error) => proxied.await.map_err(|proxy_error| decisive_error(direct_error, proxy_error)),
+    }
+}
+
+/// Chooses the error to report after both routes have failed.
+fn decisive_error(direct: DialError, proxied: DialError) -> DialError {
+    if is_direct_decisive(&direct, &proxied) { direct } else { proxied }
+}
+
+/// Whether the direct route's error counts. It does only if the proxy is no route to the endpoint: `--bootstrap` takes
+/// a refused connection as proof that no control node is there, and a firewall may refuse it while the proxy is down.
+fn is_direct_decisive(direct: &DialError, proxied: &DialError) -> bool {
+    match (direct, proxied) {
+        (DialError::NoAddress { .. }, _) => false,
+        (_, DialError::NoUdpProxy { .. }) => true,
+        (_, DialError::Proxy { source, .. }) => matches!(**source, ProxyError::Forbidden { .. }),
+        _ => false,
+    }
+}
+
+/// Dials an endpoint within the connect timeout, through `proxy` if it applies.
+async fn dial_route(endpoint: &Endpoint, options: &DialOptions, proxy: Option<&Proxy>) -> Result<Link, DialError> {
     let mut dial = Dial { endpoint, tls: &options.tls, source: options.source, stage: "" };
-    match tokio::time::timeout(options.connect_timeout, dial.open(options.proxy.as_ref())).await {
+    match tokio::time::timeout(options.connect_timeout, dial.open(proxy)).await {
         Ok(result) => result,
         Err(_) => {
             Err(DialError::Timeout { endpoint: endpoint.clone(), stage: dial.stage, after: options.connect_timeout })
@@ -63,7 +127,17 @@ pub async fn dial(endpoint: &Endpoint, options: &DialOptions) -> Result<Link, Di
 
 /// Dials an endpoint and also returns the stages it went through. On failure, the last stage is the one that failed.
 pub async fn dial_traced(endpoint: &Endpoint, options: &DialOptions) -> (Result<Link, DialError>, Vec<Stage>) {
-    trace::record(dial(endpoint, options)).await
+    let Some(proxy) = options.fallback_proxy(endpoint) else {
+        return trace::record(dial(endpoint, options)).await;
+    };
+    // One route after the other, so that their stages are not mixed.
+    let (direct, stages) = trace::record(dial_route(endpoint, options, None)).await;
+    let Err(direct_error) = direct else { return (direct, stages) };
+    let (proxied, proxy_stages) = trace::record(dial_route(endpoint, options, Some(proxy))).await;
+    match proxied {
+        Err(proxy_error) if is_direct_decisive(&direct_error, &proxy_error) => (Err(direct_error), stages),
+        result => (result, proxy_stages),
+    }
 }
 
 /// A dial in progress.

@@ -6,6 +6,7 @@
 
 mod error;
 mod http;
+mod no_proxy;
 mod socks;
 
 pub use error::ProxyError;
@@ -15,6 +16,7 @@ use crate::tls::ClientTls;
 use ::http::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use longshore_wire::Endpoint;
+use no_proxy::NoProxy;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -32,8 +34,8 @@ struct Inner {
     port: u16,
     /// The parsed proxy URL, including the username and password.
     intercept: Intercept,
-    /// Decides which destinations use the proxy, according to `no_proxy`.
-    rules: Matcher,
+    /// The destinations that are dialed directly.
+    no_proxy: NoProxy,
 }
 
 /// The protocol of a proxy, from its URL scheme.
@@ -64,19 +66,15 @@ impl Proxy {
         };
         let host = intercept.uri().host()?.trim_matches(['[', ']']).to_owned();
         let port = intercept.uri().port_u16().unwrap_or(default_port);
-        let rules = Matcher::builder().all(url).no(no_proxy).build();
-        Some(Self(Arc::new(Inner { scheme, host, port, intercept, rules })))
+        let no_proxy = NoProxy::parse(no_proxy);
+        Some(Self(Arc::new(Inner { scheme, host, port, intercept, no_proxy })))
     }
 
     /// Whether connections to `endpoint` use the proxy. `no_proxy` is matched against both the host name and its
     /// resolved address.
     pub fn applies_to(&self, endpoint: &Endpoint) -> bool {
-        let is_proxied = |authority: String| {
-            let uri = format!("https://{authority}").parse::<Uri>();
-            uri.is_ok_and(|uri| self.0.rules.intercept(&uri).is_some())
-        };
-        let name = Authority(endpoint.host.trim_end_matches('.'), endpoint.address.port());
-        is_proxied(name.to_string()) && (endpoint.is_unresolved() || is_proxied(endpoint.address.to_string()))
+        let is_exempt = |host: &str| self.0.no_proxy.matches(host, endpoint.address.port());
+        !is_exempt(&endpoint.host) && (endpoint.is_unresolved() || !is_exempt(&endpoint.address.ip().to_string()))
     }
 
     /// Whether the proxy resolves host names, which makes names usable that do not resolve locally.

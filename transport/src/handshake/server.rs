@@ -154,7 +154,7 @@ fn validate_hello(identity: &Identity, hello: &Hello, info: &LinkInfo) -> Result
     }
     if identity.is_other_cluster(hello.cluster_id) {
         let message = format!(
-            "this control node belongs to another cluster with the same name '{cluster}' (the cluster ids differ); to join it, start with an empty node.data_dir"
+            "this control node belongs to another cluster with the same name '{cluster}' (the cluster ids differ); if the control nodes lost their data, restore a snapshot there (`longshore snapshot restore`) and leave this node as it is. To join the other cluster instead, give this node another node.data_dir"
         );
         return rejected(RejectCode::Cluster, message);
     }

@@ -351,3 +351,68 @@ fn no_proxy_matches_subdomains_and_resolved_addresses() {
     }
     assert!(Proxy::new("ftp://proxy.test", "").is_none());
 }
+
+#[test]
+fn no_proxy_accepts_wildcards_ports_and_brackets() {
+    for (list, host, address, direct) in [
+        ("*.example.com", "node.example.com", "192.0.2.1:443", true),
+        ("*.example.com", "badexample.com", "192.0.2.1:443", false),
+        ("node.example.com:8143", "node.example.com", "192.0.2.1:8143", true),
+        ("node.example.com:8143", "node.example.com", "192.0.2.1:443", false),
+        ("*.example.com:443", "a.b.EXAMPLE.com.", "192.0.2.1:443", true),
+        ("192.0.2.1:443", "node.example.com", "192.0.2.1:443", true),
+        ("[fd00::1]:443", "fd00::1", "[fd00::1]:443", true),
+        ("[fd00::1]:443", "fd00::1", "[fd00::1]:80", false),
+        ("[fd00::1]", "fd00::1", "[fd00::1]:80", true),
+        ("fd00::1:80", "fd00::1", "[fd00::1]:80", false),
+        ("a.test example.com.", "example.com", "192.0.2.1:443", true),
+        ("*", "192.0.2.1", "192.0.2.1:443", true),
+        (", . *. :443 []", "example.com", "192.0.2.1:443", false),
+    ] {
+        let proxy = Proxy::new("http://proxy.test", list).unwrap();
+        let endpoint = Endpoint { host: host.to_owned(), ..endpoint(Transport::Wss, address.parse().unwrap()) };
+        assert_eq!(!proxy.applies_to(&endpoint), direct, "{list}: {host}");
+    }
+}
+
+const HTTP_FORBIDDEN: &str = "HTTP/1.1 403 Forbidden\r\n\r\n";
+
+#[tokio::test]
+async fn preferred_direct_route_does_not_need_the_proxy() {
+    let real = listen(Transport::Tcp).await;
+    let fake_proxy = FakeProxy::http(HTTP_FORBIDDEN).await;
+    let options = fake_proxy.options("http", "").preferring_direct();
+    let target = endpoint(Transport::Tcp, real.local_addr());
+    let (link, _accepted) =
+        with_timeout(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
+    assert_eq!(link.info.remote, Some(real.local_addr()));
+}
+
+#[tokio::test]
+async fn proxy_is_the_fallback_of_a_direct_route_that_fails_or_hangs() {
+    // It never accepts, so a TLS handshake with it hangs.
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let targets = [unresolved_endpoint(Transport::Tls, 443), endpoint(Transport::Tls, silent.local_addr().unwrap())];
+    for target in targets {
+        let real = listen(Transport::Tls).await;
+        let fake_proxy =
+            FakeProxy::start(Vec::new(), Behavior::Tunnel(HTTP_ESTABLISHED.to_vec(), real.local_addr())).await;
+        let options = fake_proxy.options("http", "").preferring_direct();
+        let (link, _accepted) =
+            with_timeout(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
+        assert_eq!(link.info.remote, Some(fake_proxy.address));
+    }
+}
+
+#[tokio::test]
+async fn refused_direct_connection_counts_only_if_the_proxy_forbids_the_endpoint() {
+    // A socket that is bound but does not listen refuses connections.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let target = endpoint(Transport::Tcp, closed.local_addr().unwrap());
+    for (response, is_refused) in [(HTTP_FORBIDDEN, true), ("HTTP/1.1 503 x\r\n\r\n", false)] {
+        let fake_proxy = FakeProxy::http(response).await;
+        let error = dial(&target, &fake_proxy.options("http", "").preferring_direct()).await.unwrap_err();
+        assert_eq!(matches!(error, DialError::Connect { .. }), is_refused, "{error}");
+    }
+}
