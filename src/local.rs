@@ -3,6 +3,7 @@
 mod bench;
 mod config;
 mod context;
+mod control_dir;
 mod dev;
 mod discover;
 mod doctor;

@@ -6,6 +6,7 @@
 mod certificates;
 mod descriptors;
 mod installed;
+mod misplaced_data;
 mod options;
 mod proxy;
 mod roles;

@@ -20,6 +20,9 @@ requests! {
         /// Whether to admit every waiting worker.
         #[serde(default)]
         pub all: bool,
+        /// Labels to set on each admitted worker in addition to those that it had, such as `site=ulm, till`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub labels: Option<String>,
     }
 }
 
@@ -40,6 +43,9 @@ responses! {
         pub address: Option<String>,
         /// When the admission entered this state, in Unix milliseconds.
         pub since: u64,
+        /// The labels that the cluster had set on the worker, which it gets back. Absent if they are unknown.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub labels: Option<String>,
     }
 
     /// The result of a request to admit workers.
@@ -59,6 +65,9 @@ responses! {
         /// Why the worker was not admitted.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub reason: Option<String>,
+        /// The labels that the cluster sets on the admitted worker. Absent if its former labels are unknown.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub labels: Option<String>,
     }
 
     /// Confirms that the key for admission tickets was replaced.

@@ -151,6 +151,9 @@ responses! {
         pub id: String,
         /// Always true.
         pub left: bool,
+        /// The node's own credentials. They stay valid, so the machine can return until they are revoked.
+        #[serde(default)]
+        pub valid_credentials: Vec<String>,
     }
 
     /// The cluster's current limits.
@@ -165,6 +168,9 @@ responses! {
         pub brake: Option<u32>,
         /// The maximum number of workers per credential.
         pub worker_limit: u32,
+        /// After the quota was set: a warning if a control node has too little memory or disk space for it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub warning: Option<String>,
     }
 }
 

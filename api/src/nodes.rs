@@ -156,6 +156,9 @@ responses! {
         pub removed: bool,
         /// Tasks that may keep running until the machine shuts down or reconnects.
         pub may_still_run: Vec<String>,
+        /// The node's own credentials. They stay valid, so the machine can return until they are revoked.
+        #[serde(default)]
+        pub valid_credentials: Vec<String>,
     }
 
     /// The local worker's status, as reported by the worker itself.

@@ -47,6 +47,12 @@ impl Config {
         self.node.roles.contains(&role)
     }
 
+    /// The data directory of a role. On a node with both roles, each has a subdirectory, because each has its own
+    /// identity.
+    pub fn role_data_dir(&self, role: Role) -> PathBuf {
+        if self.node.roles.len() > 1 { self.node.data_dir.join(role.name()) } else { self.node.data_dir.clone() }
+    }
+
     /// Renders all effective values as TOML, with secrets redacted.
     pub fn to_redacted_toml(&self) -> String {
         toml::to_string(self).expect("the configuration is representable in TOML")
@@ -178,7 +184,7 @@ pub struct Dns {
     /// The DNS servers to query. If empty, the system's servers are used.
     #[serde(deserialize_with = "name_servers")]
     pub nameservers: Vec<SocketAddr>,
-    /// The timeout for one DNS query.
+    /// How long each name server may take to answer a query.
     #[serde(with = "duration")]
     pub timeout: Duration,
 }

@@ -155,6 +155,11 @@ fn overrides(environment: &HashMap<String, String>) -> Vec<(String, &String)> {
     let mut values = Vec::new();
     for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("LONGSHORE_")) {
         if let Some(key) = known.get(name) {
+            if value.trim().is_empty() {
+                tracing::warn!(
+                    "environment variable {name} is empty, and overrides {key} (is a shell variable unset?)"
+                );
+            }
             values.push((key.clone(), value));
         } else if let Some(suggestion) = known.keys().find(|known| known.replace("__", "_") == *name) {
             tracing::warn!("environment variable {name} is ignored; did you mean {suggestion}?");

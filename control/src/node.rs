@@ -3,7 +3,7 @@
 //! ```text
 //! start:  data directory → archives → sockets → peers → Raft group → resources, workers, sessions → listeners
 //!         → bootstrap, if requested → loops, API
-//! leave:  workers and leadership move to other nodes → vote and node record are removed → stop
+//! leave:  archives, secret keys, workers and leadership move to other nodes → vote and node record are removed → stop
 //! stop:   workers and leadership move to other nodes → listeners, API, loops, sessions → peers → Raft group
 //! ```
 //!
@@ -70,9 +70,9 @@ pub enum StartError {
     Quarantined { old_id: NodeId, quarantine_dir: PathBuf, error: GroupError },
     /// The log or snapshot is corrupt, and no other control node is known to recover from.
     #[error(
-        "{error}; this node knows of no other control node, so its data is left unchanged: restore a saved snapshot \
-         into a new directory with `longshore snapshot restore`, or, if there are other control nodes, empty this \
-         directory so that it joins as a new node"
+        "{error}; this node knows of no other control node, so its data is left unchanged. Move the data directory \
+         aside. Then restore a saved snapshot with `longshore snapshot restore`, or, if there are other control nodes, \
+         start this one so that it joins as a new node"
     )]
     CorruptWithoutPeers { error: GroupError },
     /// The log or snapshot is corrupt (`error`), and quarantining it failed (`cause`).
@@ -121,7 +121,7 @@ impl ControlNode {
             keyring: Keyring::new(options.secret, options.credential.clone()),
             discovery: discovery.clone(),
             uris: options.discovery,
-            dial: options.dial.clone(),
+            dial: options.dial.clone().preferring_direct(),
             session: peer_session_options(&options.timers.session),
         });
         let group = Group::start(GroupOptions {
@@ -205,7 +205,8 @@ impl ControlNode {
         self.lifecycle.stopped().await
     }
 
-    /// Leaves the cluster permanently, which frees this node's short id and its vote. Takes up to about 30 seconds.
+    /// Leaves the cluster permanently, which frees this node's short id and its vote. Takes up to about 30 seconds,
+    /// plus the time to copy archives that other nodes lack.
     /// Call [`ControlNode::stop`] afterwards. A later start with the same data directory joins the cluster again.
     ///
     /// # Errors

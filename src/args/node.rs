@@ -91,6 +91,9 @@ pub(crate) struct Admit {
     /// Admit all workers listed by `longshore node waiting`, including removed ones
     #[arg(long)]
     pub(crate) all: bool,
+    /// Label to set on each worker in addition to those that it had, for example site=a; can be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(crate) labels: Vec<String>,
 }
 
 /// The command-line arguments of `longshore node info`.

@@ -28,20 +28,30 @@ pub(crate) enum Snapshot {
 pub(crate) struct Restore {
     /// Path of the snapshot file
     pub(crate) file: PathBuf,
-    /// The control node's new data directory (`node.data_dir`; on a node with both roles, its subdirectory `control`)
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data: PathBuf,
+    #[command(flatten)]
+    pub(crate) node: StoppedNode,
 }
 
 /// The command-line arguments of `longshore recover`.
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
-    /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subdirectory
-    /// `control`)
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data: PathBuf,
+    #[command(flatten)]
+    pub(crate) node: StoppedNode,
     /// Perform the recovery, discarding writes that only the lost nodes had stored. Without this flag, nothing is
     /// changed
     #[arg(long)]
     pub(crate) accept_lost_writes: bool,
+}
+
+/// The options that select the stopped control node whose data a command works on.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub(crate) struct StoppedNode {
+    /// The control node's configuration file, which names its data directory
+    #[arg(short = 'c', long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// The control node's data directory, instead of --config (`node.data_dir`; on a node with both roles, its
+    /// subdirectory `control`)
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: Option<PathBuf>,
 }

@@ -85,6 +85,12 @@ pub(crate) struct Join {
     /// instead [default: HTTPS_PROXY]
     #[arg(long, value_name = "URL")]
     pub(crate) proxy: Option<String>,
+    /// Certificates (PEM) of the private CA that the cluster's certificate must come from. They are copied to --dir
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ca_file: Option<PathBuf>,
+    /// Save any key of the worker's configuration, for example worker.users=postgres; can be repeated
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = super::parse_key_value)]
+    pub(crate) settings: Vec<(String, String)>,
     /// Directory to write the configuration and the secret to
     #[arg(long, value_name = "DIR", default_value = crate::args::token::SYSTEM_CONFIG_DIR)]
     pub(crate) dir: PathBuf,

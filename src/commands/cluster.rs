@@ -56,10 +56,19 @@ async fn voters(remote: &Remote, new_value: Option<u32>) -> anyhow::Result<()> {
 
 /// Permanently removes the queried control node from the cluster.
 async fn leave(remote: &Remote) -> anyhow::Result<()> {
+    let status = remote.api.call(cluster::STATUS, []).await?;
     let departed = remote.api.call(cluster::LEAVE, []).await?;
     remote.print(&departed, |departed| {
         output::line(&format!("control node {} has left the cluster and is shutting down", cell(&departed.id)))
-    })
+    })?;
+    if status.saved_snapshots.is_some() {
+        output::message(
+            "warning: that node saved scheduled snapshots. Copy them from its machine, and make sure that another control node \
+             has snapshots.folder",
+        );
+    }
+    super::node::warn_of_valid_credentials(&departed.valid_credentials);
+    Ok(())
 }
 
 /// Prints the cluster's limits, after setting `field` if a new value is given.
@@ -78,6 +87,7 @@ async fn limits<T>(
     };
     // Release 0.1.0 omits the alias, and null would mean no limit.
     limits.brake = limits.write_limit;
+    super::flow::warn(limits.warning.as_deref());
     remote.print(&limits, |limits| {
         let writes = limits.write_limit.map_or_else(|| "off".to_owned(), |writes| format!("{writes} writes/s"));
         output::line(&format!(

@@ -69,8 +69,21 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
                     ));
                 }
                 Ok(())
-            })
+            })?;
+            warn_of_valid_credentials(&removed.valid_credentials);
+            Ok(())
         }
+    }
+}
+
+/// Warns that a node that has left or was removed can return with its own credentials.
+pub(super) fn warn_of_valid_credentials(credentials: &[String]) {
+    for credential in credentials {
+        output::message(&format!(
+            "warning: the machine's own credential is still valid, so it can register again. To lock it out, run \
+             `longshore credential revoke {}`",
+            output::sanitize(credential)
+        ));
     }
 }
 

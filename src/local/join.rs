@@ -10,6 +10,7 @@
 
 mod cluster;
 mod draft;
+mod settings;
 
 use crate::args::Globals;
 use crate::args::local::ConfigFile;
@@ -82,6 +83,7 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
     let JoinOutcome { name, credential, config_changed: is_changed } =
         timeout(globals.timeout, configure(&args, &token, &file)).await.map_err(timed_out)??;
 
+    settings::warn_of_unsaved_variables(&file);
     let cluster = sanitize(&token.cluster);
     let command = format!("{} run -c {}", output::binary_name(), file.display());
     let is_started = has_service(&args.dir);
@@ -102,9 +104,11 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
 
 /// Obtains a credential unless the machine has a valid one, and writes the secret and the configuration.
 async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Result<JoinOutcome> {
+    settings::check_keys(args)?;
     let existing = existing_config(args, token, file)?;
     create_traversable_dir(&args.dir)?;
-    let name = args.name.clone().unwrap_or_else(|| existing.clone().unwrap_or_default().node.name);
+    let name = settings::text(args, "node.name").or_else(|| args.name.clone());
+    let name = name.unwrap_or_else(|| existing.clone().unwrap_or_default().node.name);
     let pending = args.dir.join(PENDING_SECRET_FILE);
     let secret = Secret::from_file(&pending).unwrap_or_else(|_| Secret::generate());
     let verifier = derive_verifier(&secret, &name);
@@ -157,7 +161,7 @@ fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     let config = if file.exists() { Some(run::load(&ConfigFile { file: file.to_owned() })?) } else { None };
     let data = match &config {
         Some(config) => config.node.data_dir.clone(),
-        None => args.dir.join(data_dir(&args.dir)),
+        None => args.dir.join(settings::text(args, "node.data_dir").unwrap_or_else(|| data_dir(&args.dir).to_owned())),
     };
     let conflict = match &config {
         Some(config) if config.cluster.name != token.cluster => "is a worker of another cluster",
@@ -167,7 +171,8 @@ fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         _ => return Ok(config),
     };
     let message = format!(
-        "this machine {conflict}. To join as a new worker, stop the node, and remove {} and the directory {}",
+        "this machine {conflict}. To join as a new worker, stop the node, and move {} and the directory {} aside. \
+         Keep the directory: it may hold the only copy of its data",
         file.display(),
         data.display()
     );
@@ -327,6 +332,8 @@ mod tests {
             forward: vec![22],
             files: vec!["/srv".into()],
             proxy: None,
+            ca_file: None,
+            settings: Vec::new(),
             dir: dir.path().to_owned(),
         };
         let token = read_join_token("lsj_prod:site:secret\n").unwrap();

@@ -1,5 +1,6 @@
 //! `longshore recover`: turns one stopped control node into the only member of the cluster.
 
+use super::control_dir::ControlDir;
 use super::snapshot::{format_counts, print_next_steps};
 use crate::args::snapshot::Recover;
 use crate::error::{CliError, Exit};
@@ -60,9 +61,10 @@ struct RecoveredNodeJson {
 
 /// Runs `longshore recover`. Without `--accept-lost-writes`, only prints the node's state and fails.
 pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()> {
+    let dir = ControlDir::find(&args.node)?;
     if !args.accept_lost_writes {
-        let copy = longshore_migrate::converted_control_dir(&args.data)?;
-        let remains = longshore_storage::inspect(copy.as_ref().map_or(&args.data, |copy| copy.path()))?;
+        let copy = longshore_migrate::converted_control_dir(&dir.path)?;
+        let remains = longshore_storage::inspect(copy.as_ref().map_or(&dir.path, |copy| copy.path()))?;
         if format == Format::Json {
             output::json(&to_json(&remains))?
         } else {
@@ -74,8 +76,8 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
                    2. On that node, run it again with --accept-lost-writes. Writes that only the lost nodes had stored are lost.";
         return Err(CliError::new(Exit::Conflict, message).into());
     }
-    longshore_migrate::migrate_control_dir(&args.data)?;
-    let (remains, group) = longshore_storage::recover(&args.data).await?;
+    longshore_migrate::migrate_control_dir(&dir.path)?;
+    let (remains, group) = longshore_storage::recover(&dir.path).await?;
     if format == Format::Json {
         let NewGroup { node, index, backup_dir: kept, review } = group;
         return output::json(&RecoveryReport {
@@ -85,7 +87,7 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
         });
     }
     print(&remains)?;
-    print_next_steps(&group, &args.data, &remains.cluster)
+    print_next_steps(&group, &dir, &remains.cluster)
 }
 
 fn print(summary: &NodeDataSummary) -> anyhow::Result<()> {

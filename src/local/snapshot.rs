@@ -5,9 +5,11 @@ mod review;
 
 pub(super) use review::print_next_steps;
 
+use super::control_dir::ControlDir;
 use crate::args::Globals;
 use crate::args::snapshot::{Restore, Snapshot};
 use crate::commands::Remote;
+use crate::error::CliError;
 use crate::output::{self, Format, OutputFile, format_size};
 use anyhow::{Context as _, ensure};
 use longshore_api::{Call, Client, Raw, snapshots};
@@ -128,18 +130,27 @@ fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
 
 /// Runs `longshore snapshot restore`: creates a control node's data directory from a snapshot.
 async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
+    let dir = ControlDir::find(&args.node)?;
     let copy = longshore_migrate::converted_snapshot(&args.file)?;
-    let (summary, group) =
-        saved_snapshot::restore(copy.as_ref().map_or(&args.file, |copy| copy.path()), &args.data).await?;
+    let file = copy.as_ref().map_or(args.file.as_path(), |copy| copy.path());
+    let cluster = saved_snapshot::verify(file)?.cluster;
+    if let Some(configured) = dir.cluster.as_ref().filter(|configured| **configured != cluster) {
+        let cluster = output::sanitize(&cluster);
+        let message = format!("the snapshot is of cluster '{cluster}', but the node's cluster.name is '{configured}'");
+        return Err(CliError::usage(message).into());
+    }
+    // As on a node's first start, because a worker's apps must be able to traverse the parent directories.
+    crate::run::create_private_dir(&dir.path)?;
+    let (summary, group) = saved_snapshot::restore(file, &dir.path).await?;
     let summary = Summary { size: fs::metadata(&args.file)?.len(), ..summary };
-    let missing = archives::restore(&archive_dir(&args.file), &digests(&summary), &args.data)?;
+    let missing = archives::restore(&archive_dir(&args.file), &digests(&summary), &dir.path)?;
     let backup = Backup { summary, missing };
     if format == Format::Json {
         let snapshot = to_json(&backup);
-        return output::json(&RestoreReport { snapshot, node: group.node, data: &args.data, review: group.review });
+        return output::json(&RestoreReport { snapshot, node: group.node, data: &dir.path, review: group.review });
     }
     print(&backup, &args.file, format, "restored")?;
-    print_next_steps(&group, &args.data, &backup.summary.cluster)?;
+    print_next_steps(&group, &dir, &backup.summary.cluster)?;
     if !backup.missing.is_empty() {
         output::line(
             "\nThese archives are missing or corrupt. Workers keep the copies that they have. For other workers, copy the files\n\

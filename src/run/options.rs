@@ -49,6 +49,12 @@ pub(crate) fn resolver_options(config: &Config) -> ResolverOptions {
 
 /// Returns the options for dialing other nodes.
 pub(crate) fn dial_options(config: &Config) -> anyhow::Result<DialOptions> {
+    let options = outbound_options(config)?;
+    Ok(if config.has_role(Role::Control) { options.preferring_direct() } else { options })
+}
+
+/// Returns the options for outbound connections, all of which use the proxy.
+fn outbound_options(config: &Config) -> anyhow::Result<DialOptions> {
     let proxy = proxy(config);
     let tls = ClientTls::new(client_tls_options(config))?;
     Ok(DialOptions { connect_timeout: config.timers.connect_timeout, proxy, ..DialOptions::new(tls) })
@@ -62,19 +68,14 @@ fn session_options(config: &Config) -> SessionOptions {
     }
 }
 
-/// Creates and returns the data directory of a role. On a node with both roles, each role has a subdirectory, because
-/// each has its own identity.
+/// Creates and returns the data directory of a role.
 fn role_data_dir(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
     let data = &config.node.data_dir;
-    let dir = if config.node.roles.len() > 1 {
-        if data.join("node-id").exists() {
-            let message = "contains the data of a single-role node, but two roles are configured; move its contents into a subdirectory `control` or `worker`";
-            return Err(CliError::usage(format!("node.data_dir {} {message}", data.display())).into());
-        }
-        data.join(role.name())
-    } else {
-        data.clone()
-    };
+    if config.node.roles.len() > 1 && data.join("node-id").exists() {
+        let message = "contains the data of a single-role node, but two roles are configured; move its contents into a subdirectory `control` or `worker`";
+        return Err(CliError::usage(format!("node.data_dir {} {message}", data.display())).into());
+    }
+    let dir = config.role_data_dir(role);
     create_private_dir(&dir)?;
     Ok(dir)
 }
@@ -106,7 +107,7 @@ pub(crate) fn control_options(
         secret: Secret::from_file(&config.auth.secret_file)?,
         credential: config.auth.credential.clone(),
         listen: listeners(config, &data_dir)?,
-        dial: dial_options(config)?,
+        dial: outbound_options(config)?,
         api,
         api_tls: (config.api.tls == ApiTls::On).then(|| server_tls(config, &data_dir)).transpose()?,
         max_sessions: usize::try_from(config.limits.sessions).unwrap_or(usize::MAX),
@@ -184,8 +185,7 @@ fn listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<Listen>> {
 pub(crate) fn check_certificates(config: &Config) -> Result<Option<ServerTls>, TlsError> {
     let tls = &config.tls;
     ClientTls::new(client_tls_options(config))?;
-    let data = &config.node.data_dir;
-    let dir = if config.node.roles.len() > 1 { data.join(Role::Control.name()) } else { data.clone() };
+    let dir = config.role_data_dir(Role::Control);
     let self_signed_cert = dir.join("tls.crt");
     let self_signed_key = dir.join("tls.key");
     match (&tls.cert_file, &tls.key_file) {

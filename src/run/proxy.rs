@@ -6,7 +6,7 @@ use longshore_transport::Proxy;
 /// Returns the proxy that this node dials through, if any.
 pub(super) fn proxy(config: &Config) -> Option<Proxy> {
     let no_proxy = config.proxy.no_proxy.join(",");
-    // In hyper-util, `*` matches host names but not IP addresses, so handle it here.
+    // Without a proxy, a name that DNS does not know is an error, and is not left for the proxy to resolve.
     if no_proxy.split(',').any(|rule| rule.trim() == "*") {
         return None;
     }

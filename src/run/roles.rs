@@ -36,6 +36,7 @@ impl Roles {
         longshore_migrate::migrate_data_dir(&config.node.data_dir)?;
         let mut roles = Self { control: None, worker: None, certificates: Certificates::default() };
         if config.has_role(Role::Control) {
+            super::misplaced_data::check(config, args.bootstrap)?;
             let control = match roles.start_control(config, args.bootstrap, upgrades).await? {
                 Err(error @ StartError::Quarantined { .. }) => {
                     tracing::error!(%error, "this control node's data is corrupt");

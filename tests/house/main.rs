@@ -1,5 +1,6 @@
 //! Project rules as tests: allowed imports, source file conventions, links and vocabulary.
 
+mod advice;
 mod builds;
 mod links;
 mod words;

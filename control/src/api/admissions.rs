@@ -7,6 +7,7 @@ use longshore_api::admissions::{
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
 use longshore_state::{self as stored, AdmissionCommand, AdmissionStatus, Command, MAX_NODES_PER_COMMAND, TicketKey};
+use longshore_wire::Labels;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(admissions::LIST, list).add(admissions::ADMIT, admit).add(admissions::REKEY, rekey)
@@ -20,10 +21,12 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Pr
 
 /// Readmits the named workers, or all waiting ones, and reports the result for each.
 async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Problem> {
-    let Admit { nodes, all } = input.body;
+    let Admit { nodes, all, labels } = input.body;
     if all != nodes.is_empty() {
         return Err(Problem::invalid("specify either `nodes` or `all`"));
     }
+    let labels = labels.map(|text| text.parse::<Labels>()).transpose();
+    let labels = labels.map_err(|error| Problem::invalid(format!("labels: {error}")))?;
     let state = api.read(Consistency::Linearizable).await?;
     let mut selected = nodes.iter().map(|node| state.find_admission(node)).collect::<Result<Vec<_>, _>>()?;
     selected.extend(state.admissions().filter(|admission| all && admission.is_waiting()));
@@ -33,11 +36,23 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
     let mut admitted = Vec::new();
     let mut refused = Vec::new();
     for chunk in selected.chunks(MAX_NODES_PER_COMMAND) {
-        let commands = chunk.iter().map(|admission| Command::Admission(AdmissionCommand::Admit(admission.node)));
+        let commands = chunk.iter().map(|admission| {
+            let node = admission.node;
+            Command::Admission(match labels.clone() {
+                Some(labels) => AdmissionCommand::AdmitWithLabels { node, labels },
+                None => AdmissionCommand::Admit(node),
+            })
+        });
         for (admission, outcome) in chunk.iter().zip(api.group.propose(commands.collect()).await?) {
             let outcomes = if outcome.is_ok() { &mut admitted } else { &mut refused };
             let reason = outcome.err().map(|failure| failure.message);
-            outcomes.push(AdmitOutcome { id: admission.node.to_string(), name: admission.ticket.name.clone(), reason });
+            let stored::Ticket { name, labels: former_labels, .. } = admission.ticket.clone();
+            let new_labels = match &labels {
+                Some(labels) => Some(former_labels.unwrap_or_default().merged(labels, &[])),
+                None => former_labels,
+            };
+            let labels = new_labels.map(|labels| labels.to_string());
+            outcomes.push(AdmitOutcome { id: admission.node.to_string(), name, reason, labels });
         }
     }
     Ok(AdmitResult { admitted, refused })
@@ -69,5 +84,6 @@ fn describe(admission: &stored::Admission) -> Option<Admission> {
         reason,
         address,
         since: admission.since_ms,
+        labels: admission.ticket.labels.as_ref().map(Labels::to_string),
     })
 }

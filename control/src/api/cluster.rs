@@ -79,8 +79,9 @@ async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
     let event = NewEvent::action("cluster.leave", format!("asked {name} to leave the cluster"));
     api.group.record_action(event.with("outcome", "requested").with_node(api.node_id, &name));
     api.group.audit().queue.wait_until_committed().await;
+    let valid_credentials = api.group.state().valid_credentials_of(api.node_id);
     api.lifecycle.leave().await?;
-    Ok(NodeLeft { id: api.node_id.to_string(), left: true })
+    Ok(NodeLeft { id: api.node_id.to_string(), left: true, valid_credentials })
 }
 
 /// Returns the cluster's limits and the current usage of the key-value store.
@@ -102,13 +103,18 @@ async fn set_limits(api: Api, input: Input<0, (), SetLimits>) -> Result<ClusterL
     if let Some(outcomes) = outcomes {
         api.group.propose_one(Command::SetDedupCapacity { outcomes }).await?;
     }
-    Ok(describe_limits(&*api.read_after_write().await))
+    let mut limits = describe_limits(&*api.read_after_write().await);
+    if quota.is_some() {
+        let (topic_bytes, _) = api.group.state().topics().usage();
+        limits.warning = super::topics::capacity::check_quota(&api, limits.quota, topic_bytes).await;
+    }
+    Ok(limits)
 }
 
 fn describe_limits(state: &State) -> ClusterLimits {
     let (used, quota) = state.kv_usage();
     let write_limit = state.cluster().and_then(|cluster| cluster.kv_write_limit);
-    ClusterLimits { quota, used, write_limit, brake: write_limit, worker_limit: state.worker_limit() }
+    ClusterLimits { quota, used, write_limit, brake: write_limit, worker_limit: state.worker_limit(), warning: None }
 }
 
 /// Describes all registered control nodes, followed by any Raft members that are not registered.

@@ -112,7 +112,8 @@ async fn remove(
         && let Some(worker) = state.find_admission(&node).ok().filter(|each| each.status != AdmissionStatus::Removed)
     {
         api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.node))).await?;
-        return Ok(removal_response(worker.node, &worker.ticket.name, &[]));
+        let valid_credentials = state.valid_credentials_of(worker.node);
+        return Ok(RemovedNode { valid_credentials, ..removal_response(worker.node, &worker.ticket.name, &[]) });
     }
     let machine = state.find_machine(&node)?;
     let mut response = RemovedNode::default();
@@ -121,6 +122,7 @@ async fn remove(
     for node in &machine {
         response = removal_response(node.id, &node.name, &check_removal(&state, node, &query)?);
     }
+    response.valid_credentials = machine.iter().flat_map(|node| state.valid_credentials_of(node.id)).collect();
     for node in machine {
         if !query.force
             && let Some(instance) = state.instances_pinned_to(node.id).first()
@@ -140,7 +142,13 @@ async fn remove(
 /// Builds the response for a removed node, with its tasks that may still be running.
 fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
     let may_still_run = tasks.iter().map(ToString::to_string).collect();
-    RemovedNode { id: id.to_string(), name: name.to_owned(), removed: true, may_still_run }
+    RemovedNode {
+        id: id.to_string(),
+        name: name.to_owned(),
+        removed: true,
+        may_still_run,
+        valid_credentials: Vec::new(),
+    }
 }
 
 /// Checks that a node may be removed, and returns its tasks that may still run.

@@ -93,7 +93,7 @@ impl Group {
         if !options.force && !self.should_bootstrap(&own).await? {
             engine.peers.me().set_membership(Membership::Empty);
             if !members.is_empty() {
-                let message = "cannot bootstrap: a cluster already exists, and this data directory holds an unfinished bootstrap; delete the directory and restart the node";
+                let message = "cannot bootstrap: a cluster already exists, and this data directory holds an unfinished bootstrap; move the directory aside and restart the node";
                 return Err(GroupError::Bootstrap(Failure::new(Code::Conflict, message)));
             }
             self.spawn_loop(join::join_cluster(self.clone(), me.clone()));

@@ -200,7 +200,12 @@ impl CoreComponents {
             peers: self.peers.clone(),
             proxies: dependents.proxies.clone(),
         };
-        self.lifecycle.spawn("leave loop", leave::run(handover.clone(), self.lifecycle.clone(), leave_requests));
+        let departure = leave::Departure {
+            handover: handover.clone(),
+            replication: Arc::clone(&dependents.replication),
+            secret_keys: dependents.secret_keys.clone(),
+        };
+        self.lifecycle.spawn("leave loop", leave::run(departure, self.lifecycle.clone(), leave_requests));
         self.start_api(dependents, acceptor, sockets);
         Ok(handover)
     }

@@ -1,14 +1,17 @@
-//! Leaves the cluster permanently: moves this node's workers and its leadership to other nodes, and then removes the
-//! node, which frees its vote and its short id.
+//! Leaves the cluster permanently: copies this node's archives and secret keys to the remaining voters, moves its
+//! workers and its leadership to other nodes, and then removes the node, which frees its vote and its short id.
 //!
 //! The node must not stop before it has been demoted, or the others would count it as a failed voter. It never leaves a
 //! group that cannot continue without it.
 
 use crate::clock::now_ms;
 use crate::lifecycle::{LeaveRequest, Lifecycle, StopReason};
+use crate::resources::blobs::Replication;
+use crate::secret_keys::SecretKeys;
 use crate::workers::WorkerHandover;
 use longshore_state::Command;
 use longshore_wire::{Code, Failure};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -16,10 +19,18 @@ use tokio::time::timeout;
 /// How long to wait for the demotion. Moving the workers and transferring leadership each get a fraction of it.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Everything that a leaving node hands over. Archives and secret keys are not in the Raft log, so a voter that has
+/// caught up with the log may still lack them.
+pub(crate) struct Departure {
+    pub(crate) handover: WorkerHandover,
+    pub(crate) replication: Arc<Replication>,
+    pub(crate) secret_keys: SecretKeys,
+}
+
 /// Handles requests to leave the cluster. After a successful one, the node stops.
-pub(crate) async fn run(handover: WorkerHandover, lifecycle: Lifecycle, mut requests: mpsc::Receiver<LeaveRequest>) {
+pub(crate) async fn run(departure: Departure, lifecycle: Lifecycle, mut requests: mpsc::Receiver<LeaveRequest>) {
     while let Some(request) = requests.recv().await {
-        let result = leave(&handover).await;
+        let result = leave(&departure).await;
         let has_left = result.is_ok();
         // The node leaves even if the requester has disconnected.
         let _ = request.send(result);
@@ -34,7 +45,8 @@ pub(crate) async fn run(handover: WorkerHandover, lifecycle: Lifecycle, mut requ
 /// # Errors
 /// `Conflict` if the cluster needs this node, and `NoQuorum` or `Unavailable` if it cannot be removed now. It is then
 /// still a member. After a failure with an unknown outcome, its next start reveals whether it is.
-async fn leave(handover: &WorkerHandover) -> Result<(), Failure> {
+async fn leave(departure: &Departure) -> Result<(), Failure> {
+    let handover = &departure.handover;
     let WorkerHandover { me, group, .. } = handover;
     let status = group.status();
     if !status.voters.contains(me) && !status.learners.contains(me) {
@@ -49,6 +61,9 @@ async fn leave(handover: &WorkerHandover) -> Result<(), Failure> {
         group.state().check_no_leases(node, now_ms())?;
     }
     wait_for_other_owner(handover).await?;
+    hand_over_data(departure).await.map_err(|failure| {
+        Failure::new(failure.code, format!("cannot leave the cluster: {}; try again later", failure.message))
+    })?;
     handover.run(LEAVE_TIMEOUT / 3).await;
     group.transfer_leadership(LEAVE_TIMEOUT / 4).await;
     if group.status().is_leader {
@@ -66,6 +81,18 @@ async fn leave(handover: &WorkerHandover) -> Result<(), Failure> {
         );
     }
     Ok(())
+}
+
+/// Makes sure that the remaining voters have every archive and secret key that this node has.
+async fn hand_over_data(departure: &Departure) -> Result<(), Failure> {
+    let Departure { handover, replication, secret_keys } = departure;
+    // A lagging node does not know all apps and keys.
+    handover.group.read_index().await?;
+    let key_ids = handover.group.state().secrets().keys().to_vec();
+    for key in key_ids.iter().filter_map(|id| secret_keys.get(*id)) {
+        secret_keys.replicate(&key).await?;
+    }
+    replication.hand_over().await
 }
 
 /// Waits until another control node owns slots of the ring, which assigns workers to control nodes, and so can take

@@ -3,7 +3,7 @@
 use crate::consensus::Group;
 use longshore_state::{AdmissionCommand, Command, State, Ticket, TicketKey};
 use longshore_transport::SessionKey;
-use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::level::{DURABLE_WORKERS, SAFE_CHANGES};
 use longshore_wire::{Code, Failure, NodeId, decode, encode};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -41,5 +41,10 @@ pub(crate) fn issue(state: &State, node: Option<NodeId>, credential: &str, secre
 /// Decrypts a worker's admission ticket. Returns `None` unless it was encrypted with this cluster's ticket key.
 pub(crate) fn open(state: &State, sealed: &[u8]) -> Option<Ticket> {
     let key = SessionKey::new(state.ticket_key()?.0);
-    decode(&key.open(sealed)?).ok()
+    let mut ticket: Ticket = decode(&key.open(sealed)?).ok()?;
+    // A snapshot with a held feature level may be older than the ticket, whose labels could then not enter the log.
+    if state.level() < SAFE_CHANGES {
+        ticket.labels = None;
+    }
+    Some(ticket)
 }

@@ -5,19 +5,19 @@ use crate::resources::tickets;
 use longshore_state::{AdmissionCommand, Command, State, Ticket, TicketKey};
 use longshore_transport::Session;
 use longshore_wire::handshake::Hello;
-use longshore_wire::{NodeId, Role, class};
+use longshore_wire::{Labels, NodeId, Role, class};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// Sends a worker its admission ticket, with which it can rejoin a restored cluster, and resends it when the ticket key
-/// changes.
+/// or the worker's labels change.
 #[derive(Default)]
 pub(super) struct TicketSender {
     /// Whether admission tickets are sent. False until the worker has been accepted and is known to support them.
     is_enabled: AtomicBool,
-    /// The key that encrypted the last admission ticket that was sent.
-    last_key: Mutex<Option<TicketKey>>,
+    /// The key that encrypted the last admission ticket that was sent, and the labels in that ticket.
+    last_sent: Mutex<(Option<TicketKey>, Option<Labels>)>,
 }
 
 impl TicketSender {
@@ -26,7 +26,7 @@ impl TicketSender {
         self.is_enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Sends the worker an admission ticket, unless it already has one that is encrypted with the current key.
+    /// Sends the worker an admission ticket, unless it already has one with the current key and labels.
     pub(super) async fn update(&self, group: &Group, session: &Session) {
         if !self.is_enabled.load(Ordering::Relaxed) {
             return;
@@ -34,9 +34,10 @@ impl TicketSender {
         tickets::ensure_ticket_key(group).await;
         let state = group.state();
         let peer = session.peer();
-        let previous_key =
-            std::mem::replace(&mut *self.last_key.lock().unwrap_or_else(PoisonError::into_inner), state.ticket_key());
-        if previous_key != state.ticket_key()
+        let current = (state.ticket_key(), state.ticket_labels(Some(peer.node), &peer.credential).cloned());
+        let previous =
+            std::mem::replace(&mut *self.last_sent.lock().unwrap_or_else(PoisonError::into_inner), current.clone());
+        if previous != current
             && let Some(ticket) = tickets::issue(&state, Some(peer.node), &peer.credential, peer.secret_number)
         {
             drop(state);

@@ -65,7 +65,7 @@ impl WorkerDialer {
         })?;
         let mut failures = BTreeSet::new();
         let mut code = Code::Unavailable;
-        let mut race = DialRace::new(resolved.endpoints, &self.dial_options);
+        let mut race = DialRace::new(resolved.endpoints, &self.dial_options.clone().preferring_direct());
         while let Some(attempt) = race.next().await {
             let link = match attempt.result {
                 Ok(link) => link,

@@ -35,7 +35,7 @@ pub(crate) fn migrate(dir: &Path) -> io::Result<()> {
     staging::move_to_originals(dir, PLACEHOLDER_DIR)?;
     staging::commit(dir)?;
     let originals = dir.join(staging::ORIGINALS_DIR);
-    tracing::info!(originals = %originals.display(), "migration complete; delete the original files once the cluster is healthy");
+    tracing::info!(originals = %originals.display(), "migration complete; the original files are kept as a backup");
     Ok(())
 }
 

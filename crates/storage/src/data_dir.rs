@@ -21,7 +21,7 @@ pub enum DataDirError {
     #[error("{}: another process uses this data directory; stop it, or give this node a separate directory", path.display())]
     Locked { path: PathBuf },
     /// The node id file cannot be parsed.
-    #[error("{}: invalid node id file: {reason}; restore the file, or remove the whole data directory to start as a new node", path.display())]
+    #[error("{}: invalid node id file: {reason}; restore the file, or move the whole data directory aside to start as a new node", path.display())]
     InvalidNodeId { path: PathBuf, reason: String },
     /// An interrupted restore or recovery could not be completed.
     #[error(transparent)]

@@ -35,7 +35,7 @@ pub enum SavedSnapshotError {
     #[error("{}: the snapshot is intact but holds no cluster; it was taken before the cluster was bootstrapped", path.display())]
     NoCluster { path: PathBuf },
     /// The data directory at `path`, into which the snapshot was to be restored, is not empty.
-    #[error("{}: this directory is not empty; choose an empty one, because the existing files may be the only copy", path.display())]
+    #[error("{}: this directory is not empty; stop the node and move the directory aside. Keep it, because its files may be the only copy", path.display())]
     DirNotEmpty { path: PathBuf },
     #[error(transparent)]
     DataDir(#[from] DataDirError),

@@ -13,11 +13,19 @@ const MAX_LISTED_NAMES: usize = 10;
 /// Runs `longshore node waiting`: lists the workers that await admission.
 pub(super) async fn list_waiting(remote: &Remote) -> anyhow::Result<()> {
     remote.print(&remote.api.call(admissions::LIST, []).await?, |workers| {
-        let mut table = Table::new(&["NAME", "STATE", "REASON", "CREDENTIAL", "ADDRESS", "ID"], remote.wide());
-        for Admission { name, state, reason, credential, address, id, .. } in workers {
-            table.add_row(vec![cell(name), cell(state), cell(reason), cell(credential), cell(address), cell(id)]);
+        let mut table = Table::new(&["NAME", "STATE", "REASON", "CREDENTIAL", "ADDRESS", "ID", "LABELS"], remote.wide());
+        for Admission { name, state, reason, credential, address, id, labels, .. } in workers {
+            let labels = cell(&labels.as_deref().unwrap_or("(unknown)"));
+            table.add_row(vec![cell(name), cell(state), cell(reason), cell(credential), cell(address), cell(id), labels]);
         }
-        table.print()
+        table.print()?;
+        if workers.iter().any(|worker| worker.state == AdmissionState::Waiting && worker.labels.is_none()) {
+            output::message(
+                "warning: a worker with unknown labels is admitted without those from its join token and from `node label`, and \
+                 stops the tasks that depend on them. To prevent that, use `longshore node admit NAME --label NAME=VALUE`",
+            );
+        }
+        Ok(())
     })
 }
 
@@ -37,7 +45,8 @@ pub(super) async fn print_waiting_note(remote: &Remote) {
 
 /// Runs `longshore node admit`. Fails if any of the workers was not admitted.
 pub(super) async fn admit(remote: &Remote, args: &Admit) -> anyhow::Result<()> {
-    let request = admissions::Admit { nodes: args.nodes.clone(), all: args.all };
+    let labels = (!args.labels.is_empty()).then(|| args.labels.join(", "));
+    let request = admissions::Admit { nodes: args.nodes.clone(), all: args.all, labels };
     let result = remote.api.call(admissions::ADMIT, []).body(&request).await?;
     let admitted = &result.admitted;
     let rejected = &result.refused;
@@ -46,13 +55,22 @@ pub(super) async fn admit(remote: &Remote, args: &Admit) -> anyhow::Result<()> {
             output::message("no worker is waiting for admission");
         }
         for worker in admitted {
-            output::message(&format!(
-                "admitted {}; the worker will join on its next connection attempt",
-                sanitize(&worker.name)
-            ));
+            let name = sanitize(&worker.name);
+            let labels = match worker.labels.as_deref() {
+                None | Some("") => String::new(),
+                Some(labels) => format!(" with the labels {}", sanitize(labels)),
+            };
+            output::message(&format!("admitted {name}{labels}; the worker will join on its next connection attempt"));
         }
         Ok(())
     })?;
+    for worker in admitted.iter().filter(|worker| worker.labels.is_none()) {
+        output::message(&format!(
+            "warning: the former labels of {0} are unknown, so it will stop the tasks that depend on them. Set them with \
+             `longshore node admit {0} --label …` before it connects, or with `longshore node label` afterwards",
+            sanitize(&worker.name)
+        ));
+    }
     let Some(first) = rejected.first() else { return Ok(()) };
     let message = format!("{} not admitted; {}: {}", rejected.len(), cell(&first.name), cell(&first.reason));
     Err(CliError::new(Exit::Conflict, sanitize(&message)).into())

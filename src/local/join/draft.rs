@@ -1,7 +1,7 @@
 //! The configuration that `join` is about to install: either a new one, or the existing one updated with the
 //! command-line options.
 
-use super::write_private_file;
+use super::{settings, write_private_file};
 use crate::args::local::ConfigFile;
 use crate::args::token::Join;
 use crate::error::CliError;
@@ -10,8 +10,11 @@ use anyhow::Context as _;
 use longshore_config::{Config, ProxyUrl};
 use serde::Serialize;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use toml::{Table, Value};
+
+/// File name of the copy of `--ca-file`, next to the configuration.
+const CA_FILE: &str = "worker-ca.pem";
 
 /// A draft configuration file next to its final path. The file is removed on drop.
 pub(super) struct Draft {
@@ -20,13 +23,15 @@ pub(super) struct Draft {
     original: String,
     /// The parsed configuration, including the changes so far.
     table: Table,
+    /// The certificates from `--ca-file`, if they are to be copied next to the configuration.
+    ca_copy: Option<String>,
 }
 
 impl Draft {
     pub(super) fn new(file: &Path, original: String) -> anyhow::Result<Self> {
         // Discard the parser's error, because it quotes the line, which may contain a password.
         let table = original.parse().ok().with_context(|| format!("{} is not valid TOML", file.display()))?;
-        Ok(Self { path: file.with_extension("toml.new"), original, table })
+        Ok(Self { path: file.with_extension("toml.new"), original, table, ca_copy: None })
     }
 
     /// Applies the command-line options, and returns the resulting configuration including environment overrides.
@@ -42,6 +47,15 @@ impl Draft {
             let url: ProxyUrl = full_url.parse().map_err(|error| CliError::usage(format!("--proxy: {error}")))?;
             self.set("proxy", "url", url.with_password())?;
         }
+        if let Some(file) = &args.ca_file {
+            self.set_ca_file(args, file)?;
+        }
+        for (key, text) in &args.settings {
+            if key == "tls.ca_file" && args.ca_file.is_some() {
+                return Err(CliError::usage("--ca-file and --set tls.ca_file cannot be used together").into());
+            }
+            settings::set(&mut self.table, key, text)?;
+        }
         write_private_file(&self.path, &self.render()?)?;
         let config = run::load(&ConfigFile { file: self.path.clone() })?;
         // Persist proxy settings from the environment, because the systemd service does not inherit it.
@@ -52,6 +66,23 @@ impl Draft {
             self.set("proxy", "no_proxy", &config.proxy.no_proxy)?;
         }
         Ok(config)
+    }
+
+    /// Makes the worker trust the CA in `file`. The draft refers to the original file, so that a failed join leaves an
+    /// earlier copy intact.
+    fn set_ca_file(&mut self, args: &Join, file: &Path) -> anyhow::Result<()> {
+        let read_error = || format!("--ca-file: cannot read {}", file.display());
+        let pem = longshore_input::read_pem(file).with_context(read_error)?;
+        let file = absolute(file).with_context(read_error)?;
+        // The operator maintains a file in the configuration directory, so a copy would miss its renewal.
+        if !file.starts_with(absolute(&args.dir)?) {
+            self.ca_copy = Some(String::from_utf8_lossy(&pem).into_owned());
+        }
+        self.set("tls", "ca_file", file)?;
+        if args.uris.iter().any(|uri| uri.tls_verify.is_none()) {
+            self.set("tls", "verify", "ca")?;
+        }
+        Ok(())
     }
 
     /// Sets a key. An empty value means that the option was not given, and is ignored.
@@ -66,7 +97,11 @@ impl Draft {
     }
 
     /// Writes the final file and backs up the previous one as `.old`. Returns whether the file changed.
-    pub(super) fn install(self, file: &Path) -> anyhow::Result<bool> {
+    pub(super) fn install(mut self, file: &Path) -> anyhow::Result<bool> {
+        if let Some(pem) = self.ca_copy.take() {
+            write_private_file(&file.with_file_name(CA_FILE), &pem)?;
+            self.set("tls", "ca_file", CA_FILE)?;
+        }
         let text = self.render()?;
         if file.exists() {
             if text == self.original {

@@ -47,7 +47,10 @@ pub(super) fn restore(dir: &ArchiveDir, needed: &[Digest], data: &Path) -> anyho
     let missing = find_missing(dir, needed);
     for digest in needed.iter().filter(|digest| !missing.contains(digest)) {
         store.copy(&dir.path(*digest), *digest).with_context(|| {
-            format!("cannot copy the app archives; clear the directory {} and run the restore again", data.display())
+            format!(
+                "cannot copy the app archives; move the directory {} aside and run the restore again",
+                data.display()
+            )
         })?;
     }
     Ok(missing)

@@ -1,25 +1,33 @@
 //! Prints what a restore or recovery has brought back, and the operator's next steps.
 
+use crate::local::control_dir::ControlDir;
 use crate::output::{line, sanitize};
 use longshore_storage::{NewGroup, RestoreReview};
 use longshore_wire::worker::LEASE_WAIT_MS;
-use std::path::Path;
 
-/// Prints the operator's next steps after a restore or recovery into the directory `data`.
-pub(in crate::local) fn print_next_steps(group: &NewGroup, data: &Path, cluster: &str) -> anyhow::Result<()> {
+/// Prints the operator's next steps after a restore or recovery into `dir`.
+pub(in crate::local) fn print_next_steps(group: &NewGroup, dir: &ControlDir, cluster: &str) -> anyhow::Result<()> {
     let review = &group.review;
-    let data = data.display();
+    let data = dir.path.display();
     let seconds = LEASE_WAIT_MS / 1000;
     print_restored_credentials(review)?;
     line(&format!("\n{data} now contains control node {}, the only member of cluster '{cluster}'.", group.node))?;
     if let Some(old_data) = &group.backup_dir {
-        line(&format!("The old data is in {}; delete it once the cluster is healthy.", old_data.display()))?;
+        line(&format!("The old data is kept in {}.", old_data.display()))?;
     }
     line(
         "Next: 1. Make sure that no other control node of the old cluster is running, or ever starts with its old data directory.",
     )?;
-    line("      2. Start this node with `longshore run -c FILE`, without --bootstrap.")?;
-    line("      3. Empty the data directories of the other control nodes, then start them: they join as new members.")?;
+    line(&match &dir.config_file {
+        Some(file) => format!("      2. Start this node's service, or `longshore run -c {}`.", file.display()),
+        None => format!(
+            "      2. Check that node.data_dir in this node's configuration is {data} (with both roles: its parent).\n         \
+             Then start the node with `longshore run -c FILE`, without --bootstrap."
+        ),
+    })?;
+    line(
+        "      3. On the other control nodes, move the control role's data directory aside and start them: they join as new members.",
+    )?;
     line(if review.has_ticket_key {
         "      4. Workers reconnect. Those that joined or got a new secret after this state was saved wait for `longshore node admit`."
     } else {
@@ -34,6 +42,10 @@ pub(in crate::local) fn print_next_steps(group: &NewGroup, data: &Path, cluster:
     line(
         "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
           wait for its workers, and check `longshore data list`: the cluster does not know where the newest data is.",
+    )?;
+    line(
+        "\nWorkers that wait for `node admit` get their labels back; their tasks that this state lacks then restart once, with their data.\n\
+         Other workers have the labels of this state, and stop the tasks that depend on later ones: repeat every later `node label`.",
     )?;
     if !review.protects_exclusive_tasks {
         return line(&format!(

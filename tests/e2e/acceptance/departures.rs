@@ -1,5 +1,7 @@
 //! Leaving, stopping and crashing: what other nodes see, and what happens to the short id and the vote.
 
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::control_group::ControlGroup;
 use crate::harness::follower::EventFollower;
 use crate::harness::process::{stderr, wait_for};
@@ -160,4 +162,26 @@ fn a_removed_node_can_join_again() {
         group.cli(index).text(&["kv", "put", &key, "written"]);
         assert_eq!(group.cli(leader).text(&["kv", "get", &key]).trim_end(), "written");
     }
+}
+
+#[test]
+fn a_leaving_node_hands_over_its_archives_and_its_secret_key() {
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    let (old, new) = (cluster.cli(0), cluster.cli(1));
+    cluster.controls[0].start(&["--bootstrap=force"]);
+    let app = cluster.dir.path().join("web");
+    apps::write(&app, "web", "#!/bin/sh\nexec sleep 300\n");
+    wait_for("a deployment", || old.try_json(&["app", "deploy", app.to_str().unwrap()]));
+    // The URL is sealed, which creates the key. No event of this kind occurs.
+    let url = format!("http://{}:8080/", cluster.subnet.host(21));
+    wait_for("a webhook", || old.try_json(&["webhook", "add", "chat", &url, "--kind", "rollout.failed"]));
+    cluster.controls[1].start(&[]);
+    wait_for("the first node to leave", || old.try_json(&["cluster", "leave"]));
+    assert!(cluster.controls[0].wait_exit().success());
+
+    let snapshot = cluster.dir.path().join("backup.snap");
+    let saved = wait_for("a snapshot", || new.try_json(&["snapshot", "save", snapshot.to_str().unwrap()]));
+    assert!(saved["archives"][0].is_object() && saved["missing_archives"][0].is_null(), "{saved}");
+    let key = |node: &str| std::fs::read(cluster.dir.path().join(node).join("secret.key")).unwrap();
+    assert_eq!(key("control-1"), key("control-2"));
 }

@@ -4,6 +4,8 @@
 //! checked, although a test may pick commands from it. Any other block is written to a file if its first line is a
 //! comment with the path. A command that ends in `# exits with 1` must fail.
 
+mod recovery;
+
 use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
 use longshore_testkit::{has_executables, has_root, or_skip};
 use serde_json::Value;
@@ -189,6 +191,10 @@ fn the_database_guide_works_as_written() {
     let Some(mut machine) = Machine::with_cluster() else { return };
     machine.follow_guide("database.md");
     machine.retry("find prod/data/worker-1 -name '???.rdb' -size +0 | grep rdb");
+    // The health check logs in with this password, so the rollout ends only if the server has read the same one.
+    std::fs::write(machine.dir.path().join("password"), r#"a&b <"c'> \n $d #ü"#).unwrap();
+    machine.retry("longshore secret put redis/password --wait < password");
+    machine.retry(r#"env REDISCLI_AUTH="$(cat password)" redis-cli -p 6380 ping | grep PONG"#);
 }
 
 #[test]
@@ -209,9 +215,9 @@ fn the_guide_to_changing_a_fleet_works_as_written() {
 }
 
 /// Runs on one machine, without systemd or DNS records. The control node's machine also joins as a worker, in the
-/// directory that `init` wrote to.
+/// directory that `init` wrote to. The recovery page is then applied to that cluster.
 #[test]
-fn the_production_guide_produces_a_worker_and_a_context() {
+fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
     if !has_executables(&["openssl"]) {
         return;
     }
@@ -234,11 +240,14 @@ fn the_production_guide_produces_a_worker_and_a_context() {
         let message = stderr(&machine.run(&with_certificate(name, command)));
         assert_eq!(message.contains("CA:FALSE"), is_ca, "{name}, {command}: {message}");
     }
-    machine.start(&format!("{} --bootstrap", with_certificate("api", "run")));
+    // The guide leaves `--bootstrap` in the service's options.
+    let control_service = format!("{} --bootstrap", with_certificate("api", "run"));
+    machine.start(&control_service);
 
     let shared_secret = machine.retry("cat etc/longshore/worker.secret");
     let join = machine.retry(&find_command("production.md", "longshore token create berlin"));
-    let join = format!("{join} --dir etc/longshore");
+    recovery::start_till_and_save_snapshot(&machine);
+    let join = format!("{join} --dir etc/longshore --set timers.reconnect_max=500ms");
     let run = machine.retry(&join);
     assert!(stderr(&machine.run(&join)).contains("has already joined"));
     assert_eq!(machine.retry("cat etc/longshore/worker.secret"), shared_secret);
@@ -249,6 +258,7 @@ fn the_production_guide_produces_a_worker_and_a_context() {
     machine.retry("longshore --context prod node list --where 'site=berlin && state=ready' | grep worker-1");
     let plain = stderr(&machine.run("longshore --api http://127.0.0.1:8138 node list"));
     assert!(plain.contains("write https://"), "{plain}");
+    recovery::follow_recovery_page(&mut machine, &control_service);
 }
 
 #[test]

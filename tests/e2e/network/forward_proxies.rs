@@ -1,5 +1,6 @@
-//! Workers that reach their cluster through a forward proxy.
+//! Nodes that are configured with a forward proxy.
 
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::middleboxes::{Middlebox, start_resolving_proxy};
 use crate::harness::process::wait_for;
 use crate::harness::single::SingleNode;
@@ -166,4 +167,21 @@ fn config_check_finds_wrong_proxy_settings() {
     let missing = Path::new("/nowhere/ca.pem");
     let text = check("file", &format!("[tls]\nverify = \"ca\"\nca_file = \"{}\"\n", missing.display()));
     assert!(text.contains("/nowhere/ca.pem"), "{text}");
+}
+
+#[test]
+fn control_nodes_reach_each_other_although_their_proxy_is_down() {
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    let proxy_url = format!("http://{}:{PROXY_PORT}", cluster.subnet.host(20));
+    let controls = std::mem::take(&mut cluster.controls).into_iter();
+    cluster.controls = controls.map(|control| control.with_env("LONGSHORE_PROXY__URL", &proxy_url)).collect();
+    cluster.controls[0].start(&["--bootstrap=force"]);
+    cluster.controls[1].start(&[]);
+    wait_for("a write through the second node", || cluster.cli(1).try_json(&["kv", "put", "key", "value"]));
+    let (accepted, text) = doctor(&cluster.controls[1]);
+    assert!(accepted, "{text}");
+
+    cluster.cli(1).text(&["webhook", "add", "chat", &format!("http://{}:8080/", cluster.subnet.host(21))]);
+    let tested = cluster.cli(1).run(&["webhook", "test", "chat"]);
+    assert!(format!("{tested:?}").contains("cannot connect to the proxy"), "webhooks need the proxy: {tested:?}");
 }

@@ -23,13 +23,20 @@ fn documented_config(language: &str, single: &SingleNode) -> String {
     let text = std::fs::read_to_string(path).unwrap();
     let block = text.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next());
     let mut block = block.expect("the docs should contain a configuration").to_owned();
+    for port in [8139, WSS, 8180] {
+        assert!(block.contains(&format!("10.0.0.1:{port}")), "{language} has no backend on port {port}");
+        assert!(text.contains(&format!("uri = \"longshore://10.0.0.1:{port};")), "no listener on port {port}");
+    }
     let dir = single.dir.path().display().to_string();
     let node = single.subnet.host(1).to_string();
     let edge = single.subnet.host(PROXY_HOST).to_string();
     for (example, replacement) in [
         ("192.0.2.10:443", format!("{edge}:{EDGE_TLS_PORT}")),
         ("192.0.2.10", edge),
-        ("10.0.0.1", node),
+        // The first and the third control node are down.
+        ("10.0.0.1", single.subnet.host(2).to_string()),
+        ("10.0.0.2", node),
+        ("10.0.0.3", single.subnet.host(3).to_string()),
         ("/etc/longshore", dir),
         ("60s", PROXY_IDLE_TIMEOUT.to_owned()),
     ] {

@@ -2,6 +2,7 @@
 
 use crate::harness::cluster::{Cluster, Reachability, WSS_PORT};
 use crate::harness::join::{join, start, wait_state};
+use crate::harness::middleboxes::TestCa;
 use crate::harness::process::{BINARY, stderr, wait_for};
 use crate::harness::raw_client::{run, session};
 use longshore_transport::{
@@ -142,4 +143,40 @@ fn join_saves_its_proxy_and_can_be_repeated_with_a_used_token() {
     let _worker = start(&cluster, &join(&cluster, &format!("{line} --proxy http://{second}"), "edge"), "edge");
     assert!(config().contains(&second.to_string()) && config().contains("gpu"), "{}", config());
     wait_state(&cluster, "edge", "ready");
+}
+
+#[test]
+fn join_saves_a_private_ca_and_settings_and_removal_names_the_credential() {
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    let path = |name: &str| cluster.dir.path().join(name).display().to_string();
+    let authority = TestCa::new();
+    authority.write(path("ca.pem").as_ref());
+    authority.issue("control-1.cluster.test", path("node").as_ref());
+    TestCa::new().write(path("other.pem").as_ref());
+    let control = cluster.controls.remove(0).with_env("LONGSHORE_TLS__CERT_FILE", &path("node.pem"));
+    cluster.controls.insert(0, control.with_env("LONGSHORE_TLS__KEY_FILE", &path("node.key")));
+    cluster.controls[0].start(&["--bootstrap=force"]);
+    let cli = cluster.cli(0);
+    wait_for("a leader", || cli.try_json(&["kv", "put", "key", "value"]));
+    let line = cli.text(&["token", "create", "site", "--scope", "join"]);
+    let with_options = |options: &str| join(&cluster, &format!("{} {options}", line.trim()), "edge");
+
+    let misspelt = with_options("--set worker.user=nobody");
+    assert!(misspelt.status.code() == Some(2) && stderr(&misspelt).contains("`users`"), "{misspelt:?}");
+    let joined = with_options(&format!("--ca-file {} --set worker.users=nobody", path("ca.pem")));
+    assert!(stderr(&joined).contains("--set dns.nameservers="), "{}", stderr(&joined));
+    let untrusted = with_options(&format!("--ca-file {}", path("other.pem")));
+    assert_eq!(untrusted.status.code(), Some(6), "{untrusted:?}");
+    std::fs::remove_file(path("ca.pem")).unwrap();
+    let mut worker = start(&cluster, &joined, "edge");
+    wait_state(&cluster, "edge", "ready");
+    let config = String::from_utf8(worker.command(&["config", "show"]).stdout).unwrap();
+    assert!(config.contains(r#"users = ["nobody"]"#) && config.contains(r#"verify = "ca""#), "{config}");
+
+    worker.kill();
+    let removed = wait_for("the removal", || match cli.run(&["node", "remove", "edge"]) {
+        output if output.status.success() => Ok(stderr(&output)),
+        output => Err(stderr(&output)),
+    });
+    assert!(removed.contains("`longshore credential revoke worker-edge-"), "{removed}");
 }

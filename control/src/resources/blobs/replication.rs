@@ -4,6 +4,7 @@
 use super::{Blobs, push_file, send_file};
 use crate::consensus::Group;
 use crate::peers::Peers;
+use futures_util::future::join_all;
 use longshore_transport::Stream;
 use longshore_wire::{Code, Digest, Failure, NodeId, class, encode};
 use std::io;
@@ -17,6 +18,9 @@ use tokio::time::{sleep, timeout};
 
 /// The interval between scans for missing and unreferenced archives, and between age resets during a deployment.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long another control node may take to verify its copy of an archive.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Copies archives between control nodes.
 #[derive(Debug)]
@@ -64,6 +68,42 @@ impl Replication {
                 Some(Err(_)) => last_error = Some("a transfer panicked".to_owned()),
                 None => return Err(no_quorum_failure(holders.len(), needed, last_error)),
             }
+        }
+        Ok(())
+    }
+
+    /// Copies this node's archives to the other connected voters that lack them, before this node leaves the cluster.
+    ///
+    /// # Errors
+    /// [`Code::Unavailable`] if no other voter holds one of the archives afterwards.
+    pub(crate) async fn hand_over(&self) -> Result<(), Failure> {
+        let referenced = self.group.state().blobs();
+        for digest in referenced.keys().copied() {
+            if self.blobs.verify(digest).await.is_none() {
+                continue;
+            }
+            let voters = self.group.status().voters;
+            let peers = self.peers.connected().into_iter().filter(|peer| voters.contains(peer));
+            let results = join_all(peers.map(|peer| self.ensure_copy(peer, digest))).await;
+            if !results.iter().any(Result::is_ok) {
+                let failure = results.into_iter().find_map(Result::err);
+                let reason = failure.map_or_else(|| "none is connected".to_owned(), |failure| failure.message);
+                let message = format!("no other voter has the archive {digest} ({reason})");
+                return Err(Failure::new(Code::Unavailable, message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends an archive to `peer`, unless that node has an intact copy.
+    async fn ensure_copy(&self, peer: NodeId, digest: Digest) -> Result<(), Failure> {
+        // Every release verifies its copy before it sends the first byte. Dropping the stream cancels the rest.
+        let mut download = self.peers.open(peer, class::BLOB_GET, encode(&digest)).await?;
+        let has_copy = matches!(timeout(VERIFY_TIMEOUT, download.read_u8()).await, Ok(Ok(_)));
+        drop(download);
+        if !has_copy {
+            push_to_peer(self.peers.clone(), peer, digest, self.blobs.path(&digest)).await?;
+            tracing::info!(%digest, %peer, "handed an archive over");
         }
         Ok(())
     }

@@ -16,9 +16,10 @@ pub use ticket::{Ticket, TicketKey};
 
 use crate::auth::Auth;
 use crate::nodes::record::StoredSecret;
+use crate::nodes::settings::check_set_labels;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::level::DURABLE_WORKERS;
-use longshore_wire::{Code, Failure, NodeId};
+use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -72,6 +73,8 @@ pub enum AdmissionCommand {
     },
     /// Allows a worker to register again.
     Admit(NodeId),
+    /// Allows a worker to register again, with these labels in addition to those in its ticket.
+    AdmitWithLabels { node: NodeId, labels: Labels },
     /// Takes a worker off the waiting list, or withdraws its admission.
     Remove(NodeId),
 }
@@ -107,7 +110,7 @@ impl Auth {
         let Some(entry) = self.admission(node) else { return false };
         entry.is_waiting()
             && self.is_ticket_valid(node, &entry.ticket)
-            && (entry.ticket == *ticket || entry.ticket.secret.created_ms > ticket.secret.created_ms)
+            && (entry.ticket.has_same_identity(ticket) || entry.ticket.secret.created_ms > ticket.secret.created_ms)
     }
 
     /// Looks up an admission by worker name or node id.
@@ -132,7 +135,8 @@ impl Auth {
             AdmissionCommand::Wait { node, ticket, address } => {
                 self.add_to_waiting_list(ctx, *node, ticket, address.clone())
             }
-            AdmissionCommand::Admit(node) => return self.admit(ctx, *node),
+            AdmissionCommand::Admit(node) => return self.admit(ctx, *node, None),
+            AdmissionCommand::AdmitWithLabels { node, labels } => return self.admit(ctx, *node, Some(labels)),
             AdmissionCommand::Remove(node) => {
                 let ticket = self.valid_ticket(*node)?;
                 self.put_admission(ctx, *node, ticket, AdmissionStatus::Removed);
@@ -146,21 +150,31 @@ impl Auth {
         if self.is_waiting(node, ticket) || self.unadmitted_verifiers(node, ticket).is_empty() {
             return;
         }
-        let removed = self.admission(node).is_some_and(|entry| {
+        let removal = self.admission(node).filter(|entry| {
             matches!(entry.status, AdmissionStatus::Removed | AdmissionStatus::Waiting { removed: true, .. })
         });
+        let removed = removal.is_some();
+        // A removed worker may have missed a change of its labels, or present an old ticket on purpose.
+        let labels = removal.and_then(|entry| entry.ticket.labels.clone()).or_else(|| ticket.labels.clone());
         if ticket.node.is_none() {
             // A ticket from `join` has no node id. Keep one entry per ticket, so that a client cannot fill the list by
             // presenting it under many ids.
-            let same_ticket = self.admissions.values().find(|entry| entry.ticket == *ticket).map(|entry| entry.node);
+            let same_ticket =
+                self.admissions.values().find(|entry| entry.ticket.has_same_identity(ticket)).map(|entry| entry.node);
             self.admissions.remove(&same_ticket.unwrap_or(node));
         }
-        self.put_admission(ctx, node, ticket.clone(), AdmissionStatus::Waiting { removed, address });
+        let ticket = Ticket { labels, ..ticket.clone() };
+        self.put_admission(ctx, node, ticket, AdmissionStatus::Waiting { removed, address });
     }
 
     /// Allows a worker to register again with the secret in its admission ticket.
-    fn admit(&mut self, ctx: ApplyContext, node: NodeId) -> Outcome {
-        let ticket = self.valid_ticket(node)?;
+    fn admit(&mut self, ctx: ApplyContext, node: NodeId, extra_labels: Option<&Labels>) -> Outcome {
+        let mut ticket = self.valid_ticket(node)?;
+        if let Some(extra_labels) = extra_labels {
+            check_set_labels(extra_labels)?;
+            let labels = ticket.labels.unwrap_or_default().with_changes(extra_labels, &[]);
+            ticket.labels = Some(labels.map_err(|error| Failure::new(Code::TooLarge, error.to_string()))?);
+        }
         let secret = self.redeem(node, &ticket);
         self.put_admission(ctx, node, ticket, AdmissionStatus::Admitted(secret));
         self.finish_admission(node);
@@ -178,13 +192,19 @@ impl Auth {
         }
     }
 
-    /// Removes the admission of a registered worker, and moves the admitted secret, if any, to the worker's record.
+    /// Removes the admission of a registered worker, and moves the admitted secret and labels, if any, to the worker's
+    /// record.
     pub(crate) fn finish_admission(&mut self, node: NodeId) {
         let Some(admission) = self.admissions.get(&node).cloned() else { return };
         let Ok(worker) = self.worker_mut(node) else { return };
         if let Some(secret) = admission.secret() {
             let others = worker.own_secrets.iter().filter(|own| own.number != secret.number);
             worker.own_secrets = others.chain([secret]).cloned().collect();
+            if let Some(labels) = &admission.ticket.labels {
+                // If both sets do not fit, the ticket's win: the worker's tasks were placed by them.
+                let merged = worker.set_labels.with_changes(labels, &[]).unwrap_or_else(|_| labels.clone());
+                worker.set_labels = Arc::new(merged);
+            }
         }
         self.admissions.remove(&node);
     }
@@ -206,7 +226,7 @@ impl Auth {
     pub(crate) fn admit_expired(&mut self, ctx: ApplyContext, node: NodeId) {
         if self.admission(node).is_some_and(|entry| entry.status == AdmissionStatus::Removed) {
             // Fails only if the worker's secret was revoked or retired.
-            let _ = self.admit(ctx, node);
+            let _ = self.admit(ctx, node, None);
         }
     }
 

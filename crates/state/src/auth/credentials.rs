@@ -100,10 +100,16 @@ pub(crate) fn initial_credentials(verifiers: &[Verifier], created_ms: u64) -> Or
 }
 
 impl Auth {
+    /// The names of the valid credentials that are bound to this node. They outlive its removal.
+    pub fn valid_credentials_of(&self, node: NodeId) -> Vec<String> {
+        let bound = self.credentials().filter(|credential| credential.holder == Some(Holder::Node(node)));
+        bound.filter(|credential| credential.revoked_ms.is_none()).map(|credential| credential.name.clone()).collect()
+    }
+
     /// The control nodes whose connections must be rejected, each with the message to send.
     pub fn banned_control_nodes(&self) -> BTreeMap<NodeId, &'static str> {
         const REVOKED_MESSAGE: &str = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
-        const REPLACED_MESSAGE: &str = "this control node's data is from before the cluster was recovered; stop the node, empty its data directory and start it again";
+        const REPLACED_MESSAGE: &str = "this control node's data is from before the cluster was recovered; stop the node, move its data directory aside and start it again";
         let mut with_revoked = BTreeSet::new();
         let mut with_valid = BTreeSet::new();
         for credential in self.credentials().filter(|credential| credential.role == Role::Control) {
@@ -263,7 +269,7 @@ impl Auth {
                 }
                 Some(worker_name) => {
                     let message = format!(
-                        "credential '{name}' is for a new worker, but this is '{worker_name}' ({node}), which is already registered; use its own credential, or empty its node.data_dir to make it a new worker"
+                        "credential '{name}' is for a new worker, but this is '{worker_name}' ({node}), which is already registered; use its own credential, or give it another node.data_dir to make it a new worker"
                     );
                     Err(Failure::new(Code::Forbidden, message))
                 }

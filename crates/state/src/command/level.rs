@@ -1,6 +1,7 @@
 //! The feature level of each command. The match has no `_` arm and no `..`, so a new command or field does not compile
 //! until it is given a level.
 
+use crate::auth::admission::AdmissionCommand;
 use crate::auth::tokens::{Scope, Token};
 use crate::command::Command;
 use crate::flows::assign::Assignment;
@@ -9,7 +10,9 @@ use crate::flows::rollout::WaveResult;
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
 use crate::secrets::SecretCommand;
+use crate::topics::TopicCommand;
 use longshore_wire::data::is_default;
+use longshore_wire::kv::TxnOp;
 use longshore_wire::level::{
     DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, SAFE_CHANGES, SHORT_LEASES, SITE_TOKENS, TASK_CONFIG, TOPICS,
     WORKER_LEVELS,
@@ -26,12 +29,23 @@ impl Command {
             }
             Self::Secret(_) => TASK_CONFIG,
             Self::KeyRotation(_) => longshore_wire::level::SAFE_CHANGES,
+            Self::Webhook(command) if command.is_stop() => SAFE_CHANGES,
             Self::Webhook(command) if command.is_sealed() => TASK_CONFIG,
+            Self::Topic(TopicCommand::Commit(commit)) if commit.has_seek_fields() => SAFE_CHANGES,
+            Self::Txn(txn)
+                if txn.operations().any(|op| matches!(op, TxnOp::Commit(commit) if commit.has_seek_fields())) =>
+            {
+                SAFE_CHANGES
+            }
             Self::Append(_) | Self::Topic(_) | Self::Webhook(_) | Self::Response(_) => TOPICS,
             Self::Txn(txn) if txn.operations().any(|op| op.topic().is_some()) => TOPICS,
             Self::PurgeApp { app: _ } | Self::SetDataLocation { instance: _, app: _, node: _, present: _ } => {
                 DURABLE_WORKERS
             }
+            Self::Admission(AdmissionCommand::Wait { node: _, ticket, address: _ }) if ticket.labels.is_some() => {
+                SAFE_CHANGES
+            }
+            Self::Admission(AdmissionCommand::AdmitWithLabels { node: _, labels: _ }) => SAFE_CHANGES,
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
             Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => TASK_CONFIG,
             Self::SetPlatform { node: _, platform: _ } => TASK_CONFIG,

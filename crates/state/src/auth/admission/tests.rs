@@ -182,3 +182,87 @@ fn expired_worker_is_readmitted_automatically_but_removed_worker_waits() {
     fixture.apply(&Command::Admission(AdmissionCommand::Remove(worker())));
     assert!(!fixture.accepts("worker", 102));
 }
+
+impl Fixture {
+    /// Sets labels on the test's worker, as `node label` does.
+    fn label(&mut self, labels: &str) {
+        self.apply(&Command::SetLabels { nodes: vec![worker()], set: labels.parse().unwrap(), removed: Vec::new() });
+    }
+
+    /// The labels that the cluster has set on the test's worker.
+    fn labels(&self) -> Labels {
+        Labels::clone(&self.state.node(worker()).unwrap().set_labels)
+    }
+}
+
+#[test]
+fn admitted_worker_gets_the_labels_in_its_ticket() {
+    for is_in_snapshot in [false, true] {
+        let mut fixture = Fixture::new();
+        let unregistered = fixture.state.clone();
+        fixture.register();
+        fixture.label("site=old");
+        let saved = if is_in_snapshot { fixture.state.clone() } else { unregistered };
+        fixture.label("site=ulm, till");
+        let ticket = fixture.rotate(2);
+        fixture.state = saved;
+        assert!(fixture.present(&ticket));
+        fixture.admit();
+        fixture.register();
+        assert_eq!(fixture.labels(), "site=ulm, till".parse().unwrap());
+    }
+}
+
+#[test]
+fn labels_of_a_ticket_need_an_admission() {
+    let mut fixture = Fixture::new();
+    let saved = fixture.state.clone();
+    fixture.register();
+    fixture.label("site=ulm");
+    let ticket = fixture.rotate(2);
+    fixture.state = saved;
+    assert!(fixture.present(&ticket));
+    fixture.register();
+    assert!(fixture.labels().is_empty(), "the worker registered with the shared secret in the snapshot");
+}
+
+#[test]
+fn removed_worker_gets_its_last_labels_whichever_ticket_it_presents() {
+    let mut fixture = Fixture::new();
+    fixture.register();
+    fixture.label("site=ulm");
+    let outdated = fixture.rotate(2);
+    fixture.label("site=bonn");
+    fixture.apply(&Command::RemoveNode { node: worker() });
+    assert!(fixture.present(&outdated) && fixture.state.is_waiting(worker(), &outdated));
+    fixture.admit();
+    fixture.register();
+    assert_eq!(fixture.labels(), "site=bonn".parse().unwrap());
+}
+
+#[test]
+fn operator_supplies_the_labels_that_an_old_ticket_lacks() {
+    let mut fixture = Fixture::new();
+    let saved = fixture.state.clone();
+    fixture.register();
+    let ticket = Ticket { labels: None, ..fixture.rotate(2) };
+    fixture.state = saved;
+    assert!(fixture.present(&ticket));
+    let labels: Labels = "site=ulm".parse().unwrap();
+    fixture.apply(&Command::Admission(AdmissionCommand::AdmitWithLabels { node: worker(), labels: labels.clone() }));
+    fixture.register();
+    assert_eq!(fixture.labels(), labels);
+}
+
+#[test]
+fn largest_ticket_fits_into_a_handshake() {
+    /// The nonce and the authentication tag that sealing adds.
+    const SEAL_BYTES: usize = 24 + 16;
+    let name = "n".repeat(64);
+    let verifier = Verifier { salt: vec![255; 64], iterations: u32::MAX, ..verifier(&name, 255, 255) };
+    let secret = StoredSecret { number: u32::MAX, verifier: verifier.clone(), created_ms: u64::MAX, retired_ms: None };
+    let labels = Some(format!("a={}", "x".repeat(longshore_wire::labels::MAX_LABELS_BYTES - 2)).parse().unwrap());
+    let ticket = Ticket { node: Some(worker()), name, secret, own: Some(verifier), bound: true, labels };
+    let size = longshore_wire::encode(&ticket).len() + SEAL_BYTES;
+    assert!(size <= longshore_wire::handshake::MAX_TICKET_BYTES, "{size}");
+}

@@ -4,7 +4,8 @@ use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, MAX_VALID_SECRETS};
 use crate::nodes::record::StoredSecret;
 use longshore_wire::credential::Verifier;
-use longshore_wire::{NodeId, Role};
+use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::{Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -34,6 +35,17 @@ pub struct Ticket {
     pub own: Option<Verifier>,
     /// Whether the credential is bound to this worker.
     pub bound: bool,
+    /// The labels that the cluster had set on the worker. `None` in a ticket from below feature level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<Labels>,
+}
+
+impl Ticket {
+    /// Whether two tickets differ at most in their labels.
+    pub(super) fn has_same_identity(&self, other: &Self) -> bool {
+        let Self { node, name, secret, own, bound, labels: _ } = self;
+        (node, name, secret, own, bound) == (&other.node, &other.name, &other.secret, &other.own, &other.bound)
+    }
 }
 
 impl Auth {
@@ -53,7 +65,20 @@ impl Auth {
             (None, _) => return None,
         };
         let own = own.into_iter().find(|own| own.number == number).map(|own| own.verifier.clone());
-        Some(Ticket { node, name, secret, own, bound: credential.holder.is_some() })
+        let labels = self.ticket_labels(node, &credential.name).cloned();
+        Some(Ticket { node, name, secret, own, bound: credential.holder.is_some(), labels })
+    }
+
+    /// The labels that a worker's ticket records: those that the cluster has set, or that its join token is about to
+    /// set. `None` if the feature level does not allow labels in tickets.
+    pub fn ticket_labels(&self, node: Option<NodeId>, credential: &str) -> Option<&Labels> {
+        if self.level() < SAFE_CHANGES {
+            return None;
+        }
+        match node.and_then(|id| self.node(id)) {
+            Some(worker) => Some(&worker.set_labels),
+            None => Some(&self.credential(credential)?.labels),
+        }
     }
 
     /// The ticket's verifiers that the cluster does not have, but would accept from this node after `node admit`.
