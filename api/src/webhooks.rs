@@ -43,6 +43,9 @@ responses! {
         pub last_gap: Option<u64>,
         /// When deliveries started to fail. Unset while they succeed.
         pub failing_since: Option<u64>,
+        /// When the receiver answered with status 410. Nothing is sent until a test message is accepted.
+        #[serde(default)]
+        pub stopped_since: Option<u64>,
         /// Why the last attempt failed.
         pub error: Option<String>,
     }

@@ -3,10 +3,12 @@
 //! Any part of a webhook URL may be a secret, so errors and log lines never contain any of it.
 
 mod batch;
+mod message;
 mod post;
 mod text;
 mod url;
 
-pub(crate) use batch::{Batch, MAX_BATCH_BYTES, Message, matches_kinds};
+pub(crate) use batch::{Batch, matches_kinds};
+pub(crate) use message::Message;
 pub(crate) use post::{DeliveryError, post};
 pub(crate) use url::Url;

@@ -19,7 +19,7 @@ pub(crate) enum Webhook {
     },
     /// List webhooks and their delivery status
     List(ReadOptions),
-    /// Send a test message to a webhook
+    /// Send a test message to a webhook; if it is accepted, a stopped webhook resumes
     Test {
         /// Name of the webhook
         name: String,

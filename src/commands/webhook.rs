@@ -64,6 +64,7 @@ fn list(remote: &Remote, all: &[Webhook]) -> anyhow::Result<()> {
     let mut table = Table::new(&["NAME", "KINDS", "STATE", "PENDING", "LAST DELIVERED", gap, "ERROR"], remote.wide());
     for webhook in all {
         let state = match (webhook.failing_since, webhook.last_delivered) {
+            _ if webhook.stopped_since.is_some() => "stopped".to_owned(),
             (Some(since), _) => format!("failing for {}", output::format_age(since)),
             (None, Some(_)) => "ok".to_owned(),
             (None, None) => "new".to_owned(),

@@ -53,9 +53,9 @@ async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, 
     Ok(added)
 }
 
-/// Posts a test message to a webhook, and reports whether it was delivered.
+/// Posts a test message to a webhook, and reports whether it was delivered. If so, a stopped webhook resumes.
 async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookTested, Problem> {
-    let target = api.read_best_effort().await.webhooks().find(&name)?.target.clone();
+    let Webhook { id, target, delivery, .. } = api.read_best_effort().await.webhooks().find(&name)?.clone();
     let (status, error) =
         match post(&api.dialer.dial_options, &api.secret_keys, &target, &Message::test(&api.cluster_name, &name)).await
         {
@@ -64,6 +64,9 @@ async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookT
         };
     let event = NewEvent::action("webhook.tested", format!("tested webhook {name}"));
     api.group.record_action(event.with("webhook", &name).with("delivered", error.is_none()));
+    if error.is_none() && delivery.stopped_ms.is_some() {
+        api.group.propose_one(Command::Webhook(WebhookCommand::Progress { id, delivery: delivery.resumed() })).await?;
+    }
     Ok(WebhookTested { name, delivered: error.is_none(), status: status.map(u16::from), error })
 }
 
@@ -89,6 +92,7 @@ fn describe_all(state: &State) -> Vec<webhooks::Webhook> {
         last_delivered: webhook.delivery.delivered_ms,
         last_gap: webhook.delivery.gap_ms,
         failing_since: webhook.delivery.failing_ms,
+        stopped_since: webhook.delivery.stopped_ms,
         error: webhook.delivery.error.clone(),
     });
     described.collect()

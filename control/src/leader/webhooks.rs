@@ -2,19 +2,24 @@
 //!
 //! Delivery is at least once: a cursor is committed only after the receiver has accepted the events before it. The next
 //! leader resumes from that cursor, and may resend a message.
+//!
+//! A refused message is split until one event is left. That event is skipped only if the receiver accepts a notice
+//! about it, and then refuses it again. A receiver that refuses everything is treated as unavailable, and loses nothing.
 
 mod pace;
+mod response;
 pub(super) mod seal;
 
 use super::{LeaderContext, RECONCILE_INTERVAL, Tenure};
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::secret_keys::SecretKeys;
-use crate::webhooks::{Batch, DeliveryError, MAX_BATCH_BYTES, post};
-use axum::http::StatusCode;
-use longshore_state::{Command, Webhook, WebhookCommand};
+use crate::webhooks::{Batch, Message, post};
+use longshore_state::{CLUSTER_ACTOR, Category, Command, Event, NewEvent, Webhook, WebhookCommand};
 use longshore_transport::DialOptions;
+use longshore_wire::level::SAFE_CHANGES;
 use pace::Pacer;
+use response::Verdict;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -30,9 +35,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Upper bound for the delay that a receiver can request with `Retry-After`.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
-/// A message above this size that keeps failing is assumed to be too large even without status 413, because many
-/// servers just close the connection.
-const SAFE_MESSAGE_BYTES: usize = 64 * 1024;
+/// The kind of the event that reports a skipped event.
+const REFUSED_KIND: &str = "webhook.refused";
 
 /// Runs the leader loop that maintains one sender task per webhook.
 pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: SecretKeys) {
@@ -57,7 +61,7 @@ pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: Secr
                     keys,
                     webhook,
                     pacer: Pacer::default(),
-                    max_bytes: MAX_BATCH_BYTES,
+                    backoff: POLL_INTERVAL,
                 };
                 AbortOnDropHandle::new(tracker.spawn(sender.run()))
             });
@@ -79,21 +83,34 @@ struct WebhookSender {
     webhook: Webhook,
     /// Decides when the next message may be sent.
     pacer: Pacer,
-    /// The current batch size limit. It is halved when the receiver rejects a message as too large.
-    max_bytes: usize,
+    /// The delay after the next failure. Only an accepted message resets it.
+    backoff: Duration,
+}
+
+/// Why a message was not delivered, and will not be sent again as it is.
+enum Undelivered {
+    /// The receiver may accept other messages. Has the reason.
+    Refused(String),
+    /// The receiver has answered with status 410.
+    Gone,
 }
 
 impl WebhookSender {
     async fn run(mut self) {
         loop {
+            self.wait_while_stopped().await;
             let batch = self.collect().await;
-            self.deliver(&batch).await;
+            match self.deliver(batch).await {
+                Ok(()) => {}
+                Err(Undelivered::Refused(_)) => self.back_off(Duration::ZERO).await,
+                Err(Undelivered::Gone) => self.stop().await,
+            }
         }
     }
 
     /// Collects events until a message is due.
     async fn collect(&mut self) -> Batch {
-        let mut batch = Batch::new(self.webhook.delivery.cursor, self.max_bytes);
+        let mut batch = Batch::new(self.webhook.delivery.cursor);
         let mut first_event_at = None;
         let mut last_checkpoint_at = Instant::now();
         loop {
@@ -125,27 +142,114 @@ impl WebhookSender {
             batch.fill(&kinds, state.events_after(batch.cursor), state.last_event_id());
             batch
         });
-        task.await.unwrap_or_else(|_| Batch::new(self.webhook.delivery.cursor, self.max_bytes))
+        task.await.unwrap_or_else(|_| Batch::new(self.webhook.delivery.cursor))
     }
 
-    /// Retries until the receiver accepts the batch. Returns early if the batch must be collected again in smaller
-    /// parts.
-    async fn deliver(&mut self, batch: &Batch) {
-        let message = batch.to_message(self.group.state().cluster().map_or("", |cluster| &cluster.name), &self.webhook);
-        let mut backoff = POLL_INTERVAL;
-        while let Err(DeliveryError { reason, status, retry_after }) =
-            post(&self.dial, &self.keys, &self.webhook.target, &message).await
-        {
-            self.record_failure(reason).await;
-            sleep(backoff.max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER))).await;
-            let may_be_too_large = message.body.len() > SAFE_MESSAGE_BYTES && backoff == MAX_BACKOFF;
-            if batch.events.len() > 1 && (status == Some(StatusCode::PAYLOAD_TOO_LARGE) || may_be_too_large) {
-                self.max_bytes = self.max_bytes.min(message.body.len()).div_ceil(2);
-                return;
+    /// Delivers a batch, in parts if the receiver refuses it. After an error, the cursor is before the undelivered part.
+    async fn deliver(&mut self, batch: Batch) -> Result<(), Undelivered> {
+        let subjects: Vec<u64> = batch.subjects().collect();
+        let cluster = self.group.state().cluster().map(|cluster| cluster.name.clone()).unwrap_or_default();
+        let mut parts = vec![batch];
+        while let Some(part) = parts.pop() {
+            let message = Message::from_batch(&cluster, &self.webhook.name, &part);
+            match (self.send(&message).await, part.events.as_slice()) {
+                (Err(Undelivered::Refused(_)), [_, _, ..]) => {
+                    parts.extend(part.split().into_iter().rev());
+                    continue;
+                }
+                (Err(Undelivered::Refused(reason)), [event]) => {
+                    let notice = Message::refusal_notice(&cluster, &self.webhook.name, event.id, part.gap, &reason);
+                    self.send(&notice).await?;
+                    self.retry_or_skip(&message, event).await?;
+                }
+                (result, _) => result?,
             }
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            self.record_delivery(&part).await;
         }
-        self.pacer.record_sent(Instant::now(), batch.subjects());
+        self.pacer.record_sent(Instant::now(), subjects.into_iter());
+        Ok(())
+    }
+
+    /// Sends a refused event once more after the receiver has accepted the notice about it, because an outage may just
+    /// have ended. Skips the event if it is refused again.
+    async fn retry_or_skip(&mut self, message: &Message, event: &Event) -> Result<(), Undelivered> {
+        let reason = match self.send(message).await {
+            Err(Undelivered::Refused(reason)) => reason,
+            result => return result,
+        };
+        self.backoff = POLL_INTERVAL;
+        self.webhook.delivery.gap_ms = Some(now_ms());
+        let name = &self.webhook.name;
+        tracing::warn!(webhook = name, event = event.id, reason, "skipping an event that the receiver refuses");
+        // Otherwise a receiver that refuses these reports too would cause an endless series of them.
+        if event.kind != REFUSED_KIND {
+            let text = format!("webhook {name} skipped event {}, which its receiver refuses: {reason}", event.id);
+            let report = NewEvent::new(Category::Cluster, REFUSED_KIND, text).with("webhook", name);
+            self.group.record(CLUSTER_ACTOR, report.with("event", event.id).with("reason", reason));
+        }
+        Ok(())
+    }
+
+    /// Posts a message, and retries for as long as the receiver is unavailable.
+    async fn send(&mut self, message: &Message) -> Result<(), Undelivered> {
+        while let Err(error) = post(&self.dial, &self.keys, &self.webhook.target, message).await {
+            self.record_failure(error.reason.clone()).await;
+            match Verdict::of(&error, message.size(), self.backoff) {
+                Verdict::Unavailable => self.back_off(error.retry_after.unwrap_or_default()).await,
+                Verdict::Refused => return Err(Undelivered::Refused(error.reason)),
+                Verdict::Gone => return Err(Undelivered::Gone),
+            }
+        }
+        self.backoff = POLL_INTERVAL;
+        Ok(())
+    }
+
+    /// Waits for the backoff or the delay that the receiver has requested, whichever is longer.
+    async fn back_off(&mut self, retry_after: Duration) {
+        sleep(self.backoff.max(retry_after.min(MAX_RETRY_AFTER))).await;
+        self.backoff = MAX_BACKOFF.min(self.backoff * 2);
+    }
+
+    /// Stops deliveries after status 410. The pending events stay.
+    async fn stop(&mut self) {
+        if self.group.state().level() < SAFE_CHANGES {
+            // The stop cannot be stored, so no operator could end it.
+            return self.back_off(MAX_RETRY_AFTER).await;
+        }
+        self.webhook.delivery.stopped_ms = Some(now_ms());
+        while self.stored_stop().is_none() {
+            self.commit_progress().await;
+            if self.stored_stop().is_none() {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        let name = &self.webhook.name;
+        let text = format!(
+            "webhook {name} has stopped, because its receiver answered HTTP 410 Gone; remove it, or resume it with \
+             `longshore webhook test {name}`"
+        );
+        tracing::warn!("{text}");
+        let report = NewEvent::new(Category::Cluster, "webhook.stopped", text);
+        self.group.record(CLUSTER_ACTOR, report.with("webhook", name));
+    }
+
+    /// Waits until an accepted test message has ended the stop, if there is one.
+    async fn wait_while_stopped(&mut self) {
+        while self.stored_stop().is_some() {
+            sleep(POLL_INTERVAL).await;
+        }
+        if self.webhook.delivery.stopped_ms.is_some() {
+            self.webhook.delivery = self.webhook.delivery.resumed();
+        }
+    }
+
+    /// When the webhook stopped, according to the replicated state.
+    fn stored_stop(&self) -> Option<u64> {
+        self.group.state().webhooks().find(&self.webhook.name).ok()?.delivery.stopped_ms
+    }
+
+    /// Advances the cursor past a batch.
+    async fn record_delivery(&mut self, batch: &Batch) {
         let delivery = &mut self.webhook.delivery;
         if delivery.failing_ms.take().is_some() {
             tracing::info!(webhook = self.webhook.name, "webhook delivery has recovered");
@@ -155,9 +259,6 @@ impl WebhookSender {
         delivery.error = None;
         if batch.gap.is_some() {
             delivery.gap_ms = delivery.delivered_ms;
-        }
-        if !batch.is_full() {
-            self.max_bytes = MAX_BATCH_BYTES;
         }
         self.commit_progress().await;
     }

@@ -1,13 +1,12 @@
 //! Collects events into the batch for one webhook message.
 
+use super::message::encode;
 use super::text;
-use bytes::Bytes;
-use longshore_state::{Event, Webhook, kind_matches};
+use longshore_state::{Event, kind_matches};
 use serde::Serialize;
-use sha2::{Digest as _, Sha256};
 
 /// Maximum size of a batch's events. It keeps the message below the 1 MiB that nginx accepts by default.
-pub(crate) const MAX_BATCH_BYTES: usize = 900 * 1024;
+const MAX_BATCH_BYTES: usize = 900 * 1024;
 
 /// The events in a consecutive range of ids that match a webhook's filter.
 #[derive(Debug)]
@@ -25,29 +24,9 @@ pub(crate) struct Batch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Gap {
     /// The event id just before the gap.
-    after: u64,
+    pub(super) after: u64,
     /// The event id just after the gap.
-    before: u64,
-}
-
-/// The body of a webhook request, with its `webhook-id`.
-#[derive(Debug)]
-pub(crate) struct Message {
-    pub(super) id: String,
-    pub(crate) body: Bytes,
-}
-
-/// The JSON body of a webhook request.
-#[derive(Serialize)]
-struct Payload<'a> {
-    /// A short summary for chat tools.
-    text: String,
-    cluster: &'a str,
-    webhook: &'a str,
-    /// Whether this is a test message.
-    test: bool,
-    gap: Option<Gap>,
-    events: &'a [Event],
+    pub(super) before: u64,
 }
 
 /// Whether an event matches any of a webhook's kind patterns. An empty list matches every event.
@@ -56,8 +35,8 @@ pub(crate) fn matches_kinds(kinds: &[String], event: &Event) -> bool {
 }
 
 impl Batch {
-    pub(crate) const fn new(cursor: u64, max_bytes: usize) -> Self {
-        Self { cursor, events: Vec::new(), gap: None, remaining_bytes: max_bytes }
+    pub(crate) const fn new(cursor: u64) -> Self {
+        Self { cursor, events: Vec::new(), gap: None, remaining_bytes: MAX_BATCH_BYTES }
     }
 
     /// Adds events from `history`, the stored events after the cursor, until the batch is full. `last_id` is the id of
@@ -98,33 +77,13 @@ impl Batch {
         self.events.iter().map(text::subject).chain(self.gap.map(|_| 0))
     }
 
-    /// Builds the message. Its id depends only on the content, so a new leader that resends it uses the same id.
-    pub(crate) fn to_message(&self, cluster: &str, webhook: &Webhook) -> Message {
-        let text = text::summary(cluster, self);
-        let body = encode(&Payload {
-            text,
-            cluster,
-            webhook: &webhook.name,
-            test: false,
-            gap: self.gap,
-            events: &self.events,
-        });
-        let hash = longshore_wire::Digest(Sha256::digest(&body).into()).to_string();
-        Message { id: format!("msg_{hash:.32}"), body }
+    /// Splits a batch into two with half of the events each. The first one reports the gap.
+    pub(crate) fn split(mut self) -> [Self; 2] {
+        let events = self.events.split_off(self.events.len() / 2);
+        let second = Self { events, ..Self::new(self.cursor) };
+        self.cursor = second.events.first().map_or(self.cursor, |event| event.id - 1);
+        [self, second]
     }
-}
-
-impl Message {
-    /// Builds the message that `webhook test` sends.
-    pub(crate) fn test(cluster: &str, webhook: &str) -> Self {
-        let text = text::format_block("test message", &[format!("cluster {cluster}: webhook {webhook} works")]);
-        let body = encode(&Payload { text, cluster, webhook, test: true, gap: None, events: &[] });
-        Self { id: format!("msg_{:032x}", rand::random::<u128>()), body }
-    }
-}
-
-fn encode(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("JSON encoding cannot fail, because all map keys are strings").into()
 }
 
 #[cfg(test)]
@@ -147,7 +106,7 @@ pub(super) mod tests {
     #[test]
     fn missing_ids_are_a_gap_but_filtered_events_are_not() {
         let gap = |ids: &[u64], last| {
-            let mut batch = Batch::new(4, MAX_BATCH_BYTES);
+            let mut batch = Batch::new(4);
             batch.fill(&["task".to_owned()], ids.iter().map(|id| event(*id, "node.lost", "a")), last);
             assert_eq!((batch.cursor, batch.is_empty()), (last, batch.gap.is_none()));
             batch.gap.map(|gap| (gap.after, gap.before))
@@ -159,14 +118,22 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn first_half_of_a_split_batch_ends_before_the_second() {
+        let mut batch = Batch::new(0);
+        batch.fill(&[], [2, 3, 7, 8].into_iter().map(|id| event(id, "node.lost", "a")), 9);
+        let halves = batch.split().map(|half| (half.events.len(), half.cursor, half.gap.is_some()));
+        assert_eq!(halves, [(2, 6, true), (2, 9, false)]);
+    }
+
+    #[test]
     fn large_backlog_is_split_into_batches_without_losing_events() {
         let mut ids = Vec::new();
         let mut batches = 0;
         while ids.len() < 10_000 {
-            let mut batch = Batch::new(ids.last().copied().unwrap_or(0), MAX_BATCH_BYTES);
+            let mut batch = Batch::new(ids.last().copied().unwrap_or(0));
             batch.fill(&[], (batch.cursor + 1..=10_000).map(|id| event(id, "node.lost", &format!("{id:064}"))), 10_000);
             assert_eq!((batch.gap, batch.cursor), (None, batch.events.last().unwrap().id));
-            assert!(encode(&batch.events).len() < 1_000_000 && text::summary("c", &batch).len() < 4000);
+            assert!(encode(&batch.events).len() < 1_000_000 && text::summarize("c", &batch).markdown().len() <= 2000);
             ids.extend(batch.events.iter().map(|event| event.id));
             batches += 1;
         }

@@ -4,10 +4,11 @@ use super::{Message, Url};
 use crate::clock::now_ms;
 use crate::secret_keys::SecretKeys;
 use axum::body::Body;
-use axum::http::{Request, StatusCode, header, response};
+use axum::http::{HeaderMap, Request, StatusCode, header, response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::select_ok;
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use httpdate::parse_http_date;
 use hyper_util::rt::TokioIo;
 use longshore_state::{StoredTarget, WebhookTarget};
 use longshore_transport::{DialError, DialOptions, Link, dial};
@@ -15,7 +16,7 @@ use longshore_wire::uri::TlsVerify;
 use longshore_wire::{Endpoint, Transport, decode};
 use sha2::Sha256;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
@@ -37,6 +38,12 @@ pub(crate) struct DeliveryError {
     pub(crate) retry_after: Option<Duration>,
 }
 
+impl DeliveryError {
+    fn without_response(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), status: None, retry_after: None }
+    }
+}
+
 /// Posts a message. The response body is never read, because error pages often contain the URL.
 pub(crate) async fn post(
     options: &DialOptions,
@@ -44,21 +51,39 @@ pub(crate) async fn post(
     target: &StoredTarget,
     message: &Message,
 ) -> Result<StatusCode, DeliveryError> {
-    let response =
-        timeout(ATTEMPT_TIMEOUT, async { send_request(options, &unseal(keys, target).await?, message).await }).await;
-    let response = response.unwrap_or_else(|_| Err(format!("no response within {ATTEMPT_TIMEOUT:?}")));
-    let response::Parts { status, headers, .. } =
-        response.map_err(|reason| DeliveryError { reason, status: None, retry_after: None })?;
+    let attempt = async {
+        let target = unseal(keys, target).await.map_err(DeliveryError::without_response)?;
+        let url = Url::parse(&target.url).map_err(DeliveryError::without_response)?;
+        if message.must_be_split(url.service()) {
+            let reason = "the message exceeds the size limit of Teams, and is being split".to_owned();
+            return Err(DeliveryError { reason, status: Some(StatusCode::PAYLOAD_TOO_LARGE), retry_after: None });
+        }
+        send_request(options, url, &target.key, message).await.map_err(DeliveryError::without_response)
+    };
+    let timed_out = |_| DeliveryError::without_response(format!("no response within {ATTEMPT_TIMEOUT:?}"));
+    let response::Parts { status, headers, .. } = timeout(ATTEMPT_TIMEOUT, attempt).await.map_err(timed_out)??;
     if status.is_success() {
         return Ok(status);
     }
-    let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+
     let hint = if status.is_redirection() { "; redirects are not followed" } else { "" };
     Err(DeliveryError {
         reason: format!("HTTP {status}{hint}"),
         status: Some(status),
-        retry_after: seconds.map(Duration::from_secs),
+        retry_after: retry_after(&headers, SystemTime::now()),
     })
+}
+
+/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110 /// Decrypts a webhook's URL10.2.3). A date is compared with the
+/// response's `Date` if there is one, because the receiver's clock may differ from this node's.
+fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let value = text(header::RETRY_AFTER)?;
+    if let Ok(seconds) = value.parse() {
+        return Duration::try_from_secs_f64(seconds).ok();
+    }
+    let now = text(header::DATE).and_then(|date| parse_http_date(date).ok()).unwrap_or(now);
+    Some(parse_http_date(value).ok()?.duration_since(now).unwrap_or_default())
 }
 
 /// Decrypts a webhook's URL and signing key, after fetching any missing secret keys.
@@ -75,23 +100,24 @@ async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarge
 
 async fn send_request(
     options: &DialOptions,
-    target: &WebhookTarget,
+    url: Url,
+    key: &[u8],
     message: &Message,
 ) -> Result<response::Parts, String> {
-    let url = Url::parse(&target.url)?;
     let link = connect(options, &url).await?;
     let timestamp = now_ms() / 1000;
+    let body = message.body(url.service());
     let mut request = Request::post(url.target)
         .header(header::HOST, url.authority)
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::USER_AGENT, concat!("longshore/", env!("CARGO_PKG_VERSION")))
         .header("webhook-id", &message.id)
         .header("webhook-timestamp", timestamp)
-        .header("webhook-signature", signature(&target.key, timestamp, message));
+        .header("webhook-signature", signature(key, &message.id, timestamp, &body));
     if let Some(value) = url.authorization {
         request = request.header(header::AUTHORIZATION, value);
     }
-    let request = request.body(Body::from(message.body.clone())).map_err(|error| error.to_string())?;
+    let request = request.body(Body::from(body)).map_err(|error| error.to_string())?;
     let describe_error = |error: hyper::Error| format!("no HTTP response: {error}");
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(link.io)).await.map_err(describe_error)?;
@@ -109,10 +135,10 @@ async fn send_request(
 }
 
 /// Computes the value of the `webhook-signature` header.
-fn signature(key: &[u8], timestamp: u64, message: &Message) -> String {
+fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes keys of any length");
-    mac.update(format!("{}.{timestamp}.", message.id).as_bytes());
-    mac.update(&message.body);
+    mac.update(format!("{id}.{timestamp}.").as_bytes());
+    mac.update(body);
     format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes()))
 }
 
@@ -155,4 +181,27 @@ async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Re
     // If `tls.ca_file` is unset or does not contain the issuer, the first error is more informative.
     let result = dial(&endpoint(TlsVerify::Ca), options).await;
     result.map_err(|error| if error.is_missing_ca() { system_ca_error } else { error })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_by_the_receivers_clock() {
+        let now = parse_http_date("Tue, 01 Jan 2030 08:00:00 GMT").unwrap();
+        for (value, date, millis) in [
+            ("120", None, Some(120_000)),
+            ("1.5", None, Some(1500)),
+            ("Tue, 01 Jan 2030 08:00:30 GMT", None, Some(30_000)),
+            ("Tue, 01 Jan 2030 07:00:30 GMT", Some("Tue, 01 Jan 2030 07:00:00 GMT"), Some(30_000)),
+            ("Tue, 01 Jan 2030 07:00:30 GMT", None, Some(0)),
+            ("-1", None, None),
+            ("soon", None, None),
+        ] {
+            let mut headers = HeaderMap::from_iter([(header::RETRY_AFTER, value.parse().unwrap())]);
+            headers.extend(date.map(|date| (header::DATE, date.parse().unwrap())));
+            assert_eq!(retry_after(&headers, now), millis.map(Duration::from_millis), "{value}");
+        }
+    }
 }

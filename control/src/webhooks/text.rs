@@ -8,10 +8,42 @@ use longshore_state::Event;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-/// Maximum number of quoted events. Together with [`MAX_LINE_CHARS`], it keeps the text below 4,000 characters.
+/// Maximum length of the text in UTF-16 code units. This is the limit of Discord, the lowest among the chat tools.
+const MAX_TEXT_UNITS: usize = 2000;
+/// Maximum number of quoted events.
 const MAX_QUOTED_EVENTS: usize = 12;
 /// Longer lines are truncated.
 const MAX_LINE_CHARS: usize = 240;
+/// Lines are truncated by this many more characters at a time until the text fits.
+const TRUNCATION_STEP_CHARS: usize = 10;
+
+/// What a chat tool displays of a message.
+#[derive(Debug)]
+pub(super) struct Summary {
+    /// Contains no text from users, workers or apps.
+    pub(super) headline: String,
+    /// Untrusted text, sanitized and truncated.
+    pub(super) lines: Vec<String>,
+}
+
+impl Summary {
+    /// Truncates the longest lines as far as the limits of the chat tools require.
+    pub(super) fn new(headline: &str, lines: &[String]) -> Self {
+        let mut summary = Self { headline: format!("Longshore: {headline}"), lines: Vec::new() };
+        for max_chars in (0..=MAX_LINE_CHARS).rev().step_by(TRUNCATION_STEP_CHARS) {
+            summary.lines = lines.iter().map(|line| quote(line, max_chars)).collect();
+            if summary.markdown().encode_utf16().count() <= MAX_TEXT_UNITS {
+                break;
+            }
+        }
+        summary
+    }
+
+    /// Formats the headline, followed by the lines in a code block.
+    pub(super) fn markdown(&self) -> String {
+        format!("{}\n```\n{}\n```", self.headline, self.lines.join("\n"))
+    }
+}
 
 /// Returns a hash of what an event is about, so that repeats can be recognized.
 pub(super) fn subject(event: &Event) -> u64 {
@@ -27,6 +59,8 @@ pub(super) fn subject(event: &Event) -> u64 {
             | "task.ready"
             | "task.ended"
             | "task.unhealthy"
+            | "task.blocked"
+            | "task.dropped"
     ) {
         (&event.text, &event.details, event.data.as_ref().map(|data| data.get())).hash(&mut hasher);
     }
@@ -34,7 +68,7 @@ pub(super) fn subject(event: &Event) -> u64 {
 }
 
 /// Summarizes a batch: the number of events of each kind, and then the newest events of each kind, oldest first.
-pub(super) fn summary(cluster: &str, batch: &Batch) -> String {
+pub(super) fn summarize(cluster: &str, batch: &Batch) -> Summary {
     let mut kinds = BTreeMap::<&str, usize>::new();
     let mut repeats = HashMap::<u64, usize>::new();
     for event in &batch.events {
@@ -67,29 +101,26 @@ pub(super) fn summary(cluster: &str, batch: &Batch) -> String {
         Some(_) => ", and a gap: some events were trimmed before delivery, or lost in a restore",
         None => "",
     };
-    format_block(&format!("{count} event{}{gap}", if count == 1 { "" } else { "s" }), &lines)
+    Summary::new(&format!("{count} event{}{gap}", if count == 1 { "" } else { "s" }), &lines)
 }
 
-/// Formats a trusted headline, followed by untrusted lines in a code block.
-pub(super) fn format_block(headline: &str, lines: &[String]) -> String {
-    let mut text = format!("Longshore: {headline}\n```\n");
-    for line in lines {
-        text.extend(line.chars().take(MAX_LINE_CHARS).map(sanitize));
-        if line.chars().nth(MAX_LINE_CHARS).is_some() {
-            text.push('…');
-        }
-        text.push('\n');
+/// Sanitizes a line, and truncates it to `max_chars`.
+fn quote(line: &str, max_chars: usize) -> String {
+    let mut quoted: String = line.chars().take(max_chars).map(sanitize).collect();
+    if line.chars().nth(max_chars).is_some() {
+        quoted.push('…');
     }
-    text + "```"
+    quoted
 }
 
-/// Replaces a character that could close the code block, mention a user, or change the layout or text direction.
+/// Replaces a character that could close the code block, mention a user, start an entity, or change the layout or text direction.
 fn sanitize(character: char) -> char {
     match character {
         '`' => '\'',
         '<' => '‹',
         '>' => '›',
         '@' => '＠',
+        '&' => '＆',
         '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => ' ',
         other if other.is_control() => ' ',
         other => other,
@@ -98,15 +129,15 @@ fn sanitize(character: char) -> char {
 
 #[cfg(test)]
 mod tests {
-    use super::super::MAX_BATCH_BYTES;
+
     use super::super::batch::tests::event;
     use super::*;
 
     /// Returns the lines of the webhook summary for these events, without timestamps.
     fn lines(events: impl IntoIterator<Item = Event>) -> Vec<String> {
-        let mut batch = Batch::new(0, MAX_BATCH_BYTES);
+        let mut batch = Batch::new(0);
         batch.fill(&[], events.into_iter(), 0);
-        summary("c", &batch).lines().map(|line| line.replace("2030-01-01T00:00:00Z ", "")).collect()
+        summarize("c", &batch).markdown().lines().map(|line| line.replace("2030-01-01T00:00:00Z ", "")).collect()
     }
 
     #[test]
@@ -116,6 +147,19 @@ mod tests {
             rendered,
             ["Longshore: 1 event", "```", "cluster c, 1 exec", "exec  ''' ‹!channel› ＠all *ü*", "```"]
         );
+    }
+
+    #[test]
+    fn text_fits_the_limit_of_discord_and_still_quotes_twelve_events() {
+        for filler in ["x", "😀", "&lt;"] {
+            let mut batch = Batch::new(0);
+            let long = |id| event(id, &format!("custom.app.kind{id}"), &filler.repeat(500));
+            batch.fill(&[], (1..=20).map(long), 20);
+            let text = summarize("c", &batch).markdown();
+            assert!((1500..=2000).contains(&text.encode_utf16().count()), "{text}");
+            assert!(text.matches("Z custom.app.kind").count() == 12 && text.ends_with("events\n```"), "{text}");
+            assert!(!text.contains('&'), "{text}");
+        }
     }
 
     #[test]

@@ -21,7 +21,30 @@ pub(crate) struct Url {
     pub(super) authorization: Option<String>,
 }
 
+/// The chat tool behind a URL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Service {
+    /// Slack, or an endpoint that is compatible with it, such as Mattermost's.
+    Slack,
+    Discord,
+    Teams,
+    Unknown,
+}
+
 impl Url {
+    /// Recognizes a chat tool, mostly by the path: Mattermost has no fixed host, and those of Teams keep changing.
+    pub(super) fn service(&self) -> Service {
+        let path = self.target.split('?').next().unwrap_or_default();
+        let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+        match segments.as_slice() {
+            _ if self.host.eq_ignore_ascii_case("hooks.slack.com") => Service::Slack,
+            ["services", _, _, _] | [.., "hooks", _] | [.., "webhooks", _, _, "slack"] => Service::Slack,
+            ["api", .., "webhooks", _, _] => Service::Discord,
+            ["webhookb2", ..] | [.., "triggers", _, "paths", "invoke"] => Service::Teams,
+            _ => Service::Unknown,
+        }
+    }
+
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         const INVALID_URL: &str =
             "url: expected http://HOST/PATH or https://HOST/PATH, with special characters written as %XX";
@@ -72,6 +95,25 @@ mod tests {
         assert_eq!(url.authorization.unwrap(), format!("Basic {}", BASE64_STANDARD.encode("me:p@ss")));
         let url = Url::parse("http://localhost/a@b").unwrap();
         assert_eq!((url.port, url.target.as_str(), url.authorization), (80, "/a@b", None));
+    }
+
+    #[test]
+    fn chat_tools_are_recognized() {
+        for (url, service) in [
+            ("https://hooks.slack.com/services/T0/B0/x", Service::Slack),
+            ("https://chat.example/mattermost/hooks/x", Service::Slack),
+            ("https://discord.com/api/webhooks/1/x/slack", Service::Slack),
+            ("https://discord.com/api/webhooks/1/x?thread_id=2", Service::Discord),
+            ("https://discord.com/api/v10/webhooks/1/x", Service::Discord),
+            ("https://a.logic.azure.com:443/workflows/1/triggers/manual/paths/invoke?sp=/a/b", Service::Teams),
+            (
+                "https://a.example/powerautomate/automations/direct/workflows/1/triggers/manual/paths/invoke",
+                Service::Teams,
+            ),
+            ("https://alerts.example/longshore", Service::Unknown),
+        ] {
+            assert_eq!(Url::parse(url).unwrap().service(), service, "{url}");
+        }
     }
 
     #[test]

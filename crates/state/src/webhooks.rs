@@ -61,6 +61,17 @@ pub struct Delivery {
     pub failing_ms: Option<u64>,
     /// Why the last attempt failed.
     pub error: Option<String>,
+    /// When the receiver answered that the webhook is gone. Nothing is sent while this is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopped_ms: Option<u64>,
+}
+
+impl Delivery {
+    /// Returns the progress of a stopped webhook whose receiver works again.
+    #[must_use]
+    pub fn resumed(&self) -> Self {
+        Self { stopped_ms: None, failing_ms: None, error: None, ..self.clone() }
+    }
 }
 
 /// A Raft command that changes the webhooks.
@@ -86,6 +97,11 @@ pub enum WebhookCommand {
 }
 
 impl WebhookCommand {
+    /// Whether the command stops a webhook's deliveries.
+    pub(crate) const fn is_stop(&self) -> bool {
+        matches!(self, Self::Progress { delivery: Delivery { stopped_ms: Some(_), .. }, .. })
+    }
+
     /// Whether the command carries an encrypted webhook target.
     pub(crate) const fn is_sealed(&self) -> bool {
         match self {

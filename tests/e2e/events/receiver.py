@@ -26,6 +26,8 @@ class Handler(BaseHTTPRequestHandler):
         mode = stem.with_suffix(".mode").read_text() or "503"
         if mode == "small":
             mode = "413" if len(message["events"]) > 1 else "200"
+        if mode == "picky":
+            mode = "400" if "poison" in body.decode() else "200"
         if not signed or abs(time.time() - int(timestamp)) > 300:
             mode = "401"
         with stem.with_suffix(".log").open("a") as log:

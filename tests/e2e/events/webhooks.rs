@@ -42,7 +42,7 @@ impl Receiver {
         key.trim().strip_prefix("whsec_").unwrap().to_owned()
     }
 
-    /// Sets how the receiver responds to the webhook `name`: an HTTP status code, `hang` or `small`.
+    /// Sets how the receiver responds to the webhook `name`: an HTTP status code, `hang`, `small` or `picky`.
     fn set_mode(&self, name: &str, mode: &str) {
         fs::write(self.dir.path().join(format!("{name}.mode")), mode).unwrap();
     }
@@ -133,6 +133,42 @@ fn events_arrive_despite_failing_receivers_and_a_change_of_leader() {
     for text in cluster.controls.iter().map(|control| control.log()).chain([history, table]) {
         assert!(!text.contains(SECRET_PATH) && !keys.iter().any(|key| text.contains(key)), "{text}");
     }
+}
+
+#[test]
+fn only_a_refused_event_is_skipped_and_410_stops_a_webhook_until_a_test_passes() {
+    let single = SingleNode::start();
+    let receiver = Receiver::start(None);
+    let cli = single.cli();
+    wait_feature_level(&cli);
+    for (name, mode) in [("picky", "picky"), ("outage", "400"), ("gone", "410")] {
+        receiver.add(&cli, name, "token.created", mode);
+    }
+    let tokens = ["a", "poison", "b"];
+    for token in tokens {
+        cli.text(&["token", "create", token, "--scope", "read"]);
+    }
+
+    // The receiver has refused the notice as well, so no event is at fault.
+    receiver.wait("outage", "400", |messages| messages.iter().any(|message| message["gap"].is_object()));
+    receiver.set_mode("outage", "200");
+    wait_listed(&cli, "gone", |entry| entry["stopped_since"].is_u64());
+    receiver.set_mode("gone", "200");
+    cli.text(&["webhook", "test", "gone"]);
+    for name in ["outage", "gone"] {
+        receiver.wait(name, "200", |messages| event_fields(messages, "token") == tokens);
+    }
+    assert_eq!(receiver.wait("gone", "410", |_| true).len(), 1);
+
+    let messages = receiver.wait("picky", "200", |messages| event_fields(messages, "token") == ["a", "b"]);
+    let reports = wait_for("the reports", || {
+        let lines = cli.text(&["events", "--kind", "webhook.refused,webhook.stopped", "-o", "json"]);
+        let reports: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        if reports.len() == 2 { Ok(reports) } else { Err(lines) }
+    });
+    let refused = reports.iter().find(|report| report["webhook"] == "picky").unwrap()["event"].as_u64().unwrap();
+    assert!(messages.iter().any(|message| message["gap"] == json!({"after": refused - 1, "before": refused + 1})));
+    wait_listed(&cli, "picky", |entry| entry["pending"] == 0 && entry["last_gap"].is_u64());
 }
 
 #[test]
