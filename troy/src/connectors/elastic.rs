@@ -17,7 +17,7 @@ use crate::hub::{Context, Delivery};
 use crate::log::{redact, reject_unused_setting};
 use crate::prelude::*;
 use anyhow::{Result, anyhow, ensure};
-use bulk::{Operation, Work, next_work};
+use bulk::{Bulk, Operation, next_bulk};
 use futures_util::stream::{TryStreamExt, unfold};
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -78,9 +78,9 @@ impl Connector for Elastic {
         let client = Client::new(context, self.config.tls.as_ref(), self.config.timeout)?;
         let sink = Sink { connector: &self, context, client };
         context.mark_ready();
-        let work = unfold((), async |()| Some((Ok(next_work(context.input()).await?), ())));
+        let bulks = unfold((), async |()| Some((Ok(next_bulk(context.input()).await?), ())));
         let concurrency = self.config.concurrency.map_or(DEFAULT_CONCURRENCY, NonZeroUsize::get);
-        work.try_for_each_concurrent(concurrency, |work| sink.deliver(work)).await
+        bulks.try_for_each_concurrent(concurrency, |bulk| sink.deliver(bulk)).await
     }
 }
 
@@ -93,13 +93,11 @@ struct Sink<'a> {
 
 impl Sink<'_> {
     /// Resolves the tickets of all operations. Splits a request that is rejected as a whole, to isolate the cause.
-    async fn deliver(&self, work: Work) -> Result<()> {
-        let mut parts = match work {
-            Work::Bulk(operations) => vec![operations],
-            Work::Invalid(delivery, error) => {
-                return self.report_failure(*delivery, None, &DeliveryError::Invalid(error)).await;
-            }
-        };
+    async fn deliver(&self, bulk: Bulk) -> Result<()> {
+        for (delivery, error) in bulk.invalid {
+            self.report_failure(delivery, None, &DeliveryError::Invalid(error)).await?;
+        }
+        let mut parts = vec![bulk.operations];
         while let Some(mut operations) = parts.pop() {
             if let Err(error) = self.send_until_resolved(&mut operations, &mut parts).await {
                 for operation in operations {

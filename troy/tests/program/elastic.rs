@@ -117,6 +117,10 @@ fn a_closed_index_or_a_proxy_that_refuses_everything_is_an_outage() {
         });
         start_batch(&json!({"nodes": [server.address]}), "logs", &[0, 1, 2].map(|n| json!([{}, {"n": n}])))
     });
+    let closed = MockServer::start(move |request, _| refusals[0](request));
+    let events = [0, 1].map(|n| json!([{}, {"n": n}]));
+    let mut blocked = start_batch(&json!({"nodes": [closed.address]}), "logs", &events);
+    blocked.wait(|flow| flow.read_file("log").contains("is blocked: index failed with status 400").then_some(()));
     for flow in flows {
         let results = results(flow);
         assert_eq!(Vec::from_iter(results.iter().map(|result| &result["meta"]["elastic"]["_index"])), ["logs"; 3]);

@@ -37,20 +37,24 @@ pub(super) struct Operation {
     pub(super) parameters: Vec<(&'static str, String)>,
 }
 
-/// What the sink does next.
-pub(super) enum Work {
-    /// Send these operations, of which there is at least one, in one request.
-    Bulk(Vec<Operation>),
-    /// Fail an event whose metadata is invalid.
-    Invalid(Box<Delivery>, anyhow::Error),
+/// The events that were taken from the queue for one request.
+#[derive(Default)]
+pub(super) struct Bulk {
+    pub(super) operations: Vec<Operation>,
+    /// The events that cannot be sent, because their metadata is invalid.
+    pub(super) invalid: Vec<(Delivery, anyhow::Error)>,
 }
 
 /// Waits for an event, and adds those that are ready to its request. Returns `None` when the queue is closed.
-pub(super) async fn next_work(queue: &Queue) -> Option<Work> {
-    let mut operations: Vec<Operation> = Vec::new();
+pub(super) async fn next_bulk(queue: &Queue) -> Option<Bulk> {
+    let mut bulk = Bulk::default();
     let mut bytes = 0;
-    while bytes < MAX_BULK_BYTES && operations.len() < MAX_BULK_OPERATIONS {
-        let next = if operations.is_empty() { Some(queue.next().await?) } else { next_if_ready(queue).await };
+    loop {
+        let next = match bulk.operations.len() + bulk.invalid.len() {
+            0 => Some(queue.next().await?),
+            ..MAX_BULK_OPERATIONS if bytes < MAX_BULK_BYTES => next_if_ready(queue).await,
+            _ => None,
+        };
         let Some(delivery) = next else { break };
         if delivery.event.batch.is_some() {
             queue.requeue(split_batch(delivery));
@@ -59,22 +63,25 @@ pub(super) async fn next_work(queue: &Queue) -> Option<Work> {
         // A refused event is retried alone, so that no other event is blamed with it.
         let is_retry = delivery.ticket.is_retry();
         let parameters = request_parameters(&delivery.event);
-        match (encode(&delivery.event), operations.first()) {
-            (Err(error), None) => return Some(Work::Invalid(Box::new(delivery), error)),
-            (Ok(lines), first) if first.is_none_or(|first| !is_retry && first.parameters == parameters) => {
+        if bulk.operations.first().is_some_and(|first| is_retry || first.parameters != parameters) {
+            queue.requeue(vec![delivery]);
+            break;
+        }
+        match encode(&delivery.event) {
+            Ok(lines) => {
                 bytes += lines.len();
-                operations.push(Operation { delivery, lines, parameters });
-                if is_retry {
-                    break;
-                }
+                bulk.operations.push(Operation { delivery, lines, parameters });
             }
-            _ => {
-                queue.requeue(vec![delivery]);
-                break;
+            Err(error) => {
+                bytes += delivery.event.size();
+                bulk.invalid.push((delivery, error));
             }
         }
+        if is_retry {
+            break;
+        }
     }
-    Some(Work::Bulk(operations))
+    Some(bulk)
 }
 
 /// Splits a batch into its events, and copies the batch's defaults into their metadata, where they survive a retry.

@@ -39,6 +39,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Limits the file descriptors of a flow that calls many servers.
 const MAX_IDLE_CONNECTIONS: usize = 128;
+/// The parts of a response count as progress only after this long. A prompt response may well be a refusal, which must
+/// not hide that the sink is blocked.
+const SLOW_BODY_DURATION: Duration = Duration::from_millis(250);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The `auth` setting.
@@ -221,9 +224,9 @@ impl Connection {
     async fn exchange(&mut self, request: &Request, timer: &StallTimer<'_>) -> Result<Response> {
         let mut exchange = pin!(async {
             let (head, body) = timer.run(self.sender.send_request(request.to_message())).await??.into_parts();
+            let head_received_at = Instant::now();
             let body = body.map_frame(|frame| {
-                // An error page must not hide that the sink is blocked.
-                if head.status.is_success() {
+                if head_received_at.elapsed() >= SLOW_BODY_DURATION {
                     timer.record_progress();
                 }
                 frame
