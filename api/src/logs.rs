@@ -83,10 +83,11 @@ responses! {
         /// Whether the line is incomplete: no newline has been written yet.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub partial: bool,
-        /// The kind of notice: `unreachable`, `reachable` or `missed`. A notice has none of the fields of a line.
+        /// The kind of notice: `unreachable`, `reachable`, `missed`, or `closed` if the token may no longer read the
+        /// log. A notice has none of the fields of a line.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub notice: Option<String>,
-        /// Why the worker is unreachable.
+        /// Why the worker is unreachable, or the stream is closed.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub detail: Option<String>,
         /// The number of bytes lost to log rotation before they were read.

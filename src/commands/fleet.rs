@@ -85,6 +85,10 @@ impl<'a, T: DeserializeOwned> ResponseStream<'a, T> {
     async fn next(&mut self) -> Result<Option<T>, CliError> {
         match timeout(self.idle_timeout, self.response.next()).await {
             Ok(Err(error)) if error.kind() == ErrorKind::Transport => {
+                let error = self.response.diagnose(error).await;
+                if error.code() == longshore_api::Code::Unauthenticated {
+                    return Err(CliError::new(Exit::Unauthenticated, error.message()));
+                }
                 Err(CliError::new(Exit::Unreachable, "the control node has stopped or is no longer reachable"))
             }
             Ok(line) => Ok(line?),

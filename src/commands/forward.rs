@@ -116,17 +116,26 @@ async fn open_stream(session: &Session, port: u16, only_check: bool) -> Result<S
 
 /// Converts a stream failure to an error for the operator.
 pub(super) fn stream_error(session: &Session, failure: &Failure) -> CliError {
-    if session.is_closed() {
-        CliError::new(Exit::Unreachable, "the connection to the control node was lost")
-    } else {
-        CliError::new(failure.code.into(), failure.message.clone())
-    }
+    session_error(session).unwrap_or_else(|| CliError::new(failure.code.into(), failure.message.clone()))
+}
+
+/// Says why the session has closed, if it has.
+fn session_error(session: &Session) -> Option<CliError> {
+    let reason = session.close_info()?.reason;
+    Some(match Exit::from(reason.code) {
+        Exit::Unauthenticated => {
+            CliError::new(Exit::Unauthenticated, format!("the control node closed the stream: {}", reason.message))
+        }
+        _ => CliError::new(Exit::Unreachable, "the connection to the control node was lost"),
+    })
 }
 
 /// Like [`stream_error`], for an IO error from reading a stream.
 pub(super) fn stream_read_error(session: &Session, error: &io::Error) -> CliError {
     match stream_failure(error) {
         Some(failure) => stream_error(session, failure),
-        None => CliError::new(Exit::Unreachable, format!("the connection was lost while reading the stream: {error}")),
+        None => session_error(session).unwrap_or_else(|| {
+            CliError::new(Exit::Unreachable, format!("the connection was lost while reading the stream: {error}"))
+        }),
     }
 }

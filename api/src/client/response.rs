@@ -1,6 +1,7 @@
 //! Reads a response, buffered or as a stream. Only the thin `Response` wrapper is generic.
 
 use super::Client;
+use super::call::Request;
 use super::connection::Connection;
 use super::decode::{self, Buffer, Event};
 use crate::error::Cause;
@@ -19,6 +20,8 @@ const MAX_BODY_BYTES: usize = 1 << 30;
 /// The size limit of one line or event. It fits a membership snapshot of 100,000 nodes.
 const MAX_ITEM_BYTES: usize = 64 << 20;
 const MAX_ERROR_BODY_BYTES: usize = 2 << 20;
+/// How long [`Response::diagnose`] waits for a control node, which may have stopped.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A successful response. Reading it fails if the connection breaks or the body is malformed.
 ///
@@ -63,6 +66,24 @@ impl<R> Response<R> {
     /// Reads the next chunk of the body. Returns `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
         if self.0.buffer.bytes.is_empty() { self.0.receive().await } else { Ok(Some(self.0.buffer.take())) }
+    }
+
+    /// Finds out whether `error`, from reading this response, means that the server closed it because the token was
+    /// revoked or has expired. Returns the server's reason in that case, and otherwise `error`. May send a request.
+    pub async fn diagnose(&mut self, error: Error) -> Error {
+        if !error.is_truncated() || self.0.client.token.is_none() {
+            return error;
+        }
+        // A truncated body has no place for a reason. Every token that can open a stream can call this route.
+        let mut probe = Request::new(http::Method::GET, crate::nodes::LIST.spec().path.to_owned());
+        probe.query = "consistency=local&limit=1".to_owned();
+        match self.0.client.with_timeout(DIAGNOSIS_TIMEOUT).send(probe).await {
+            Err(rejection) if rejection.code() == Code::Unauthenticated => {
+                let message = format!("the control node closed the stream: {}", rejection.message());
+                rejection.with_message(message).with_outcome(error.outcome())
+            }
+            _ => error,
+        }
     }
 
     /// Returns the upgraded connection after a response with status 101.

@@ -14,6 +14,9 @@ use longshore_wire::{Code, Failure, NodeId, TaskId};
 /// Approximate size of a response chunk.
 const CHUNK_BYTES: usize = 32 * 1024;
 
+/// The pause between a last notice and the abort of its response. An immediate abort would discard the notice.
+const NOTICE_FLUSH_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(logs::INSTANCE, instance_logs).add(logs::TASK, task_logs)
 }
@@ -94,7 +97,7 @@ async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<Lo
 fn respond(reader: LogReader, first_items: Vec<LogItem>, format: LogFormat, api: &Api) -> Reply<Lines<LogEntry>> {
     let stop = api.lifecycle.stop_token();
     let follower = if format == LogFormat::Json { StreamBuilder::lines(stop) } else { StreamBuilder::raw(stop) };
-    Reply::stream(follower.follow(LogFeed { reader, items: first_items.into_iter(), format }, ()))
+    Reply::stream(follower.follow(LogFeed { reader, items: first_items.into_iter(), format, denial: None }, ()))
 }
 
 /// A feed that encodes the log items of a `LogReader` for a streaming response.
@@ -104,14 +107,29 @@ struct LogFeed {
     /// Items that have been read but not sent yet.
     items: std::vec::IntoIter<LogItem>,
     format: LogFormat,
+    /// The loss of access that the client has been notified of. The next read aborts the response with it.
+    denial: Option<Failure>,
 }
 
 impl Feed for LogFeed {
     type Position = ();
 
     async fn read(&mut self, (): &()) -> Result<ReadResult<()>, Failure> {
+        if let Some(denial) = self.denial.take() {
+            tokio::time::sleep(NOTICE_FLUSH_DELAY).await;
+            return Err(denial);
+        }
         if self.items.as_slice().is_empty() {
             let step = self.reader.step().await;
+            if let Err(denial @ Failure { code: Code::Forbidden, .. }) = &step
+                && self.format == LogFormat::Json
+            {
+                let detail = Some(denial.message.clone());
+                let mut chunk = Vec::new();
+                write_line(&mut chunk, &LogEntry { notice: Some("closed".to_owned()), detail, ..LogEntry::default() });
+                self.denial = Some(denial.clone());
+                return Ok(ReadResult::Next(chunk.into(), ()));
+            }
             let step = step.inspect_err(|failure| tracing::warn!(%failure, "closing a log stream after an error"))?;
             let Some(items) = step else { return Ok(ReadResult::CaughtUp) };
             self.items = items.into_iter();

@@ -5,7 +5,7 @@ use crate::commands::Remote;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Format, sanitize};
 use longshore_api::events::{self, Member, MemberRef, MembershipEvent, MembershipQuery};
-use longshore_api::{ErrorKind, Event};
+use longshore_api::{Code, ErrorKind, Event};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -16,10 +16,16 @@ pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
     let mut names = NodeNames::default();
     let mut advice = String::new();
     while !output::is_closed() {
-        let Event { name, id, data } = match response.next().await {
+        let next = match response.next().await {
+            Err(error) => Err(response.diagnose(error).await),
+            next => next,
+        };
+        let Event { name, id, data } = match next {
             Ok(Some(event)) => event,
             Ok(None) if args.no_follow => break,
-            Err(error) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
+            Err(error) if error.kind() == ErrorKind::Protocol || error.code() == Code::Unauthenticated => {
+                return Err(error.into());
+            }
             _ => {
                 return Err(
                     CliError::new(Exit::Unreachable, format!("the connection to the API was lost{advice}")).into()

@@ -139,7 +139,13 @@ impl Printer {
                 None => {}
                 Some(Ok(_)) => break,
                 Some(Err(error)) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
-                Some(Err(_)) => return Err(CliError::new(Exit::Unreachable, message).into()),
+                Some(Err(error)) => {
+                    let error = response.diagnose(error).await;
+                    if error.code() == Code::Unauthenticated {
+                        return Err(error.into());
+                    }
+                    return Err(CliError::new(Exit::Unreachable, message).into());
+                }
             }
         }
         Ok(())
@@ -163,6 +169,12 @@ impl Printer {
                         "{name}: {} of log output were deleted before they could be read",
                         output::format_size(item.bytes.unwrap_or_default())
                     ));
+                }
+                (Some("closed"), _) => {
+                    output::styled(&out)?;
+                    let reason = output::sanitize(item.detail.as_deref().unwrap_or_default());
+                    let message = format!("the control node closed the stream: {reason}");
+                    return Err(CliError::new(Exit::Unauthenticated, message).into());
                 }
                 (Some(_), _) => {}
                 (None, Layout::Json) => output::json_line(&item)?,

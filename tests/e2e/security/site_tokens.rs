@@ -210,6 +210,23 @@ fn every_route_enforces_token_restrictions() {
     }
 }
 
+impl Fixture {
+    /// Starts a command with `token`. Its output goes to the file `name`, and its errors to `name.err`.
+    fn start_command(&self, token: &str, name: &str, line: &str) -> KillOnDrop {
+        let [out, errors] =
+            ["", ".err"].map(|suffix| File::create(self.single.dir.path().join(format!("{name}{suffix}"))).unwrap());
+        KillOnDrop(self.command(token, line).stdin(Stdio::piped()).stdout(out).stderr(errors).spawn().unwrap())
+    }
+
+    /// Waits until the file `name` contains `part`, and returns its content.
+    fn wait_text(&self, name: &str, part: &str) -> String {
+        wait_for(&format!("'{part}' in {name}"), || {
+            let text = fs::read_to_string(self.single.dir.path().join(name)).unwrap();
+            if text.contains(part) { Ok(text) } else { Err(text) }
+        })
+    }
+}
+
 /// Kills the process when the test ends.
 struct KillOnDrop(Child);
 
@@ -225,7 +242,7 @@ fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
     let fixture = Fixture::start();
     let site = fixture.create_token("north", &["--scope", "admin", "--where", "site=north"]);
     let dir = fixture.single.dir.path();
-    fs::write(dir.join("note"), "hello").unwrap();
+    fs::write(dir.join("note"), "hello\n").unwrap();
     let send = format!("file send note --all --to {}/files/", dir.display());
     let fetch = format!("file fetch ours {}/files/note copy", dir.display());
     let lines = "node list -o wide, node info --all, flow list, flow show web, task list, task logs web, data list, events, \
@@ -234,22 +251,12 @@ fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
         let output = fixture.command(&site, line).output().unwrap();
         assert!(output.status.success() && !format!("{output:?}").contains("theirs"), "{line}: {output:?}");
     }
-    assert_eq!(fs::read_to_string(dir.join("copy")).unwrap(), "hello");
+    assert_eq!(fs::read_to_string(dir.join("copy")).unwrap(), "hello\n");
     let output = fixture.command(&site, "flow stop web").output().unwrap();
     assert!(output.status.code() == Some(7) && stderr(&output).contains("site=north"), "{output:?}");
 
-    let start = |name: &str, line: &str| {
-        let out = File::create(dir.join(name)).unwrap();
-        KillOnDrop(
-            fixture.command(&site, line).stdin(Stdio::piped()).stdout(out).stderr(Stdio::null()).spawn().unwrap(),
-        )
-    };
-    let wait_text = |name: &str, part: &str| {
-        wait_for(&format!("'{part}' in {name}"), || {
-            let text = fs::read_to_string(dir.join(name)).unwrap();
-            if text.contains(part) { Ok(text) } else { Err(text) }
-        })
-    };
+    let start = |name: &str, line: &str| fixture.start_command(&site, name, line);
+    let wait_text = |name: &str, part: &str| fixture.wait_text(name, part);
     let _followers = [start("members", "cluster events -o json"), start("history", "events -f --kind node")];
     let logs = start("logs", "task logs web -f");
     let forward = start("port", &format!("forward ours {} --stdio", fixture.port.local_addr().unwrap().port()));
@@ -265,11 +272,25 @@ fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
     for mut command in [logs, forward] {
         let status =
             wait_for("the command to exit", || command.0.try_wait().unwrap().ok_or_else(|| "still running".to_owned()));
-        assert!(!status.success());
+        assert_eq!(status.code(), Some(7));
+    }
+    for name in ["logs.err", "port.err"] {
+        wait_text(name, "no longer matches the token's selector");
     }
     assert!(!connection.read(&mut [0]).is_ok_and(|read| read > 0));
     wait_text("members", r#""nodes":[]"#);
     fixture.single.cli().text(&["node", "label", "theirs", "site=north"]);
     wait_text("members", "theirs");
     assert!(!wait_text("history", "on theirs").contains("south"));
+
+    let follow_note = format!("exec theirs -- tail -f {}/files/note", dir.display());
+    let _streams = [start("logs", "task logs web -f"), start("exec", &follow_note)];
+    let _forward = start("port", &format!("forward theirs {} --stdio", fixture.port.local_addr().unwrap().port()));
+    let _connection = wait_for("the forwarded connection", || fixture.port.accept().map_err(|error| error.to_string()));
+    wait_text("logs", "tick");
+    wait_text("exec", "hello");
+    fixture.single.cli().text(&["token", "revoke", "north"]);
+    for name in ["logs.err", "exec.err", "port.err", "members.err", "history.err"] {
+        assert!(!wait_text(name, "revoked").contains("stopped"), "{name}");
+    }
 }
