@@ -1,10 +1,11 @@
 //! Tests of which workers are readmitted after a restore or removal.
 
 use super::*;
-use crate::{Command, Holder, State, WorkerNode, snapshot};
+use crate::{Command, ControlNode, Holder, State, WorkerNode, snapshot};
 use longshore_wire::credential::Verifier;
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::NodeState;
-use longshore_wire::{ClusterId, Role};
+use longshore_wire::{ClusterId, RequestId, Role};
 
 /// A state machine with a clock that keeps advancing across restores.
 struct Fixture {
@@ -184,6 +185,22 @@ fn expired_worker_is_readmitted_automatically_but_removed_worker_waits() {
 }
 
 impl Fixture {
+    /// A cluster at the feature level from which tickets record labels.
+    fn with_ticket_labels() -> Self {
+        let mut fixture = Self::new();
+        let control = ControlNode {
+            node: NodeId::from_u128(1),
+            name: "c".into(),
+            boot: RequestId::from_u128(1),
+            addresses: Vec::new(),
+            release: String::new(),
+            level: SAFE_CHANGES,
+        };
+        fixture.apply(&Command::RegisterControl(control));
+        fixture.apply(&Command::SetLevel { level: SAFE_CHANGES });
+        fixture
+    }
+
     /// Sets labels on the test's worker, as `node label` does.
     fn label(&mut self, labels: &str) {
         self.apply(&Command::SetLabels { nodes: vec![worker()], set: labels.parse().unwrap(), removed: Vec::new() });
@@ -198,7 +215,7 @@ impl Fixture {
 #[test]
 fn admitted_worker_gets_the_labels_in_its_ticket() {
     for is_in_snapshot in [false, true] {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::with_ticket_labels();
         let unregistered = fixture.state.clone();
         fixture.register();
         fixture.label("site=old");
@@ -215,7 +232,7 @@ fn admitted_worker_gets_the_labels_in_its_ticket() {
 
 #[test]
 fn labels_of_a_ticket_need_an_admission() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::with_ticket_labels();
     let saved = fixture.state.clone();
     fixture.register();
     fixture.label("site=ulm");
@@ -228,7 +245,7 @@ fn labels_of_a_ticket_need_an_admission() {
 
 #[test]
 fn removed_worker_gets_its_last_labels_whichever_ticket_it_presents() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::with_ticket_labels();
     fixture.register();
     fixture.label("site=ulm");
     let outdated = fixture.rotate(2);
@@ -242,7 +259,7 @@ fn removed_worker_gets_its_last_labels_whichever_ticket_it_presents() {
 
 #[test]
 fn operator_supplies_the_labels_that_an_old_ticket_lacks() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::with_ticket_labels();
     let saved = fixture.state.clone();
     fixture.register();
     let ticket = Ticket { labels: None, ..fixture.rotate(2) };
@@ -265,4 +282,18 @@ fn largest_ticket_fits_into_a_handshake() {
     let ticket = Ticket { node: Some(worker()), name, secret, own: Some(verifier), bound: true, labels };
     let size = longshore_wire::encode(&ticket).len() + SEAL_BYTES;
     assert!(size <= longshore_wire::handshake::MAX_TICKET_BYTES, "{size}");
+}
+
+#[test]
+fn tickets_have_no_labels_below_their_feature_level() {
+    let mut fixture = Fixture::new();
+    fixture.register();
+    fixture.label("site=ulm");
+    let ticket = fixture.rotate(2);
+    assert_eq!(ticket.labels, None);
+    let ticket = Box::new(Ticket { labels: Some(fixture.labels()), ..ticket });
+    assert_eq!(
+        Command::Admission(AdmissionCommand::Wait { node: worker(), ticket, address: None }).level(),
+        SAFE_CHANGES
+    );
 }
