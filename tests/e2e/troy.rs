@@ -5,5 +5,6 @@ mod cached_reads;
 mod deployment;
 mod helpers;
 mod outage;
+mod positions;
 mod variables;
 mod vnodes;
