@@ -1,7 +1,8 @@
-//! A running flow follows `topic commit`, and a topic that is deleted and created again.
+//! A running flow follows `topic commit`, and a topic that is deleted and created again, and waits for a full quota.
 
 use super::deployment::is_built;
-use super::helpers::{deploy, pipeline_between, topic_connector, wait_values};
+use super::helpers::{deploy, pipeline_between, script, topic_connector, wait_values};
+use crate::harness::http::call;
 use crate::harness::process::{Cli, stderr, wait_for};
 use crate::harness::single::SingleNode;
 use crate::harness::workers::{wait_responsive, worker};
@@ -24,9 +25,9 @@ fn a_running_flow_follows_commits_and_a_recreated_topic() {
     cli.text(&["flow", "start", "copy", "--wait"]);
 
     // The sink waits for its missing topic, and the operator skips what it is stuck on.
-    wait_log(&cli, "cannot append to topic 'clean'");
+    wait_log(&cli, "copy", "cannot append to topic 'clean'");
     cli.text(&["topic", "commit", "raw", "copy", "end"]);
-    wait_log(&cli, "an operator has moved partition 0");
+    wait_log(&cli, "copy", "an operator has moved partition 0");
     cli.text(&["topic", "create", "clean"]);
     append(&["4"]);
     wait_values(&cli, "clean", |values| values == [4]);
@@ -50,12 +51,35 @@ fn a_running_flow_follows_commits_and_a_recreated_topic() {
         if output.status.success() { Ok(stderr(&output)) } else { Err(stderr(&output)) }
     });
     assert!(warnings.contains("topic 'raw' retains its records for the app's consumer group 'copy'"), "{warnings}");
+
+    key_writes_wait_while_the_store_is_full(&single);
 }
 
-/// Waits until the log of the flow's task contains `text`.
-fn wait_log(cli: &Cli, text: &str) {
+fn key_writes_wait_while_the_store_is_full(single: &SingleNode) {
+    let cli = single.cli();
+    cli.text(&["cluster", "quota", "2MiB"]);
+    for key in ["a", "b"] {
+        let response = call(single.socket(), "PUT", &format!("/v1/kv/{key}"), &vec![b'x'; (1 << 20) - 1]);
+        assert_eq!(response.unwrap().status, 200);
+    }
+    let put = pipeline_between("clean", &script(r##"let $kv = {"put": "#{event}"}; event"##), "keys");
+    let keys = "define connector keys from cluster_kv; create connector keys;";
+    deploy(&cli, "store", &[&topic_connector("clean"), keys, &put], "");
+    cli.text(&["flow", "start", "store", "--wait"]);
+    wait_log(&cli, "store", "the key-value store is full");
+    cli.text(&["kv", "delete", "a"]);
+    wait_for("a key for each distinct record", || {
+        let keys = cli.run(&["kv", "list", "apps/store/"]).stdout;
+        let keys = String::from_utf8_lossy(&keys);
+        let is_complete = [4, 3, 11, 12, 13, 14, 15].iter().all(|value| keys.contains(&format!("/keys/{value}")));
+        if is_complete { Ok(()) } else { Err(keys.into_owned()) }
+    });
+}
+
+/// Waits until the log of the instance's task contains `text`.
+fn wait_log(cli: &Cli, instance: &str, text: &str) {
     wait_for(text, || {
-        let instance = cli.try_json(&["flow", "show", "copy"])?;
+        let instance = cli.try_json(&["flow", "show", instance])?;
         let task = instance["tasks"][0]["task"].as_str().ok_or_else(|| instance.to_string())?;
         let log = String::from_utf8_lossy(&cli.run(&["task", "logs", task]).stdout).into_owned();
         if log.contains(text) { Ok(()) } else { Err(log) }
