@@ -86,8 +86,9 @@ async fn check_forbidden_subject(stream: Value) {
         create script s; select event from in into s; select event from s into out;"#;
     let mut flow = FlowProcess::flow(&[json_connector("a", "nats", &config), route_through("io", "p", route, "a")]);
     flow.send(lines(0..100).trim_end());
+    // A line about a retry continues after the subject.
+    wait_log(&mut flow, "no permission to publish to \"logs.forbidden\"\n");
     wait_log(flow.close_input(), "1 events dropped");
-    assert!(flow.read_file("log").contains("logs.forbidden"));
     assert_eq!(nats.wait_numbers("LOGS", 99).await, Vec::from_iter((0..100).filter(|number| *number != 7)));
 }
 
@@ -114,6 +115,20 @@ async fn jetstream_sink_keeps_mirrors_working_and_does_not_write_to_another_stre
     flow.send(lines(0..20).trim_end());
     flow.close_input().wait_for_exit(0);
     assert_eq!(nats.wait_numbers("COPY", 20).await, Vec::from_iter(0..20));
+}
+
+#[tokio::test]
+async fn jetstream_sink_waits_for_a_missing_stream() {
+    let Some(nats) = Fixture::start(stream::Config::default()).await else { return };
+    let mut flow = sink("nats", &json!({"url": nats.address, "subject": "late", "stream": "LATE"}));
+    flow.send(lines(0..20).trim_end());
+    wait_log(flow.close_input(), "no stream takes the subject; retrying");
+    let late = stream::Config { name: "LATE".into(), subjects: vec!["late".into()], ..Default::default() };
+    nats.api.create_stream(late).await.unwrap();
+    flow.wait_for_exit(0);
+    let mut numbers = nats.wait_numbers("LATE", 20).await;
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(0..20));
 }
 
 #[tokio::test]

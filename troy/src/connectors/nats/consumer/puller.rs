@@ -25,6 +25,8 @@ const DISCONNECT_AFTER_SILENT_SECONDS: u32 = 30;
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
 /// After a slow transfer, the next request waits at most this long for the messages to be acknowledged.
 const SLOW_TRANSFER_ACK_WAIT: Duration = Duration::from_secs(1);
+/// The server processes acknowledgements and requests concurrently, so the acknowledgements need a head start.
+const ACK_PROCESSING_TIME: Duration = Duration::from_millis(250);
 
 /// Receives messages from a consumer, and hands them to the source.
 pub(super) struct Puller<'a, 'b> {
@@ -56,9 +58,10 @@ impl<'a, 'b> Puller<'a, 'b> {
             let start = Instant::now();
             let batch = self.pull(size.limits()).await?;
             retry.reset();
-            if start.elapsed() >= config.ack_wait && batch.messages > 0 {
-                // The server now wants to redeliver these messages, and only an acknowledgement cancels that.
+            if start.elapsed() >= config.ack_wait * 2 / 3 && batch.messages > 0 {
+                // The server is about to redeliver these messages, and only an acknowledgement cancels that.
                 let _ = timeout(SLOW_TRANSFER_ACK_WAIT, self.source.wait_until_acknowledged()).await;
+                sleep(ACK_PROCESSING_TIME).await;
             } else if batch.messages == 0 && self.source.undelivered.get() > 0 {
                 // Another task may have taken the messages.
                 context.run_until(Phase::Draining, self.update_lag()).await;

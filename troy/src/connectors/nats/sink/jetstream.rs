@@ -18,6 +18,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::future::pending;
+use std::time::Duration;
+use tokio::time::sleep;
 
 const MAX_IN_FLIGHT: usize = 1024;
 /// The errors that are caused by the message itself.
@@ -31,6 +33,8 @@ const INVALID_MESSAGE_ERRORS: [ErrorCode; 7] = [
     ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT,
 ];
 const BAD_REQUEST: usize = 400;
+/// During an outage, how often the sink checks whether messages without a response were given up on.
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes on one connection.
 pub(super) struct Sink<'a> {
@@ -50,7 +54,9 @@ pub(super) struct Sink<'a> {
 enum Failure {
     Invalid(anyhow::Error),
     Refused(anyhow::Error),
-    /// The stream is full or has no leader.
+    /// No stream takes the subject, or the stream has no leader.
+    NoStream(anyhow::Error),
+    /// The stream or the account is full, or JetStream has an internal error.
     Unavailable(anyhow::Error),
 }
 
@@ -133,12 +139,15 @@ impl<'a> Sink<'a> {
                         }
                         Err(Failure::Invalid(error)) => self.settle(id, |delivery| delivery.ticket.reject(&error)),
                         Err(Failure::Refused(error)) => self.settle(id, |delivery| delivery.refuse(&error)),
-                        Err(Failure::Unavailable(error)) => {
+                        Err(Failure::NoStream(error)) if self.refuse_own_subject(id, &error) => {}
+                        Err(Failure::NoStream(error) | Failure::Unavailable(error)) => {
                             self.deferred.borrow_mut().insert(id);
                             outage = Some(error);
                         }
                     }
                 }
+                // The last response may never come.
+                () = sleep(OUTAGE_POLL_INTERVAL), if outage.is_some() => {}
                 subjects = self.connection.next_denials() => {
                     for subject in HashSet::<String>::from_iter(subjects) {
                         self.publishes.refuse_all(|other| other.tag.as_str() == subject, &denial_error(&subject));
@@ -153,6 +162,13 @@ impl<'a> Sink<'a> {
         }
     }
 
+    /// Refuses the message if its event chose the subject, and returns whether it did. With the configured subject, the
+    /// event cannot be at fault.
+    fn refuse_own_subject(&self, id: u64, error: &anyhow::Error) -> bool {
+        let configured = self.nats.config.subject.as_deref();
+        self.publishes.refuse_all(|message| message.id == id && Some(message.tag.as_str()) != configured, error) > 0
+    }
+
     /// Reports the outcome of a message, unless it has been given up on already.
     fn settle(&self, id: u64, report: impl FnOnce(Delivery)) {
         if let Some(delivery) = self.publishes.take(id) {
@@ -164,7 +180,7 @@ impl<'a> Sink<'a> {
 /// Returns whether `stream` has stored the message to which this is the reply.
 fn parse_reply(reply: &Message, stream: &str) -> Result<(), Failure> {
     if reply.status == Some(StatusCode::NO_RESPONDERS) {
-        return Err(Failure::Refused(anyhow!("JetStream: no responders; no stream takes the subject")));
+        return Err(Failure::NoStream(anyhow!("JetStream: no responders; no stream takes the subject")));
     }
     match serde_json::from_slice::<Response<PublishAck>>(&reply.payload) {
         Ok(Response::Ok(ack)) if ack.stream == stream => Ok(()),
@@ -207,6 +223,6 @@ mod tests {
         assert!(matches!(error(400, 10109), Err(Failure::Refused(_))), "sealed");
         assert!(matches!(error(400, 10002), Err(Failure::Unavailable(_))), "account limit");
         assert!(matches!(error(503, 10077), Err(Failure::Unavailable(_))), "full");
-        assert!(matches!(outcome(Some(StatusCode::NO_RESPONDERS), String::new()), Err(Failure::Refused(_))));
+        assert!(matches!(outcome(Some(StatusCode::NO_RESPONDERS), String::new()), Err(Failure::NoStream(_))));
     }
 }

@@ -108,7 +108,7 @@ impl<'a, T: PartialEq> Publishes<'a, T> {
         count
     }
 
-    /// Returns a [`crate::hub::StalledError`] once messages are in flight and nothing moves. Until then, it reports
+    /// Returns an error once messages are in flight and nothing moves. Until then, it reports
     /// single messages that the broker ignores as refused.
     pub(crate) async fn wait_for_stall(&self) -> anyhow::Error {
         let stalled = async {
