@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 const WITH_METADATA: &str = "define script s script let $elastic = event[0]; let $correlation = event[1]; event[1] end;
     create script s; select event from in into s;";
 
-/// Starts a flow that writes `events`, each `[$elastic, document]`, in one batch with the index `batch_index`. It prints
-/// each result as `{"port", "event", "meta"}`.
+/// Starts a flow that writes `events`, each `[$elastic, document]`, in one batch with the index `batch_index`.
+/// It prints each result as `{"port", "event", "meta"}`.
 pub(crate) fn start_batch(config: &Value, batch_index: &str, events: &[Value]) -> FlowProcess {
     let pipeline = format!(
         r#"{WITH_METADATA} define operator b from generic::batch with count = {} end; create operator b;
