@@ -4,7 +4,7 @@
 mod record;
 mod store;
 
-use super::shared::disk::{Blocking, run_blocking, writable_path};
+use super::shared::disk::{Blocking, is_disk_full, retry_while_full, run_blocking, writable_path};
 use super::shared::local_origin;
 use super::shared::messages::next_if_ready;
 use super::{Connector, ConnectorSettings};
@@ -46,11 +46,20 @@ impl Connector for Wal {
         let open = async || {
             let path = writable_path(&self.path);
             let chunk_size = self.chunk_size.get();
-            run_blocking(move || Store::open(&path, chunk_size))
-                .await
-                .with_context(|| format!("cannot open {}", self.path))
+            run_blocking(move || Store::open(&path, chunk_size)).await
         };
-        let store = context.open_with_retry(open).await?;
+        let describe = || format!("cannot open {}", self.path);
+        let opened = context.open_with_retry(async || open().await.with_context(describe)).await;
+        // If the disk has no space even for the directory, the flow starts without it, and this connector is blocked.
+        let is_ready_early = opened.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_disk_full));
+        let store = if is_ready_early {
+            context.mark_ready();
+            let opening = retry_while_full(context, &self.path, &open);
+            let Some(opened) = context.run_until(Phase::Closing, opening).await else { return Ok(()) };
+            opened.with_context(describe)?
+        } else {
+            opened?
+        };
         if store.torn_bytes > 0 {
             context.log_error(&anyhow!("truncated {} bytes of a torn write from the WAL", store.torn_bytes));
         }
@@ -69,7 +78,9 @@ impl Connector for Wal {
             store: Blocking::new(store),
             backlog_bytes: Arc::default(),
         };
-        context.mark_ready();
+        if !is_ready_early {
+            context.mark_ready();
+        }
         let read = async {
             let result = context.run_until(Phase::Draining, buffer.read(first)).await;
             buffer.unread_guard.take();

@@ -259,7 +259,10 @@ impl Hub {
 impl Context<'_> {
     /// Records that bytes have moved. The connector is then not blocked, and a stop keeps waiting for it.
     pub(crate) fn record_progress(self) {
-        self.connector().health.has_progressed.set(true);
+        // Uploads that the peer keeps refusing must not hide the outage.
+        if !self.connector().refusals.is_refusing() {
+            self.connector().health.has_progressed.set(true);
+        }
         self.hub.activity.record_progress();
     }
 

@@ -26,6 +26,30 @@ pub(crate) async fn replace_file(path: PathBuf, content: Vec<u8>) -> io::Result<
     run_blocking(move || atomic_file::replace(&path, &path.with_added_extension("new"), DEFAULT_MODE, &content)).await
 }
 
+/// Whether the error means that the disk or the user's quota is full.
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Retries `write` while the disk is full, as far as `reconnect` allows. The connector's sources wait meanwhile.
+pub(crate) async fn retry_while_full<T>(
+    context: Context<'_>,
+    path: &str,
+    mut write: impl AsyncFnMut() -> io::Result<T>,
+) -> io::Result<T> {
+    let mut retry = context.retry();
+    loop {
+        match write().await {
+            Err(error) if is_disk_full(&error) => {
+                if retry.back_off(anyhow::anyhow!("cannot write to {path}: {error}")).await.is_err() {
+                    return Err(error);
+                }
+            }
+            result => return result,
+        }
+    }
+}
+
 pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| panic::resume_unwind(error.into_panic()))
 }

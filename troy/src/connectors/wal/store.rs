@@ -9,6 +9,7 @@
 //! records are delivered again.
 
 use super::record::{self, Record};
+use crate::connectors::shared::disk::is_disk_full;
 use longshore_util::atomic_file::sync_parent;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -61,8 +62,11 @@ impl Store {
             torn_bytes: 0,
         };
         store.recover()?;
-        store.acknowledge(acknowledged)?;
-        Ok(store)
+        match store.acknowledge(acknowledged) {
+            // Delivering the stored records may be the only way to free space.
+            Err(error) if !is_disk_full(&error) => Err(error),
+            _ => Ok(store),
+        }
     }
 
     /// Truncates an interrupted write, and syncs data that a killed process left in the page cache.
