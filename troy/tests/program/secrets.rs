@@ -26,7 +26,7 @@ fn error_about_a_setting_omits_the_secret_in_it() {
         let manifest = json!({"flows": {"main": {"env": {"key": "{{ secrets.key }}"}}}});
         fs::write(dir.path().join("app.json"), manifest.to_string()).unwrap();
         let mut task = Command::new(env!("CARGO_BIN_EXE_longshore-flow"));
-        task.arg("task").current_dir(&dir).env_clear();
+        task.arg("task").current_dir(&dir).env_clear().env("LONGSHORE_SOCKET", dir.path().join("socket"));
         let output = task.envs([("LONGSHORE_FLOW", "main"), ("LONGSHORE_ARGS", "{}"), ("key", SECRET)]).output();
         let log = String::from_utf8(output.unwrap().stderr).unwrap();
         assert!(log.contains("[secret]") && !log.contains(SECRET), "{log}");
