@@ -14,6 +14,7 @@ mod platform;
 mod reports;
 mod restore;
 mod site;
+mod ticks;
 mod topics;
 
 pub use restore::Counts;

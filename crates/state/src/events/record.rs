@@ -1,6 +1,6 @@
 //! Appends events to the history, and decides which ones a full partition drops.
 //!
-//! A full partition keeps its newest records, whoever caused them. The rest of it is shared equally among the actors
+//! A full partition keeps the newest records of any actor. The rest of it is shared equally among the actors
 //! that need more than their share, and likewise among the kinds of each actor's records. A flood therefore displaces
 //! only records like its own.
 
