@@ -2,7 +2,14 @@
 
 use super::display_text;
 use crate::output::{self, format_count};
-use longshore_api::instances::Instance;
+use longshore_api::Client;
+use longshore_api::instances::{self, Instance};
+use longshore_wire::deployment::MIN_READY_TIME_MS;
+use std::time::Duration;
+
+/// A wave ends when its tasks have been ready for 10 s. A Troy task that is blocked from its start reports that up to
+/// this much later.
+const BLOCKAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// Formats a backlog as `3.0 MiB, 1200 records`, or returns `None` if there is none.
 pub(in crate::commands) fn format_backlog(bytes: u64, lag: u64) -> Option<String> {
@@ -55,8 +62,21 @@ pub(super) fn rows(instance: &Instance) -> Vec<(&'static str, String)> {
     rows.into_iter().map(|(name, text)| (name, output::sanitize(&text))).collect()
 }
 
-/// The warning at the end of a rollout. Blocked tasks do not fail it, because the cause is usually their peer.
-pub(super) fn rollout_warning(instance: &Instance) -> Option<String> {
+/// Returns the warning about blocked tasks at the end of a rollout that was followed for `elapsed`. They do not fail
+/// the rollout, because the cause is usually their peer.
+pub(super) async fn rollout_warning(client: &Client, instance: &Instance, elapsed: Duration) -> Option<String> {
+    let has_restarted_tasks = elapsed >= Duration::from_millis(MIN_READY_TIME_MS);
+    if has_restarted_tasks && instance.runtime.as_deref() == Some("troy") {
+        tokio::time::sleep(BLOCKAGE_REPORT_DELAY).await;
+        // The rollout has ended, so a failed lookup must not fail the command.
+        if let Ok(latest) = client.call(instances::SHOW, [&instance.instance]).await {
+            return describe_blocked_tasks(&latest);
+        }
+    }
+    describe_blocked_tasks(instance)
+}
+
+fn describe_blocked_tasks(instance: &Instance) -> Option<String> {
     let delivery = instance.delivery.as_ref()?;
     let task = delivery.longest_blocked.as_ref()?;
     let name = display_text(&instance.instance);

@@ -25,7 +25,8 @@ pub(in crate::commands) async fn follow(
     let name = display_text(&instance.instance);
     let reverted = |rollout: &Rollout| rollout.undoes.clone().filter(|failed| failed.id >= since);
     let mut last_line = String::new();
-    let mut last_change = Instant::now();
+    let started = Instant::now();
+    let mut last_change = started;
     while rollout.state == RolloutState::Running && !progress::waits_for_window(instance, &rollout) {
         let line = progress::describe(instance, &rollout);
         if line != last_line {
@@ -51,7 +52,7 @@ pub(in crate::commands) async fn follow(
         return Err(CliError::new(Exit::Failed, describe_automatic_rollback(instance, &rollout, &failed)).into());
     }
     warn(warnings::describe_excused(instance, &rollout).as_deref());
-    warn(delivery::rollout_warning(instance).as_deref());
+    warn(delivery::rollout_warning(client, instance, started.elapsed()).await.as_deref());
     Ok(report_result(instance, &rollout)?)
 }
 
