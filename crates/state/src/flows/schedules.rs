@@ -1,13 +1,11 @@
 //! Scheduled tasks: manual runs, and the claims that prevent a tick from running twice when a task moves.
 
-use crate::command::Command;
 use crate::flows::Flows;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::data::is_default;
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::schedule::{RunResult, Schedule, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
@@ -153,37 +151,16 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Invalidates an instance's past ticks if the command, which has succeeded, changes which ticks it runs. Nobody has
-    /// claimed those ticks, so a new task would take the last one for a run that was missed during its move.
-    pub(crate) fn invalidate_past_ticks<'a>(&mut self, ctx: ApplyContext, before: &'a Self, command: &'a Command) {
-        let if_changed = |name: &'a String| self.tick_rules_differ(before, name).then_some(name);
-        let name = match command {
-            _ if self.level() < SAFE_CHANGES => None,
-            Command::SetInstance { instance, desired: DesiredInstanceState::Running } => {
-                let was_paused =
-                    before.instance(instance).is_some_and(|old| old.desired_state == DesiredInstanceState::Paused);
-                was_paused.then_some(instance)
-            }
-            Command::RestartTask(task) => {
-                before.task(task).filter(|task| task.stop.is_some()).map(|task| &task.instance)
-            }
-            Command::Upgrade { instance, .. } | Command::Promote { instance, .. } => if_changed(instance),
-            Command::Update(update) => if_changed(&update.instance),
-            Command::EndWave(result) => if_changed(&result.instance),
-            _ => None,
-        };
-        if let Some(name) = name
-            && self
-                .tick_rules(name)
-                .iter()
-                .any(|rules| rules.schedule.is_some() && rules.when_lost == WhenLost::Replace)
-        {
-            self.modify_instance(name, |instance| instance.claims.valid_from_ms = ctx.now_ms);
+    /// Makes an instance reject the claims for ticks before `time_ms`, if its tasks claim ticks.
+    pub(crate) fn reject_ticks_before(&mut self, name: &str, time_ms: u64) {
+        let claims_ticks = |rules: &TickRules<'_>| rules.schedule.is_some() && rules.when_lost == WhenLost::Replace;
+        if self.tick_rules(name).iter().any(claims_ticks) {
+            self.modify_instance(name, |instance| instance.claims.valid_from_ms = time_ms);
         }
     }
 
     /// Whether the specifications of an instance, before and after a command, differ in the ticks that they run.
-    fn tick_rules_differ(&self, before: &Self, name: &str) -> bool {
+    pub(crate) fn tick_rules_differ(&self, before: &Self, name: &str) -> bool {
         let mut rules = before.tick_rules(name);
         rules.extend(self.tick_rules(name));
         rules.iter().any(|each| *each != rules[0])
