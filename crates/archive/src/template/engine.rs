@@ -16,6 +16,8 @@ use std::{io, thread};
 const MAX_FUEL: u64 = 500_000;
 /// The render thread's stack size. It is large because the compiler and destructors recurse; untouched pages are free.
 const STACK_BYTES: usize = 64 << 20;
+/// No-break spaces and typographic quotes, which come with text that is copied from a web page.
+const LOOKALIKES: [char; 7] = ['\u{a0}', '\u{202f}', '\u{200b}', '‘', '’', '“', '”'];
 /// Maximum length of a template excerpt or engine message quoted in an error.
 const MAX_QUOTED_CHARS: usize = 120;
 
@@ -103,7 +105,15 @@ impl Engine {
 
     /// Compiles a template.
     pub(super) fn compile<'a>(&self, source: &'a str) -> Result<Program<'a>, RenderError> {
-        Program::compile(source, self.environment.syntax()).map_err(|error| to_render_error(&error))
+        Program::compile(source, self.environment.syntax()).map_err(|error| {
+            let mut error = to_render_error(&error);
+            let line = source.lines().nth(error.line.unwrap_or(1).saturating_sub(1)).unwrap_or_default();
+            if let Some(character) = line.chars().find(|character| LOOKALIKES.contains(character)) {
+                error.reason +=
+                    &format!("; the line has U+{:04X}, which is not a plain space or quote", u32::from(character));
+            }
+            error
+        })
     }
 
     /// Whether this engine has a filter of that name.

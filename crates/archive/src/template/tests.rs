@@ -135,6 +135,7 @@ fn packing_reports_errors_with_file_and_line() {
             "",
             "CPU or memory limit",
         ),
+        ("env.A = '{{\u{a0}labels.a }}'", "", "U+00A0"),
         ("env.LONGSHORE_DATA = 'a'", "", "LONGSHORE_"),
         ("env.'A=' = 'a'", "", "a variable's name"),
         ("files.a = 'a.j2'", "site\n{{ 1 }} site\n{{ site }}", "a.j2:3: unknown name 'site'"),
