@@ -189,7 +189,7 @@ impl BusyGuard {
 
     /// Records that a delivery has finished.
     fn record_progress(&self) {
-        self.health.has_progressed.set(true);
+        self.health.record_finished_delivery();
         self.activity.record_progress();
     }
 }

@@ -209,9 +209,15 @@ impl Sink<'_> {
             DeliveryError::Refused(error) if delivery.ticket.has_retries_left() || !has_error_output => {
                 delivery.refuse(error);
             }
+            DeliveryError::Suspected(error) if delivery.ticket.has_retries_left() || !has_error_output => {
+                delivery.suspect(error);
+            }
             DeliveryError::Invalid(error) if !has_error_output => delivery.ticket.reject(error),
             DeliveryError::Unreachable(error) if !has_error_output => return Err(anyhow!("{error:#}")),
-            DeliveryError::Refused(error) | DeliveryError::Invalid(error) | DeliveryError::Unreachable(error) => {
+            DeliveryError::Refused(error)
+            | DeliveryError::Suspected(error)
+            | DeliveryError::Invalid(error)
+            | DeliveryError::Unreachable(error) => {
                 self.emit_result(&delivery, item, Some(error)).await;
                 delivery.ticket.divert();
             }

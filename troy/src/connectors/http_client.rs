@@ -102,9 +102,17 @@ impl HttpClient {
             Err(DeliveryError::Refused(error)) if delivery.ticket.has_retries_left() || !has_error_output => {
                 delivery.refuse(&error);
             }
+            Err(DeliveryError::Suspected(error)) if delivery.ticket.has_retries_left() || !has_error_output => {
+                delivery.suspect(&error);
+            }
             Err(DeliveryError::Invalid(error)) if !has_error_output => delivery.ticket.reject(&error),
             Err(DeliveryError::Unreachable(error)) if !has_error_output => return Err(error),
-            Err(DeliveryError::Refused(error) | DeliveryError::Invalid(error) | DeliveryError::Unreachable(error)) => {
+            Err(
+                DeliveryError::Refused(error)
+                | DeliveryError::Suspected(error)
+                | DeliveryError::Invalid(error)
+                | DeliveryError::Unreachable(error),
+            ) => {
                 context.wait_to_emit().await;
                 let value = event.data.parts().0.clone_static();
                 reply_outlet(context, local_origin("http_client", None), event).emit_failed(&error, Some(value));

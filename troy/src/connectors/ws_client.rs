@@ -76,11 +76,13 @@ impl Connector for WsClient {
         let suspects = Cell::new(0);
         let connection = async |retry: &mut Retry<'_>| {
             let connect = timeout(CONNECT_TIMEOUT, async {
-                let ((stream, _), outlet) = dialer.connect(context, "ws_client").await?;
-                anyhow::Ok((client_async_with_config(&self.url, stream, Some(ws::config())).await?.0, outlet))
+                let tcp = dialer.dial().await?;
+                let traffic = Traffic::between(tcp.local_addr()?.port(), self.address.port);
+                let ((stream, _), outlet) = dialer.set_up(context, "ws_client", tcp).await?;
+                anyhow::Ok((client_async_with_config(&self.url, stream, Some(ws::config())).await?.0, outlet, traffic))
             });
             let Some(connected) = context.run_until(Phase::Closing, connect).await else { return Ok(()) };
-            let (socket, outlet) = connected.context("timed out").flatten().context("cannot connect")?;
+            let (socket, outlet, traffic) = connected.context("timed out").flatten().context("cannot connect")?;
             // A connection alone does not show that the server accepts messages.
             if context.input().len() == 0 {
                 retry.reset()
@@ -91,7 +93,7 @@ impl Connector for WsClient {
                 context,
                 format: &self.format,
                 in_flight: InFlight::new(context.input()),
-                timer: StallTimer::new(context, PONG_TIMEOUT).watching(Traffic::to_port(self.address.port)),
+                timer: StallTimer::new(context, PONG_TIMEOUT).watching(traffic),
                 suspects: &suspects,
                 has_delivered: Cell::new(false),
                 is_emitting: Cell::new(false),
@@ -150,7 +152,13 @@ impl Session<'_> {
             && let Some(delivery) = self.in_flight.take_oldest()
         {
             self.suspects.set(1);
-            if code == Some(CloseCode::Size) { delivery.ticket.reject(error) } else { delivery.refuse(error) }
+            match code {
+                Some(CloseCode::Size) => delivery.ticket.reject(error),
+                Some(CloseCode::Policy | CloseCode::Invalid | CloseCode::Unsupported | CloseCode::Library(_)) => {
+                    delivery.refuse(error)
+                }
+                _ => delivery.suspect(error),
+            }
         } else if is_deliberate || !self.has_delivered.get() {
             self.suspects.set(self.in_flight.len().min(MESSAGES_PER_PING as usize));
         }

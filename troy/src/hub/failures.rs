@@ -30,6 +30,8 @@ pub(super) enum FailureKind {
     Invalid,
     /// The peer did not accept the event, and either of them may be at fault.
     Refused,
+    /// The peer seems unavailable, but the event may be the cause.
+    Suspected,
     /// The sink dropped the ticket, for example because the connection that the event was addressed to has closed.
     Abandoned,
 }
@@ -103,7 +105,8 @@ impl Hub {
             let sequence = attempt.sequence;
             let history = attempt.history.get_or_insert_default();
             history.failures += 1;
-            if kind == FailureKind::Refused {
+            history.is_only_suspected = kind == FailureKind::Suspected;
+            if matches!(kind, FailureKind::Refused | FailureKind::Suspected) {
                 history.first_refused.get_or_insert(sequence);
             }
             let history = history.clone();

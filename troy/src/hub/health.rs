@@ -13,6 +13,8 @@ const BLOCKED_AFTER: Duration = Duration::from_secs(10);
 const RECONNECT_GAP: Duration = Duration::from_secs(2);
 /// If the flow loses input while it is not running, a stop waits only this long for a silent peer.
 const URGENT_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this many transfers in a row have failed, moving bytes no longer count as progress.
+const MAX_FAILED_TRANSFERS: u32 = 2;
 /// Limits the texts in a status, which the cluster stores.
 const MAX_TEXT_BYTES: usize = 300;
 
@@ -75,6 +77,10 @@ pub(crate) struct Health {
     pub(super) has_backlog: Cell<bool>,
     /// Whether there was progress since the last tick.
     pub(super) has_progressed: Cell<bool>,
+    /// Whether bytes have moved since the last finished delivery or failed attempt.
+    is_transferring: Cell<bool>,
+    /// The number of attempts since the last finished delivery that moved bytes and then failed.
+    failed_transfers: Cell<u32>,
     /// The number of emitted events at the last tick.
     emitted_events: Cell<u64>,
     stall: Cell<Option<Stall>>,
@@ -106,6 +112,19 @@ impl Health {
     /// The number of deliveries that are queued, in flight or waiting for a retry.
     pub(super) fn pending_events(&self) -> usize {
         self.count(Work::Event) + self.count(Work::ReplayableEvent)
+    }
+
+    pub(super) fn record_finished_delivery(&self) {
+        self.has_progressed.set(true);
+        self.is_transferring.set(false);
+        self.failed_transfers.set(0);
+    }
+
+    /// Records that an attempt has failed because the peer is unavailable.
+    pub(super) fn record_failed_attempt(&self) {
+        if self.is_transferring.take() && self.pending_events() > 0 {
+            self.failed_transfers.update(|transfers| transfers.saturating_add(1));
+        }
     }
 
     pub(super) fn set_stall_cause(&self, cause: String) {
@@ -259,9 +278,11 @@ impl Hub {
 impl Context<'_> {
     /// Records that bytes have moved. The connector is then not blocked, and a stop keeps waiting for it.
     pub(crate) fn record_progress(self) {
-        // Uploads that the peer keeps refusing must not hide the outage.
-        if !self.connector().refusals.is_refusing() {
-            self.connector().health.has_progressed.set(true);
+        let WiredConnector { health, refusals, .. } = self.connector();
+        health.is_transferring.set(true);
+        // Uploads that keep being refused or interrupted must not hide the outage.
+        if !refusals.is_refusing() && health.failed_transfers.get() < MAX_FAILED_TRANSFERS {
+            health.has_progressed.set(true);
         }
         self.hub.activity.record_progress();
     }

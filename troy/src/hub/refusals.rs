@@ -40,6 +40,8 @@ pub(super) struct History {
     pub(super) failures: u32,
     /// The sequence number of the first attempt that the peer refused. `None` if it has refused none.
     pub(super) first_refused: Option<u64>,
+    /// Whether the last failure looked like an unavailable peer, for which even a finite input waits indefinitely.
+    pub(super) is_only_suspected: bool,
     /// The number of retries that count towards `MAX_RETRIES`.
     counted_retries: u32,
     /// Whether the event fails if the current attempt does.
@@ -64,6 +66,8 @@ struct Held {
     delivery: Delivery,
     /// A copy of the history's `first_refused`.
     first_refused: Option<u64>,
+    /// A copy of the history's `is_only_suspected`.
+    is_only_suspected: bool,
     due: Instant,
 }
 
@@ -102,7 +106,7 @@ impl History {
         };
         self.counted_retries += u32::from(counts);
         // Without further input no evidence can arrive, and the flow must still terminate.
-        let is_plausibly_bad = newest_accepted > 0 || durability == Durability::Volatile;
+        let is_plausibly_bad = !self.is_only_suspected && (newest_accepted > 0 || durability == Durability::Volatile);
         let has_waited = if is_outage {
             has_timed_out && unexplained < THROTTLE_EVENTS && durability != Durability::Backlog
         } else {
@@ -145,7 +149,8 @@ impl Refusals {
         }
         self.held_bytes.update(|bytes| bytes + delivery.size);
         let due = Instant::now() + retry_delay(earlier_retries);
-        self.held.borrow_mut().push(Held { delivery, first_refused: history.first_refused, due });
+        let History { first_refused, is_only_suspected, .. } = *history;
+        self.held.borrow_mut().push(Held { delivery, first_refused, is_only_suspected, due });
     }
 
     fn is_at_capacity(&self) -> bool {
@@ -243,6 +248,7 @@ impl WiredConnector {
         }
         let is_short_tail = evidence.has_input_ended && evidence.unexplained < THROTTLE_EVENTS;
         self.refusals.held.borrow().iter().any(|held| match held.delivery.ticket.durability() {
+            _ if held.is_only_suspected => false,
             Durability::Volatile => evidence.has_input_ended && !is_short_tail,
             Durability::Finite => !(is_short_tail && evidence.newest_accepted > 0),
             Durability::Backlog => false,

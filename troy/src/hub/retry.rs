@@ -97,6 +97,7 @@ impl Retry<'_> {
         if backoff.max_retries.is_some_and(|max_retries| self.retries >= max_retries) {
             return Err(error);
         }
+        self.context.connector().health.record_failed_attempt();
         self.mark_down();
         self.context.report_outage(format!("{error:#}"), "retrying");
         self.retries += 1;

@@ -24,6 +24,7 @@ pub(crate) struct Delivery {
 /// | the peer has accepted the event | [`Ticket::ack`] |
 /// | the event is invalid | [`Ticket::reject`] |
 /// | the peer has refused it, and might refuse any event | [`Delivery::refuse`] |
+/// | the peer seems unavailable, but the event may be the cause | [`Delivery::suspect`] |
 /// | the peer is unavailable | [`super::Retry::back_off`], and keeps or requeues the delivery |
 #[derive(Clone)]
 pub(crate) struct Ticket(Option<Attempt>);
@@ -96,11 +97,21 @@ impl Delivery {
     }
 
     /// Reports that the peer did not accept the event, for a reason that may apply to all events. The hub retries it.
-    pub(crate) fn refuse(mut self, error: &anyhow::Error) {
+    pub(crate) fn refuse(self, error: &anyhow::Error) {
+        self.request_retry(FailureKind::Refused, error);
+    }
+
+    /// Like [`Self::refuse`], for a failure that usually is an outage, such as a timeout or a disconnect. The event
+    /// fails only if the peer accepts others, even at the end of a finite input.
+    pub(crate) fn suspect(self, error: &anyhow::Error) {
+        self.request_retry(FailureKind::Suspected, error);
+    }
+
+    fn request_retry(mut self, kind: FailureKind, error: &anyhow::Error) {
         if let Some(attempt) = &mut self.ticket.0 {
             attempt.event = Some(self.event);
         }
-        self.ticket.report_failure(FailureKind::Refused, Some(error));
+        self.ticket.report_failure(kind, Some(error));
     }
 
     /// Splits a batch into one delivery per event, for sinks in which events succeed or fail individually.

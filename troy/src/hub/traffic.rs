@@ -6,7 +6,6 @@ use rustix::io::{Errno, Result};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fs;
 
 /// Fewer bytes between two readings are not progress. A keep-alive and its response stay below this, even with TLS.
 const MIN_PROGRESS_BYTES: u64 = 256;
@@ -38,21 +37,14 @@ struct Counters {
     unacknowledged: u64,
 }
 
-/// Selects TCP connections of this process by their ports.
+/// Selects a TCP connection by its ports.
 pub(crate) struct Traffic {
-    /// 0 matches any port.
     local_port: u16,
     peer_port: u16,
     last_reading: RefCell<Option<Totals>>,
 }
 
 impl Traffic {
-    /// All connections to this port.
-    pub(crate) fn to_port(peer_port: u16) -> Self {
-        Self::between(0, peer_port)
-    }
-
-    /// One connection.
     pub(crate) fn between(local_port: u16, peer_port: u16) -> Self {
         Self { local_port, peer_port, last_reading: RefCell::default() }
     }
@@ -76,10 +68,7 @@ impl Traffic {
             // A kernel without IPv6 still reports the other family.
             let _ = self.read_totals(family, &mut totals);
         }
-        if self.local_port == 0 {
-            let own_sockets = own_socket_inodes();
-            totals.retain(|inode, _| own_sockets.contains(inode));
-        }
+
         totals
     }
 
@@ -132,15 +121,6 @@ fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 
-fn own_socket_inodes() -> Vec<u32> {
-    let descriptors = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let inodes = descriptors.filter_map(|descriptor| {
-        let target = fs::read_link(descriptor.path()).ok()?;
-        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
-    });
-    inodes.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,14 +138,13 @@ mod tests {
             from.write_all(&vec![0; length]).unwrap();
             to.read_exact(&mut vec![0; length]).unwrap();
         };
-        for traffic in [Traffic::to_port(address.port()), Traffic::between(local_port, address.port())] {
-            assert!(!traffic.has_moved());
-            for (sent, received, is_progress) in [(1000, 2, true), (2, 2, false), (2, 1000, true)] {
-                transfer(&client, &server, sent);
-                // The response carries the acknowledgement.
-                transfer(&server, &client, received);
-                assert_eq!(traffic.has_moved(), is_progress, "{sent} bytes sent, {received} received");
-            }
+        let traffic = Traffic::between(local_port, address.port());
+        assert!(!traffic.has_moved());
+        for (sent, received, is_progress) in [(1000, 2, true), (2, 2, false), (2, 1000, true)] {
+            transfer(&client, &server, sent);
+            // The response carries the acknowledgement.
+            transfer(&server, &client, received);
+            assert_eq!(traffic.has_moved(), is_progress, "{sent} bytes sent, {received} received");
         }
     }
 }

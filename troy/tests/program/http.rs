@@ -1,7 +1,9 @@
 //! Tests of `http_client` with slow, silent and refusing servers.
 
-use crate::harness::{FlowProcess, JSON_LINES, PASSTHROUGH, connector, main_flow, route_through};
+use crate::harness::{FlowProcess, JSON_LINES, PASSTHROUGH, WAIT_TIMEOUT, connector, main_flow, route_through};
 use crate::http_mock::{MockServer, Reply, Request};
+use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::time::Duration;
 
 /// Starts a flow that reads `lines` from a file, and sends them through `pipeline` to the connector `sink`.
@@ -50,6 +52,24 @@ fn an_upload_may_take_longer_than_the_timeout() {
     let line = format!("\"{}\"", "x".repeat(1 << 20));
     start_file_flow(&line, PASSTHROUGH, &[http_sink(&server, r#", "timeout": 2000000000"#)]).wait_for_exit(0);
     assert!(attempts(&server.requests(), &line) > 0);
+}
+
+#[test]
+fn an_upload_is_completed_if_the_server_responds_before_reading_it() {
+    // More than the socket buffers hold.
+    const BODY_BYTES: usize = 8 << 20;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    socket2::SockRef::from(&listener).set_recv_buffer_size(64 << 10).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let sink =
+        connector("sink", "http_client", &format!(r#"config = {{"url": "{}"}}"#, listener.local_addr().unwrap()));
+    let mut flow = start_file_flow(&format!("\"{}\"", "x".repeat(BODY_BYTES)), PASSTHROUGH, &[sink]);
+    let (mut stream, _) = flow.wait(|_| listener.accept().ok());
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.read_exact(&mut [0]).unwrap();
+    stream.write_all(b"HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\n\r\n").unwrap();
+    assert!(stream.read_to_end(&mut Vec::new()).unwrap() > BODY_BYTES);
+    flow.wait_for_exit(0);
 }
 
 #[test]

@@ -28,7 +28,6 @@ pub(super) struct Connection {
     fatal_error: watch::Receiver<Option<String>>,
     /// The subject of each publish that the server has denied for lack of permission.
     denials: Mutex<mpsc::Receiver<String>>,
-    /// 0 if unknown.
     local_port: u16,
     peer_port: u16,
 }
@@ -87,26 +86,41 @@ impl Nats {
         connected.transpose().context("cannot connect")
     }
 
+    /// Connects from a known local port, by which the library's socket can be found later. A local address limits the
+    /// library to one address family, so each family gets its own attempt.
     async fn dial(&self, ping_interval: Duration) -> Result<Connection> {
+        let lookup = timeout(CONNECT_TIMEOUT, lookup_host(self.broker.address())).await;
+        let servers = lookup.context("timed out resolving the host name")??;
+        let mut result = Err(anyhow!("the host name resolved to no usable address"));
+        for local_ip in wildcard_addresses(servers) {
+            // The machine may not support this family.
+            let Ok(local_address) = choose_local_port(local_ip) else { continue };
+            result = self.dial_from(local_address, ping_interval).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    async fn dial_from(&self, local_address: SocketAddr, ping_interval: Duration) -> Result<Connection> {
         let (error_sender, fatal_error) = watch::channel(None);
         let (denial_sender, denials) = mpsc::channel(DENIAL_CAPACITY);
-        let mut options = self.options()?.ping_interval(ping_interval).event_callback(move |event| {
-            if let Event::ServerError(error) = &event
-                && let Some(subject) = denied_subject(error)
-            {
-                let _ = denial_sender.try_send(subject);
-            } else if matches!(event, Event::Disconnected | Event::Closed | Event::ServerError(_)) {
-                error_sender.send_modify(|first| _ = first.get_or_insert(event.to_string()));
-            }
-            async {}
-        });
-        let local_address = choose_local_address(&self.broker.address()).await?;
-        if let Some(address) = local_address {
-            options = options.local_address(address);
-        }
+        let options =
+            self.options()?.local_address(local_address).ping_interval(ping_interval).event_callback(move |event| {
+                if let Event::ServerError(error) = &event
+                    && let Some(subject) = denied_subject(error)
+                {
+                    let _ = denial_sender.try_send(subject);
+                } else if matches!(event, Event::Disconnected | Event::Closed | Event::ServerError(_)) {
+                    error_sender.send_modify(|first| _ = first.get_or_insert(event.to_string()));
+                }
+                async {}
+            });
+
         // The library already includes the error's sources in its message.
         let client = options.connect(self.broker.address()).await.map_err(|error| anyhow!("{error}"))?;
-        let local_port = local_address.map_or(0, |address| address.port());
+        let local_port = local_address.port();
         Ok(Connection { client, fatal_error, denials: Mutex::new(denials), local_port, peer_port: self.broker.port })
     }
 }
@@ -116,20 +130,23 @@ pub(super) fn denial_error(subject: &str) -> anyhow::Error {
     anyhow!("permissions violation: the NATS user has no permission to publish to {subject:?}")
 }
 
-/// Chooses a free local port, by which the library's socket can be found later. Returns `None` if the server has both
-/// IPv4 and IPv6 addresses, because a local address would exclude one kind.
-async fn choose_local_address(server: &str) -> Result<Option<SocketAddr>> {
-    let lookup = timeout(CONNECT_TIMEOUT, lookup_host(server)).await.context("timed out resolving the host name")?;
-    let addresses = Vec::from_iter(lookup?);
-    let (socket, any): (_, IpAddr) = if addresses.iter().all(SocketAddr::is_ipv4) {
-        (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into())
-    } else if addresses.iter().all(SocketAddr::is_ipv6) {
-        (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into())
-    } else {
-        return Ok(None);
-    };
-    socket.bind(SocketAddr::new(any, 0))?;
-    Ok(Some(socket.local_addr()?))
+/// Returns the wildcard address of each address family in `servers`, in the order of their first occurrence.
+fn wildcard_addresses(servers: impl IntoIterator<Item = SocketAddr>) -> Vec<IpAddr> {
+    let mut wildcards = Vec::new();
+    for server in servers {
+        let wildcard = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        if !wildcards.contains(&wildcard) {
+            wildcards.push(wildcard);
+        }
+    }
+    wildcards
+}
+
+/// Returns `ip` with a port that is currently free.
+fn choose_local_port(ip: IpAddr) -> std::io::Result<SocketAddr> {
+    let socket = if ip.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.bind(SocketAddr::new(ip, 0))?;
+    socket.local_addr()
 }
 
 /// Returns the subject if the server has denied a publish. The NATS protocol reports that only as text, in `-ERR`.
@@ -144,6 +161,12 @@ fn denied_subject(error: &ServerError) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_with_both_address_families_gets_one_attempt_for_each() {
+        let servers = ["[::1]:4222", "127.0.0.1:4222", "127.0.0.2:4222"].map(|address| address.parse().unwrap());
+        assert_eq!(Vec::from_iter(wildcard_addresses(servers).iter().map(IpAddr::to_string)), ["::", "0.0.0.0"]);
+    }
 
     #[test]
     fn denied_publish_is_distinguished_from_other_server_errors() {

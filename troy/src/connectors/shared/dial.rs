@@ -33,7 +33,8 @@ impl<'c> Dialer<'c> {
         Ok(Self { address, options, tls })
     }
 
-    async fn dial(&self) -> Result<TcpStream> {
+    /// Opens a TCP connection to the first of the host's addresses that accepts it.
+    pub(crate) async fn dial(&self) -> Result<TcpStream> {
         let Address { host, port, .. } = self.address;
         let mut last_error = anyhow!("the host name resolved to no address");
         for address in lookup_host((host.as_str(), *port)).await? {
@@ -51,8 +52,17 @@ impl<'c> Dialer<'c> {
         context: Context<'a>,
         kind: &'static str,
     ) -> Result<(GaugedStream, Outlet<'a>)> {
+        self.set_up(context, kind, self.dial().await?).await
+    }
+
+    /// The part of [`Self::connect`] that follows [`Self::dial`]: socket options and the TLS handshake.
+    pub(crate) async fn set_up<'a>(
+        &self,
+        context: Context<'a>,
+        kind: &'static str,
+        stream: TcpStream,
+    ) -> Result<(GaugedStream, Outlet<'a>)> {
         let Address { host, port, .. } = self.address;
-        let stream = self.dial().await?;
         // Without this, a dead connection accepts writes for about 15 minutes.
         set_tcp_user_timeout(&stream, WRITE_TIMEOUT.as_millis().try_into()?)?;
         SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;

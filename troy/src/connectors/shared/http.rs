@@ -1,6 +1,7 @@
 //! Converts between HTTP headers and values, and selects the codec for a content type.
 
 pub(crate) mod client;
+mod flush_tracker;
 pub(crate) mod retry;
 
 use crate::connectors::ConnectorSettings;

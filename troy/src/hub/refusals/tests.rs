@@ -26,6 +26,8 @@ struct Simulation<'a> {
     source_guard: Option<BusyGuard>,
     is_finite: bool,
     padding_bytes: usize,
+    /// How the sink reports an event that the peer does not accept.
+    report: fn(Delivery, &anyhow::Error),
     /// How many events the sink can send per step.
     attempts_per_step: usize,
     now: Instant,
@@ -48,6 +50,7 @@ impl<'a> Simulation<'a> {
             source_guard: context.busy_guard(),
             is_finite: durability != Durability::Backlog,
             padding_bytes: 0,
+            report: Delivery::refuse,
             attempts_per_step: 1000,
             now: Instant::now(),
             attempts: 0,
@@ -82,7 +85,7 @@ impl<'a> Simulation<'a> {
                     self.delivered.push(number);
                     delivery.ticket.ack();
                 } else {
-                    delivery.refuse(&anyhow!("status 404"));
+                    (self.report)(delivery, &anyhow!("status 404"));
                 }
                 self.hub.process_failures();
             }
@@ -166,6 +169,40 @@ fn a_flow_with_finite_input_terminates() {
     hub.process_failures();
     assert!(hub.fatal_error.take().unwrap().to_string().contains("refused every event"));
     assert_eq!((flow.totals(), hub.unfinished_events()), ((0, 0), 10));
+}
+
+#[test]
+fn a_finite_input_outlasts_a_peer_that_seems_unavailable() {
+    for durability in [Durability::Volatile, Durability::Finite] {
+        for waiting in [1, 3, 100] {
+            let hub = hub();
+            let mut flow = Simulation::new(&hub, durability, 100);
+            flow.report = Delivery::suspect;
+            flow.run(200, |number| number < 100 - waiting);
+            flow.run(20, |_| true);
+            assert_eq!((flow.totals(), hub.fatal_error.take().is_some()), ((100, 0), false));
+        }
+    }
+}
+
+#[tokio::test]
+async fn uploads_that_keep_failing_do_not_hide_that_the_sink_is_blocked() {
+    for (failures, is_blocked) in [(1, false), (2, true)] {
+        let hub = hub();
+        let mut flow = Simulation::new(&hub, Durability::Backlog, 1);
+        flow.emit();
+        let sink = Context::new(&hub, 1);
+        let mut retry = sink.retry();
+        for _ in 0..failures {
+            sink.record_progress();
+            retry.back_off(anyhow!("status 503")).await.unwrap();
+        }
+        for second in 0..20 {
+            sink.record_progress();
+            hub.update_stalls(flow.now + Duration::from_secs(second));
+        }
+        assert_eq!(hub.status()[1].blocked.is_some(), is_blocked);
+    }
 }
 
 #[test]

@@ -12,8 +12,9 @@ const REMEMBERED_MESSAGES: NonZeroUsize = NonZeroUsize::new(16 << 10).expect("th
 pub(super) struct History {
     /// When the consumer was created. One that is created again delivers its messages again on purpose.
     pub(super) created: DateTime,
-    /// The stream sequence numbers of the latest messages.
-    received: LruCache<u64, ()>,
+    /// The stream sequence numbers of the latest messages, and when they were stored. A stream reuses its numbers after
+    /// a restore, or after a power failure has discarded its newest messages.
+    received: LruCache<u64, DateTime>,
     /// The consumer's sequence number of the latest delivery, and the highest stream sequence number up to then.
     /// `None` if that is unknown.
     position: Option<(u64, u64)>,
@@ -27,7 +28,7 @@ impl History {
     /// Records a message, and returns whether this process has received it before. The server redelivers a message if
     /// its transfer takes longer than `ack_wait`, or if its acknowledgement is lost with a connection.
     pub(super) fn is_duplicate(&mut self, info: &Info) -> bool {
-        self.received.put(info.stream_sequence, ()).is_some()
+        self.received.put(info.stream_sequence, info.published) == Some(info.published)
     }
 
     /// Records a delivery, and returns how many of the stream's messages the consumer has skipped before it.
@@ -48,6 +49,30 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
+
+    fn message(stream_sequence: u64) -> Info<'static> {
+        Info {
+            domain: None,
+            acc_hash: None,
+            stream: "",
+            consumer: "",
+            stream_sequence,
+            consumer_sequence: 1,
+            delivered: 1,
+            pending: 0,
+            published: DateTime::UNIX_EPOCH,
+            token: None,
+        }
+    }
+
+    #[test]
+    fn a_new_message_with_a_reused_sequence_number_is_not_a_duplicate() {
+        let mut history = History::new(DateTime::UNIX_EPOCH, None);
+        let after_restore = Info { published: DateTime::UNIX_EPOCH + Duration::from_secs(1), ..message(7) };
+        let deliveries = [&message(7), &after_restore, &after_restore];
+        assert_eq!(deliveries.map(|info| history.is_duplicate(info)), [false, false, true]);
+    }
 
     #[test]
     fn a_gap_counts_as_skipped_only_if_no_other_task_can_have_the_messages() {
@@ -61,18 +86,7 @@ mod tests {
             (12, 20, 1, 0, false),
         ];
         for (consumer_sequence, stream_sequence, delivered, skipped, is_duplicate) in deliveries {
-            let info = Info {
-                domain: None,
-                acc_hash: None,
-                stream: "",
-                consumer: "",
-                stream_sequence,
-                consumer_sequence,
-                delivered,
-                pending: 0,
-                published: DateTime::UNIX_EPOCH,
-                token: None,
-            };
+            let info = Info { consumer_sequence, delivered, ..message(stream_sequence) };
             assert_eq!((history.skipped_before(&info), history.is_duplicate(&info)), (skipped, is_duplicate));
         }
     }

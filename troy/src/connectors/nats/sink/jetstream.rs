@@ -85,7 +85,7 @@ impl<'a> Sink<'a> {
                 let error = error.context("JetStream does not respond");
                 // The server accepts connections, so it may be ignoring these very messages.
                 if has_stalled.replace(true) {
-                    self.publishes.refuse_all(|published| !self.deferred.borrow().contains(&published.id), &error);
+                    self.publishes.suspect_all(|published| !self.deferred.borrow().contains(&published.id), &error);
                 }
                 Err(error)
             }
@@ -117,7 +117,7 @@ impl<'a> Sink<'a> {
             let id = self.publishes.push(delivery, message.bytes, message.subject.clone());
             let reply = format!("{}.{id}", self.inbox);
             client.publish_with_reply_and_headers(message.subject, reply, message.headers, message.payload).await?;
-            self.publishes.in_flight.wait_for_capacity(MAX_IN_FLIGHT).await;
+            self.publishes.wait_for_capacity(MAX_IN_FLIGHT).await;
         }
         Ok(())
     }

@@ -13,6 +13,8 @@ const OVERTAKEN_INTERVAL: Duration = Duration::from_secs(15);
 /// A tunnel or proxy can acknowledge a large message long before the broker has it. That part of the transfer is
 /// invisible, so it is assumed to reach at least this many bytes per second.
 const MIN_HIDDEN_RATE: f64 = 8192.0;
+/// A full window takes new messages once this many have left it, or a quarter if that is fewer.
+const MAX_REFILL_MESSAGES: usize = 16;
 /// How often the socket's send queue is read while unconfirmed messages are in flight.
 pub(crate) const SEND_QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -71,9 +73,21 @@ impl<'a, T: PartialEq> Publishes<'a, T> {
         self.last_id.get()
     }
 
-    /// Records that the connection has taken all messages so far.
-    pub(crate) fn mark_written(&self) {
-        self.written_bytes.set(self.pushed_bytes.get());
+    /// Waits until another message fits. A full window first drains by a few messages, because one replacement for each
+    /// response would take a TCP segment each.
+    pub(crate) async fn wait_for_capacity(&self, max_messages: usize) {
+        if !self.in_flight.has_capacity(max_messages) {
+            let messages = self.in_flight.len();
+            self.in_flight.wait_for_capacity(messages - MAX_REFILL_MESSAGES.min(messages / 4)).await;
+        }
+    }
+
+    /// Runs `write`, which must pass all remaining messages to the connection. Records them as written if it succeeds.
+    pub(crate) async fn write<E>(&self, write: impl Future<Output = Result<(), E>>) -> Result<(), E> {
+        let pushed_bytes = self.pushed_bytes.get();
+        write.await?;
+        self.written_bytes.set(pushed_bytes);
+        Ok(())
     }
 
     pub(crate) fn written_bytes(&self) -> u64 {
@@ -96,6 +110,11 @@ impl<'a, T: PartialEq> Publishes<'a, T> {
     /// Reports the events of all matching messages as refused. Returns their number.
     pub(crate) fn refuse_all(&self, matches: impl Fn(&Published<T>) -> bool, error: &anyhow::Error) -> u64 {
         self.settle_all(matches, |delivery| delivery.refuse(error))
+    }
+
+    /// Reports the events of all matching messages as suspected of an error that usually is an outage.
+    pub(crate) fn suspect_all(&self, matches: impl Fn(&Published<T>) -> bool, error: &anyhow::Error) {
+        self.settle_all(matches, |delivery| delivery.suspect(error));
     }
 
     fn settle_all(&self, matches: impl Fn(&Published<T>) -> bool, settle: impl Fn(Delivery)) -> u64 {

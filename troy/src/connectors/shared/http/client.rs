@@ -2,6 +2,7 @@
 //!
 //! It drives hyper's connections itself, because a pooling client does not reveal which connection a request uses.
 
+use super::flush_tracker::FlushTracker;
 use super::read_body;
 use super::retry::Unavailable;
 use crate::connectors::shared::net::{CONNECT_TIMEOUT, Stream};
@@ -23,9 +24,12 @@ use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -148,6 +152,8 @@ struct Connection {
     sender: SendRequest<Full<Bytes>>,
     /// Performs the connection's I/O while it is polled, and completes when the connection closes.
     driver: Fuse<LocalBoxFuture<'static, ()>>,
+    /// Whether the latest request has been written completely.
+    is_flushed: Rc<Cell<bool>>,
     local_port: u16,
     peer_port: u16,
     idle_since: Instant,
@@ -181,6 +187,10 @@ impl<'a> Client<'a> {
         let traffic = Traffic::between(connection.local_port, connection.peer_port);
         let timer = StallTimer::new(self.context, self.stall_timeout).watching(traffic);
         let response = connection.exchange(request, &timer).await.context(origin).map_err(Unavailable::ambiguous)?;
+        if response.head.status.is_success() {
+            // The response stands even if the server does not read the rest.
+            let _ = timer.run(connection.finish_upload()).await;
+        }
         connection.idle_since = Instant::now();
         if response.body.is_ok() && connection.is_reusable() {
             let mut idle = self.idle.borrow_mut();
@@ -213,10 +223,11 @@ impl<'a> Client<'a> {
         } else {
             Box::new(tcp)
         };
-        let (sender, driver) = handshake(TokioIo::new(stream)).await?;
+        let is_flushed = Rc::new(Cell::new(true));
+        let (sender, driver) = handshake(TokioIo::new(FlushTracker { stream, is_flushed: is_flushed.clone() })).await?;
         // The request in progress also receives the connection's error.
         let driver = driver.map(drop).boxed_local().fuse();
-        Ok(Connection { origin, sender, driver, local_port, peer_port, idle_since: Instant::now() })
+        Ok(Connection { origin, sender, driver, is_flushed, local_port, peer_port, idle_since: Instant::now() })
     }
 }
 
@@ -241,9 +252,21 @@ impl Connection {
         }
     }
 
+    /// Writes the rest of the request. A server may respond before it reads the body.
+    async fn finish_upload(&mut self) {
+        poll_fn(|cx| {
+            let is_closed = self.driver.is_terminated() || self.driver.poll_unpin(cx).is_ready();
+            if is_closed || self.is_flushed.get() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
     fn is_reusable(&mut self) -> bool {
         // Polling the driver detects that the server has closed the connection.
         (&mut self.driver).now_or_never();
-        !self.driver.is_terminated() && self.sender.is_ready() && self.idle_since.elapsed() < IDLE_TIMEOUT
+        !self.driver.is_terminated()
+            && self.sender.is_ready()
+            && self.is_flushed.get()
+            && self.idle_since.elapsed() < IDLE_TIMEOUT
     }
 }

@@ -3,7 +3,7 @@
 //! | failure | classified as |
 //! |---|---|
 //! | no connection; 401, 407, 408, 429, 503, 507 | unavailable |
-//! | a disconnect or timeout during the request; 502, 504 | unavailable, and refused if it keeps happening |
+//! | a disconnect or timeout during the request; 502, 504 | unavailable; the event is suspected if it keeps happening |
 //! | any other status except 2xx | refused: even 400 and 404 can come from a proxy, for every request |
 
 use crate::hub::{Context, Retry};
@@ -62,6 +62,8 @@ pub(crate) enum DeliveryError {
     Invalid(anyhow::Error),
     /// The server did not accept the event, and either of them may be at fault.
     Refused(anyhow::Error),
+    /// The request keeps failing in a way that usually is an outage.
+    Suspected(anyhow::Error),
     /// The `reconnect` setting allows no more attempts.
     Unreachable(anyhow::Error),
 }
@@ -83,7 +85,7 @@ impl<'a> RequestRetry<'a> {
         self.ambiguous_failures = if failure.is_ambiguous { self.ambiguous_failures + 1 } else { 0 };
         // An explicit `reconnect` decides alone how often a request is repeated.
         if self.ambiguous_failures >= MAX_AMBIGUOUS_FAILURES && self.context.connector().reconnect.is_none() {
-            return Err(DeliveryError::Refused(failure.error));
+            return Err(DeliveryError::Suspected(failure.error));
         }
         self.retry.back_off_at_least(failure.retry_after, failure.error).await.map_err(DeliveryError::Unreachable)
     }
