@@ -67,7 +67,8 @@ const ROWS: &[Row] = &[
         faults: &[ThinLine, PeerAway, OneBadEvent],
     },
     Row { connector: "file", role: "sink", start_peer: local::file, faults: LOCAL_FAULTS },
-    Row { connector: "wal", role: "sink", start_peer: local::wal, faults: LOCAL_FAULTS },
+    // The disk is filled first. Later, the `wal` would make room by deleting delivered events.
+    Row { connector: "wal", role: "sink", start_peer: local::wal, faults: &[RefusesAll, ThinLine, OneBadEvent] },
     Row { connector: "unix_socket_client", role: "sink", start_peer: servers::unix, faults: LOCAL_FAULTS },
     // Neither can learn that its peer has refused or missed anything.
     Row { connector: "stdio", role: "sink", start_peer: local::stdout, faults: &[OneBadEvent] },

@@ -49,6 +49,14 @@ impl Cluster {
         Self { role, _worker: worker, single }
     }
 
+    /// Runs a command that must succeed, with `input` on its standard input.
+    fn run_with_input(&self, site: &Site, arguments: &[&str], input: &str) {
+        fs::write(site.path("stdin"), input).unwrap();
+        let mut command = Command::new(BINARY);
+        command.args(arguments).args(["--api", &self.single.cli().api]).stdout(Stdio::null());
+        assert!(command.stdin(File::open(site.path("stdin")).unwrap()).status().unwrap().success());
+    }
+
     fn keys(&self) -> Vec<String> {
         let mut keys: Vec<String> = Vec::new();
         loop {
@@ -88,10 +96,7 @@ impl Peer for Cluster {
         if self.role != Role::TopicSource {
             return site.append_input(events);
         }
-        fs::write(site.path("records"), lines(events)).unwrap();
-        let mut append = Command::new(BINARY);
-        append.args(["topic", "append", "readings", "-", "--api", &self.single.cli().api]).stdout(Stdio::null());
-        assert!(append.stdin(File::open(site.path("records")).unwrap()).status().unwrap().success());
+        self.run_with_input(site, &["topic", "append", "readings", "-"], &lines(events));
     }
 
     fn output(&self, site: &Site) -> String {
@@ -106,10 +111,16 @@ impl Peer for Cluster {
         if self.role == Role::TopicSource { MALFORMED_EVENT.to_owned() } else { json!({"bad": true}).to_string() }
     }
 
-    fn refuse_all(&mut self, _site: &Site) {
-        let command =
-            if self.role == Role::KvSink { ["cluster", "quota", "1KiB"] } else { ["topic", "delete", "readings"] };
-        self.single.cli().text(&command);
+    fn refuse_all(&mut self, site: &Site) {
+        if self.role != Role::KvSink {
+            self.single.cli().text(&["topic", "delete", "readings"]);
+            return;
+        }
+        // The smallest quota is 2 MiB.
+        for key in ["ballast/1", "ballast/2", "ballast/3"] {
+            self.run_with_input(site, &["kv", "put", key, "-"], &"x".repeat(700_000));
+        }
+        self.single.cli().text(&["cluster", "quota", "2MiB"]);
     }
 
     fn accept_again(&mut self, _site: &Site) {
