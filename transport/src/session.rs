@@ -243,7 +243,8 @@ impl Session {
     }
 
     /// Returns the number of bytes read from and written to the link, which grows while a large message is in transit.
-    pub fn link_bytes(&self) -> u64 {
+    /// It wraps around at 2³².
+    pub fn link_bytes(&self) -> u32 {
         self.0.link_bytes.load(Relaxed)
     }
 

@@ -9,7 +9,7 @@ use longshore_wire::{Code, Failure, Outcome};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
@@ -27,9 +27,9 @@ pub(super) struct Shared {
     pub(super) options: SessionOptions,
     pub(super) started: Instant,
     /// The number of live [`Session`](super::Session) handles.
-    pub(super) handles: AtomicUsize,
-    /// The bytes read from and written to the link, including those of incomplete frames.
-    pub(super) link_bytes: AtomicU64,
+    pub(super) handles: AtomicU32,
+    /// The bytes read from and written to the link, including those of incomplete frames. Wraps around.
+    pub(super) link_bytes: AtomicU32,
     /// Free capacity of the data queue, one permit per byte.
     pub(super) data_permits: Arc<Semaphore>,
     /// Wakes the writer when there is output.
@@ -71,8 +71,8 @@ impl Shared {
             peer,
             options,
             started: now,
-            handles: AtomicUsize::new(0),
-            link_bytes: AtomicU64::new(0),
+            handles: AtomicU32::new(0),
+            link_bytes: AtomicU32::new(0),
             data_permits: Arc::new(Semaphore::new(DATA_QUEUE_BYTES)),
             writer_notify: Notify::new(),
             driver_notify: Notify::new(),
@@ -82,7 +82,7 @@ impl Shared {
     }
 
     pub(super) fn count_link_bytes(&self, bytes: usize) {
-        self.link_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.link_bytes.fetch_add(u32::try_from(bytes).unwrap_or(u32::MAX), Ordering::Relaxed);
     }
 
     /// Runs `change` with the state locked, then wakes the affected tasks after releasing the lock.

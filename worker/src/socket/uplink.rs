@@ -29,7 +29,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Total timeout for a request, including all retries. It is extended while the link is busy with a transfer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A link that moves this much within [`REQUEST_TIMEOUT`] carries more than heartbeats.
-const MIN_PROGRESS_BYTES: u64 = 32 * 1024;
+const MIN_PROGRESS_BYTES: u32 = 32 * 1024;
 /// Limits the extensions, because other traffic could hide that the owner never responds.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(600);
 /// Limit for one task's concurrent requests. The session needs capacity for leases, reports and other tasks.
@@ -236,7 +236,7 @@ async fn while_advancing<T>(
     request: impl Future<Output = T>,
     mut deadline: Instant,
     extension: Duration,
-    link_bytes: impl Fn() -> u64,
+    link_bytes: impl Fn() -> u32,
 ) -> Option<T> {
     let mut request = std::pin::pin!(request);
     loop {
@@ -244,7 +244,7 @@ async fn while_advancing<T>(
         if let Ok(result) = timeout_at(deadline, &mut request).await {
             return Some(result);
         }
-        if link_bytes() - before < MIN_PROGRESS_BYTES {
+        if link_bytes().wrapping_sub(before) < MIN_PROGRESS_BYTES {
             return None;
         }
         deadline = Instant::now() + extension;
