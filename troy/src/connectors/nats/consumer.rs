@@ -17,6 +17,7 @@ use crate::connectors::shared::messages::run_with_reconnect;
 use crate::hub::{Backlog, Context, Ledger, Outlet, Phase, Retry};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
+use async_nats::jetstream::context::ConsumerInfoErrorKind;
 use async_nats::jetstream::{self, AckKind, stream};
 use async_nats::{Client, Message, Subject};
 use history::History;
@@ -32,6 +33,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 const ACK_WAIT: Duration = Duration::from_secs(15);
 /// The maximum number of unacknowledged messages that the server delivers to the consumer.
 const MAX_ACK_PENDING: i64 = 10_000;
+/// How long the consumer is assumed to stay the same while no pull request is open.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Source<'a> {
     nats: &'a Nats,
@@ -43,6 +46,8 @@ struct Source<'a> {
     /// The numbers of received and of emitted messages.
     received: Cell<u64>,
     emitted: Cell<u64>,
+    /// The number of messages whose events are delivered.
+    delivered: Cell<u64>,
     /// The received messages that are not yet acknowledged, oldest first.
     unacked: RefCell<VecDeque<Unacked>>,
     /// The number of messages that the consumer has yet to deliver.
@@ -53,12 +58,14 @@ struct Source<'a> {
     session: RefCell<Option<(jetstream::Context, History)>>,
     /// Whether the consumer should receive every message of the stream, so that a gap is a loss.
     reads_whole_stream: Cell<bool>,
+    /// When the consumer's identity must be checked again. `None` while it responds to pull requests.
+    confirm_at: Cell<Option<Instant>>,
 }
 
 struct Unacked {
     /// The position in the ledger.
     number: u64,
-    /// Where to send the acknowledgement. It stays valid across connections.
+    /// Where to send the acknowledgement. It stays valid across connections, but not across consumers.
     subject: Subject,
     /// When the message was received, or its deadline was last extended.
     extended_at: Instant,
@@ -75,11 +82,13 @@ impl Nats {
             sender,
             received: Cell::new(0),
             emitted: Cell::new(0),
+            delivered: Cell::new(0),
             unacked: RefCell::default(),
             undelivered: Cell::new(0),
             changed: Notify::new(),
             session: RefCell::default(),
             reads_whole_stream: Cell::new(false),
+            confirm_at: Cell::new(None),
         };
         let connection = async |retry: &mut Retry<'_>| {
             let Some(connection) = self.connect(context, RARE_PING_INTERVAL).await? else { return Ok(()) };
@@ -103,7 +112,7 @@ impl Source<'_> {
         retry.mark_up();
         let puller = Puller::new(self, client, &consumer).await?;
         let pull = async { context.run_until(Phase::Closing, puller.run(retry)).await.unwrap_or(Ok(())) };
-        tokio::try_join!(pull, self.acknowledge(client, consumer.cached_info().config.ack_wait)).map(drop)
+        tokio::try_join!(pull, self.acknowledge(client, &consumer)).map(drop)
     }
 
     /// Gets or creates the durable consumer, and checks that its configuration is compatible.
@@ -133,14 +142,33 @@ impl Source<'_> {
         let history = match self.session.take() {
             Some((_, history)) if history.created == info.created => history,
             _ => {
+                // The new consumer would apply these acknowledgements to other messages with the same numbers.
+                self.unacked.borrow_mut().clear();
                 let position = (info.delivered.consumer_sequence, info.delivered.stream_sequence);
                 History::new(info.created, (position.0 > 0).then_some(position))
             }
         };
         self.session.replace(Some((api, history)));
+        self.confirm_at.set(None);
         self.undelivered.set(info.num_pending);
         self.report_backlog();
         Ok(consumer)
+    }
+
+    /// Fails if the consumer was deleted or replaced, for example with its stream. Asks the server only if `confirm_at`
+    /// has passed. Returns false if the server did not respond.
+    async fn confirm_consumer(&self, consumer: &PullConsumer) -> Result<bool> {
+        if self.confirm_at.get().is_none_or(|at| Instant::now() < at) {
+            return Ok(true);
+        }
+        let known = consumer.cached_info();
+        let current = match consumer.get_info().await {
+            Err(error) if error.kind() == ConsumerInfoErrorKind::TimedOut => return Ok(false),
+            result => result.map_err(|error| anyhow!("consumer '{}': {error}", known.name))?,
+        };
+        ensure!(current.created == known.created, "consumer '{}' was deleted and created again", known.name);
+        self.confirm_at.update(|at| at.map(|_| Instant::now() + CONFIRM_INTERVAL));
+        Ok(true)
     }
 
     /// Adds a message from the server to `batch`, and queues it to be emitted.
@@ -190,7 +218,8 @@ impl Source<'_> {
     }
 
     /// Acknowledges delivered messages, and extends the deadline of those that take long.
-    async fn acknowledge(&self, client: &Client, ack_wait: Duration) -> Result<()> {
+    async fn acknowledge(&self, client: &Client, consumer: &PullConsumer) -> Result<()> {
+        let ack_wait = consumer.cached_info().config.ack_wait;
         let send = async |subjects: Vec<Subject>, kind: AckKind| {
             for subject in subjects {
                 client.publish(subject, kind.into()).await?;
@@ -200,11 +229,15 @@ impl Source<'_> {
         let mut timer = interval((ack_wait / 10).max(Duration::from_millis(50)));
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            let has_acks = self.unacked.borrow().front().is_some_and(|oldest| oldest.number <= self.delivered.get());
+            if has_acks && self.confirm_consumer(consumer).await? {
+                send(self.take_unacked(self.delivered.get()), AckKind::Ack).await?;
+                self.changed.notify_waiters();
+            }
             tokio::select! {
                 acknowledged = self.ledger.acknowledged() => {
                     let Some(&last) = acknowledged.as_ref().and_then(|numbers| numbers.last()) else { break };
-                    send(self.take_unacked(last), AckKind::Ack).await?;
-                    self.changed.notify_waiters();
+                    self.delivered.set(last);
                 }
                 _ = timer.tick() => send(self.extend_older_than(ack_wait / 3), AckKind::Progress).await?,
             }

@@ -2,14 +2,17 @@
 
 use super::{Server, sink, source, wait_log};
 use crate::files::lines;
-use crate::harness::{FlowProcess, WAIT_TIMEOUT, route_through};
+use crate::harness::{FlowProcess, PASSTHROUGH, WAIT_TIMEOUT, connector, route_through};
+use crate::http_mock::{MockServer, Reply};
 use crate::network::unique_address;
 use crate::sockets::json_connector;
-use async_nats::jetstream::{self, stream};
+use async_nats::jetstream::{self, consumer::pull, stream};
 use longshore_testkit::has_executables;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The user `site` may publish only to `logs.allowed`, and may not use the JetStream API.
@@ -144,6 +147,36 @@ async fn jetstream_source_reports_messages_that_the_stream_removed_unread() {
     let mut second = source("nats", &config);
     assert_eq!(second.wait_events(10), Vec::from_iter(30..40));
     wait_log(&mut second, "25 events dropped: stream 'LOGS' removed messages before they were read");
+}
+
+#[tokio::test]
+async fn jetstream_source_does_not_acknowledge_old_messages_to_a_stream_that_was_created_again() {
+    let queue = stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..Default::default() };
+    let Some(nats) = Fixture::start(queue).await else { return };
+    let is_up = Arc::new(AtomicBool::new(false));
+    let server = MockServer::start({
+        let is_up = is_up.clone();
+        move |_, _| Reply::Status(if is_up.load(Ordering::Relaxed) { 200 } else { 503 }, String::new())
+    });
+    nats.publish(0..20).await;
+    let mut flow = FlowProcess::flow(&[
+        json_connector("a", "nats", &json!({"url": nats.address, "stream": "LOGS", "consumer": "reader"})),
+        connector("b", "http_client", &format!("config = {}", json!({"url": format!("http://{}/", server.address)}))),
+        route_through("a", "p", PASSTHROUGH, "b"),
+        route_through("a", "q", PASSTHROUGH, "io"),
+    ]);
+    // By then the source has stopped pulling.
+    wait_log(&mut flow, "main::b is blocked");
+    let config = nats.api.get_stream("LOGS").await.unwrap().cached_info().config.clone();
+    nats.api.delete_stream("LOGS").await.unwrap();
+    let stream = nats.api.create_stream(config).await.unwrap();
+    nats.publish(100..130).await;
+    // Another task of the instance creates the consumer.
+    stream.create_consumer(pull::Config { durable_name: Some("reader".into()), ..Default::default() }).await.unwrap();
+    is_up.store(true, Ordering::Relaxed);
+    flow.wait(|flow| flow.events().contains(&json!(129)).then_some(()));
+    let numbers = flow.events().into_iter().filter(|number| number.as_u64() >= Some(100));
+    assert_eq!(Vec::from_iter(numbers), Vec::from_iter(100..130));
 }
 
 #[tokio::test]

@@ -2,8 +2,8 @@
 //!
 //! The client library's batches are not used, because they end after a fixed time and discard what arrives later.
 
-use super::Source;
 use super::pull_size::{Batch, Limits, PullSize};
+use super::{CONFIRM_INTERVAL, Source};
 use crate::hub::{Phase, Retry};
 use anyhow::{Context as _, Result, bail, ensure};
 use async_nats::jetstream::consumer::PullConsumer;
@@ -23,6 +23,8 @@ const REPEAT_AFTER_SILENT_SECONDS: u32 = 6;
 const DISCONNECT_AFTER_SILENT_SECONDS: u32 = 30;
 /// How often the lag is queried while the flow takes no messages.
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a pull request waits for the check of the consumer's identity.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a slow transfer, the next request waits at most this long for the messages to be acknowledged.
 const SLOW_TRANSFER_ACK_WAIT: Duration = Duration::from_secs(1);
 /// The server processes acknowledgements and requests concurrently, so the acknowledgements need a head start.
@@ -55,6 +57,11 @@ impl<'a, 'b> Puller<'a, 'b> {
         let mut size = PullSize::new(config);
         self.wait_for_demand().await;
         while context.hub.phase() < Phase::Draining {
+            if let Ok(confirmed) = timeout(CONFIRM_TIMEOUT, self.source.confirm_consumer(self.consumer)).await
+                && confirmed?
+            {
+                self.source.confirm_at.set(None);
+            }
             let start = Instant::now();
             let batch = self.pull(size.limits()).await?;
             retry.reset();
@@ -75,6 +82,7 @@ impl<'a, 'b> Puller<'a, 'b> {
     /// Waits until the received messages are emitted and the flow takes more, or until it stops.
     async fn wait_for_demand(&self) {
         let context = self.source.context;
+        self.source.confirm_at.update(|at| at.or(Some(Instant::now() + CONFIRM_INTERVAL)));
         let demand = async {
             self.source.wait_until_emitted().await;
             context.wait_to_emit().await;
@@ -110,13 +118,22 @@ impl<'a, 'b> Puller<'a, 'b> {
         self.client.publish_with_reply(subject, reply.clone(), request.to_string().into()).await?;
         let mut batch = Batch::default();
         while batch.messages < limits.messages && limits.bytes.is_none_or(|bytes| batch.bytes < bytes) {
-            let Some(message) = self.next_message().await? else { break };
+            let Some(message) = self.next_message().await? else {
+                // NATS 2.9 does not respond to the requests of a deleted consumer.
+                self.source.confirm_at.set(Some(Instant::now()));
+                break;
+            };
             match message.status {
                 None | Some(StatusCode::OK) => self.source.accept(message, &mut batch).await?,
                 Some(_) if message.subject.as_str() != reply => {}
                 Some(StatusCode::TIMEOUT | StatusCode::NOT_FOUND) => break,
                 // The next message exceeds the byte limit. If the cause is another, it recurs without that limit.
-                Some(StatusCode::REQUEST_TERMINATED) if limits.bytes.is_some() || batch.messages > 0 => break,
+                Some(StatusCode::REQUEST_TERMINATED) if batch.messages > 0 => break,
+                // Later versions also use this status for a deleted consumer.
+                Some(StatusCode::REQUEST_TERMINATED) if limits.bytes.is_some() => {
+                    self.source.confirm_at.set(Some(Instant::now()));
+                    break;
+                }
                 Some(status) => {
                     let description = message.description.as_deref().unwrap_or("no responders");
                     bail!("consumer '{}': status {status}: {description}", info.name);
