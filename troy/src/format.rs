@@ -23,6 +23,7 @@ use limits::Limits;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::cell::RefCell;
+use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use step::{Postprocessor, Preprocessor};
@@ -124,6 +125,11 @@ impl Format {
         Self { reassembler, ..self }
     }
 
+    /// Names the host that sent the next datagrams, so that `gelf-chunking` does not mix the chunks of different hosts.
+    pub(crate) fn set_sender(&self, sender: IpAddr) {
+        self.reassembler.borrow_mut().sender = Some(sender);
+    }
+
     /// Creates a decoder with fresh state for one stream.
     pub(crate) fn decoder(&self) -> Result<Decoder> {
         let step = |(index, named_config)| {
@@ -139,10 +145,22 @@ impl Format {
             json,
             unread: None,
             is_eof: false,
+            is_skipping_zeros: false,
             steps,
             limits: self.limits.clone(),
             codec: self.codec.boxed_clone(),
         })
+    }
+
+    /// Creates a decoder for a log. If the log consists of lines of text, the decoder skips zero bytes at its start.
+    /// A truncation leaves those if the writer has not opened the file for appending.
+    pub(crate) fn log_decoder(&self) -> Result<Decoder> {
+        let first = self.preprocessors.iter().find(|step| step.name() != "decompress");
+        let has_lines = first.is_some_and(|step| {
+            step.name() == "separate" && step.config::<Separate>().is_ok_and(|separate| separate.separator.0 == b'\n')
+        });
+        let is_binary = matches!(self.codec.name(), "avro" | "binary" | "binflux" | "msgpack" | "tremor");
+        Ok(Decoder { is_skipping_zeros: has_lines && !is_binary, ..self.decoder()? })
     }
 
     /// Whether a stream produces the same events regardless of how it is split into reads.
@@ -247,6 +265,8 @@ pub(crate) struct Decoder {
     /// Input that has not yet been passed to the first preprocessor.
     unread: Option<Vec<u8>>,
     is_eof: bool,
+    /// Whether zero bytes are discarded, until the first other byte.
+    is_skipping_zeros: bool,
     /// The preprocessors, in the order in which they run.
     steps: Vec<Box<dyn Preprocessor>>,
     limits: Rc<Limits>,
@@ -256,9 +276,13 @@ pub(crate) struct Decoder {
 impl Decoder {
     /// Adds input. Call this only after all messages have been read. As with `read`, an empty slice marks the end of
     /// the stream.
-    pub(crate) fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, mut bytes: &[u8]) {
         self.is_eof = bytes.is_empty();
-        self.unread = if self.is_eof { None } else { Some(bytes.to_vec()) };
+        if self.is_skipping_zeros {
+            bytes = &bytes[bytes.iter().take_while(|byte| **byte == 0).count()..];
+            self.is_skipping_zeros = bytes.is_empty();
+        }
+        self.unread = if bytes.is_empty() { None } else { Some(bytes.to_vec()) };
     }
 
     pub(crate) fn next_message(&mut self) -> Option<Message> {

@@ -129,6 +129,7 @@ impl Server {
             outlet.emit_error(&anyhow!("a datagram of {} bytes is larger than `buf_size`", datagram.len()));
             return Ok(());
         }
+        self.format.set_sender(peer.ip());
         outlet.emit_message(datagram, &self.format).await.map(drop)
     }
 }

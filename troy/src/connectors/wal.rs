@@ -63,6 +63,13 @@ impl Connector for Wal {
         if store.torn_bytes > 0 {
             context.log_error(&anyhow!("truncated {} bytes of a torn write from the WAL", store.torn_bytes));
         }
+        if store.missing_records > 0 {
+            context.log_error(&anyhow!(
+                "the files with the oldest {} records of {} are missing; unless they were delivered just before a crash, they are lost",
+                store.missing_records,
+                self.path
+            ));
+        }
         context.set_backlog(Backlog::Bytes(store.backlog_bytes()));
         let first = store.acknowledged;
         if first > 0 {

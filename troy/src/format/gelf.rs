@@ -13,6 +13,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::take;
 
+use std::net::IpAddr;
 use std::rc::Rc;
 
 const CHUNK_MAGIC: [u8; 2] = [0x1e, 0x0f];
@@ -32,8 +33,9 @@ const TIMEOUT_SECONDS: u64 = 5;
 /// The number of finished messages whose late chunks are recognized.
 const FINISHED_CAPACITY: usize = 16_384;
 
-/// A message's id and its number of chunks.
-type MessageKey = (u64, u8);
+/// A message's sender, its id and its number of chunks. Many senders derive ids from the time, so those of different
+/// hosts collide. The port is left out, because a sender may use a new socket for each chunk.
+type MessageKey = (Option<IpAddr>, u64, u8);
 
 /// The incomplete messages of one connector. All its decoders share them, because each datagram has its own decoder.
 pub(crate) struct Reassembler {
@@ -46,6 +48,8 @@ pub(crate) struct Reassembler {
     /// The number of calls to [`Self::advance_one_second`].
     now: u64,
     losses: Losses,
+    /// The host that sent the current datagram, if it is known.
+    pub(super) sender: Option<IpAddr>,
 }
 
 /// The number of dropped messages, by cause.
@@ -75,6 +79,7 @@ impl Default for Reassembler {
             buffered_bytes: 0,
             now: 0,
             losses: Losses::default(),
+            sender: None,
         }
     }
 }
@@ -92,7 +97,8 @@ impl Reassembler {
         if count == 1 {
             return Ok(Some(data.to_vec()));
         }
-        let Some(message) = self.add_chunk((u64::from_be_bytes(*id), count), index, data) else { return Ok(None) };
+        let key = (self.sender, u64::from_be_bytes(*id), count);
+        let Some(message) = self.add_chunk(key, index, data) else { return Ok(None) };
         ensure!(message.len() <= MAX_MESSAGE_BYTES, "skipped a GELF message longer than {MAX_MESSAGE_BYTES} bytes");
         Ok(Some(message))
     }
@@ -128,7 +134,7 @@ impl Reassembler {
         if message.chunks.insert(index, data.to_vec()).is_none() {
             message.bytes += data.len() + CHUNK_OVERHEAD_BYTES;
         }
-        let (_, count) = key;
+        let (.., count) = key;
         if message.chunks.len() == usize::from(count) {
             self.mark_finished(key);
             return Some(Vec::from_iter(message.chunks.into_values()).concat());

@@ -98,6 +98,31 @@ fn follow_handles_rotations_while_running_and_while_stopped() {
 }
 
 #[test]
+fn follow_finds_the_generations_of_a_symbolic_link_and_skips_the_hole_of_a_truncation() {
+    let dir = tempfile::tempdir().unwrap();
+    let (link, log) = (dir.path().join("current"), dir.path().join("logs/app.log"));
+    fs::create_dir(dir.path().join("logs")).unwrap();
+    std::os::unix::fs::symlink("logs/app.log", &link).unwrap();
+    let statements = [file("a", &link, "follow"), route_through("a", "p", PASSTHROUGH, "io")];
+    let read = |last: u64| {
+        let mut flow = FlowProcess::with_data_dir(dir.path(), &statements);
+        flow.wait(|flow| flow.events().contains(&json!(last)).then_some(()));
+        flow.signal(Signal::TERM);
+        flow.wait_for_exit(0);
+        flow.events()
+    };
+    append(&log, "1\n");
+    assert_eq!(read(1), [1]);
+    append(&log, "2\n");
+    fs::copy(&log, log.with_extension("log.1")).unwrap();
+    // A writer without O_APPEND continues at its old offset.
+    fs::write(&log, "\0".repeat(100_000) + "3\n4\n5").unwrap();
+    assert_eq!(read(4), [2, 3, 4]);
+    append(&log, "\n");
+    assert_eq!(read(5), [5]);
+}
+
+#[test]
 fn follow_detects_copytruncate_before_first_read() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("app.log");
@@ -165,6 +190,22 @@ fn wal_that_cannot_write_is_blocked_and_recovers() {
     fs::remove_dir(&obstacle).unwrap();
     assert_eq!(flow.wait_events(1), [1]);
     flow.wait(|flow| flow.read_file("log").contains("main::wal: no longer blocked").then_some(()));
+}
+
+#[test]
+fn wal_reports_that_its_oldest_file_was_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    for numbers in [0..3, 3..5] {
+        let settings = r#"config = {"path": "buffer", "chunk_size": 1, "max_chunks": 1000}"#;
+        let statements = [connector("wal", "wal", settings), route_through("io", "p", PASSTHROUGH, "wal")];
+        let mut flow = FlowProcess::with_data_dir(dir.path(), &statements);
+        flow.send(lines(numbers).trim_end());
+        assert!(!flow.close_input().wait_for_exit(0).contains("missing"));
+    }
+    fs::remove_file(dir.path().join("buffer/00000000000000000000.wal")).unwrap();
+    let mut flow = FlowProcess::with_data_dir(dir.path(), &[wal(), route_through("wal", "p", PASSTHROUGH, "io")]);
+    assert_eq!(flow.wait_events(4), [1, 2, 3, 4]);
+    assert!(flow.read_file("log").contains("the oldest 1 records of buffer are missing"));
 }
 
 /// Defines a connector `wal` that keeps up to four 4 KiB chunks in the directory `buffer`.

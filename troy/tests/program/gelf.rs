@@ -35,3 +35,23 @@ fn chunks_are_reassembled_across_datagrams_and_incomplete_messages_are_counted()
     let log = flow.wait_for_exit(1);
     assert!(log.contains("2 events dropped (2 at connector main::server)"), "{log}");
 }
+
+#[test]
+fn chunks_of_different_hosts_with_the_same_id_are_not_mixed() {
+    let address = unique_address();
+    let settings = format!(r#"codec = "json", preprocessors = ["gelf-chunking"], config = {{"url": "{address}"}}"#);
+    let mut flow = FlowProcess::flow(&[
+        connector("server", "udp_server", &settings),
+        route_through("server", "print", PASSTHROUGH, "io"),
+        route_through("io", "echo", PASSTHROUGH, "io"),
+    ]);
+    // Sources start when all ports are open.
+    flow.send("0");
+    flow.wait_events(1);
+    for (host, index, data) in [(2, 0, "[1,"), (3, 0, "[3,"), (2, 1, "2]"), (3, 1, "4]")] {
+        let chunk = [b"\x1e\x0fmessage1", &[index, 2][..], data.as_bytes()].concat();
+        UdpSocket::bind(format!("127.0.0.{host}:0")).unwrap().send_to(&chunk, address).unwrap();
+    }
+    assert_eq!(flow.wait_events(2)[1], json!([1, 2]));
+    assert_eq!(flow.wait_events(3)[2], json!([3, 4]));
+}

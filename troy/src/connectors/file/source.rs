@@ -111,9 +111,14 @@ impl File {
         }
     }
 
+    /// Creates the decoder for one file.
+    fn decoder(&self) -> Result<Decoder> {
+        if self.config.mode == Mode::Follow { self.format.log_decoder() } else { self.format.decoder() }
+    }
+
     /// Restores the preprocessors' state at `start` by rereading the file, because a compressed stream is not seekable.
     async fn replay_decoder(&self, reader: &Blocking<Reader>, start: Option<Position>) -> Result<Decoder> {
-        let mut decoder = self.format.decoder()?;
+        let mut decoder = self.decoder()?;
         let mut remaining = start.map_or(0, |start| start.offset);
         while remaining > 0 {
             let size = remaining.min(read_size(self.config.chunk_size) as u64);
@@ -126,7 +131,7 @@ impl File {
                 _ => anyhow::bail!("the file changed while it was being read"),
             }
         }
-        if start.is_some_and(|start| start.has_ended) { self.format.decoder() } else { Ok(decoder) }
+        if start.is_some_and(|start| start.has_ended) { self.decoder() } else { Ok(decoder) }
     }
 
     /// Emits the reader's data and marks each position in the ledger, until the file ends or the flow stops.
@@ -155,12 +160,12 @@ impl File {
                     if self.config.mode == Mode::Read {
                         break;
                     }
-                    decoder = self.format.decoder()?;
+                    decoder = self.decoder()?;
                 }
                 ReadStep::Gone(unread) => {
                     self.report_lost_file(context, unread);
                     outlet.feed(&mut decoder, &[]).await;
-                    decoder = self.format.decoder()?;
+                    decoder = self.decoder()?;
                 }
                 ReadStep::Idle => sleep(POLL_INTERVAL).await,
             }

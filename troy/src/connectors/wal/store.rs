@@ -33,6 +33,9 @@ pub(super) struct Store {
     pub(super) end: u64,
     /// The number of bytes after the last intact record that `open` truncated.
     pub(super) torn_bytes: u64,
+    /// The number of records between the stored position and the first chunk. Either somebody has deleted their chunks,
+    /// or they were delivered just before a crash.
+    pub(super) missing_records: u64,
 }
 
 impl Store {
@@ -49,7 +52,8 @@ impl Store {
                 chunks.insert(first, entry.metadata()?.len());
             }
         }
-        let acknowledged = read_checkpoint(&checkpoint).max(chunks.keys().next().copied()).unwrap_or(0);
+        let stored = read_checkpoint(&checkpoint);
+        let acknowledged = stored.max(chunks.keys().next().copied()).unwrap_or(0);
         let directory = directory.to_owned();
         let mut store = Self {
             directory,
@@ -60,6 +64,7 @@ impl Store {
             acknowledged,
             end: acknowledged,
             torn_bytes: 0,
+            missing_records: stored.map_or(0, |stored| acknowledged - stored),
         };
         store.recover()?;
         match store.acknowledge(acknowledged) {
