@@ -16,6 +16,8 @@ use anyhow::{Context as _, Result, ensure};
 use rumqttc::{Connect, Packet, Publish, QoS};
 use std::cell::Cell;
 use std::convert::Infallible;
+use std::future::pending;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 /// The maximum number of unacknowledged messages. AWS IoT Core accepts no more.
@@ -81,15 +83,17 @@ impl Sink<'_> {
         let publishes = Publishes::new(context, connection.traffic());
         let idle_timer = StallTimer::new(context, WRITE_TIMEOUT);
         let is_idle_and_silent = || publishes.in_flight.is_empty() && connection.is_ping_unanswered();
+        let (packet_sender, packet_receiver) = mpsc::channel(MAX_UNCONFIRMED);
         let failure = tokio::select! {
-            biased;
-            Err(error) = self.receive_acks(&connection, &publishes) => Some(error),
-            () = self.send(&connection, &publishes) => None,
-            never = self.ack_transferred(&connection, &publishes), if self.mqtt.qos == QoS::AtMostOnce => match never {},
-            never = connection.keep_alive() => match never {},
-            error = publishes.wait_for_stall() => Some(error),
-            error = idle_timer.stalled_while(is_idle_and_silent) => Some(error),
-        };
+                    biased;
+                    Err(error) = self.receive_acks(&connection, &publishes) => Some(error),
+                    () = self.send(packet_sender, &publishes) => None,
+        never = write_packets(packet_receiver, &connection, &publishes) => match never {},
+                    never = self.ack_transferred(&connection, &publishes), if self.mqtt.qos == QoS::AtMostOnce => match never {},
+                    never = connection.keep_alive() => match never {},
+                    error = publishes.wait_for_stall() => Some(error),
+                    error = idle_timer.stalled_while(is_idle_and_silent) => Some(error),
+                };
         let Some(error) = failure else {
             connection.disconnect().await;
             return Ok(());
@@ -108,7 +112,7 @@ impl Sink<'_> {
     }
 
     /// Publishes input events until the input queue closes.
-    async fn send(&self, connection: &Connection, publishes: &Publishes<'_, ()>) {
+    async fn send(&self, packets: mpsc::Sender<Packet>, publishes: &Publishes<'_, ()>) {
         let queue = self.context.input();
         let has_acks = self.mqtt.qos != QoS::AtMostOnce;
         while let Some((delivery, payload)) = next_message(queue, &self.mqtt.format).await {
@@ -128,13 +132,12 @@ impl Sink<'_> {
             self.is_probing.set(is_suspect);
             let id = publishes.push(delivery, packet.size(), ());
             packet.pkid = if has_acks { packet_id(id) } else { 0 };
-            if connection.send([Packet::Publish(packet)]).await {
-                publishes.mark_written();
-            }
+            // The channel holds as many packets as can be in flight.
+            let _ = packets.try_send(Packet::Publish(packet));
             // Packet ids start again only when none is in use.
             let must_finish = is_suspect || queue.starts_with_retry() || id.is_multiple_of(PACKET_IDS);
             let limit = if has_acks { MAX_IN_FLIGHT } else { MAX_UNCONFIRMED };
-            publishes.in_flight.wait_for_capacity(if must_finish { 1 } else { limit }).await;
+            publishes.wait_for_capacity(if must_finish { 1 } else { limit }).await;
         }
     }
 
@@ -163,6 +166,19 @@ impl Sink<'_> {
             }
         }
     }
+}
+
+/// Writes the queued packets together, so that small ones share TCP segments.
+async fn write_packets(
+    mut receiver: mpsc::Receiver<Packet>,
+    connection: &Connection,
+    publishes: &Publishes<'_, ()>,
+) -> Infallible {
+    let mut packets = Vec::new();
+    while receiver.recv_many(&mut packets, MAX_UNCONFIRMED).await > 0 {
+        let _ = publishes.write(async { connection.send(packets.drain(..)).await.then_some(()).ok_or(()) }).await;
+    }
+    pending().await
 }
 
 /// The packet id of the message with this id.

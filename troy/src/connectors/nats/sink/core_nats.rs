@@ -62,9 +62,10 @@ impl<'a> Sink<'a> {
         while let Some((delivery, message)) = self.nats.next_outgoing(self.context, client).await {
             let is_allowed = self.allowed.borrow().contains(message.subject.as_str());
             self.publishes.push(delivery, message.bytes, Destination { subject: message.subject.clone(), is_allowed });
-            client.publish_with_headers(message.subject, message.headers, message.payload).await?;
-            self.publishes.mark_written();
-            self.publishes.in_flight.wait_for_capacity(MAX_IN_FLIGHT).await;
+            self.publishes
+                .write(client.publish_with_headers(message.subject, message.headers, message.payload))
+                .await?;
+            self.publishes.wait_for_capacity(MAX_IN_FLIGHT).await;
         }
         Ok(())
     }

@@ -78,7 +78,8 @@ impl<'a, T: PartialEq> Publishes<'a, T> {
     pub(crate) async fn wait_for_capacity(&self, max_messages: usize) {
         if !self.in_flight.has_capacity(max_messages) {
             let messages = self.in_flight.len();
-            self.in_flight.wait_for_capacity(messages - MAX_REFILL_MESSAGES.min(messages / 4)).await;
+            let refill_below = messages - MAX_REFILL_MESSAGES.min(messages / 4);
+            self.in_flight.wait_for_capacity(max_messages.min(refill_below)).await;
         }
     }
 
