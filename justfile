@@ -104,8 +104,18 @@ topic-faults:
 test-troy:
     cargo build --locked -p longshore-flow
     LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- troy::vnodes:: troy::outage:: --nocapture --test-threads 1
+    cargo test --workspace --locked --test program brokers:: -- --ignored
+
+# Tests the `elastic` sink against a real server. PREFIX: micromamba create -p PREFIX -c conda-forge opensearch=2.19 openjdk=21
+test-opensearch prefix:
+    troy/tests/with-opensearch {{prefix}} cargo test --locked -p longshore-flow --test program opensearch:: -- --ignored
 
 # Load-tests examples/chat over HTTP against its limits. Set LONGSHORE_NEW to use a prebuilt binary.
 chat-load *options:
     [ -n "${LONGSHORE_NEW:-}" ] || cargo build --release --locked
     PYTHONPATH=tests/compat python3 -B tests/chat/load.py "${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/release/longshore}" {{options}}
+
+# Drains a backlog over 512 kbit/s through HTTP, MQTT, JetStream and a topic. Requires root, mosquitto and nats-server.
+drain *options:
+    [ -n "${LONGSHORE_NEW:-}" ] || cargo build --locked -p longshore -p longshore-flow
+    PYTHONPATH=tests/compat python3 -B tests/drain/drain.py "${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore}" {{options}}
