@@ -100,10 +100,10 @@ test-shops:
 topic-faults:
     LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- topics::faults:: topics::chat:: --nocapture --test-threads 1
 
-# Runs Troy's vnode migration and outage tests at full size. Requires root.
+# Runs Troy's tests of vnode migration, outages and bad lines at full size. Requires root.
 test-troy:
     cargo build --locked -p longshore-flow
-    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- troy::vnodes:: troy::outage:: --nocapture --test-threads 1
+    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- troy::vnodes:: troy::outage:: troy::bad_lines:: --nocapture --test-threads 1
     cargo test --workspace --locked --test program brokers:: -- --ignored
 
 # Tests the `elastic` sink against a real server. PREFIX: micromamba create -p PREFIX -c conda-forge opensearch=2.19 openjdk=21
