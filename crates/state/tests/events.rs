@@ -2,11 +2,12 @@
 #![allow(clippy::unwrap_used)]
 
 use longshore_state::{
-    Category, Command, ControlNode, EVENT_KINDS, Event, NewEvent, Outcome, Proposal, Selector, State, WorkerNode,
-    check_kind, snapshot,
+    Category, Command, ControlNode, EVENT_KINDS, Event, NewEvent, Outcome, Proposal, Selector, State, TopicCommand,
+    WorkerNode, check_kind, snapshot,
 };
 use longshore_wire::kv::{Compare, Condition, KvRequest, Txn, TxnOp};
 use longshore_wire::level::{SAFE_CHANGES, TOPICS};
+use longshore_wire::topic::{Commit, CommitOffset};
 use longshore_wire::{ClusterId, NodeId, RequestId};
 
 /// The id of the test cluster's only control node.
@@ -161,6 +162,27 @@ fn noisy_node_displaces_only_its_own_events_on_every_replica() {
     assert!(ids(390).into_iter().eq(391..=411), "the newest events must be complete");
     for after in (0..411).step_by(7) {
         assert!(ids(0).into_iter().filter(|id| *id > after).eq(ids(after)), "after {after}");
+    }
+}
+
+#[test]
+fn lag_of_a_group_omits_dropped_events() {
+    let mut state = cluster(SAFE_CHANGES);
+    let event = NewEvent::new(Category::Cluster, "leader.changed", String::new());
+    for _ in 0..5 {
+        flood(&mut state, "quiet", &event, 10_000, 1);
+        flood(&mut state, "noisy", &event, 10_000, 40);
+    }
+    let topic = state.topics().get("events").unwrap();
+    let stored: Vec<u64> = topic.scan(1, 0).map(|record| record.offset).collect();
+    let end = stored.last().unwrap() + 1;
+    assert!(end - stored[0] > stored.len() as u64, "no event was dropped from the middle");
+    for offset in 0..=end {
+        let offsets = vec![CommitOffset { partition: 1, offset, ..CommitOffset::default() }];
+        let commit = Commit { topic: "events".into(), group: "g".into(), offsets, ..Commit::default() };
+        apply(&mut state, Command::Topic(TopicCommand::Commit(commit))).unwrap();
+        let unread = stored.iter().filter(|stored| **stored >= offset).count() as u64;
+        assert_eq!(state.topics().get("events").unwrap().info().groups[0].offsets[1], (offset, unread));
     }
 }
 

@@ -60,6 +60,16 @@ impl Partition {
 
     /// The number of stored records from an offset on.
     pub(super) fn lag(&self, offset: u64) -> u64 {
+        if self.count_offsets(0) == self.records {
+            return self.count_offsets(offset);
+        }
+        // Records were removed from the middle, which happens only in the topic `events`.
+        let sealed = self.sealed.range((Bound::Excluded(offset), Bound::Unbounded)).map(|(_, chunk)| chunk);
+        sealed.chain(&self.tail).map(|chunk| chunk.end().saturating_sub(chunk.first_offset.max(offset))).sum()
+    }
+
+    /// The number of offsets that were assigned from `offset` on, not counting those before the oldest stored record.
+    fn count_offsets(&self, offset: u64) -> u64 {
         let from = offset.max(self.start());
         let skipped: u64 = self.gaps.iter().map(|gap| gap.end.saturating_sub(gap.start.max(from))).sum();
         self.end.saturating_sub(from).saturating_sub(skipped)
