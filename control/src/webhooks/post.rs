@@ -1,9 +1,10 @@
 //! Makes one attempt to deliver a message, signed according to the Standard Webhooks specification.
 
+use super::url::Service;
 use super::{Message, Url};
 use crate::clock::now_ms;
 use crate::secret_keys::SecretKeys;
-use axum::body::Body;
+use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request, StatusCode, header, response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::select_ok;
@@ -28,6 +29,8 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(11);
 const CONNECT_STAGGER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of a host's addresses that are tried.
 const MAX_ADDRESSES: u32 = 16;
+/// Maximum size of a response of Teams that is searched for an error.
+const MAX_TEAMS_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// A failed delivery attempt. `status` is `None` if there was no HTTP response.
 #[derive(Debug)]
@@ -44,7 +47,7 @@ impl DeliveryError {
     }
 }
 
-/// Posts a message. The response body is never read, because error pages often contain the URL.
+/// Posts a message. The response body is never reported, because error pages often contain the URL.
 pub(crate) async fn post(
     options: &DialOptions,
     keys: &SecretKeys,
@@ -74,7 +77,7 @@ pub(crate) async fn post(
     })
 }
 
-/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110 /// Decrypts a webhook's URL10.2.3). A date is compared with the
+/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3). A date is compared with the
 /// response's `Date` if there is one, because the receiver's clock may differ from this node's.
 fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = |name| headers.get(name)?.to_str().ok();
@@ -106,7 +109,8 @@ async fn send_request(
 ) -> Result<response::Parts, String> {
     let link = connect(options, &url).await?;
     let timestamp = now_ms() / 1000;
-    let body = message.body(url.service());
+    let service = url.service();
+    let body = message.body(service);
     let mut request = Request::post(url.target)
         .header(header::HOST, url.authority)
         .header(header::CONTENT_TYPE, "application/json")
@@ -121,7 +125,10 @@ async fn send_request(
     let describe_error = |error: hyper::Error| format!("no HTTP response: {error}");
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(link.io)).await.map_err(describe_error)?;
-    let mut response = std::pin::pin!(sender.send_request(request));
+    let mut response = std::pin::pin!(async {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok(with_actual_status(service, head, Body::new(body)).await)
+    });
     let early = tokio::select! {
         response = &mut response => Some(response),
         _ = connection => None,
@@ -131,7 +138,21 @@ async fn send_request(
         // The connection has closed. The response or its error is ready now.
         None => response.await,
     };
-    Ok(response.map_err(describe_error)?.into_parts().0)
+    response.map_err(describe_error)
+}
+
+/// Corrects the status of a response. The connectors of Teams answer 200 even if they discard a message, for example
+/// at their rate limit, and name the actual status only in the body.
+async fn with_actual_status(service: Service, mut head: response::Parts, body: Body) -> response::Parts {
+    if service == Service::Teams
+        && head.status.is_success()
+        && let Ok(body) = to_bytes(body, MAX_TEAMS_RESPONSE_BYTES).await
+        && let Some((_, cause)) = String::from_utf8_lossy(&body).split_once("Webhook message delivery failed")
+    {
+        let status = cause.split_once("HTTP error ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+        head.status = status.unwrap_or(StatusCode::BAD_GATEWAY);
+    }
+    head
 }
 
 /// Computes the value of the `webhook-signature` header.
@@ -186,6 +207,21 @@ async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn error_in_a_successful_response_of_teams_is_the_status() {
+        let throttled = "Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429";
+        for (service, body, status) in [
+            (Service::Teams, throttled, 429),
+            (Service::Teams, "Webhook message delivery failed with error: timeout", 502),
+            (Service::Teams, "1", 200),
+            (Service::Teams, "", 200),
+            (Service::Unknown, throttled, 200),
+        ] {
+            let (head, body) = response::Response::new(Body::from(body)).into_parts();
+            assert_eq!(with_actual_status(service, head, body).await.status, status);
+        }
+    }
 
     #[test]
     fn retry_after_is_seconds_or_a_date_by_the_receivers_clock() {
