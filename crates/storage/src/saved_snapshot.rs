@@ -163,7 +163,9 @@ pub fn verify(path: &Path) -> Result<Summary, SavedSnapshotError> {
 /// See [`SavedSnapshotError`]. A non-empty directory is left untouched.
 pub async fn restore(path: &Path, data_dir: &Path) -> Result<(Summary, NewGroup), SavedSnapshotError> {
     let (state, meta, summary) = load(path)?;
-    match fs::read_dir(data_dir).map(|mut entries| entries.next().is_some()) {
+    // A new file system has this entry, and its mount point cannot be moved aside.
+    let is_used = |entry: io::Result<fs::DirEntry>| !entry.is_ok_and(|entry| entry.file_name() == "lost+found");
+    match fs::read_dir(data_dir).map(|mut entries| entries.any(is_used)) {
         Ok(true) => return Err(SavedSnapshotError::DirNotEmpty { path: data_dir.to_owned() }),
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
             return Err(SavedSnapshotError::Io { path: data_dir.to_owned(), cause });

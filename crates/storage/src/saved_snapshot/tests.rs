@@ -112,6 +112,7 @@ async fn restore_requires_an_empty_dir_and_creates_a_recoverable_group() {
     assert!(matches!(error, SavedSnapshotError::DirNotEmpty { .. }), "{error}");
 
     let data = directory.path().join("data");
+    std::fs::create_dir_all(data.join("lost+found")).unwrap();
     let (_, group) = restore(&path, &data).await.unwrap();
     let (state, meta) = Snapshots::open(&data.join(SNAPSHOT_DIR)).unwrap().load_newest().unwrap().unwrap();
     assert_eq!(meta.members.voters, [[group.node].into()]);
