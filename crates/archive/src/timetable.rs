@@ -88,6 +88,7 @@ pub(crate) fn parse_cron(text: &str) -> Result<Cron, String> {
     let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard);
     let cron =
         parser.sloppy_ranges(true).build().parse(text).map_err(|error| match text.split_whitespace().count() {
+            _ if text.contains("TZ=") => "set the time zone with `time_zone`, not in the expression".to_owned(),
             6.. => format!(
                 "{}; of six fields the first is seconds, and there is no field for the year",
                 error.to_string().trim_end_matches('.')
