@@ -44,9 +44,11 @@ impl Operator {
     /// Returns the operands to which the operator is applied.
     fn coerce(self, left: &Value, right: &Value) -> Result<[Value; 2], Error> {
         if self == Self::Order
-            && let (Some(left), Some(right)) = (parse_integer(left), parse_integer(right))
+            && let (Some(left_number), Some(right_number)) = (number_in(left), number_in(right))
+            // The versions 3.10 and 3.1 are equal as numbers, so they remain text.
+            && (left_number != right_number || left_number.is_integer())
         {
-            return Ok([left, right]);
+            return Ok([left_number, right_number]);
         }
         let is_scalar = |value: &Value| matches!(value.kind(), ValueKind::String | ValueKind::Number | ValueKind::Bool);
         if self == Self::Order && is_scalar(left) != is_scalar(right) && !left.is_undefined() && !right.is_undefined() {
@@ -100,24 +102,31 @@ pub(super) fn register(environment: &mut Environment<'static>) {
         }
     });
     environment.add_filter("min", |state: &State, items: Value, options: Kwargs| {
-        minijinja::filters::min(state, coerce_items(state, items)?, options)
+        select_item(state, items, |items| minijinja::filters::min(state, items, options))
     });
     environment.add_filter("max", |state: &State, items: Value, options: Kwargs| {
-        minijinja::filters::max(state, coerce_items(state, items)?, options)
+        select_item(state, items, |items| minijinja::filters::max(state, items, options))
     });
 }
 
-/// Converts the text in a list to numbers if the list also has a number, or has only integers.
-fn coerce_items(state: &State, list: Value) -> Result<Value, Error> {
+/// Applies `min` or `max`. Text in the list is read as numbers if the list also has a number, or is all numeric.
+fn select_item(state: &State, list: Value, select: impl FnOnce(Value) -> Result<Value, Error>) -> Result<Value, Error> {
     if !matches!(list.kind(), ValueKind::Seq | ValueKind::Iterable) {
-        return Ok(list);
+        return select(list);
     }
     let items: Vec<Value> =
         list.try_iter()?.map(|item| state.consume_fuel(1).map(|()| item)).collect::<Result<_, _>>()?;
-    if !items.iter().any(Value::is_number) && !items.iter().all(|item| parse_integer(item).is_some()) {
-        return Ok(Value::from(items));
+    let has_number = items.iter().any(Value::is_number);
+    if !has_number && !items.iter().all(|item| number_in(item).is_some()) {
+        return select(Value::from(items));
     }
-    items.iter().map(to_number).collect()
+    let numbers: Vec<Value> = items.iter().map(to_number).collect::<Result<_, _>>()?;
+    let selected = select(Value::from(numbers.clone()))?;
+    if has_number || selected.is_integer() {
+        return Ok(selected);
+    }
+    // A version such as 3.10 must keep its last digit.
+    Ok(items.into_iter().zip(numbers).find(|(_, number)| *number == selected).map_or(selected, |(text, _)| text))
 }
 
 /// Converts text to a number, and returns any other value unchanged.
@@ -137,6 +146,11 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
 /// Returns the integer that a text spells.
 pub(super) fn parse_integer(value: &Value) -> Option<Value> {
     value.as_str()?.trim().parse::<i128>().ok().map(Value::from)
+}
+
+/// Returns the number that a text spells.
+pub(super) fn number_in(value: &Value) -> Option<Value> {
+    parse_number(value.as_str()?)
 }
 
 /// Parses a decimal number. Rust also accepts `inf` and `1e3`, which in a label are more likely names.
