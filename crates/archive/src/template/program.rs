@@ -3,7 +3,7 @@
 //! MiniJinja has no hook for operators, so the conversions are inserted into its bytecode, a program for a stack machine.
 //! Packing uses the same analysis to tell whether older workers would render a template differently.
 
-use super::coercion::{COMPARISON_TESTS, NUMERIC_TESTS, Operator, parse_integer};
+use super::coercion::{COMPARISON_TESTS, NUMERIC_TESTS, Operator, number_in};
 use super::engine::Context;
 use super::filters::{EXTENDED_FILTERS, LOOP_METHODS};
 use minijinja::machinery::{self, CodeGenerator, Instruction, Instructions};
@@ -23,6 +23,8 @@ pub(super) struct Program<'a> {
     instructions: Instructions<'a>,
     /// The positions at which the branches of a conditional expression meet.
     jump_targets: BTreeSet<u32>,
+    /// The positions at which `set` or `for` assigns each variable.
+    assignments: BTreeMap<&'a str, Vec<u32>>,
 }
 
 /// What is known about an operand before the template runs.
@@ -64,9 +66,14 @@ impl Operand {
     }
 
     /// Whether the operand is known to be a list in which an item meets the condition.
-    fn has_item(&self, condition: fn(&Value) -> bool) -> bool {
+    fn has_item(&self, condition: impl Fn(&Value) -> bool) -> bool {
         let list = self.value().filter(|value| value.kind() == ValueKind::Seq);
         list.and_then(|list| list.try_iter().ok()).is_some_and(|mut items| items.any(|item| condition(&item)))
+    }
+
+    /// Whether the operand is known to be a list that is not empty, and in which all items meet the condition.
+    fn has_only(&self, condition: fn(&Value) -> bool) -> bool {
+        self.has_item(condition) && !self.has_item(|item| !condition(item))
     }
 }
 
@@ -74,7 +81,8 @@ impl<'a> Program<'a> {
     pub(super) fn compile(source: &'a str, delimiters: &SyntaxConfig) -> Result<Self, Error> {
         let mut generator = CodeGenerator::new(TEMPLATE_NAME, source);
         generator.compile_stmt(&machinery::parse(source, TEMPLATE_NAME, delimiters.clone())?);
-        let mut program = Self { instructions: generator.finish().0, jump_targets: BTreeSet::new() };
+        let instructions = generator.finish().0;
+        let mut program = Self { instructions, jump_targets: BTreeSet::new(), assignments: BTreeMap::new() };
         let targets = program.iter().filter_map(|(_, instruction)| match instruction {
             Instruction::Jump(target)
             | Instruction::JumpIfFalseOrPop(target)
@@ -82,6 +90,13 @@ impl<'a> Program<'a> {
             _ => None,
         });
         program.jump_targets = targets.collect();
+        let mut assignments = BTreeMap::<_, Vec<u32>>::new();
+        for (position, instruction) in program.iter() {
+            if let Instruction::StoreLocal(name) = instruction {
+                assignments.entry(*name).or_default().push(position);
+            }
+        }
+        program.assignments = assignments;
         Ok(program)
     }
 
@@ -122,6 +137,11 @@ impl<'a> Program<'a> {
         let has_indirect_names = self.filters().any(|(_, name)| HIGHER_ORDER_FILTERS.contains(&name));
         let is_extended = |(position, instruction): (u32, &Instruction<'_>)| match instruction {
             Instruction::ApplyFilter("min" | "max", ..) => !self.is_numeric_list(position - 1, context),
+
+            Instruction::ApplyFilter("sort", Some(1), _) => self.may_be_mixed_list(position - 1, context),
+            Instruction::ApplyFilter("sort", Some(2), _) => {
+                self.start_of(position - 1).is_some_and(|options| self.may_be_mixed_list(options - 1, context))
+            }
             Instruction::ApplyFilter(name, ..) => EXTENDED_FILTERS.contains(name),
             Instruction::CallMethod(name, _) => !LOOP_METHODS.contains(name),
             Instruction::PerformTest("even" | "odd", ..) => !self.operand(position - 1, context).is_number(),
@@ -195,8 +215,7 @@ impl<'a> Program<'a> {
             return false;
         }
         let has_text_literal = left.is_text_literal() || right.is_text_literal();
-        let is_word =
-            |operand: &Operand| operand.is_text_literal() && operand.value().and_then(parse_integer).is_none();
+        let is_word = |operand: &Operand| operand.is_text_literal() && operand.value().and_then(number_in).is_none();
         match operator {
             Operator::Equality => !(has_text_literal || (left.is_text() && right.is_text())),
             Operator::Order => !(is_word(&left) || is_word(&right)) || left.is_number() || right.is_number(),
@@ -223,6 +242,7 @@ impl<'a> Program<'a> {
         let before = |distance| self.instructions.get(end.checked_sub(distance)?);
         let (table, key) = match (before(2), before(1), before(0)) {
             (.., Some(LoadConst(value))) => return Operand::Literal(value.clone()),
+            (.., Some(Lookup(name))) => return self.variable(name, end, context),
             (.., Some(Sub | Mul | Div | IntDiv | Rem | Pow | Neg)) => return Operand::Number,
             (.., Some(ApplyFilter(name, ..))) if NUMERIC_FILTERS.contains(name) => return Operand::Number,
             // A number can be added only to a number.
@@ -242,6 +262,50 @@ impl<'a> Program<'a> {
             }
             _ => Operand::Unknown,
         }
+    }
+
+    /// Describes the variable that is read at `position`. It is known only if it is assigned once, and earlier.
+    fn variable(&self, name: &str, position: u32, context: &Context) -> Operand {
+        let Some(&[assignment]) = self.assignments.get(name).map(Vec::as_slice) else { return Operand::Unknown };
+        if assignment > position {
+            return Operand::Unknown;
+        }
+        if let Some(Instruction::Iterate(_)) = self.instructions.get(assignment - 1) {
+            // A loop is its sequence, `PushLoop`, `Iterate` and the assignment.
+            return self.item(assignment - 3, context);
+        }
+        match self.operand(assignment - 1, context) {
+            // As in `{% set cores = '2' %}`, such text may stand for a number.
+            literal if literal.is_text_literal() => Operand::Text,
+            operand => operand,
+        }
+    }
+
+    /// Describes the items of the sequence whose expression ends at `end`.
+    fn item(&self, end: u32, context: &Context) -> Operand {
+        let is_range = matches!(self.instructions.get(end), Some(Instruction::CallFunction("range", _)));
+        if is_range && !self.jump_targets.contains(&(end + 1)) {
+            return Operand::Number;
+        }
+        let list = self.operand(end, context);
+        if list.has_only(Value::is_number) {
+            Operand::Number
+        } else if list.has_only(|item| item.kind() == ValueKind::String) {
+            Operand::Text
+        } else {
+            Operand::Unknown
+        }
+    }
+
+    /// Whether the expression that ends at `end` is a list that is written out, and may have both text and numbers.
+    fn may_be_mixed_list(&self, end: u32, context: &Context) -> bool {
+        let Some(Instruction::BuildList(Some(length))) = self.instructions.get(end) else {
+            let list = self.operand(end, context);
+            return list.has_item(Value::is_number) && list.has_item(|item| item.kind() == ValueKind::String);
+        };
+        let item_ends = std::iter::successors(end.checked_sub(1), |end| self.start_of(*end)?.checked_sub(1));
+        let items: Vec<Operand> = item_ends.take(*length).map(|end| self.operand(end, context)).collect();
+        items.iter().any(Operand::is_number) && items.iter().any(|item| !item.is_typed())
     }
 
     /// Returns where the expression that ends at `end` starts, unless it is conditional or otherwise unusual.
@@ -273,12 +337,37 @@ impl<'a> Program<'a> {
         if let Some(Instruction::BuildList(Some(2))) = self.instructions.get(end) {
             return self.operands(end, context).iter().all(Operand::is_number);
         }
-        let list = self.operand(end, context);
-        list.has_item(Value::is_number) && !list.has_item(|item| !item.is_number())
+        self.operand(end, context).has_only(Value::is_number)
     }
 }
 
 /// Returns the operator that a test such as `gt` stands for.
 fn operator_of_test(name: &str) -> Option<Operator> {
     COMPARISON_TESTS.iter().find(|(names, ..)| names.contains(&name)).map(|(_, operator, _)| *operator)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Inputs;
+    use super::*;
+
+    #[test]
+    fn variables_of_a_known_kind_need_no_extended_syntax() {
+        let args = serde_json::from_str(r#"{"peers": ["a"], "ports": [80]}"#).unwrap();
+        let context = Inputs { args, ..Inputs::default() }.context();
+        for (source, expected) in [
+            ("{% set cores = labels.a | int %}{% set twice = cores * 2 %}{{ twice > 8 }}", false),
+            ("{% for number in range(4) %}{{ number * 2 }} {{ number is even }}{% endfor %}", false),
+            ("{% for peer in args.peers %}{{ peer != node.name }}{% endfor %}", false),
+            ("{% for port in args.ports %}{{ port < 1024 }}{% endfor %}", false),
+            ("{% set cores = labels.a %}{{ cores > 8 }}", true),
+            ("{% set cores = '2' %}{{ cores * 2 }}", true),
+            ("{% set cores = labels.a if labels.b else 1 %}{{ cores > 8 }}", true),
+            ("{% set cores = 1 %}{% if labels.b %}{% set cores = labels.a %}{% endif %}{{ cores > 8 }}", true),
+            ("{% for cores in ([labels.a] if labels.b else range(4)) %}{{ cores > 8 }}{% endfor %}", true),
+        ] {
+            let program = Program::compile(source, &SyntaxConfig::default()).unwrap();
+            assert_eq!(program.needs_extended_syntax(&context), expected, "{source}");
+        }
+    }
 }
