@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use secrets::Secrets;
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -36,10 +37,16 @@ pub(crate) fn hide_task_secrets() -> anyhow::Result<()> {
         manifest => manifest.context(MANIFEST_FILE)?,
     };
     let flow = std::env::var("LONGSHORE_FLOW").unwrap_or_default();
-    let secrets = Secrets::of_flow(&manifest, &flow, |name| std::env::var(name).ok()).context(MANIFEST_FILE)?;
+    let secrets =
+        Secrets::of_flow(&manifest, &flow, |name| std::env::var(name).ok(), read_text).context(MANIFEST_FILE)?;
     SECRETS.get_or_init(|| secrets);
     std::panic::set_hook(Box::new(|panic| log_line(format_args!("error: {panic}"))));
     Ok(())
+}
+
+/// Reads a template or a rendered file, in the encodings that the worker accepts for templates.
+fn read_text(path: &Path) -> Option<String> {
+    longshore_input::decode(&std::fs::read(path).ok()?).ok()
 }
 
 /// Writes one message. A closed standard error must not stop a flow.

@@ -9,6 +9,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::{Path, PathBuf};
 
 /// What a message has in place of a secret.
 const PLACEHOLDER: &str = "[secret]";
@@ -24,7 +25,7 @@ pub(super) struct Secrets {
     words: BTreeSet<String>,
 }
 
-/// The part of an archive's `app.json` that has the templates of environment variables.
+/// The part of an archive's `app.json` that has the templates of environment variables and files.
 #[derive(Deserialize)]
 struct Manifest {
     flows: BTreeMap<String, Flow>,
@@ -34,23 +35,39 @@ struct Manifest {
 struct Flow {
     #[serde(default)]
     env: BTreeMap<String, String>,
+    /// The path of each template, by the name of the rendered file.
+    #[serde(default)]
+    files: BTreeMap<String, PathBuf>,
 }
 
 impl Secrets {
     /// Collects the secrets of `flow`: what its templates in `manifest` have rendered from them into the variables that
-    /// `variable` looks up.
+    /// `variable` looks up, and into the files that `read_file` reads. Arguments get secrets only from variables.
     pub(super) fn of_flow(
         manifest: &[u8],
         flow: &str,
         variable: impl Fn(&str) -> Option<String>,
+        read_file: impl Fn(&Path) -> Option<String>,
     ) -> serde_json::Result<Self> {
         let manifest: Manifest = serde_json::from_slice(manifest)?;
         let mut secrets = Self::default();
-        for (name, template) in manifest.flows.get(flow).iter().flat_map(|flow| &flow.env) {
+        let Some(flow) = manifest.flows.get(flow) else { return Ok(secrets) };
+        for (name, template) in &flow.env {
             if template.contains("secrets")
                 && let Some(rendered) = variable(name)
             {
                 secrets.add(secret_part(template, &rendered));
+            }
+        }
+        let config_dir = PathBuf::from(variable("LONGSHORE_CONFIG").unwrap_or_default());
+        for (name, path) in &flow.files {
+            let template = read_file(path);
+            if template.as_ref().is_none_or(|template| template.contains("secrets"))
+                && let Some(rendered) = read_file(&config_dir.join(name))
+            {
+                secret_parts_of_file(&template.unwrap_or_default(), &rendered)
+                    .iter()
+                    .for_each(|part| secrets.add(part));
             }
         }
         Ok(secrets)
@@ -91,6 +108,10 @@ impl Secrets {
         let secret = secret.trim();
         if let Ok(json @ (Value::Object(_) | Value::Array(_) | Value::String(_))) = serde_json::from_str(secret) {
             return self.add_json(&json);
+        }
+        // The first and last line of PEM would hide the words `certificate` and `private key` in every TLS error.
+        if secret.lines().any(is_pem_boundary) {
+            return secret.lines().filter(|line| !is_pem_boundary(line)).for_each(|line| self.add(line));
         }
         let secret = match secret.split_once("://") {
             Some(("http" | "https" | "ws" | "wss" | "mqtt" | "mqtts" | "nats" | "tls", rest)) => rest,
@@ -156,6 +177,63 @@ fn secret_part<'a>(template: &str, rendered: &'a str) -> &'a str {
     rest.rsplit_once(after).map_or(rest, |(part, _)| part)
 }
 
+/// Returns the parts of a rendered file that may come from a secret. Errors can still quote the template's own text.
+fn secret_parts_of_file<'a>(template: &str, rendered: &'a str) -> BTreeSet<&'a str> {
+    let has_statements = template.contains("{%");
+    if !has_statements && template.matches("{{").count() == 1 && !template.contains("{#") {
+        return BTreeSet::from([secret_part(template, rendered)]);
+    }
+    let own_text: HashSet<&str> = template.lines().flat_map(literals).map(str::trim).collect();
+    // Statements can move a secret into any expression.
+    let may_have_secret = |line: &&str| line.contains("{{") && (has_statements || line.contains("secrets"));
+    let patterns: Vec<Vec<&str>> = template.lines().map(str::trim).filter(may_have_secret).map(literals).collect();
+    let mut parts = BTreeSet::new();
+    for line in rendered.lines().map(str::trim).filter(|line| !own_text.contains(line)) {
+        let values: Vec<&str> =
+            patterns.iter().filter_map(|literals| values_between(literals, line)).flatten().collect();
+        // Any other line may belong to a secret of several lines.
+        parts.extend(values.is_empty().then_some(line));
+        parts.extend(values);
+    }
+    parts
+}
+
+/// Splits a line of a template into the texts before, between and after its tags.
+fn literals(line: &str) -> Vec<&str> {
+    let mut literals = Vec::new();
+    let mut rest = line;
+    while let Some((start, close)) = [("{{", "}}"), ("{%", "%}"), ("{#", "#}")]
+        .into_iter()
+        .filter_map(|(open, close)| Some((rest.find(open)?, close)))
+        .min()
+    {
+        literals.push(&rest[..start]);
+        rest = rest[start..].split_once(close).map_or("", |(_, rest)| rest);
+    }
+    literals.push(rest);
+    literals
+}
+
+/// Returns what a rendered `line` has between `literals`, or `None` if it does not consist of them.
+fn values_between<'a>(literals: &[&str], line: &'a str) -> Option<Vec<&'a str>> {
+    let [first, middle @ .., last] = literals else { return None };
+    let mut rest = line.strip_prefix(first)?.strip_suffix(last)?;
+    let mut values = Vec::new();
+    for literal in middle {
+        let (value, after) = rest.split_once(literal)?;
+        values.push(value);
+        rest = after;
+    }
+    values.push(rest);
+    Some(values)
+}
+
+/// Whether a line is like `-----BEGIN CERTIFICATE-----`, and has no content of the PEM file.
+fn is_pem_boundary(line: &str) -> bool {
+    let label = line.trim().strip_prefix("-----").and_then(|rest| rest.strip_suffix("-----"));
+    label.is_some_and(|label| (label.starts_with("BEGIN ") || label.starts_with("END ")) && !label.contains('-'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,7 +242,37 @@ mod tests {
     /// Redacts `message` for a flow with one variable, whose `template` has given `rendered`.
     fn redact(template: &str, rendered: &str, message: &str) -> String {
         let manifest = json!({"flows": {"main": {"env": {"key": template}}}}).to_string();
-        Secrets::of_flow(manifest.as_bytes(), "main", |_| Some(rendered.to_owned())).unwrap().redact(message)
+        Secrets::of_flow(manifest.as_bytes(), "main", |_| Some(rendered.to_owned()), |_| None).unwrap().redact(message)
+    }
+
+    /// Redacts `message` for a flow with one file, whose `template` has given `rendered`.
+    fn redact_file(template: &str, rendered: &str, message: &str) -> String {
+        let manifest = json!({"flows": {"main": {"files": {"out": "in.j2"}}}}).to_string();
+        let read = |path: &Path| Some(if path == Path::new("in.j2") { template } else { rendered }.to_owned());
+        Secrets::of_flow(manifest.as_bytes(), "main", |_| None, read).unwrap().redact(message)
+    }
+
+    #[test]
+    fn secrets_in_a_file_are_removed_and_its_own_text_stays() {
+        let rendered = "connection = primary\n{\"pin\": 1234, \"password\": \"Zq7kw3Lm0pRt5\"}\n";
+        for template in [
+            "connection = primary\n{\"pin\": {{ secrets.pin }}, \"password\": \"{{ secrets.db }}\"}\n",
+            "{% set s = secrets %}connection = primary\n{\"pin\": {{ s.pin }}, \"password\": \"{{ s.db }}\"}\n",
+        ] {
+            let redacted = redact_file(template, rendered, "password Zq7kw3Lm0pRt5, pin 1234");
+            assert_eq!(redacted, "password [secret], pin [secret]");
+            assert_eq!(redact_file(template, rendered, "no connection"), "no connection");
+        }
+        assert_eq!(redact_file("{{ labels.site }}", "frankfurt", "in frankfurt"), "in frankfurt");
+    }
+
+    #[test]
+    fn pem_file_is_removed_without_the_words_of_tls_errors() {
+        let rendered = "-----BEGIN CERTIFICATE-----\nMIIBszCCAVmg\nAwIBAgIUQx7z\n-----END CERTIFICATE-----\n";
+        for template in ["{{ secrets.pem }}", "{{ secrets.cert }}{{ secrets.chain }}"] {
+            let redacted = redact_file(template, rendered, "invalid certificate: AwIBAgIUQx7z");
+            assert_eq!(redacted, "invalid certificate: [secret]");
+        }
     }
 
     #[test]

@@ -58,7 +58,8 @@ impl FlowProcess {
         Self::spawn(&["run", "main.troy"], &[("main.troy", &main_flow(&statements.join("\n")))], env_vars)
     }
 
-    fn spawn(args: &[&str], files: &[(&str, &str)], env_vars: &[(&str, &str)]) -> Self {
+    /// Like [`Self::start`], with more environment variables.
+    pub(crate) fn spawn(args: &[&str], files: &[(&str, &str)], env_vars: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = dir.path().join(name);
