@@ -6,8 +6,10 @@
 
 mod check;
 mod coercion;
+mod constants;
 mod engine;
 mod filters;
+mod older;
 mod program;
 #[cfg(test)]
 mod tests;
@@ -15,6 +17,8 @@ mod tests;
 pub(crate) use check::{
     check_file_name, check_names, check_templates, check_variable_name, referenced_roots, render_per_architecture,
 };
+
+pub use older::outdated_archive_warnings;
 
 use crate::app_toml::{APP_TOML, line_of};
 use engine::{Engine, Syntax};
@@ -108,6 +112,9 @@ pub struct Rendered {
     pub env: BTreeMap<String, String>,
     /// Contents of files by name.
     pub files: BTreeMap<String, String>,
+    /// Tells the user that a value is wrong because of the release that packed the app.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// An error in a template, formatted as `FILE:LINE: reason`.
@@ -151,13 +158,21 @@ impl<'a> Templates<'a> {
     /// # Errors
     /// Returns the first template error.
     pub fn render(&self, inputs: &Inputs) -> Result<Rendered, TemplateError> {
-        let mut rendered = Rendered::default();
         check_names(self.env, self.files).map_err(TemplateError)?;
+        match Syntax::of_level(self.syntax_level) {
+            Syntax::Extended => self.render_in(Syntax::Extended, inputs),
+            Syntax::Original => self.render_older(inputs),
+        }
+    }
+
+    /// Renders all templates in this syntax.
+    fn render_in(&self, syntax: Syntax, inputs: &Inputs) -> Result<Rendered, TemplateError> {
+        let mut rendered = Rendered::default();
         let context = inputs.context();
         let secrets: BTreeMap<_, _> = inputs.secrets.iter().map(|(name, value)| (secret_name(name), value)).collect();
         let mut env_bytes = 0;
         let mut file_bytes = 0;
-        self.try_for_each(|engine, template, source| {
+        self.try_for_each(syntax, |engine, template, source| {
             let mut context = context.clone();
             // Only a template that mentions `secrets` gets them, because its error messages must then omit details.
             if source.contains("secrets") && !matches!(template, Template::Executable(_) | Template::Probe(_)) {
@@ -206,6 +221,7 @@ impl<'a> Templates<'a> {
     /// Calls `visit` with the source of each template, and stops at the first error.
     fn try_for_each(
         &self,
+        syntax: Syntax,
         mut visit: impl FnMut(&mut Engine, Template<'a>, &str) -> Result<(), RenderError> + Send,
     ) -> Result<(), TemplateError> {
         if self.is_empty() {
@@ -213,11 +229,13 @@ impl<'a> Templates<'a> {
         }
         let visit_all = |engine: &mut Engine| {
             self.iter().try_for_each(|template| {
-                let result = self.source(template).and_then(|source| visit(engine, template, &source));
+                let result = self
+                    .source(template)
+                    .and_then(|source| visit(engine, template, &constants::defer_comparisons(&source)));
                 result.map_err(|error| self.with_location(template, error))
             })
         };
-        Engine::run(Syntax::of_level(self.syntax_level), visit_all)
+        Engine::run(syntax, visit_all)
             .map_err(|error| TemplateError(format!("templates cannot be rendered: {error}")))?
     }
 

@@ -59,7 +59,9 @@ pub(super) fn fingerprint(rendered: &Rendered) -> Option<Digest> {
     if *rendered == Rendered::default() {
         return None;
     }
-    Some(Digest(Sha256::digest(longshore_wire::encode(rendered)).into()))
+    // A warning must not restart a task that an older worker has started.
+    let values = Rendered { warning: None, ..rendered.clone() };
+    Some(Digest(Sha256::digest(longshore_wire::encode(&values)).into()))
 }
 
 pub(super) fn config_dir(spec: &TaskSpec, context: &Context) -> PathBuf {

@@ -120,18 +120,19 @@ pub(super) fn task_launch_spec(
 }
 
 /// Builds the plan for the guard of a task's next run, and writes the task's rendered files. Blocks.
+/// Also returns the warning about the templates, if there is one.
 pub(super) fn build_plan(
     spec: &TaskSpec,
     context: &Context,
     run: u32,
     desired: DesiredState,
-) -> Result<RunPlan, SpawnError> {
+) -> Result<(RunPlan, Option<String>), SpawnError> {
     let rendered = render_templates(spec, context)?;
     let plan = draft_plan(spec, context, &rendered, run, desired)?;
     let user = plan.container.as_ref().map(Container::user).or(plan.launch.user.as_ref());
     let file_owner = user.zip(context.users.find(&spec.app)?).map(|(user, group)| FileOwner { uid: user.uid, group });
     render::write(&render::config_dir(spec, context), &rendered.files, file_owner)?;
-    Ok(plan)
+    Ok((plan, rendered.warning))
 }
 
 /// Builds the plan of a run without writing to the task's directory. Blocks.

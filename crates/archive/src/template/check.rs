@@ -86,7 +86,7 @@ pub(crate) fn check_templates(
     let mut context = inputs.context();
     context.insert("secrets", Value::from(Serde(BTreeMap::from_iter(secrets.iter().map(|name| (name, "1"))))));
     let mut findings = Findings::default();
-    templates.try_for_each(|engine, template, source| {
+    templates.try_for_each(Syntax::Extended, |engine, template, source| {
         let secrets_ban = match template {
             Template::Executable(_) => Some("other users can see a command line; pass the secret in `env` or `files`"),
             Template::Probe(_) => Some("health checks are visible in status reports; pass the secret in `env`"),

@@ -143,11 +143,6 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Returns the integer that a text spells.
-pub(super) fn parse_integer(value: &Value) -> Option<Value> {
-    value.as_str()?.trim().parse::<i128>().ok().map(Value::from)
-}
-
 /// Returns the number that a text spells.
 pub(super) fn number_in(value: &Value) -> Option<Value> {
     parse_number(value.as_str()?)

@@ -1,15 +1,15 @@
 //! The filters and methods that the extended syntax adds to MiniJinja's.
 
-use super::coercion::{invalid, parse_bool};
+use super::coercion::{invalid, number_in, parse_bool};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use minijinja::value::ValueKind;
+use minijinja::value::{Kwargs, ValueKind};
 use minijinja::{Environment, Error, ErrorKind, State, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::collections::BTreeMap;
 
-/// The filters that [`register`] adds or replaces.
+/// The filters that [`register`] adds or replaces, except `sort`, which differs only for a mixed list.
 pub(super) const EXTENDED_FILTERS: [&str; 6] = ["bool", "urlquote", "shellquote", "quote", "b64encode", "b64decode"];
 /// The methods of `loop`, which the original syntax has too.
 pub(super) const LOOP_METHODS: [&str; 2] = ["cycle", "changed"];
@@ -27,6 +27,7 @@ pub(super) fn register(environment: &mut Environment<'static>) {
     add_text_filter("b64encode", |text| Ok(BASE64_STANDARD.encode(text)));
     add_text_filter("b64decode", decode_base64);
     environment.add_filter("bool", to_bool);
+    environment.add_filter("sort", sort);
     environment.set_unknown_method_callback(unknown_method_callback);
 }
 
@@ -59,6 +60,22 @@ fn to_bool(state: &State, value: &Value) -> Result<bool, Error> {
     let text = value.to_string();
     parse_bool(&text)
         .ok_or_else(|| invalid(format!("{text:?} is not a boolean; expected true, false, yes, no, on, off, 1 or 0")))
+}
+
+/// The `sort` filter. In a list that has a number, it reads text as numbers.
+fn sort(state: &State, list: Value, options: Kwargs) -> Result<Value, Error> {
+    if !matches!(list.kind(), ValueKind::Seq | ValueKind::Iterable) {
+        return minijinja::filters::sort(state, list, options);
+    }
+    let mut items: Vec<Value> =
+        list.try_iter()?.map(|item| state.consume_fuel(1).map(|()| item)).collect::<Result<_, _>>()?;
+    if items.iter().any(Value::is_number) {
+        for item in items.iter_mut().filter(|item| item.kind() == ValueKind::String) {
+            *item =
+                number_in(item).ok_or_else(|| invalid(format!("{item:?} is sorted with numbers, but is not one")))?;
+        }
+    }
+    minijinja::filters::sort(state, Value::from(items), options)
 }
 
 /// Quotes a text as one word of a POSIX shell.

@@ -125,9 +125,7 @@ impl Task {
             self.machine.restart_for_labels(boot_ms());
         }
         if let Some(run) = self.machine.run_mut() {
-            run.render_error = result
-                .err()
-                .map(|error| format!("the templates fail to render with the new labels, so the task keeps its old values and cannot restart: {error}"));
+            run.render_error = result.map_or_else(|error| Some(format!("the templates fail to render with the new labels, so the task keeps its old values and cannot restart: {error}")), |rendered| rendered.warning);
         }
     }
 
@@ -348,8 +346,11 @@ impl Task {
         self.save().await?;
         self.open_socket()?;
         let context = Arc::clone(&self.context);
-        let plan = blocking(move || Ok(build_plan(&spec, &context, run_number, desired))).await??;
+        let (plan, warning) = blocking(move || Ok(build_plan(&spec, &context, run_number, desired))).await??;
         self.render_fingerprint = plan.rendered;
+        if let Some(run) = self.machine.run_mut() {
+            run.render_error = warning;
+        }
         Ok(blocking(move || guard.start(&plan)).await?)
     }
 

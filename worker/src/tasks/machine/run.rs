@@ -106,7 +106,7 @@ pub(crate) struct Run {
     pub(crate) drop_cause: Option<StatusMessage>,
     /// Whether this run is blocked, and its backlog.
     pub(crate) throughput: Damper,
-    /// Why the templates no longer render after a label change.
+    /// Why the templates no longer render after a label change, or why a rendered value is wrong.
     pub(crate) render_error: Option<String>,
 }
 
