@@ -279,7 +279,8 @@ impl Deadlines {
             reason = Some(UNEXPECTED_EXIT_REASON.to_owned());
         }
         if let Some(reason) = reason {
-            let detail = state.secret_error(task).map(|error| format!(": {error}")).unwrap_or_default();
+            let cause = state.worker_too_old_reason(task).or_else(|| state.secret_error(task));
+            let detail = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
             Verdict::Failed(format!("{reason}{detail}"))
         } else if node.is_disconnected() && !task.is_done() {
             Verdict::Lost { is_overdue }
