@@ -217,24 +217,33 @@ impl Probe {
         reports.into_iter().map(|(_, report)| report).collect()
     }
 
-    /// Probes an endpoint, retrying once if the handshake failed because key derivation was too slow.
+    /// Probes an endpoint. Retries once if the handshake failed because key derivation was too slow, or if the endpoint
+    /// has another route.
     async fn check_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
-        let report = self.try_endpoint(endpoint).await;
-        match report.result {
-            Err(ProbeError::Handshake { error: HandshakeError::SlowDerivation(_), .. }) => {
-                self.try_endpoint(report.endpoint).await
-            }
-            _ => report,
+        let (mut report, other_route) = self.try_endpoint(endpoint, &self.dial).await;
+        if matches!(report.result, Err(ProbeError::Handshake { error: HandshakeError::SlowDerivation(_), .. })) {
+            (report, _) = self.try_endpoint(report.endpoint, &self.dial).await;
         }
+        if report.result.is_err()
+            && let Some(options) = other_route
+        {
+            let (second, _) = self.try_endpoint(report.endpoint.clone(), &options).await;
+            if second.result.is_ok() {
+                return second;
+            }
+        }
+        report
     }
 
-    /// Dials an endpoint and performs the handshake once, recording each stage.
-    async fn try_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
-        let (dialed, mut stages) = dial_traced(&endpoint, &self.dial).await;
+    /// Dials an endpoint and performs the handshake once, recording each stage. Also returns the options for the route
+    /// that the connection did not take, if there is one.
+    async fn try_endpoint(&self, endpoint: Endpoint, options: &DialOptions) -> (EndpointReport, Option<DialOptions>) {
+        let (dialed, mut stages) = dial_traced(&endpoint, options).await;
         let link = match dialed {
             Ok(link) => link,
-            Err(error) => return EndpointReport { endpoint, stages, result: Err(ProbeError::Dial(error)) },
+            Err(error) => return (EndpointReport { endpoint, stages, result: Err(ProbeError::Dial(error)) }, None),
         };
+        let other_route = options.other_route(&endpoint, &link);
         let started = Instant::now();
         let bound = link.info.exporter.is_some() && !link.info.cert_verified;
         let handshake = client_handshake(link, &self.identity, &self.keyring).await;
@@ -247,6 +256,6 @@ impl Probe {
             Err(error) => (String::new(), Err(ProbeError::Handshake { error, channel_bound: bound })),
         };
         stages.push(Stage { name: "proof", duration: started.elapsed(), detail });
-        EndpointReport { endpoint, stages, result }
+        (EndpointReport { endpoint, stages, result }, other_route)
     }
 }

@@ -60,6 +60,21 @@ impl DialOptions {
         Self { prefers_direct: true, ..self }
     }
 
+    /// Returns the options for the route that `link` did not take, if `endpoint` has both a direct and a proxied one.
+    /// Dial it if the handshake on `link` fails: a firewall that intercepts TLS, or another machine with the same
+    /// private address, also accepts connections.
+    pub fn other_route(&self, endpoint: &Endpoint, link: &Link) -> Option<Self> {
+        let proxy = self.fallback_proxy(endpoint)?;
+        if endpoint.transport == Transport::Quic {
+            return None;
+        }
+        let is_direct = link.info.remote == Some(endpoint.address);
+        if !is_direct && endpoint.is_unresolved() {
+            return None;
+        }
+        Some(Self { proxy: is_direct.then(|| proxy.clone()), prefers_direct: false, ..self.clone() })
+    }
+
     /// The proxy to try if `endpoint` cannot be reached directly.
     fn fallback_proxy(&self, endpoint: &Endpoint) -> Option<&Proxy> {
         self.proxy.as_ref().filter(|proxy| self.prefers_direct && proxy.applies_to(endpoint))

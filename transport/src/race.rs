@@ -3,7 +3,8 @@
 //! costs 250 ms instead of a full timeout.
 //!
 //! The race does not include the handshake. If that fails, the caller calls [`DialRace::next`] again, and the race
-//! resumes with the remaining endpoints, including the cancelled ones.
+//! resumes with the remaining endpoints, including the cancelled ones. An endpoint that has both a direct and a proxied
+//! route is dialed again over the other one.
 
 use crate::dial::{DialError, DialOptions, dial};
 use crate::link::Link;
@@ -24,14 +25,22 @@ pub struct DialAttempt {
     pub elapsed: Duration,
 }
 
+/// An endpoint, and the route to it.
+#[derive(Debug, Clone)]
+struct Candidate {
+    /// The endpoint's index in the order of preference.
+    index: usize,
+    endpoint: Endpoint,
+    options: DialOptions,
+}
+
 /// A set of concurrent, staggered dials. Dropping it cancels all of them.
 #[derive(Debug)]
 pub struct DialRace {
-    options: DialOptions,
-    /// Endpoints that are not being dialed yet, each with its index in the order of preference.
-    waiting: VecDeque<(usize, Endpoint)>,
-    /// The endpoints being dialed, each with its index in the order of preference.
-    running: Vec<(usize, Endpoint)>,
+    /// Endpoints that are not being dialed yet.
+    waiting: VecDeque<Candidate>,
+    /// The endpoints being dialed.
+    running: Vec<Candidate>,
     /// The running dial tasks. Each returns its endpoint's index in the order of preference, and its result.
     dials: JoinSet<(usize, DialAttempt)>,
     /// When the next waiting endpoint is dialed, unless a running dial fails earlier.
@@ -41,9 +50,9 @@ pub struct DialRace {
 impl DialRace {
     /// Creates a race among `endpoints`, which are in order of preference.
     pub fn new(endpoints: impl IntoIterator<Item = Endpoint>, options: &DialOptions) -> Self {
+        let candidate = |(index, endpoint)| Candidate { index, endpoint, options: options.clone() };
         Self {
-            options: options.clone(),
-            waiting: endpoints.into_iter().enumerate().collect(),
+            waiting: endpoints.into_iter().enumerate().map(candidate).collect(),
             running: Vec::new(),
             dials: JoinSet::new(),
             next_attempt_at: Instant::now(),
@@ -78,10 +87,10 @@ impl DialRace {
 
     /// Starts dialing the most preferred endpoint that is still waiting.
     fn start_next(&mut self) {
-        let Some((index, endpoint)) = self.waiting.pop_front() else { return };
-        self.running.push((index, endpoint.clone()));
+        let Some(candidate) = self.waiting.pop_front() else { return };
+        self.running.push(candidate.clone());
         self.next_attempt_at = Instant::now() + CONNECTION_ATTEMPT_DELAY;
-        let options = self.options.clone();
+        let Candidate { index, endpoint, options } = candidate;
         self.dials.spawn(async move {
             let started = Instant::now();
             let result = dial(&endpoint, &options).await;
@@ -93,9 +102,15 @@ impl DialRace {
     fn on_dial_finished(&mut self, joined: Result<(usize, DialAttempt), JoinError>) -> Option<DialAttempt> {
         // A dial that panicked yields no result.
         let (index, attempt) = joined.ok()?;
-        self.running.retain(|(running, _)| *running != index);
-        match attempt.result {
-            Ok(_) => self.cancel_others(),
+        let position = self.running.iter().position(|running| running.index == index)?;
+        let finished = self.running.remove(position);
+        match &attempt.result {
+            Ok(link) => {
+                self.cancel_others();
+                if let Some(options) = finished.options.other_route(&finished.endpoint, link) {
+                    self.waiting.push_front(Candidate { options, ..finished });
+                }
+            }
             // Start the next attempt immediately instead of waiting out the delay.
             Err(_) => self.next_attempt_at = Instant::now(),
         }
@@ -105,7 +120,7 @@ impl DialRace {
     /// Cancels all other dials and requeues their endpoints in order, in case the winner's handshake fails.
     fn cancel_others(&mut self) {
         self.dials = JoinSet::new();
-        self.running.sort_by_key(|(index, _)| *index);
+        self.running.sort_by_key(|candidate| candidate.index);
         while let Some(cancelled) = self.running.pop() {
             self.waiting.push_front(cancelled);
         }

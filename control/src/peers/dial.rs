@@ -1,7 +1,7 @@
 //! Maintains a session with every known control node, and falls back to discovery while none is connected.
 
 use super::{Peers, lock, run_supervised};
-use longshore_transport::{Backoff, DialAttempt, DialRace, client_handshake, dial};
+use longshore_transport::{Backoff, DialAttempt, DialRace, client_handshake};
 use longshore_wire::handshake::RejectCode;
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,10 +214,15 @@ pub(super) async fn discover(peers: &Peers) -> String {
 /// Dials one endpoint for [`discover`], and reports which node responded.
 async fn dial_endpoint(guard: DialGuard, report: mpsc::Sender<Result<NodeId, String>>) {
     let DialGuard { peers, endpoint } = &guard;
-    let started = Instant::now();
-    let result = dial(endpoint, &peers.0.options.dial).await;
-    let dialed = DialAttempt { endpoint: endpoint.clone(), result, elapsed: started.elapsed() };
-    let outcome = authenticate(peers, dialed, None).await;
+    let mut routes = DialRace::new([endpoint.clone()], &peers.0.options.dial);
+    let mut failures = Vec::new();
+    let outcome = loop {
+        let Some(dialed) = routes.next().await else { break Err(failures.join("; ")) };
+        match authenticate(peers, dialed, None).await {
+            Ok(node) => break Ok(node),
+            Err(failure) => failures.push(failure),
+        }
+    };
     drop(guard);
     // Discovery may have stopped waiting.
     let _ = report.send(outcome).await;

@@ -1,7 +1,7 @@
 //! Probes every discovered address for an existing cluster before this node bootstraps one.
 
 use super::{Peers, PeersOptions};
-use longshore_transport::{DialError, dial, query_membership};
+use longshore_transport::{DialError, Link, dial, query_membership};
 use longshore_wire::handshake::{Membership, RejectCode};
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Transport};
 use std::collections::HashSet;
@@ -101,7 +101,7 @@ impl OwnAddresses<'_> {
 
 /// Probes one endpoint. `advertised` means that it is one of this node's own addresses.
 async fn probe(peers: &Peers, endpoint: Endpoint, advertised: bool) -> ProbeResult {
-    let PeersOptions { me, keyring, dial: options, .. } = &peers.0.options;
+    let options = &peers.0.options.dial;
     if endpoint.transport == Transport::Quic && is_udp_port_closed(endpoint.address).await {
         return ProbeResult::NoNode;
     }
@@ -113,6 +113,20 @@ async fn probe(peers: &Peers, endpoint: Endpoint, advertised: bool) -> ProbeResu
         Err(_) if advertised => return ProbeResult::NoNode,
         Err(error) => return ProbeResult::Unknown(error.to_string()),
     };
+    let other_route = options.other_route(&endpoint, &link);
+    let result = query(peers, &endpoint, link).await;
+    if matches!(result, ProbeResult::Unknown(_))
+        && let Some(options) = other_route
+        && let Ok(link) = dial(&endpoint, &options).await
+    {
+        return query(peers, &endpoint, link).await;
+    }
+    result
+}
+
+/// Asks the node at the other end of `link` whether it belongs to a cluster.
+async fn query(peers: &Peers, endpoint: &Endpoint, link: Link) -> ProbeResult {
+    let PeersOptions { me, keyring, .. } = &peers.0.options;
     match query_membership(link, me, keyring.credential()).await {
         Ok((node, Membership::Member)) => ProbeResult::Member(node),
         Ok((node, Membership::Bootstrapping)) => ProbeResult::Bootstrapping(node),

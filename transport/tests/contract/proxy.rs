@@ -3,7 +3,7 @@
 
 use crate::harness::{accept, client_tls, endpoint, listen, listen_with, with_timeout};
 use crate::trust::{Ca, with_ca};
-use longshore_transport::{Carrier, DialError, DialOptions, Proxy, dial};
+use longshore_transport::{Carrier, DialError, DialOptions, DialRace, Proxy, dial};
 use longshore_wire::uri::TlsVerify;
 use longshore_wire::{Endpoint, Transport};
 use std::net::SocketAddr;
@@ -402,6 +402,21 @@ async fn proxy_is_the_fallback_of_a_direct_route_that_fails_or_hangs() {
             with_timeout(async { tokio::join!(dial(&target, &options), accept(&real)) }).await.into_ok();
         assert_eq!(link.info.remote, Some(fake_proxy.address));
     }
+}
+
+#[tokio::test]
+async fn race_takes_the_other_route_after_a_failed_handshake() {
+    // The kernel completes TCP connections to this listener, which could be any other service.
+    let unrelated = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = unrelated.local_addr().unwrap();
+    let fake_proxy = FakeProxy::start(Vec::new(), Behavior::Tunnel(HTTP_ESTABLISHED.to_vec(), address)).await;
+    let options = fake_proxy.options("http", "").preferring_direct();
+    let mut race = DialRace::new([endpoint(Transport::Tcp, address)], &options);
+    for expected in [address, fake_proxy.address] {
+        let link = with_timeout(race.next()).await.unwrap().result.unwrap();
+        assert_eq!(link.info.remote, Some(expected));
+    }
+    assert!(race.next().await.is_none());
 }
 
 #[tokio::test]
