@@ -32,8 +32,9 @@ impl Verdict {
                 return Self::Refused;
             }
             Some(StatusCode::TOO_MANY_REQUESTS) => false,
-            // A web application firewall objects to the text of a command, or the text makes a handler crash.
-            Some(StatusCode::FORBIDDEN | StatusCode::NOT_ACCEPTABLE | StatusCode::INTERNAL_SERVER_ERROR) => true,
+            // A web application firewall objects to the text of a command. Status 500 is no refusal: a receiver whose
+            // database is down fails for every event, but accepts a notice, which has none.
+            Some(StatusCode::FORBIDDEN | StatusCode::NOT_ACCEPTABLE) => true,
             _ => bytes > SAFE_MESSAGE_BYTES,
         };
         if is_ambiguous && backoff >= AMBIGUOUS_FAILURE_BACKOFF { Self::Refused } else { Self::Unavailable }
@@ -52,7 +53,7 @@ mod tests {
             (Some(413), 100, [Refused, Refused]),
             (Some(410), 100, [Gone, Gone]),
             (Some(403), 100, [Unavailable, Refused]),
-            (Some(500), 100, [Unavailable, Refused]),
+            (Some(500), 100, [Unavailable, Unavailable]),
             (Some(404), 100, [Unavailable, Unavailable]),
             (Some(503), 100, [Unavailable, Unavailable]),
             (Some(429), 100_000, [Unavailable, Unavailable]),
