@@ -75,6 +75,12 @@ fn secrets() {
     check("secrets");
 }
 
+/// Runs the script that tests which secrets a worker gets after its admission.
+#[test]
+fn admitted_labels() {
+    check("admitted_labels");
+}
+
 /// Runs the script that tests nodes' labels and desired states.
 #[test]
 fn node_settings() {

@@ -6,6 +6,7 @@ use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::data::is_default;
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::schedule::{RunResult, Schedule, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
@@ -131,13 +132,20 @@ impl Flows {
                 holders.iter().flat_map(|holder| &holder.partitions).all(|taken| !partitions.contains(taken))
             }
         };
-        if !is_free || *tick_ms < newest.max(instance.started_ms) || holders.iter().any(|holder| holder.node == node) {
+        // A time in the future was recorded before the clocks were set back. It must not hold up ticks that are due now.
+        let may_follow_clock = self.level() >= SAFE_CHANGES && tick_ms.saturating_add(MAX_CLOCK_SKEW_MS) >= ctx.now_ms;
+        let is_before = |time_ms: u64| {
+            let is_future = time_ms > ctx.now_ms.saturating_add(MAX_CLOCK_SKEW_MS);
+            *tick_ms < time_ms && !(may_follow_clock && is_future)
+        };
+        let is_outdated = is_before(newest) || is_before(instance.started_ms);
+        if !is_free || is_outdated || holders.iter().any(|holder| holder.node == node) {
             return Err(Failure::new(
                 Code::Conflict,
                 "this scheduled run is already claimed, or was due before the instance started",
             ));
         }
-        if *tick_ms < valid_from_ms {
+        if is_before(valid_from_ms) {
             return Err(Failure::new(
                 Code::Conflict,
                 "this scheduled run was due before the instance was resumed or changed",

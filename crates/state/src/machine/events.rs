@@ -1,6 +1,7 @@
 //! Executes a command and records its events in the same step, so that neither exists without the other.
 
 use super::State;
+use crate::auth::admission::AdmissionCommand;
 use crate::command::Command;
 use crate::event::CLUSTER_ACTOR;
 use crate::events::read::Event;
@@ -35,6 +36,12 @@ impl State {
             Command::SetLabels { nodes, .. } => self.refresh_secrets(ctx, &before, nodes),
             // A worker may receive its site's values only while it has a credential of its own.
             Command::RegisterWorker(WorkerNode { node, .. }) | Command::BindCredential { node, .. }
+                if self.has_deployments() =>
+            {
+                self.refresh_secrets(ctx, &before, &[*node]);
+            }
+            // An admission sets labels too.
+            Command::Admission(AdmissionCommand::Admit(node) | AdmissionCommand::AdmitWithLabels { node, .. })
                 if self.has_deployments() =>
             {
                 self.refresh_secrets(ctx, &before, &[*node]);

@@ -193,7 +193,7 @@ impl Runner {
                 other => panic!("{other:?}"),
             };
             self.print(&text);
-            self.commit(command);
+            self.commit(command, None);
         }
     }
 

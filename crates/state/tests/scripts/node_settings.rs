@@ -1,7 +1,7 @@
 //! Script commands for operators' node settings, and for the displayed state of nodes and tasks.
 
 use super::{Line, Runner};
-use longshore_state::{Command, Node, Selector};
+use longshore_state::{AdmissionCommand, Command, Node, Selector};
 use longshore_wire::Labels;
 
 impl Runner {
@@ -16,6 +16,18 @@ impl Runner {
     pub(super) fn label(&mut self, line: &Line) -> Command {
         let set: Labels = line.option("set").parse().unwrap();
         Command::SetLabels { nodes: self.nodes(&line.words[1..]), set, removed: line.list("remove") }
+    }
+
+    /// `admit NODE set=LABELS`: the worker first presents a ticket for a secret that the cluster does not know.
+    pub(super) fn admit(&mut self, line: &Line) -> Command {
+        let node = self.id(line.word(1));
+        let credential = self.state.node(node).unwrap().credential.to_string();
+        let mut ticket = Box::new(self.state.ticket(Some(node), &credential, 1).unwrap());
+        let mut own = ticket.secret.verifier.clone();
+        own.stored_key.fill(99);
+        ticket.own = Some(own);
+        self.commit(Command::Admission(AdmissionCommand::Wait { node, ticket, address: None }), None);
+        Command::Admission(AdmissionCommand::AdmitWithLabels { node, labels: line.option("set").parse().unwrap() })
     }
 
     /// Prints the nodes that a selector matches, with their states and labels.

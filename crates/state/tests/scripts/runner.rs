@@ -151,16 +151,17 @@ impl Runner {
             "own-secrets" => self.show_own_secrets(line.word(1), line.word(2)),
             _ => {
                 let command = self.command(&line).unwrap_or_else(|| panic!("unknown script command '{text}'"));
-                self.commit(command);
+                self.commit(command, line.options.get("clock").map(|millis| millis.parse().unwrap()));
             }
         }
     }
 
-    /// Applies a command with a new request id, and prints its outcome. Its time is one second per log entry.
-    fn commit(&mut self, command: Command) {
+    /// Applies a command with a new request id, and prints its outcome. The default time is a second per log entry.
+    fn commit(&mut self, command: Command, now_ms: Option<u64>) {
         self.requests += 1;
         let request_id = RequestId::from_u128(self.requests);
-        self.propose(Proposal { request_id, since: self.index, now_ms: 1_000 * self.index, command });
+        let now_ms = now_ms.unwrap_or(1_000 * self.index);
+        self.propose(Proposal { request_id, since: self.index, now_ms, command });
     }
 
     /// Applies a proposal as the next log entry, prints its outcome, and saves it for `retry`.
@@ -214,6 +215,7 @@ impl Runner {
             "remove" => Command::RemoveNode { node: self.id(&first) },
             "desired-state" => self.set_desired_state(line),
             "label" => self.label(line),
+            "admit" => self.admit(line),
             "remove-expired" => Command::RemoveExpiredWorkers { workers: self.nodes(&line.words[1..]) },
             "worker-limit" => Command::SetWorkerLimit { workers: first.parse().ok() },
             "level" => Command::SetLevel { level: first.parse().unwrap() },
