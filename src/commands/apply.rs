@@ -18,7 +18,7 @@ pub(crate) use file::ApplyFile;
 use super::Remote;
 use super::failures::Failures;
 use super::flow::follow::follow;
-use super::flow::{progress, wait, warn, warnings};
+use super::flow::{delivery, progress, wait, warn, warnings};
 use crate::args::Globals;
 use crate::args::apply::Apply;
 use crate::args::rollout::RolloutOptions;
@@ -26,7 +26,7 @@ use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::instances::{self, Instance, InstanceState, Rollout};
 use longshore_api::topics::{self, Retention};
-use longshore_api::{Client, Empty, cluster};
+use longshore_api::{Client, cluster};
 use longshore_control::Batch;
 use longshore_wire::level::{SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
 use plan::{FlowStep, Plan, TopicStep};
@@ -104,8 +104,7 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
     // Prune before starting anything: a renamed instance may need the same port as the one that it replaces.
     let mut stopped = Vec::new();
     for name in &plan.prune {
-        let response = client.call(instances::STOP, [name]).body(&Empty {}).await?;
-        warn(response.data_warning.as_deref());
+        let response = delivery::stop_with_warnings(client, name).await?;
         stopped.push(Watched { instance: response.instance, rollout: None });
     }
     wait_for_instances(client, stopped, &args.waves).await?;

@@ -1,15 +1,20 @@
 //! Describes blocked tasks, backlogs and losses.
 
-use super::display_text;
+use super::{display_text, warn};
+use crate::commands::task::worker_name;
 use crate::output::{self, format_count};
-use longshore_api::Client;
-use longshore_api::instances::{self, Instance};
+use longshore_api::instances::{self, Instance, InstanceStopped};
+use longshore_api::tasks::{self, Task, TaskQuery};
+use longshore_api::{Client, Consistency, Empty};
 use longshore_wire::deployment::MIN_READY_TIME_MS;
 use std::time::Duration;
 
 /// A wave ends when its tasks have been ready for 10 s. A Troy task that is blocked from its start reports that up to
 /// this much later.
 const BLOCKAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
+
+/// How long the lookup of backlogs may delay a stop.
+const BACKLOG_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Formats a backlog as `3.0 MiB, 1200 records`, or returns `None` if there is none.
 pub(in crate::commands) fn format_backlog(bytes: u64, lag: u64) -> Option<String> {
@@ -86,4 +91,57 @@ fn describe_blocked_tasks(instance: &Instance) -> Option<String> {
         task.node,
         task.blocked.cause
     ))
+}
+
+/// Stops an instance, and warns about its data and the undelivered events that it leaves on workers.
+pub(in crate::commands) async fn stop_with_warnings(client: &Client, name: &str) -> anyhow::Result<InstanceStopped> {
+    let tasks = tasks_before_stop(client, TaskQuery { instance: Some(name.to_owned()), ..TaskQuery::default() }).await;
+    let stopped = client.call(instances::STOP, [name]).body(&Empty {}).await?;
+    warn(stopped.data_warning.as_deref());
+    warn(describe_left_behind(&tasks).as_deref());
+    Ok(stopped)
+}
+
+/// Lists tasks while they still show their backlog, which a stop clears. A failed lookup must not prevent the stop, so
+/// it returns no tasks.
+pub(in crate::commands) async fn tasks_before_stop(client: &Client, query: TaskQuery) -> Vec<Task> {
+    let query = TaskQuery { consistency: Consistency::Local, ..query };
+    let lookup = async { client.call(tasks::LIST, []).query(&query).await.ok() };
+    tokio::time::timeout(BACKLOG_LOOKUP_TIMEOUT, lookup).await.ok().flatten().unwrap_or_default()
+}
+
+/// Describes the undelivered events that stay on the workers when `tasks` stop. Records in topics are not included,
+/// because any task can read them.
+pub(in crate::commands) fn describe_left_behind(tasks: &[Task]) -> Option<String> {
+    let tasks = tasks.iter().filter_map(|task| Some((task, task.backlog_bytes?)));
+    let (names, sizes): (Vec<_>, Vec<_>) =
+        tasks.map(|(task, bytes)| (format!("{} on {}", task.task, worker_name(task)), bytes)).unzip();
+    (!names.is_empty()).then(|| {
+        format!(
+            "about {} of events are undelivered ({}). They stay on the worker until the instance runs there again, and are lost if its data is removed",
+            output::format_size(sizes.into_iter().fold(0, u64::saturating_add)),
+            output::format_names(&names)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stop_warns_about_bytes_on_workers_but_not_about_records_in_topics() {
+        let task = |id: u32, backlog_bytes, lag| Task {
+            task: format!("collect-{id}"),
+            node_name: Some(format!("shop-{id}")),
+            backlog_bytes,
+            lag,
+            ..Task::default()
+        };
+        let tasks = [task(1, None, Some(500)), task(2, Some(1 << 20), None), task(3, Some(2 << 20), None)];
+        assert_eq!(describe_left_behind(&tasks[..1]), None);
+        let warning = describe_left_behind(&tasks).unwrap();
+        let expected = "about 3.0 MiB of events are undelivered (collect-2 on shop-2, collect-3 on shop-3).";
+        assert!(warning.starts_with(expected), "{warning}");
+    }
 }

@@ -3,11 +3,13 @@
 use super::change::update_nodes;
 use crate::args::Globals;
 use crate::args::node::{Drain, DrainLocal};
+use crate::commands::flow::{delivery, warn};
 use crate::commands::{Remote, fleet};
 use crate::error::{CliError, Exit};
 use crate::output::{self, Format, sanitize};
 use longshore_api::Client;
 use longshore_api::nodes::{self, DrainQuery, Node, NodeQuery, NodeState, NodeUpdate, Stranded, WantedState};
+use longshore_api::tasks::TaskQuery;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -21,10 +23,15 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
     let state = Some(WantedState::Drained);
     let deadline_ms = args.deadline.map(to_millis);
+    let node = args.targets.nodes.first().filter(|_| args.targets.nodes.len() == 1).cloned();
+    let query = TaskQuery { node, selector: args.targets.selector.clone(), ..TaskQuery::default() };
+    let mut tasks = delivery::tasks_before_stop(&remote.api, query).await;
     let updated =
         update_nodes(remote, &args.targets, &NodeUpdate { state, deadline_ms, ..NodeUpdate::default() }).await?;
     fleet::data::warn_of_expiry(&updated);
     let ids: BTreeSet<String> = updated.into_iter().map(|node| node.id).collect();
+    tasks.retain(|task| ids.contains(&task.node));
+    warn(delivery::describe_left_behind(&tasks).as_deref());
     let start = Instant::now();
     let mut give_up_at = start + drain_timeout(args.deadline, None);
     let mut last_line = String::new();
