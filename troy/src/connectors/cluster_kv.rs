@@ -1,7 +1,7 @@
 //! `cluster_kv`: accesses the cluster's key-value store. Each event carries a command in `$kv`. Commands run one at a
 //! time, in order.
 
-use super::cluster_topic::upload;
+use super::cluster_topic::{CLUSTER_IS_SILENT, upload};
 use super::shared::{local_origin, retry_transient};
 use super::{Connector, ConnectorSettings};
 use crate::event::Port;
@@ -105,6 +105,7 @@ impl Connector for ClusterKv {
         let instance = std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.connector().flow.clone());
         let prefix = self.prefix.unwrap_or_else(|| format!("{instance}/{}/", context.connector().alias));
         let store = Store { context, socket: AppSocket::open().context("cluster_kv")?, prefix };
+        context.set_silence_cause(CLUSTER_IS_SILENT);
         let origin = local_origin("tremor-cluster-kv", None);
         context.mark_ready();
         while let Some(delivery) = context.input().next().await {

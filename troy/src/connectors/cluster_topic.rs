@@ -16,6 +16,10 @@ use tokio::time::sleep;
 /// An upload counts as advancing for one second for each this many bytes, which is a link of 128 kbit/s.
 const MIN_UPLOAD_BYTES_PER_SECOND: usize = 16 << 10;
 
+/// Why a request waits without an error: the worker holds it until it is connected.
+pub(super) const CLUSTER_IS_SILENT: &str =
+    "the cluster does not respond; the worker may be offline, or its link very slow";
+
 /// The `cluster_topic` connector, which reads records from a topic of the cluster or appends records to it.
 pub(super) struct ClusterTopic {
     topic: String,
@@ -56,6 +60,7 @@ impl Connector for ClusterTopic {
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let socket = AppSocket::open().context("cluster_topic")?;
+        context.set_silence_cause(CLUSTER_IS_SILENT);
         let read = async {
             if context.has_output() {
                 context.hub.is_resuming.set(true);

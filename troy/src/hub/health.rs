@@ -88,6 +88,8 @@ pub(crate) struct Health {
     cause: RefCell<Option<String>>,
     /// Whether `cause` was set since the last tick, and may therefore be newer than the progress.
     is_cause_new: Cell<bool>,
+    /// The cause to show if the connector is blocked without an error. `None` blames the peer.
+    silence_cause: Cell<Option<&'static str>>,
     backlog: Cell<Option<Backlog>>,
     unread: Cell<u64>,
     last_loss: RefCell<Option<String>>,
@@ -133,7 +135,8 @@ impl Health {
     }
 
     pub(super) fn stall_cause(&self) -> String {
-        self.cause.borrow().clone().unwrap_or_else(|| "the peer does not respond or read".to_owned())
+        let silence_cause = self.silence_cause.get().unwrap_or("the peer does not respond or read");
+        self.cause.borrow().clone().unwrap_or_else(|| silence_cause.to_owned())
     }
 
     fn is_blocked(&self) -> bool {
@@ -290,6 +293,11 @@ impl Context<'_> {
     /// Records why the connector is waiting. The cause is shown if the connector becomes blocked.
     pub(crate) fn set_stall_cause(self, cause: &anyhow::Error) {
         self.connector().health.set_stall_cause(format!("{cause:#}"));
+    }
+
+    /// Sets the cause that is shown if the connector becomes blocked without an error.
+    pub(crate) fn set_silence_cause(self, cause: &'static str) {
+        self.connector().health.silence_cause.set(Some(cause));
     }
 
     pub(crate) fn set_backlog(self, backlog: Backlog) {

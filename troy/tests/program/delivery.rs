@@ -326,3 +326,16 @@ fn a_topic_source_joins_the_group_of_its_instance_or_of_its_task() {
         assert_eq!(request, format!("PUT /v1/topics/t/groups/{group} HTTP/1.1"));
     }
 }
+
+#[test]
+fn a_topic_sink_that_gets_no_response_says_that_the_worker_may_be_offline() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("socket");
+    let _worker = UnixListener::bind(&path).unwrap();
+    let sink = connector("t", "cluster_topic", r#"codec = "json", config = {"topic": "t"}"#);
+    let statements = [sink, route_through("io", "p", PASSTHROUGH, "t")];
+    let mut flow = FlowProcess::with_env(&[("LONGSHORE_SOCKET", path.to_str().unwrap())], &statements);
+    flow.send("1");
+    let warning = "main::t is blocked: the cluster does not respond; the worker may be offline";
+    flow.wait(|flow| flow.read_file("log").contains(warning).then_some(()));
+}
