@@ -17,4 +17,5 @@ mod queries;
 mod secrets;
 mod sockets;
 mod streams;
+mod topics;
 mod validation;

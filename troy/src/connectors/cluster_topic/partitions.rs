@@ -5,8 +5,9 @@
 
 use crate::hub::{Backlog, Clock, Context, Ledger, Phase, Vnode};
 use crate::log::log_line;
-use crate::socket::{AppSocket, Assignment, is_transient};
+use crate::socket::{AppSocket, Assignment, error_code, is_transient};
 use anyhow::{Context as _, Result};
+use longshore_api::Code;
 use longshore_api::topics::{Commit, CommitOffset, ConsumerGroup, GroupOffset, ReadProgress};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -165,6 +166,8 @@ impl<'a> Partitions<'a> {
         self.sync.needs_check.set(false);
         let group = match self.socket.group(self.topic, &self.group).await {
             Ok(group) => group,
+            // A deleted group has lost its seeks, so commits are rejected until the reader has joined it again.
+            Err(error) if error_code(&error) == Some(Code::NotFound) => return self.request_reopen(),
             Err(error) => return self.sync.needs_check.update(|needed| needed || is_transient(&error)),
         };
         let mut lag = 0;
@@ -177,7 +180,13 @@ impl<'a> Partitions<'a> {
         }
         self.context.set_backlog(Backlog::Records(lag));
         self.sync.needs_check.update(|needed| needed || lag > 0);
-        if is_outdated && !self.sync.is_reopening.replace(true) {
+        if is_outdated {
+            self.request_reopen();
+        }
+    }
+
+    fn request_reopen(&self) {
+        if !self.sync.is_reopening.replace(true) {
             self.sync.reopen.notify_one();
         }
     }

@@ -127,8 +127,18 @@ impl Batch {
         let mut lines = Bytes::from(self.lines);
         let mut retry = context.retry();
         let mut count = MAX_BATCH_RECORDS;
-        while !self.records.is_empty() {
-            count = count.min(self.records.len()).min(MAX_BATCH_RECORDS);
+        loop {
+            // An operator may have skipped records while they waited for this attempt, or behind the previous batch.
+            let skipped = self.records.iter().take_while(|(_, ticket)| ticket.is_skipped()).count();
+            for (length, ticket) in self.records.drain(..skipped) {
+                lines = lines.slice(length..);
+                ticket.divert();
+            }
+            if self.records.is_empty() {
+                return Ok(());
+            }
+            // The limit may have shrunk since this batch was filled.
+            count = count.min(count_within(self.records.iter().map(|(length, _)| *length), max_bytes.get()));
             let length: usize = self.records[..count].iter().map(|(length, _)| length).sum();
             let started = Instant::now();
             match upload(context, length, socket.append(topic, lines.slice(..length))).await {
@@ -142,17 +152,11 @@ impl Batch {
                     continue;
                 }
                 Err(error) => {
-                    // The append may have been stored, so smaller retries cause fewer duplicates.
-                    if length > MIN_BATCH_BYTES {
-                        count = count.div_ceil(2);
-                    }
+                    // The link may have become too slow for this size. The append may also have been stored, and a
+                    // small retry causes few duplicates.
+                    max_bytes.set(MIN_BATCH_BYTES);
                     // This also waits while the quota is full or the topic does not exist.
                     retry.back_off(error.context(format!("cannot append to topic '{topic}'"))).await?;
-                    let skipped = self.records.iter().take_while(|(_, ticket)| ticket.is_skipped()).count();
-                    for (length, ticket) in self.records.drain(..skipped) {
-                        lines = lines.slice(length..);
-                        ticket.divert();
-                    }
                     continue;
                 }
             }
@@ -160,21 +164,36 @@ impl Batch {
             lines = lines.slice(length..);
             count *= 2;
         }
-        Ok(())
     }
+}
+
+/// How many of the records with these `lengths` the next append takes. The last one may exceed `max_bytes`.
+fn count_within(lengths: impl Iterator<Item = usize>, max_bytes: usize) -> usize {
+    let starts = lengths.scan(0, |total, length| Some(replace(total, *total + length)));
+    starts.take(MAX_BATCH_RECORDS).take_while(|start| *start < max_bytes).count()
 }
 
 /// The size limit of the next batch, after an append of `length` bytes has taken `elapsed`.
 fn next_batch_bytes(limit: usize, length: usize, elapsed: Duration) -> usize {
     let fitting = (length as f64 * TARGET_APPEND_TIME.div_duration_f64(elapsed)) as usize;
     // A small batch that was fast says nothing against the current limit.
-    let next = if elapsed > TARGET_APPEND_TIME { fitting.max(limit / 2) } else { fitting.clamp(limit, 2 * limit) };
+    let next = if elapsed > TARGET_APPEND_TIME { fitting.min(limit) } else { fitting.clamp(limit, 2 * limit) };
     next.clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_slow_append_shrinks_the_next_one_to_the_link() {
+        let limit = next_batch_bytes(MAX_BATCH_BYTES, 64 << 10, Duration::from_secs(4));
+        assert_eq!(limit, 32 << 10);
+        assert_eq!(count_within([1024; 512].into_iter(), limit), 32);
+        assert_eq!(count_within([1024; 3].into_iter(), limit), 3);
+        assert_eq!(count_within([MAX_BATCH_BYTES, 1].into_iter(), limit), 1);
+        assert_eq!(count_within([1; 6000].into_iter(), limit), MAX_BATCH_RECORDS);
+    }
 
     #[test]
     fn batches_converge_to_two_seconds_of_the_link() {

@@ -57,12 +57,12 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
         let _busy = busy;
         loop {
             tokio::select! {
-                            biased;
-                            () = context.wait_for_phase(Phase::Draining) => return Ok(()),
-                            _ = assignment.changed() => {}
-            () = partitions.sync.reopen.notified() => {}
-                            Err(error) = read(connector, &partitions, &has_started) => return Err(error),
-                        }
+                biased;
+                () = context.wait_for_phase(Phase::Draining) => return Ok(()),
+                _ = assignment.changed() => {}
+                () = partitions.sync.reopen.notified() => {}
+                Err(error) = read(connector, &partitions, &has_started) => return Err(error),
+            }
         }
     };
     let commit = async {
