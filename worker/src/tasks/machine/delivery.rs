@@ -12,6 +12,9 @@ const FLAP_HOLD_MS: u64 = 60_000;
 const UPDATE_INTERVAL_MS: (u64, u64) = (30_000, 600_000);
 /// After a restart of the worker, a task has this long to confirm its earlier report.
 const CONFIRM_TIMEOUT_MS: u64 = 30_000;
+/// How often the report is read while a blockage or a backlog is published. A report above the rate limit does not wake
+/// the supervisor, and a task does not repeat the empty report that ends them.
+const POLL_INTERVAL_MS: u64 = 30_000;
 /// A smaller backlog is normal for a run that makes progress, and is reported as none.
 const MIN_BACKLOG: Backlog = Backlog { bytes: 64 * 1024, lag: 100 };
 
@@ -34,7 +37,7 @@ pub(crate) struct Damper {
     unblocked_at: Option<u64>,
     /// Whether the previous report had a blockage.
     was_blocked: bool,
-    /// When a withheld change is due.
+    /// When a withheld change or the next poll is due.
     pub(super) deadline: Option<u64>,
 }
 
@@ -84,6 +87,10 @@ impl Damper {
                 let has_caught_up = report.backlog == Backlog::default();
                 self.publish_when_due(report, if has_caught_up { 0 } else { UPDATE_INTERVAL_MS.0 }, now);
             }
+        }
+        if self.published != Throughput::default() {
+            let poll_at = now + POLL_INTERVAL_MS;
+            self.deadline = Some(self.deadline.map_or(poll_at, |due| due.min(poll_at)));
         }
     }
 
@@ -182,6 +189,15 @@ mod tests {
         damper.update(report(Some("refused"), 500), 2000);
         assert_eq!((damper.published.backlog.bytes, damper.deadline), (5, Some(31_000)));
         damper.update(report(Some("refused"), 500), 31_000);
-        assert_eq!((damper.published.backlog.bytes, damper.deadline), (500, None));
+        assert_eq!((damper.published.backlog.bytes, damper.deadline), (500, Some(61_000)));
+    }
+
+    #[test]
+    fn report_is_polled_until_the_blockage_has_ended() {
+        let mut damper = Damper::default();
+        damper.update(report(Some("refused"), 0), 1000);
+        assert_eq!(damper.deadline, Some(31_000));
+        damper.update(report(None, 0), 31_000);
+        assert_eq!((damper.published, damper.deadline), (Throughput::default(), None));
     }
 }
