@@ -77,7 +77,9 @@ async fn reclaim_space(
     // A follower is better off with the new snapshot than with the rest of one that is twice as large.
     engine.held_snapshot.release_if_larger(engine.snapshots.newest().map_or(0, |file| 2 * file.size));
     let upto = if is_disk_low { snapshot } else { engine.held_snapshot.cap_purge_index(snapshot) };
-    if is_ready && upto == snapshot {
+    // openraft limits a purge to the last snapshot that it knows of, so the purge is repeated until it has happened.
+    let (purged, _) = engine.log.bounds();
+    if purged.map(|position| position.index) >= *pending {
         *pending = None;
     }
     purge(engine, upto).await

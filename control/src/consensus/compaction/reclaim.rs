@@ -6,7 +6,8 @@ use tokio::time::Instant;
 
 /// The data must shrink by this much, and by a quarter of its size, before its space is reclaimed.
 const MIN_SHRINK_BYTES: u64 = 16 * 1024 * 1024;
-/// On a nearly full disk, this much deleted data or new log is worth a snapshot.
+/// On a nearly full disk, this much deleted data is worth a snapshot. So is this much new log, if that is also a
+/// quarter of the data.
 const LOW_DISK_STEP_BYTES: u64 = 1024 * 1024;
 /// Limits the snapshots of a queue that fills and drains all the time.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
@@ -40,7 +41,11 @@ impl Reclaimer {
         self.peak_bytes = self.peak_bytes.max(usage.data_bytes);
         let freed = self.peak_bytes - usage.data_bytes;
         let is_due = match usage.low_disk_free {
-            Some(free) => usage.data_bytes < free && freed.max(usage.new_log_bytes) >= LOW_DISK_STEP_BYTES,
+            Some(free) => {
+                // A follower can stay nearly full for months, and must not rewrite all its data for each MiB of log.
+                let has_long_log = usage.new_log_bytes >= LOW_DISK_STEP_BYTES.max(usage.data_bytes / 4);
+                usage.data_bytes < free && (freed >= LOW_DISK_STEP_BYTES || has_long_log)
+            }
             None => {
                 freed >= MIN_SHRINK_BYTES.max(self.peak_bytes / 4)
                     && self.last_started.is_none_or(|started| now >= started + MIN_INTERVAL)
@@ -72,7 +77,8 @@ mod tests {
     #[test]
     fn a_nearly_full_disk_gets_a_snapshot_as_soon_as_it_fits() {
         let mut reclaimer = Reclaimer::new(0);
-        for (data_mib, new_log_mib, is_due) in [(200_u64, 90_u64, false), (70, 90, false), (9, 90, true), (9, 0, false)]
+        for (data_mib, new_log_mib, is_due) in
+            [(200_u64, 90_u64, false), (70, 90, false), (9, 90, true), (9, 0, false), (40, 9, false), (40, 10, true)]
         {
             let usage =
                 Usage { data_bytes: data_mib << 20, new_log_bytes: new_log_mib << 20, low_disk_free: Some(60 << 20) };
