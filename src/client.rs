@@ -33,6 +33,11 @@ pub(crate) async fn control_client(globals: &Globals) -> anyhow::Result<Client> 
             token => token.ok().filter(|token| !token.is_empty()),
         },
     };
+    if token.is_some() && client.address().starts_with("unix:") {
+        output::message(
+            "warning: the Unix socket ignores the token, so its scope and site do not limit this command; to apply them, give --api an http:// or https:// address",
+        );
+    }
     match token.or(saved_token) {
         Some(token) => Ok(client.with_token(longshore_input::trim(&token))?),
         None => Ok(client),

@@ -13,6 +13,7 @@ use crate::output::{self, Format, OutputFile, Progress, Table, cell, format_size
 use anyhow::Context as _;
 use longshore_api::apps::{self, AppRemoved, Deployed, RemoveAppQuery};
 use longshore_api::{Client, Code, Error};
+use longshore_archive::template::outdated_archive_warnings;
 use longshore_archive::{Limits, PackOptions, PackReport};
 use longshore_wire::Digest;
 use longshore_wire::app::{LINKS_FORMAT, Manifest};
@@ -213,6 +214,10 @@ pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) ->
     let display_path = source.display();
     longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {display_path}"))?;
     archive.rewind()?;
+    if !source.is_dir() {
+        warn_of_outdated_templates(&archive);
+        archive.rewind()?;
+    }
     let has_links =
         longshore_archive::peek(&archive, &Limits::default()).is_ok_and(|manifest| manifest.format == LINKS_FORMAT);
     archive.rewind()?;
@@ -226,6 +231,15 @@ pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) ->
         output::message("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
     }
     Ok(result?)
+}
+
+/// Warns about each template that may give a wrong result because an older release packed the archive.
+fn warn_of_outdated_templates(archive: &File) {
+    // The check must not prevent a deployment. The control node rejects an invalid archive.
+    let Ok(dir) = tempfile::tempdir() else { return };
+    for warning in outdated_archive_warnings(std::io::BufReader::new(archive), dir.path()).unwrap_or_default() {
+        flow::warn(Some(&warning));
+    }
 }
 
 /// Runs `longshore app list`.

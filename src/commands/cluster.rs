@@ -61,6 +61,10 @@ async fn leave(remote: &Remote) -> anyhow::Result<()> {
     remote.print(&departed, |departed| {
         output::line(&format!("control node {} has left the cluster and is shutting down", cell(&departed.id)))
     })?;
+    output::message(
+        "note: a node whose cluster.discovery leads only to that address cannot reconnect after a restart or an outage; \
+         update the DNS records or those configurations now",
+    );
     if status.saved_snapshots.is_some() {
         output::message(
             "warning: that node saved scheduled snapshots. Copy them from its machine, and make sure that another control node \

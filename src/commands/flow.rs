@@ -1,6 +1,6 @@
 //! `longshore flow`: starts, inspects and changes flow instances.
 
-mod arguments;
+pub(super) mod arguments;
 pub(super) mod delivery;
 pub(super) mod follow;
 pub(super) mod options;
@@ -52,6 +52,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             }
             if args.wait {
                 instance = wait::until_settled(&remote.api, instance).await?;
+                warn(warnings::describe_running_with_reason(&instance).as_deref());
             }
             remote.print(&instance, |instance| print_action(instance, "started"))
         }
@@ -91,8 +92,7 @@ pub(super) fn warn(warning: Option<&str>) {
 
 /// Runs `longshore flow stop`: stops an instance, and with `--wait` waits until its tasks have exited.
 async fn stop(remote: &Remote, args: StateChange) -> anyhow::Result<()> {
-    let mut stopped = remote.api.call(instances::STOP, [&args.instance.instance]).body(&Empty {}).await?;
-    warn(stopped.data_warning.as_deref());
+    let mut stopped = delivery::stop_with_warnings(&remote.api, &args.instance.instance).await?;
     if args.wait {
         stopped.instance = wait::until_settled(&remote.api, stopped.instance).await?;
     }

@@ -2,6 +2,8 @@
 
 use super::file::{ApplyFile, Flow};
 use crate::commands::app::{pack_into, upload};
+use crate::commands::flow::arguments::describe_mistyped;
+use crate::commands::flow::warn;
 use crate::error::CliError;
 use anyhow::Context as _;
 use longshore_api::instances::WhenLost;
@@ -179,6 +181,7 @@ fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<B
             }
             (_, value) => toml_to_json(value.clone()).map_err(invalid)?,
         };
+        warn(declared.args.get(name).and_then(|default| describe_mistyped(name, &value, default)).as_deref());
         args.insert(name.clone(), value);
     }
     match declared.args.iter().find(|(name, default)| default.is_null() && !args.contains_key(*name)) {

@@ -31,11 +31,24 @@ pub(super) async fn resolve(
                 "note: --arg {display_name} is passed as text, because as a number it would become {number}"
             ));
         }
+        super::warn(default.and_then(|default| describe_mistyped(name, &value, default)).as_deref());
         if resolved.insert(name.clone(), to_raw_value(&value)?).is_some() {
             return Err(CliError::usage("--arg: the same key is specified more than once").into());
         }
     }
     Ok(resolved)
+}
+
+/// Returns a warning if an argument whose default is a number or a boolean gets text.
+pub(in crate::commands) fn describe_mistyped(name: &str, value: &Value, default: &Value) -> Option<String> {
+    let consequence = match (value, default) {
+        (Value::String(_), Value::Number(_)) => "a number; workers before 0.5.0 compare and multiply it as text",
+        (Value::String(_), Value::Bool(_)) => {
+            "a boolean; write true or false, because `{% if %}` takes any text as true"
+        }
+        _ => return None,
+    };
+    Some(format!("the argument {name} is passed as the text {value}, but its default is {consequence}"))
 }
 
 /// Returns the flow's default arguments. Falls back to the newest version's, the only ones that release 0.1.0 reports.
@@ -48,6 +61,14 @@ fn default_args<'a>(app: &'a AppDetails, flow: &str, version: Option<u32>) -> Op
 mod tests {
     use super::*;
     use longshore_api::apps::{AppVersion, Flow};
+
+    #[test]
+    fn text_for_a_number_or_boolean_gets_a_warning() {
+        let warning = |value: Value, default: Value| describe_mistyped("x", &value, &default);
+        assert!(warning("8GB".into(), 4.into()).unwrap().contains("the text \"8GB\", but its default is a number"));
+        assert!(warning("False".into(), true.into()).unwrap().contains("write true or false"));
+        assert_eq!(warning(8.into(), 4.into()).or_else(|| warning("a".into(), Value::Null)), None);
+    }
 
     #[test]
     fn defaults_come_from_the_selected_version() {

@@ -188,6 +188,12 @@ pub(super) fn describe_excused(instance: &Instance, rollout: &Rollout) -> Option
     Some(format!("{} {verb} already failing before the rollout: {details}", format_count(rollout.excused, "task")))
 }
 
+/// Describes the first task that runs but reports a problem, such as a template with a wrong value.
+pub(super) fn describe_running_with_reason(instance: &Instance) -> Option<String> {
+    let task = instance.tasks.iter().find(|task| task.state == TaskState::Running && task.reason.is_some())?;
+    Some(format!("task {}: {}", name_task(task), task.reason.as_ref()?))
+}
+
 /// Names a task and its worker.
 fn name_task(task: &Task) -> String {
     format!("{} on {}", display_text(&task.task), task::worker_name(task))
