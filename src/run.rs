@@ -4,7 +4,7 @@
 //! the new binary.
 
 mod certificates;
-mod descriptors;
+pub(crate) mod descriptors;
 mod installed;
 mod misplaced_data;
 mod options;

@@ -205,6 +205,12 @@ impl Validator<'_> {
             ("limits.pending", limits.pending == 0, "must be greater than 0"),
             ("limits.pending_per_address", limits.pending_per_address == 0, "must be greater than 0"),
             ("limits.sessions", limits.sessions == 0, "must be greater than 0"),
+            ("limits.stream_memory_mib", limits.stream_memory_mib < 16, "must be at least 16"),
+            (
+                "worker.max_connections",
+                !(1..=crate::Worker::MAX_CONNECTIONS).contains(&config.worker.max_connections),
+                &format!("must be between 1 and {}", crate::Worker::MAX_CONNECTIONS),
+            ),
             (
                 "snapshots.keep",
                 snapshots.keep == 0,

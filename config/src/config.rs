@@ -243,6 +243,8 @@ pub struct Worker {
     /// The TCP ports of this machine to which `longshore forward` may connect.
     #[serde(deserialize_with = "ports")]
     pub forward: Vec<u16>,
+    /// The maximum number of concurrent forwarded connections.
+    pub max_connections: u32,
     /// The directories in which `longshore file` may read and write.
     #[serde(deserialize_with = "list")]
     pub files: Vec<PathBuf>,
@@ -253,6 +255,11 @@ pub struct Worker {
     pub metered: bool,
 }
 
+impl Worker {
+    /// The highest value of `max_connections`.
+    pub const MAX_CONNECTIONS: u32 = 16_384;
+}
+
 impl Default for Worker {
     fn default() -> Self {
         Self {
@@ -261,6 +268,7 @@ impl Default for Worker {
             on_stop: WorkerOnStop::default(),
             exec: Vec::new(),
             forward: Vec::new(),
+            max_connections: 1024,
             files: Vec::new(),
             download_rate: None,
             metered: false,
@@ -311,11 +319,13 @@ pub struct Limits {
     pub sessions: u32,
     /// Below this many MiB of free space in the data directory, a control node rejects writes and does not lead.
     pub disk_low_mib: u32,
+    /// The MiB reserved for streams of workers and clients. Streams between control nodes have the same amount again.
+    pub stream_memory_mib: u32,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { pending: 16_384, pending_per_address: 64, sessions: 50_000, disk_low_mib: 64 }
+        Self { pending: 16_384, pending_per_address: 64, sessions: 50_000, disk_low_mib: 64, stream_memory_mib: 256 }
     }
 }
 

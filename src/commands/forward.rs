@@ -4,9 +4,11 @@ use super::Remote;
 use crate::args::file::{Forward, Ports};
 use crate::error::{CliError, Exit};
 use crate::output::{self, Stdio};
+use crate::run::descriptors::raise_soft_limit;
 use longshore_api::{Client, nodes};
 use longshore_transport::{
-    AuthenticatedLink, RejectAll, Session, SessionOptions, Stream, splice_local, stream_failure,
+    AuthenticatedLink, RejectAll, Session, SessionOptions, Stream, StreamBudget, set_tcp_options, splice_local,
+    stream_failure,
 };
 use longshore_wire::client::UPGRADE_PROTOCOL;
 use longshore_wire::{Failure, NodeId, Role, class, encode, worker};
@@ -40,6 +42,8 @@ pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<(
             format!("cannot listen on 127.0.0.1:{local}: {error}; use another port: longshore forward {node} 0:{port}");
         CliError::new(Exit::Failed, message)
     })?;
+    // Each connection needs a descriptor, and the usual soft limit is 1,024.
+    raise_soft_limit();
     let address = listener.local_addr()?;
     // Scripts read the address from the first word of this line.
     output::message(&format!(
@@ -55,7 +59,9 @@ pub(super) async fn open_worker_session(client: &Client, node: &str) -> Result<S
     let io = call.send().await?.upgrade().await?;
     // Any control node may respond, and nothing here depends on its id.
     let link = AuthenticatedLink::over_http(io, NodeId::default(), Role::Control);
-    Ok(Session::start(link, SessionOptions::default(), Arc::new(RejectAll)))
+    // The worker and the control nodes decide how many connections there may be.
+    let streams = StreamBudget::for_connections(longshore_config::Worker::MAX_CONNECTIONS);
+    Ok(Session::start(link, SessionOptions { streams, ..SessionOptions::default() }, Arc::new(RejectAll)))
 }
 
 /// Accepts and forwards connections until the process is stopped. Reopens the session if it has closed.
@@ -90,8 +96,8 @@ async fn accept_loop(
 }
 
 async fn forward_connection(session: Session, port: u16, mut connection: TcpStream) {
-    // Disable Nagle's algorithm, so that interactive input is not delayed.
-    let _ = connection.set_nodelay(true);
+    // Interactive input is not delayed, and the kernel buffers little for a client that does not read.
+    let _ = set_tcp_options(&connection);
     let result = match open_stream(&session, port, false).await {
         Ok(stream) => splice_local(stream, &mut connection).await.map_err(|failure| stream_error(&session, &failure)),
         Err(error) => Err(error),

@@ -29,7 +29,7 @@ pub(super) fn raise_open_file_limit() {
 
 /// Raises the soft limit to the hard limit, which is safe in a process that does not use `select(2)`. Returns the new
 /// limit, or `None` if it is unlimited.
-fn raise_soft_limit() -> Option<u64> {
+pub(crate) fn raise_soft_limit() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
         return current;

@@ -9,7 +9,7 @@ use longshore_control::{ApiListen, Bootstrap, Listen, SnapshotOptions};
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{
     Admission, AdmissionLimits, Backoff, ClientTls, ClientTlsOptions, DialOptions, ListenOptions, Secret, ServerTls,
-    SessionOptions, TlsError,
+    SessionOptions, StreamBudget, TlsError,
 };
 use longshore_upgrade::Upgrader;
 use longshore_wire::Role;
@@ -60,8 +60,9 @@ fn outbound_options(config: &Config) -> anyhow::Result<DialOptions> {
     Ok(DialOptions { connect_timeout: config.timers.connect_timeout, proxy, ..DialOptions::new(tls) })
 }
 
-fn session_options(config: &Config) -> SessionOptions {
+fn session_options(config: &Config, streams: StreamBudget) -> SessionOptions {
     SessionOptions {
+        streams,
         ping_interval: config.timers.ping_every,
         liveness_timeout: config.timers.session_lost_after,
         ..SessionOptions::default()
@@ -117,7 +118,7 @@ pub(crate) fn control_options(
             election_max: timers.election_max,
             voter_grace: timers.voter_grace,
             ephemeral_grace: timers.ephemeral_grace,
-            session: session_options(config),
+            session: session_options(config, StreamBudget::new((config.limits.stream_memory_mib as usize) << 20)),
             ..longshore_control::Timers::default()
         },
         release: RELEASE.to_owned(),
@@ -250,8 +251,10 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         download_rate: config.worker.download_rate,
         metered: config.worker.metered,
         forward: config.worker.forward.clone(),
+        max_connections: config.worker.max_connections,
         files: config.worker.files.clone(),
-        session: session_options(config),
+        // Leave room for file reads, and for the connections that the worker refuses with its own error.
+        session: session_options(config, StreamBudget::for_connections(2 * config.worker.max_connections)),
         backoff: Backoff::new(config.timers.reconnect_min, config.timers.reconnect_max),
         release: RELEASE.to_owned(),
         upgrades,

@@ -17,9 +17,9 @@
 //! |---|---|
 //! | outgoing control frames | callers wait above 1 MiB; `busy` above 32 MiB; the session closes above 36 MiB |
 //! | outgoing stream data | 256 KiB, then writers wait in FIFO order |
-//! | unread stream data | a window of 1 MiB per stream, which grows up to 16 MiB, by at most 64 MiB per session |
+//! | unread stream data | a window of 64 KiB per stream, which grows up to 16 MiB, within [`SessionOptions::streams`] |
 //! | inbound requests in progress | 1,024, with 64 MiB of bodies |
-//! | all of the above, across sessions that share their options | [`SessionOptions::memory`] |
+//! | all but reserved windows, across sessions that share their options | [`SessionOptions::memory`] |
 //!
 //! Control frames are all frames except stream data, including requests and replies. Short ones overtake large replies.
 
@@ -28,14 +28,17 @@ mod close_info;
 mod driver;
 mod keep_alive;
 mod memory;
+mod negotiation;
 mod reader;
 mod request;
 mod shared;
 mod splice;
 mod state;
 mod stream;
+mod stream_budget;
 mod stream_state;
 mod traffic;
+mod window;
 mod writer;
 
 pub use close_info::CloseInfo;
@@ -43,6 +46,7 @@ pub use longshore_wire::frame::Head;
 pub use request::Request;
 pub use splice::{splice, splice_local};
 pub use stream::{Stream, stream_failure};
+pub use stream_budget::StreamBudget;
 pub use traffic::Traffic;
 
 use crate::budget::Budget;
@@ -64,9 +68,12 @@ pub struct SessionOptions {
     /// The session closes if nothing is received for this long, or if queued data cannot be written for this long.
     pub liveness_timeout: Duration,
     /// Maximum number of inbound requests in progress. Further ones are rejected as `busy`.
-    pub max_requests: usize,
-    /// Maximum number of open streams per side. Further ones are rejected as `busy`.
-    pub max_streams: usize,
+    pub max_requests: u32,
+    /// Maximum number of open streams per side. Further ones are rejected as `busy`. Callers' connections count only
+    /// if the peer does not negotiate stream limits.
+    pub max_streams: u32,
+    /// The budget for the receive windows of all these sessions. It also limits the number of callers' connections.
+    pub streams: StreamBudget,
     /// Counts the bytes of all sessions that are started with clones of these options.
     pub traffic: Arc<Traffic>,
     /// The memory budget shared by all these sessions. When it is exhausted, a peer that already uses a lot of it gets
@@ -81,6 +88,7 @@ impl Default for SessionOptions {
             liveness_timeout: Duration::from_secs(10),
             max_requests: 1024,
             max_streams: 128,
+            streams: StreamBudget::default(),
             traffic: Arc::default(),
             memory: Budget::new("sessions", 48 * 1024 * 1024),
         }
@@ -152,6 +160,7 @@ impl Session {
             on_start();
         }
         let shared = Arc::new(Shared::new(peer, is_client, options));
+        shared.announce_stream_limits();
         let session = Self::new(&shared);
         driver::start(shared, link.io, handler);
         session
@@ -191,7 +200,8 @@ impl Session {
     /// Opens a stream. If the peer rejects the stream, it resets it.
     ///
     /// # Errors
-    /// Returns `too_large`, `busy` if too many streams are open, or `unavailable` if the session has closed.
+    /// Returns `too_large`, `busy` if too many streams are open or their budget is full, or `unavailable` if the
+    /// session has closed.
     pub async fn open(&self, head: impl Into<Head<'_>>, body: impl Into<Bytes>) -> Result<Stream, Failure> {
         self.0.open(head.into(), body.into()).await
     }

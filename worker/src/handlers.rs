@@ -95,7 +95,7 @@ impl Handlers {
             outcomes: Outcomes::new(boot_id),
             files: FileHandler::new(allowed_dirs, data_dir.incoming_dir(), downloader.clone()),
             upgrade: UpgradeHandler { upgrades: options.upgrades.clone(), downloader: downloader.clone() },
-            ports: PortForwarder::new(name.clone(), options.forward.clone()),
+            ports: PortForwarder::new(name.clone(), options.forward.clone(), options.max_connections),
             exec: ExecHandler {
                 worker_name: name,
                 allowed: options.exec.clone(),

@@ -38,6 +38,8 @@ pub struct Options {
     pub exec: Vec<String>,
     /// TCP ports of this machine to which `longshore forward` may connect.
     pub forward: Vec<u16>,
+    /// The maximum number of concurrent forwarded connections.
+    pub max_connections: u32,
     /// Directories in which `longshore file` may read and write.
     pub files: Vec<PathBuf>,
     /// Rate limit for each download, in bytes per second.

@@ -15,7 +15,7 @@ pub(crate) mod archives;
 mod bind_mounts;
 mod clock;
 mod data;
-mod descriptors;
+pub(crate) mod descriptors;
 mod docker;
 mod foreign_binary;
 mod guard;

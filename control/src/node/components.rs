@@ -24,7 +24,8 @@ use crate::workers::{
 use longshore_discovery::Discovery;
 use longshore_storage::DiskSpace;
 use longshore_transport::{
-    Budget, DialOptions, Identity, Listener, ProofThrottle, ServerTls, SessionOptions, descriptors_for_api,
+    Budget, DialOptions, Identity, Listener, ProofThrottle, ServerTls, SessionOptions, StreamBudget,
+    descriptors_for_api,
 };
 use longshore_upgrade::Upgrader;
 use longshore_wire::credential::Verifier;
@@ -38,9 +39,9 @@ use tokio::sync::mpsc;
 
 /// Stream limit of a session between two control nodes. It is high because the session carries the tunnels of many
 /// workers.
-const MAX_PEER_STREAMS: usize = 4096;
+const MAX_PEER_STREAMS: u32 = 4096;
 /// Limit of concurrent requests in such a session, which also forwards the requests of many workers.
-const MAX_PEER_REQUESTS: usize = 16 * 1024;
+const MAX_PEER_REQUESTS: u32 = 16 * 1024;
 /// Memory budget for sessions with other control nodes. It is separate, so that workers and clients cannot exhaust it.
 const PEER_MEMORY_BYTES: usize = 256 * 1024 * 1024;
 
@@ -102,7 +103,14 @@ impl Sockets {
 /// Returns the options for sessions with other control nodes, which have higher limits.
 pub(super) fn peer_session_options(session: &SessionOptions) -> SessionOptions {
     let memory = Budget::new("sessions with control nodes", PEER_MEMORY_BYTES);
-    SessionOptions { max_requests: MAX_PEER_REQUESTS, max_streams: MAX_PEER_STREAMS, memory, ..session.clone() }
+    let streams = StreamBudget::new(session.streams.limit());
+    SessionOptions {
+        max_requests: MAX_PEER_REQUESTS,
+        max_streams: MAX_PEER_STREAMS,
+        memory,
+        streams,
+        ..session.clone()
+    }
 }
 
 /// The components that start first, and the options for the remaining ones.

@@ -17,6 +17,9 @@
 //!
 //! Requests are documented below as payload → reply.
 
+/// The first frame of each side of a session, a notification. [`StreamLimits`](crate::frame::StreamLimits).
+pub const STREAM_LIMITS: &str = "stream_limits";
+
 /// The message class with which a worker attaches to its owner, the control node that manages it.
 /// [`Attach`](crate::worker::Attach) → [`AttachReply`](crate::worker::AttachReply).
 pub const ATTACH: &str = "attach";

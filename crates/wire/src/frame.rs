@@ -16,8 +16,10 @@ pub const HEADER_BYTES: usize = 9;
 pub const MAX_MESSAGE_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum payload of a data frame. It is small to limit head-of-line blocking of requests.
 pub const MAX_DATA_BYTES: usize = 64 * 1024;
-/// The number of bytes that may be sent on a new stream before the reader grants more credit.
+/// The initial credit of a stream, unless both sides have announced [`StreamLimits`].
 pub const INITIAL_WINDOW_BYTES: u32 = 1024 * 1024;
+/// The smallest initial credit that [`StreamLimits`] may announce.
+pub const MIN_WINDOW_BYTES: u32 = 64 * 1024;
 /// A data frame consumes at least this much of the window, so that tiny frames cannot exhaust the reader's memory.
 pub const MIN_FRAME_COST_BYTES: u32 = 256;
 
@@ -188,6 +190,15 @@ impl<'a> Head<'a> {
         let worker = if worker == NodeId::default() { None } else { Some(worker) };
         Ok(Self { class, worker, id: RequestId::from_u128(u128::from_be_bytes(*id)) })
     }
+}
+
+/// What the sender accepts on the streams of a session. It applies only if it is the first frame of both sides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamLimits {
+    /// The initial credit of each stream towards the sender, in bytes. At least [`MIN_WINDOW_BYTES`].
+    pub window: u32,
+    /// How many `forward` and `file.read` streams the receiver may have open, in addition to its other streams.
+    pub max_connections: u32,
 }
 
 /// The payload of the frame that closes a session.

@@ -354,6 +354,7 @@ fn command_and_stream_fields_are_documented() {
         "### More",
         &PartRequest { job: RequestId::from_u128(1), number: 1, max_part_bytes: 1, boot: None },
     );
+    assert_fields_documented("### Streams", &frame::StreamLimits { window: 1, max_connections: 1 });
     assert_fields_documented("### Forward", &Forward { caller: String::new(), port: 1, only_check: true });
     assert_fields_documented("### Files", &FileRead { caller: String::new(), path: String::new(), offset: 1 });
     let content = FileContent { digest, holder: id(), rate: None };

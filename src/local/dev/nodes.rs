@@ -246,6 +246,7 @@ impl DevConfig {
             // Allowing any command is safe, because the worker runs on the operator's own machine.
             exec: vec!["any".to_owned()],
             forward: vec![22],
+            max_connections: longshore_config::Worker::default().max_connections,
             download_rate: None,
             metered: false,
             files: vec![files],

@@ -1,4 +1,5 @@
-//! Accounts for the memory that a session holds for its peer: request bodies, queued frames and unread stream data.
+//! Accounts for the memory that a session holds for its peer: request bodies, queued frames, and the unread data
+//! of streams that have no reservation in the [`StreamBudget`](super::StreamBudget).
 //!
 //! All sessions with the same options share one budget. A session that holds little memory is not charged, so it has no
 //! accounting overhead and keeps working when other sessions have exhausted the budget.
@@ -15,7 +16,7 @@ pub(super) const ACCOUNTING_STEP_BYTES: usize = 64 * 1024;
 pub(super) struct MemoryCharge {
     /// The session's account in the memory budget, or `None` while the session is not charged.
     account: Option<Box<Account>>,
-    charged_bytes: usize,
+    charged_bytes: u32,
     /// Whether the last update exceeded the budget. While it is set, the peer may not add more data.
     pub(super) is_full: bool,
 }
@@ -25,7 +26,7 @@ impl State {
     pub(super) fn update_memory_charge(&mut self, budget: &Budget, peer: NodeId, additional: usize) -> bool {
         let total = self.inbound_body_bytes + self.queued_bytes() + self.writing_bytes + self.unread_bytes + additional;
         let memory = &mut self.memory;
-        if !memory.is_full && total.abs_diff(memory.charged_bytes) < ACCOUNTING_STEP_BYTES {
+        if !memory.is_full && total.abs_diff(memory.charged_bytes as usize) < ACCOUNTING_STEP_BYTES {
             return true;
         }
         if total < ACCOUNTING_STEP_BYTES {
@@ -45,7 +46,7 @@ impl State {
         };
         memory.is_full = !fits;
         if fits {
-            memory.charged_bytes = total;
+            memory.charged_bytes = u32::try_from(total).unwrap_or(u32::MAX);
         }
         fits
     }

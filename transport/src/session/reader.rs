@@ -3,6 +3,7 @@
 //! The reader never waits for anything but the link.
 
 use super::driver::TaskExit;
+use super::negotiation::Negotiation;
 use super::shared::{CloseMode, Shared};
 use super::{Head, Request, Session, SessionHandler};
 use crate::link::Io;
@@ -26,7 +27,7 @@ const SMALL_READ_BYTES: usize = 16 * 1024;
 const LARGE_READ_BYTES: usize = 112 * 1024;
 /// Payloads above this size are slices of the read buffer. Smaller ones are copied, so that a small message does not
 /// keep a large buffer alive.
-const ZERO_COPY_THRESHOLD: usize = LARGE_READ_BYTES / 4;
+pub(super) const ZERO_COPY_THRESHOLD: usize = LARGE_READ_BYTES / 4;
 
 /// Reads and dispatches frames until the link reaches EOF or fails.
 pub(super) async fn run(
@@ -161,9 +162,9 @@ fn dispatch_frames(shared: &Arc<Shared>, buffer: &mut BytesMut, handler: &dyn Se
     let now = Instant::now();
     let mut control = 0;
     let mut bulk = 0;
-    let is_closing = shared.with_state(|state| {
+    let (is_closing, mut is_first_frame) = shared.with_state(|state| {
         state.last_received = now;
-        state.close_info.is_some()
+        (state.close_info.is_some(), state.negotiation == Negotiation::Pending)
     });
     while !is_closing && let Some(header) = buffer.first_chunk::<HEADER_BYTES>() {
         let header = Header::decode(*header).map_err(|error| error.to_string())?;
@@ -178,7 +179,11 @@ fn dispatch_frames(shared: &Arc<Shared>, buffer: &mut BytesMut, handler: &dyn Se
         } else {
             control += length;
         }
-        dispatch_frame(shared, handler, now, header, take_payload(buffer, length))?;
+        let payload = take_payload(buffer, length);
+        if std::mem::take(&mut is_first_frame) && shared.negotiate(header.kind, &payload)? == Negotiation::Agreed {
+            continue;
+        }
+        dispatch_frame(shared, handler, now, header, payload)?;
     }
     if is_closing {
         // The session is closing, so discard all input until EOF.
@@ -228,7 +233,7 @@ fn dispatch_frame(
         }
         Kind::Open => {
             let head = Head::decode(&payload).map_err(|error| error.to_string())?;
-            if let Some(stream) = shared.on_open(id)? {
+            if let Some(stream) = shared.on_open(id, head.class)? {
                 handler.open(&Session::new(shared), head, payload.slice(head.length()..), stream);
             }
         }

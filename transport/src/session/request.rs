@@ -70,7 +70,7 @@ impl Shared {
     /// # Errors
     /// Fails if the peer used an invalid id.
     pub(super) fn on_request(self: &Arc<Self>, id: u32, body_len: usize) -> Result<Option<Responder>, String> {
-        let limit = self.options.max_requests;
+        let limit = self.options.max_requests as usize;
         self.with_state(|state| {
             if state.close_info.is_some() {
                 return Ok(None);

@@ -3,10 +3,11 @@
 use super::call::Call;
 use super::close_info::CloseInfo;
 use super::memory::{ACCOUNTING_STEP_BYTES, MemoryCharge};
+use super::negotiation::Negotiation;
 use super::request::InboundRequest;
 use super::stream_state::StreamState;
 use bytes::Bytes;
-use longshore_wire::frame::{Head, Header, Kind};
+use longshore_wire::frame::{Head, Header, Kind, MIN_WINDOW_BYTES, StreamLimits};
 use std::collections::{BTreeMap, VecDeque};
 use std::task::Waker;
 use std::time::Duration;
@@ -57,10 +58,13 @@ pub(super) struct State {
     pub(super) next_request_sequence: u64,
     /// The open streams, by id.
     pub(super) streams: BTreeMap<u32, StreamState>,
-    /// Bytes received on all streams and not read yet.
+    /// Bytes received and not read yet on the streams that have no reservation.
     pub(super) unread_bytes: usize,
     /// Total growth of all receive windows beyond their initial size, in bytes.
     pub(super) window_growth: u32,
+    pub(super) negotiation: Negotiation,
+    /// What the peer accepts. Until its first frame arrives, this is the smallest window and any number of connections.
+    pub(super) peer_limits: StreamLimits,
     /// The last request or stream id that this side allocated.
     last_local_id: u32,
     /// The last request or stream id that the peer allocated.
@@ -127,6 +131,8 @@ impl State {
             streams: BTreeMap::new(),
             unread_bytes: 0,
             window_growth: 0,
+            negotiation: Negotiation::Pending,
+            peer_limits: StreamLimits { window: MIN_WINDOW_BYTES, max_connections: u32::MAX },
             // The client allocates odd ids from 1, and the server even ids from 2.
             last_local_id: if is_client { u32::MAX } else { 0 },
             last_peer_id: 0,
@@ -307,7 +313,7 @@ impl State {
     }
 
     /// Whether `id` has the parity of the ids that the peer allocates.
-    fn is_peer_id(&self, id: u32) -> bool {
+    pub(super) fn is_peer_id(&self, id: u32) -> bool {
         id % 2 != self.last_local_id % 2
     }
 

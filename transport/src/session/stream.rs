@@ -11,6 +11,7 @@
 
 use super::Head;
 use super::call::check_size;
+use super::negotiation::Negotiation;
 use super::shared::Shared;
 use super::stream_state::credit_cost;
 use bytes::{Buf, Bytes};
@@ -34,8 +35,9 @@ impl Shared {
         check_size(&head, &body)?;
         self.with_queue_capacity(body.len(), |state| {
             let id = state.new_id();
-            state.add_stream(id, self.options.max_streams)?;
+            state.add_stream(id, head.class, &self.options)?;
             state.push_message(Kind::Open, id, None, &head, &body);
+            state.grant_head_start(id);
             Ok(Stream::new(self, id))
         })
         .await
@@ -45,16 +47,17 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if the peer used an invalid id.
-    pub(super) fn on_open(self: &Arc<Self>, id: u32) -> Result<Option<Stream>, String> {
+    pub(super) fn on_open(self: &Arc<Self>, id: u32, class: &str) -> Result<Option<Stream>, String> {
         self.with_state(|state| {
             if state.close_info.is_some() {
                 return Ok(None);
             }
             state.register_peer_id(id)?;
-            if let Err(busy) = state.add_stream(id, self.options.max_streams) {
+            if let Err(busy) = state.add_stream(id, class, &self.options) {
                 state.push(Kind::Reset, id, &encode(&busy));
                 return Ok(None);
             }
+            state.grant_head_start(id);
             Ok(Some(Stream::new(self, id)))
         })
     }
@@ -86,6 +89,12 @@ impl Stream {
         Self { shared: Arc::clone(shared), id, unread_chunk: Bytes::new(), permits, requested_bytes: None }
     }
 
+    /// Whether the peer negotiates no stream limits, as releases before 0.5.0 do. All its streams then count against
+    /// [`SessionOptions::max_streams`](super::SessionOptions::max_streams).
+    pub fn has_legacy_peer(&self) -> bool {
+        self.shared.with_state(|state| state.negotiation == Negotiation::Legacy)
+    }
+
     /// Aborts the stream in both directions and sends the reason to the peer. Data in flight is discarded.
     pub fn reset(self, reason: Failure) {
         self.shared.with_state(|state| state.drop_stream(self.id, Some(reason)));
@@ -96,7 +105,7 @@ impl Stream {
     /// # Errors
     /// Fails after a reset, or once the session has closed.
     pub async fn chunk(&mut self) -> io::Result<Option<Bytes>> {
-        poll_fn(|cx| self.poll_chunk(cx)).await
+        poll_fn(|cx| self.poll_chunk(cx, usize::MAX)).await
     }
 
     /// Sends bytes without copying them, and returns when they are queued. Not cancel safe: a prefix may be queued.
@@ -112,12 +121,12 @@ impl Stream {
         Ok(())
     }
 
-    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
+    fn poll_chunk(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<io::Result<Option<Bytes>>> {
         if !self.unread_chunk.is_empty() {
             return Poll::Ready(Ok(Some(std::mem::take(&mut self.unread_chunk))));
         }
         let coop = ready!(poll_proceed(cx));
-        let chunk = self.shared.with_state(|state| state.poll_read(self.id, cx));
+        let chunk = self.shared.with_state(|state| state.poll_read(self.id, cx, max));
         if chunk.is_ready() {
             coop.made_progress();
         }
@@ -151,7 +160,7 @@ impl Drop for Stream {
 
 impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Some(mut bytes) = ready!(self.poll_chunk(cx))? {
+        if let Some(mut bytes) = ready!(self.poll_chunk(cx, buf.remaining()))? {
             let count = bytes.len().min(buf.remaining());
             buf.put_slice(&bytes[..count]);
             bytes.advance(count);

@@ -1,26 +1,23 @@
 //! Per-stream state: flow control windows, received data and close status.
 //!
-//! A side may send as many bytes as it has credit for, which is its send window. The receiver returns credit as it
-//! reads, half a window at a time, and grants extra credit on high-latency paths.
+//! A side may send as many bytes as it has credit for, which is its send window. [`ReceiveWindow`] decides how
+//! much credit the peer gets.
 
 use super::close_info::truncate_failure;
+use super::negotiation::Negotiation;
+use super::reader::ZERO_COPY_THRESHOLD;
 use super::state::{DataFrame, State};
+use super::window::ReceiveWindow;
 use bytes::Bytes;
-use longshore_wire::frame::{INITIAL_WINDOW_BYTES, Kind, MIN_FRAME_COST_BYTES};
+use longshore_wire::frame::{Kind, MIN_FRAME_COST_BYTES, MIN_WINDOW_BYTES};
 use longshore_wire::{Code, Failure, encode};
 use std::collections::VecDeque;
 use std::io;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
 
-/// Maximum receive window of one stream, in bytes.
-const MAX_WINDOW: u32 = 16 * 1024 * 1024;
-/// Maximum total growth of all receive windows of a session, in bytes.
-const MAX_WINDOW_GROWTH: u32 = 64 * 1024 * 1024;
-/// Windows do not grow at or below this round-trip time, where the initial window is sufficient.
-const MIN_RTT_FOR_WINDOW_GROWTH: Duration = Duration::from_millis(2);
+/// A drained queue of received chunks is freed if it has grown beyond this many entries.
+const MAX_IDLE_QUEUE_CAPACITY: usize = 32;
 
 /// The session's state for one stream.
 pub(super) struct StreamState {
@@ -30,14 +27,7 @@ pub(super) struct StreamState {
     write_waker: Option<Waker>,
     /// Chunks that were received and have not been read yet.
     incoming: VecDeque<Bytes>,
-    /// Bytes that the peer may still send.
-    recv_window: u32,
-    /// The current size of the receive window: the most bytes that the peer may have in flight.
-    recv_window_max: u32,
-    /// Bytes read since credit was last granted to the peer.
-    read_since_grant: u32,
-    /// When credit was last granted to the peer.
-    granted_at: Instant,
+    pub(super) window: ReceiveWindow,
     /// Whether the peer has finished sending.
     peer_finished: bool,
     read_waker: Option<Waker>,
@@ -64,21 +54,24 @@ pub(super) fn credit_cost(length: usize) -> u32 {
 }
 
 impl StreamState {
-    fn new() -> Self {
+    pub(super) fn new(send_window: u32, window: ReceiveWindow) -> Self {
         Self {
-            send_window: INITIAL_WINDOW_BYTES,
+            send_window,
             send_state: SendState::Open,
             write_waker: None,
             incoming: VecDeque::new(),
-            recv_window: INITIAL_WINDOW_BYTES,
-            recv_window_max: INITIAL_WINDOW_BYTES,
-            read_since_grant: 0,
-            granted_at: Instant::now(),
+            window,
             peer_finished: false,
             read_waker: None,
             error: None,
             abandoned: false,
         }
+    }
+
+    /// Discards the unread data, and returns how many of its bytes counted against the session's memory budget.
+    fn discard_incoming(&mut self) -> usize {
+        let incoming = std::mem::take(&mut self.incoming);
+        if self.window.is_reserved() { 0 } else { incoming.iter().map(Bytes::len).sum() }
     }
 
     /// Fails the stream because the session closed, and returns the tasks to wake. Received data can still be read.
@@ -110,20 +103,24 @@ impl State {
         if stream.peer_finished || bytes.is_empty() {
             return Err(format!("received an empty data frame, or data after the end of stream {id}"));
         }
-        let window = stream.recv_window.checked_sub(credit_cost(bytes.len()));
-        stream.recv_window = window.ok_or_else(|| format!("received more data than stream {id} had credit for"))?;
+        let credit = stream.window.credit.checked_sub(credit_cost(bytes.len()));
+        stream.window.credit = credit.ok_or_else(|| format!("received more data than stream {id} had credit for"))?;
         if stream.abandoned {
             self.remove_stream(id);
             let reason = Failure::new(Code::Unavailable, "the stream is no longer read");
             self.push(Kind::Reset, id, &encode(&reason));
-        } else if stream.error.is_none() && self.memory.is_full {
+        } else if stream.error.is_none() && !stream.window.is_reserved() && self.memory.is_full {
             let reason =
                 Failure::new(Code::Busy, "too much unread stream data is buffered on this node; try again later");
             self.push(Kind::Reset, id, &encode(&reason));
             return self.on_reset(id, reason);
         } else if stream.error.is_none() {
-            self.unread_bytes += bytes.len();
-            stream.incoming.push_back(bytes);
+            if !stream.window.is_reserved() {
+                self.unread_bytes += bytes.len();
+            }
+            // A large chunk shares the link's read buffer, which a stream with a small window must not keep alive.
+            let must_copy = stream.window.size == MIN_WINDOW_BYTES && bytes.len() > ZERO_COPY_THRESHOLD;
+            stream.incoming.push_back(if must_copy { Bytes::copy_from_slice(&bytes) } else { bytes });
             self.wakers.extend(stream.read_waker.take());
         }
         Ok(())
@@ -159,7 +156,7 @@ impl State {
     pub(super) fn on_reset(&mut self, id: u32, reason: Failure) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if !stream.peer_finished {
-            self.unread_bytes -= stream.incoming.drain(..).map(|bytes| bytes.len()).sum::<usize>();
+            self.unread_bytes -= stream.discard_incoming();
         }
         stream.error.get_or_insert((io::ErrorKind::ConnectionReset, reason));
         self.wakers.extend(stream.read_waker.take().into_iter().chain(stream.write_waker.take()));
@@ -169,22 +166,10 @@ impl State {
         Ok(())
     }
 
-    /// Adds a stream, unless the side that opened it has reached the limit.
-    pub(super) fn add_stream(&mut self, id: u32, limit: usize) -> Result<(), Failure> {
-        if self.streams.keys().filter(|other| **other % 2 == id % 2).count() >= limit {
-            return Err(Failure::new(
-                Code::Busy,
-                format!("cannot open a stream: {limit} streams are open, which is the limit; close some first"),
-            ));
-        }
-        self.streams.insert(id, StreamState::new());
-        Ok(())
-    }
-
     fn remove_stream(&mut self, id: u32) {
-        if let Some(stream) = self.streams.remove(&id) {
-            self.window_growth -= stream.recv_window_max - INITIAL_WINDOW_BYTES;
-            self.unread_bytes -= stream.incoming.iter().map(Bytes::len).sum::<usize>();
+        if let Some(mut stream) = self.streams.remove(&id) {
+            self.window_growth -= stream.window.growth();
+            self.unread_bytes -= stream.discard_incoming();
         }
     }
 }
@@ -196,42 +181,56 @@ impl State {
         self.streams.get_mut(&id).expect("a stream's state outlives its handle")
     }
 
-    pub(super) fn poll_read(&mut self, id: u32, cx: &Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
+    /// Takes about `max` bytes at most. The rest stays within the window, so the peer gets no credit for it yet.
+    pub(super) fn poll_read(&mut self, id: u32, cx: &Context<'_>, max: usize) -> Poll<io::Result<Option<Bytes>>> {
         let stream = self.stream(id);
-        if let Some(bytes) = stream.incoming.pop_front() {
-            self.unread_bytes -= bytes.len();
-            self.grant_credit(id, credit_cost(bytes.len()));
+        if let Some(mut bytes) = stream.incoming.pop_front() {
+            // A part below the minimum cost of a frame would return more credit than the peer has used.
+            let min_part = MIN_FRAME_COST_BYTES as usize;
+            let count = max.max(min_part);
+            if bytes.len().saturating_sub(count) >= min_part {
+                stream.incoming.push_front(bytes.split_off(count));
+            }
+            self.on_chunk_read(id, bytes.len());
             return Poll::Ready(Ok(Some(bytes)));
         }
         if stream.peer_finished {
             return Poll::Ready(Ok(None));
         }
         stream.check_open()?;
+        if stream.incoming.capacity() > MAX_IDLE_QUEUE_CAPACITY {
+            stream.incoming = VecDeque::new();
+        }
         stream.read_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
-    /// Returns credit for the bytes that were read, half a window at a time. If half of the window was read within two
-    /// round trips, the window is the bottleneck and is doubled.
-    fn grant_credit(&mut self, id: u32, read: u32) {
-        let rtt = self.rtt;
-        let growth_available = MAX_WINDOW_GROWTH - self.window_growth;
-        let stream = self.stream(id);
-        stream.read_since_grant += read;
-        if stream.read_since_grant < stream.recv_window_max / 2 || stream.peer_finished || stream.error.is_some() {
-            return;
+    /// Grants a new stream more than its initial window, if the budget is nearly unused.
+    pub(super) fn grant_head_start(&mut self, id: u32) {
+        if self.negotiation == Negotiation::Agreed
+            && let Some(stream) = self.streams.get_mut(&id)
+        {
+            let credit = stream.window.head_start(&mut self.window_growth);
+            self.push_credit(id, credit);
         }
-        let now = Instant::now();
-        let elapsed = now - stream.granted_at;
-        stream.granted_at = now;
-        let should_grow = rtt.is_some_and(|rtt| rtt > MIN_RTT_FOR_WINDOW_GROWTH && elapsed < 2 * rtt);
-        let max_growth = if should_grow { growth_available.min(MAX_WINDOW - stream.recv_window_max) } else { 0 };
-        let growth = stream.recv_window_max.min(max_growth);
-        stream.recv_window_max += growth;
-        let granted = std::mem::take(&mut stream.read_since_grant) + growth;
-        stream.recv_window += granted;
-        self.window_growth += growth;
-        self.push(Kind::Credit, id, &granted.to_be_bytes());
+    }
+
+    /// Accounts for a chunk of `length` bytes that was read, and returns credit to the peer when it is due.
+    fn on_chunk_read(&mut self, id: u32, length: usize) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        if !stream.window.is_reserved() {
+            self.unread_bytes -= length;
+        }
+        if !stream.peer_finished && stream.error.is_none() {
+            let credit = stream.window.on_read(credit_cost(length), self.rtt, &mut self.window_growth);
+            self.push_credit(id, credit);
+        }
+    }
+
+    fn push_credit(&mut self, id: u32, bytes: u32) {
+        if bytes > 0 {
+            self.push(Kind::Credit, id, &bytes.to_be_bytes());
+        }
     }
 
     /// Waits until there is credit for at least one frame, and returns the send window.
@@ -298,38 +297,26 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_wire::frame::MAX_DATA_BYTES;
-
-    /// Repeatedly lets the peer fill the window and reads all of it. Returns the final window size.
-    fn simulate_transfer(state: &mut State, id: u32) -> u32 {
-        static DATA: [u8; MAX_DATA_BYTES] = [0; MAX_DATA_BYTES];
-        let cx = Context::from_waker(Waker::noop());
-        for _ in 0..20 {
-            while state.stream(id).recv_window as usize >= MAX_DATA_BYTES {
-                state.on_data(id, Bytes::from_static(&DATA)).unwrap();
-            }
-            while state.poll_read(id, &cx).is_ready() {}
-        }
-        state.stream(id).recv_window_max
-    }
+    use crate::SessionOptions;
+    use tokio::time::Instant;
 
     #[test]
     fn a_reset_that_overtakes_the_finish_is_not_a_clean_eof() {
         let mut state = State::new(Instant::now(), true);
         state.register_peer_id(2).unwrap();
-        state.add_stream(2, 100).unwrap();
+        state.add_stream(2, "any", &SessionOptions::default()).unwrap();
         state.on_data(2, Bytes::from_static(b"a part")).unwrap();
         state.on_reset(2, Failure::new(Code::Unavailable, "broken")).unwrap();
         state.on_finish(2).unwrap();
         let cx = Context::from_waker(Waker::noop());
-        assert!(matches!(state.poll_read(2, &cx), Poll::Ready(Err(_))));
+        assert!(matches!(state.poll_read(2, &cx, usize::MAX), Poll::Ready(Err(_))));
     }
 
     #[test]
     fn the_id_of_an_open_stream_cannot_be_reused_after_wraparound() {
         let mut state = State::new(Instant::now(), true);
         state.register_peer_id(2).unwrap();
-        state.add_stream(2, 100).unwrap();
+        state.add_stream(2, "any", &SessionOptions::default()).unwrap();
         state.register_peer_id(0x7fff_fffe).unwrap();
         state.register_peer_id(0xffff_fffa).unwrap();
         assert!(state.register_peer_id(2).is_err());
@@ -337,23 +324,15 @@ mod tests {
     }
 
     #[test]
-    fn windows_grow_only_at_high_rtt_and_within_limits() {
+    fn closed_streams_return_their_windows() {
+        let options = SessionOptions::default();
         let mut state = State::new(Instant::now(), true);
-        state.last_peer_id = 1000;
-        state.add_stream(2, 100).unwrap();
-        assert_eq!(simulate_transfer(&mut state, 2), INITIAL_WINDOW_BYTES, "the RTT is unknown");
-        state.rtt = Some(MIN_RTT_FOR_WINDOW_GROWTH);
-        assert_eq!(simulate_transfer(&mut state, 2), INITIAL_WINDOW_BYTES, "the RTT is low");
-        state.rtt = Some(Duration::from_secs(3600));
-        assert_eq!(simulate_transfer(&mut state, 2), MAX_WINDOW);
-        for id in (4..40).step_by(2) {
-            state.add_stream(id, 100).unwrap();
-            simulate_transfer(&mut state, id);
-        }
-        assert_eq!(state.window_growth, MAX_WINDOW_GROWTH);
-        for id in (2..40).step_by(2) {
-            state.drop_stream(id, None);
-        }
-        assert_eq!(state.window_growth, 0);
+        state.negotiation = Negotiation::Agreed;
+        state.add_stream(2, "any", &options).unwrap();
+        state.grant_head_start(2);
+        state.on_data(2, Bytes::from_static(b"unread")).unwrap();
+        assert_eq!((options.streams.reserved(), state.unread_bytes), (1024 * 1024, 0));
+        state.drop_stream(2, None);
+        assert_eq!((options.streams.reserved(), state.window_growth), (0, 0));
     }
 }

@@ -4,7 +4,7 @@ use crate::harness::with_timeout;
 use crate::inbox::{Inbox, Incoming, REQUEST_TIMEOUT, fake_authenticated};
 use longshore_transport::{Budget, Head, Io, RejectAll, Request, Session, SessionHandler, SessionOptions, memory_pair};
 use longshore_wire::frame::{Goodbye, HEADER_BYTES, Header, INITIAL_WINDOW_BYTES, Kind, MAX_DATA_BYTES};
-use longshore_wire::{Code, Failure, Outcome, decode, encode};
+use longshore_wire::{Code, Failure, Outcome, class, decode, encode};
 use proptest::prelude::*;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl RawPeer {
         with_timeout(self.0.write_all(bytes)).await.unwrap();
     }
 
-    /// Returns the kind, id and payload of the next frame other than a ping. Pings are answered.
+    /// Returns the kind, id and payload of the next frame other than a ping or the stream limits. Pings are answered.
     async fn next(&mut self) -> (Kind, u32, Vec<u8>) {
         loop {
             let mut header = [0; HEADER_BYTES];
@@ -73,6 +73,7 @@ impl RawPeer {
             with_timeout(self.0.read_exact(&mut payload)).await.unwrap();
             match header.kind {
                 Kind::Ping => self.send(&frame(Kind::Pong, 0, &payload)).await,
+                Kind::Notify if Head::decode(&payload).unwrap().class == class::STREAM_LIMITS => {}
                 kind => return (kind, header.id, payload),
             }
         }

@@ -4,7 +4,7 @@ use crate::harness::with_timeout;
 use crate::inbox::{
     Inbox, Incoming, REQUEST_TIMEOUT, authenticated_pair, echo_sessions, in_memory_sessions, inbox_sessions, start,
 };
-use longshore_transport::{Carrier, RejectAll, SessionOptions, stream_failure};
+use longshore_transport::{Carrier, Head, RejectAll, SessionOptions, stream_failure};
 use longshore_wire::frame::{HEADER_BYTES, Header, Kind};
 use longshore_wire::{Code, Failure, Outcome};
 use std::pin::pin;
@@ -92,6 +92,9 @@ async fn requests_overtake_bulk_data(carrier: Carrier) {
     let (dialed, accepted) = authenticated_pair(carrier).await;
     let worker = start(dialed, Arc::new(RejectAll));
     let mut io = accepted.link.io;
+    // A peer that does not negotiate has large windows, with which few streams fill the link.
+    io.write_all(&[&Header { kind: Kind::Ping, id: 0, length: 8 }.encode()[..], &[0; 8]].concat()).await.unwrap();
+    io.flush().await.unwrap();
     // The peer does not read yet, so the link fills up and the remaining data stays in the session's queue.
     let mut held = Vec::new();
     let mut queued = 0;
@@ -108,9 +111,10 @@ async fn requests_overtake_bulk_data(carrier: Carrier) {
         let mut header = [0; HEADER_BYTES];
         io.read_exact(&mut header).await.unwrap();
         let header = Header::decode(header).unwrap();
-        io.read_exact(&mut vec![0; header.length as usize]).await.unwrap();
+        let mut payload = vec![0; header.length as usize];
+        io.read_exact(&mut payload).await.unwrap();
         match header.kind {
-            Kind::Notify => break,
+            Kind::Notify if Head::decode(&payload).unwrap().class == "first" => break,
             Kind::Data => bytes_ahead += header.length as usize,
             _ => {}
         }

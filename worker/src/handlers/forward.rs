@@ -1,7 +1,8 @@
 //! Forwards callers' streams to local TCP ports. Only ports listed in `worker.forward` are allowed, and the default is
 //! none.
 
-use longshore_transport::{Stream, splice_local};
+use crate::tasks::descriptors::ConnectionDescriptor;
+use longshore_transport::{Stream, set_tcp_options, splice_local};
 use longshore_wire::worker::Forward;
 use longshore_wire::{Code, Failure};
 use std::io;
@@ -9,11 +10,12 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-/// Limit for concurrent forwarded connections. A session has 128 streams, and archives and files need some of them.
-const MAX_CONNECTIONS: usize = 100;
+/// Limit for concurrent forwarded connections if the owner is older than 0.5.0. Its session has 128 streams, and
+/// archives and files need some of them.
+const MAX_LEGACY_CONNECTIONS: usize = 100;
 /// A local server that takes longer than this is no longer accepting connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -23,13 +25,15 @@ pub(super) struct PortForwarder {
     worker_name: String,
     /// The local TCP ports to which streams may be forwarded.
     allowed: Vec<u16>,
-    /// Limits the number of concurrent forwarded connections to `MAX_CONNECTIONS`.
+    max_connections: usize,
+    /// One permit for each forwarded connection.
     permits: Semaphore,
 }
 
 impl PortForwarder {
-    pub(super) fn new(worker_name: String, allowed: Vec<u16>) -> Self {
-        Self { worker_name, allowed, permits: Semaphore::new(MAX_CONNECTIONS) }
+    pub(super) fn new(worker_name: String, allowed: Vec<u16>, max_connections: u32) -> Self {
+        let max_connections = max_connections as usize;
+        Self { worker_name, allowed, max_connections, permits: Semaphore::new(max_connections) }
     }
 
     /// Copies data between the stream and a local port until both directions are closed.
@@ -48,12 +52,9 @@ impl PortForwarder {
             let _ = stream.shutdown().await;
             return;
         }
-        let Ok(_permit) = self.permits.try_acquire() else {
-            let message = format!(
-                "worker '{}' already has {MAX_CONNECTIONS} forwarded connections, which is the limit; close unused connections and try again",
-                self.worker_name
-            );
-            return stream.reset(Failure::new(Code::Busy, message));
+        let _admission = match self.admit(&stream) {
+            Ok(admission) => admission,
+            Err(failure) => return stream.reset(failure),
         };
         let mut connection = match self.connect(port).await {
             Ok(connection) => connection,
@@ -64,6 +65,28 @@ impl PortForwarder {
             // Reset the connection, so that the local server does not mistake truncated data for complete data.
             let _ = connection.set_zero_linger();
         }
+    }
+
+    /// Reserves what one more connection needs, or explains which limit is reached.
+    fn admit(&self, stream: &Stream) -> Result<(SemaphorePermit<'_>, ConnectionDescriptor), Failure> {
+        let busy = |count: usize, remedy: &str| {
+            let message = format!(
+                "worker '{}' already has {count} forwarded connections, which is the limit; close unused connections, or {remedy}",
+                self.worker_name
+            );
+            Failure::new(Code::Busy, message)
+        };
+        let open = self.max_connections - self.permits.available_permits();
+        if open >= MAX_LEGACY_CONNECTIONS && stream.has_legacy_peer() {
+            return Err(busy(open, "upgrade the control nodes"));
+        }
+        let Ok(permit) = self.permits.try_acquire() else {
+            return Err(busy(self.max_connections, "raise worker.max_connections on that machine"));
+        };
+        let Some(descriptor) = ConnectionDescriptor::reserve() else {
+            return Err(busy(open, "raise its limit of open files (LimitNOFILE= in the systemd unit, or ulimit -Hn)"));
+        };
+        Ok((permit, descriptor))
     }
 
     fn check_allowed(&self, port: u16) -> Result<(), Failure> {
@@ -94,8 +117,8 @@ impl PortForwarder {
                 format!("cannot connect to port {port} on worker '{}': {reason}", self.worker_name),
             )
         })?;
-        // Disable Nagle's algorithm, so that interactive keystrokes are not delayed.
-        let _ = connection.set_nodelay(true);
+        // Interactive keystrokes are not delayed, and the kernel buffers little for a server that does not read.
+        let _ = set_tcp_options(&connection);
         Ok(connection)
     }
 }

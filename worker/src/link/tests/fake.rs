@@ -220,6 +220,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
         runtimes: vec!["exec".into()],
         exec: Vec::new(),
         forward: Vec::new(),
+        max_connections: 1024,
         download_rate: None,
         metered: false,
         files: Vec::new(),
