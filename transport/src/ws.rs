@@ -5,23 +5,24 @@
 //! shutdown, the peer's bytes can be read only until its close frame arrives.
 
 mod handshake;
+mod message_size;
 
 pub(crate) use handshake::{WsError, accept, connect};
 
 use crate::link::Io;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::{Sink as _, Stream as _};
+use message_size::{MAX_MESSAGE_BYTES, MIN_MESSAGE_BYTES, MessageSizer};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::protocol::{Message, WebSocketConfig};
 
-/// Maximum size of an outgoing message. It fits a full data frame of a session and the control frames before it.
-const MAX_OUTGOING_MESSAGE_BYTES: usize = 128 * 1024;
 /// Maximum size of an incoming message. Proxies may merge messages, but an unauthenticated peer must not use up memory.
 const MAX_INCOMING_MESSAGE_BYTES: usize = 256 * 1024;
 /// Writes of at least this size are treated as part of a bulk transfer.
@@ -48,6 +49,7 @@ pub(crate) struct WsIo<S> {
     deferred_error: Option<io::Error>,
     /// Bytes that were written and have not been sent yet.
     outgoing: BytesMut,
+    sizer: MessageSizer,
     close_received: bool,
     close_sent: bool,
 }
@@ -59,6 +61,7 @@ impl<S: Io> WsIo<S> {
             incoming: Bytes::new(),
             deferred_error: None,
             outgoing: BytesMut::new(),
+            sizer: MessageSizer::new(Instant::now()),
             close_received: false,
             close_sent: false,
         }
@@ -96,7 +99,7 @@ impl<S: Io> WsIo<S> {
     /// reuse. The first small write releases that allocation, so that an idle connection does not hold it.
     fn reserve_outgoing(&mut self, length: usize) {
         if length >= BULK_WRITE_BYTES {
-            self.outgoing.reserve(MAX_OUTGOING_MESSAGE_BYTES - self.outgoing.len());
+            self.outgoing.reserve(MAX_MESSAGE_BYTES - self.outgoing.len());
         } else if self.outgoing.is_empty() {
             self.outgoing = BytesMut::with_capacity(length);
         }
@@ -108,6 +111,7 @@ impl<S: Io> WsIo<S> {
             return Poll::Ready(Ok(()));
         }
         ready!(Pin::new(&mut self.socket).poll_ready(cx)).map_err(to_io_error)?;
+        self.sizer.record_sent(self.outgoing.len());
         let message = Message::Binary(self.outgoing.split().freeze());
         Poll::Ready(Pin::new(&mut self.socket).start_send(message).map_err(to_io_error))
     }
@@ -159,11 +163,15 @@ impl<S: Io> AsyncWrite for WsIo<S> {
         if self.close_sent {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        if self.outgoing.len() >= MAX_OUTGOING_MESSAGE_BYTES {
+        let length: usize = slices.iter().map(|slice| slice.len()).sum();
+        // Small writes, which are the most frequent, need no clock.
+        let is_small = self.outgoing.len() + length < MIN_MESSAGE_BYTES;
+        let max_message_bytes = if is_small { MIN_MESSAGE_BYTES } else { self.sizer.max_bytes(Instant::now()) };
+        if self.outgoing.len() >= max_message_bytes {
             ready!(self.poll_send(cx))?;
         }
-        let capacity = MAX_OUTGOING_MESSAGE_BYTES - self.outgoing.len();
-        self.reserve_outgoing(slices.iter().map(|slice| slice.len()).sum::<usize>().min(capacity));
+        let capacity = max_message_bytes - self.outgoing.len();
+        self.reserve_outgoing(length.min(capacity));
         let mut remaining = capacity;
         for slice in slices {
             let count = slice.len().min(remaining);
