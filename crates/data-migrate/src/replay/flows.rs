@@ -154,7 +154,7 @@ impl Replay {
                 }
                 Some(status) if status.revision != task.revision => None,
                 status if status.as_ref() == task.current_status() => None,
-                status => Some(Edit::Status(task.instance.clone(), task.node, status)),
+                status => Some(Edit::Status(task.instance.clone(), task.node, status.map(Box::new))),
             };
         let edits: Vec<Edit> = self.state.tasks_on(report.node).filter_map(edit_for).collect();
         for edit in edits {

@@ -34,7 +34,7 @@ pub enum Edit {
     #[serde(rename = "stamp")]
     LastRevision(u64),
     /// Sets or clears a task's reported status. The fields are the instance's name, the task's worker and the status.
-    Status(String, NodeId, Option<TaskStatus>),
+    Status(String, NodeId, Option<Box<TaskStatus>>),
     /// Unassigns an instance's tasks on these workers.
     Unassign(String, Vec<NodeId>),
     /// Removes an instance's task on a worker.
@@ -65,7 +65,7 @@ impl State {
             Edit::Put(bytes) => record::restore(self, longshore_wire::decode(bytes)?),
             Edit::LastRevision(revision) => self.last_revision = *revision,
             Edit::Status(instance, node, status) => {
-                self.modify_task(instance, *node, |task| task.status.clone_from(status))
+                self.modify_task(instance, *node, |task| task.status = status.as_deref().cloned())
             }
             Edit::Unassign(instance, nodes) => {
                 for node in nodes {
