@@ -246,7 +246,7 @@ impl Probe {
         let other_route = options.other_route(&endpoint, &link);
         let started = Instant::now();
         let bound = link.info.exporter.is_some() && !link.info.cert_verified;
-        let handshake = client_handshake(link, &self.identity, &self.keyring).await;
+        let handshake = Box::pin(client_handshake(link, &self.identity, &self.keyring)).await;
         let (detail, result) = match handshake {
             Ok(authenticated) => {
                 let peer = &authenticated.peer;

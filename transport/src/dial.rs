@@ -87,8 +87,7 @@ impl DialOptions {
 /// Fails if TCP, the proxy, TLS or the WebSocket fails, or if the connect timeout expires.
 pub async fn dial(endpoint: &Endpoint, options: &DialOptions) -> Result<Link, DialError> {
     match options.fallback_proxy(endpoint) {
-        // Boxed, because two concurrent dials would double the size of every caller's future.
-        Some(proxy) => Box::pin(dial_with_fallback(endpoint, options, proxy)).await,
+        Some(proxy) => dial_with_fallback(endpoint, options, proxy).await,
         None => dial_route(endpoint, options, options.proxy.as_ref()).await,
     }
 }
@@ -132,7 +131,9 @@ fn is_direct_decisive(direct: &DialError, proxied: &DialError) -> bool {
 /// Dials an endpoint within the connect timeout, through `proxy` if it applies.
 async fn dial_route(endpoint: &Endpoint, options: &DialOptions, proxy: Option<&Proxy>) -> Result<Link, DialError> {
     let mut dial = Dial { endpoint, tls: &options.tls, source: options.source, stage: "" };
-    match tokio::time::timeout(options.connect_timeout, dial.open(proxy)).await {
+    // Boxed, because the future holds the state of every layer. Copies of it in the callers' frames can overflow the
+    // stack of a debug build.
+    match tokio::time::timeout(options.connect_timeout, Box::pin(dial.open(proxy))).await {
         Ok(result) => result,
         Err(_) => {
             Err(DialError::Timeout { endpoint: endpoint.clone(), stage: dial.stage, after: options.connect_timeout })
