@@ -5,9 +5,10 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 
-/// The ids of the arguments that hold data, a prefix or a position to resume from, for which empty is a valid value.
-const MAY_BE_EMPTY: [&str; 10] =
-    ["value", "expect", "prefix", "after", "text", "second", "third", "command", "arguments", "labels"];
+/// The ids of the arguments that hold data, a prefix, a position to resume from or a relative path, for which empty is a
+/// valid value.
+const MAY_BE_EMPTY: [&str; 11] =
+    ["value", "expect", "prefix", "after", "text", "second", "third", "command", "arguments", "labels", "to"];
 
 /// Fails if an argument of `command` or of its selected subcommand is empty or blank.
 pub(super) fn check(command: &Command, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -70,6 +71,7 @@ mod tests {
             "exec w1 -- echo ''",
             "request w1 shop ''",
             "topic append a ''",
+            "file send a w1 --to ''",
         ] {
             assert!(parse(line).is_ok(), "{line}");
         }
