@@ -158,7 +158,7 @@ impl Site {
 
     /// Polls `probe` until it returns `Ok`. Polls slowly, because all rows do so at once.
     pub(super) fn wait<T>(&self, what: &str, mut probe: impl FnMut() -> Result<T, String>) -> T {
-        let deadline = Instant::now() + WAIT_TIMEOUT * scaled(1, 4);
+        let deadline = Instant::now() + WAIT_TIMEOUT * scaled(1, 10);
         loop {
             match probe() {
                 Ok(value) => return value,
