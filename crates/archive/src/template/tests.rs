@@ -113,7 +113,7 @@ fn cpu_memory_and_recursion_depth_are_bounded() {
 
 #[test]
 fn a_check_that_does_not_finish_times_out() {
-    // Waiting stands in for an endless template, which would use a CPU until all tests have ended.
+    // Blocks on a channel, because a real endless template would use a CPU until all tests have ended.
     let (_sender, receiver) = std::sync::mpsc::sync_channel::<()>(0);
     let check =
         |engine: &mut Engine| engine.with_timeout(std::time::Duration::from_millis(10), move |_| Ok(receiver.recv()));
