@@ -8,6 +8,9 @@ use std::io::{Write, read_to_string};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
+/// A pipeline body that forwards every event unchanged.
+pub(super) const PASS_THROUGH: &str = "select event from in into out;";
+
 /// A source that accepts JSON lines at the flow's `url` argument, and responds with 202 once its sinks have them.
 pub(super) const HTTP_SOURCE: &str = r#"
   define connector source from http_server args url

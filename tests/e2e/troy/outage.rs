@@ -2,7 +2,8 @@
 
 use super::deployment::is_built;
 use super::helpers::{
-    HTTP_SOURCE, deploy, kill_tasks, pipeline_between, post, script, topic_connector, wait_tasks, wait_values,
+    HTTP_SOURCE, PASS_THROUGH, deploy, kill_tasks, pipeline_between, post, script, topic_connector, wait_tasks,
+    wait_values,
 };
 use crate::harness::apps::{wait_key, wait_logs};
 use crate::harness::loop_disk::LoopDisk;
@@ -19,8 +20,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// A Troy pipeline statement that forwards every event unchanged.
-const PASS_THROUGH: &str = "select event from in into out;";
 const EVENTS_PER_REQUEST: u64 = 100;
 /// The size of the padding that gives each event a minimum size.
 const PADDING_BYTES: u64 = 200;

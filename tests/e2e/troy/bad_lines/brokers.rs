@@ -1,9 +1,9 @@
 //! Mosquitto and nats-server as peers. They refuse events after a mistake in their configuration.
 
 use super::servers::read_line;
-use super::site::{JSON, MALFORMED_EVENT, PASS_THROUGH, Peer, Site, connector, lines, oversized_event};
+use super::site::{JSON, MALFORMED_EVENT, Peer, Site, connector, lines, oversized_event};
 use crate::harness::process::wait_for;
-use crate::troy::helpers::script;
+use crate::troy::helpers::{PASS_THROUGH, script};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use std::fs::{self, File};

@@ -1,10 +1,10 @@
 //! A control node as the peer. The flow is a task of a worker at the site.
 
-use super::site::{FlowProcess, JSON, MALFORMED_EVENT, PASS_THROUGH, Peer, SITE_HOST, Site, connector, lines};
+use super::site::{FlowProcess, JSON, MALFORMED_EVENT, Peer, SITE_HOST, Site, connector, lines};
 use crate::harness::process::{BINARY, Process};
 use crate::harness::single::SingleNode;
 use crate::harness::workers::{wait_responsive, worker};
-use crate::troy::helpers::{deploy, script};
+use crate::troy::helpers::{PASS_THROUGH, deploy, script};
 use serde_json::json;
 use std::fs::{self, File};
 use std::process::{Command, Stdio};

@@ -1,12 +1,11 @@
 //! The sinks that dial nothing: files, standard output, and the servers, which echo what a client sends.
 
 use super::servers::{read_http_body, read_line};
-use super::site::{
-    CSV_LINES, JSON, JSON_LINES, MALFORMED_EVENT, PASS_THROUGH, Peer, SITE_HOST, Site, connector, lines, route,
-};
+use super::site::{CSV_LINES, JSON, JSON_LINES, MALFORMED_EVENT, Peer, SITE_HOST, Site, connector, lines, route};
 use crate::harness::netns::Net;
 use crate::harness::process::wait_for;
 use crate::harness::small_disk::SmallDisk;
+use crate::troy::helpers::PASS_THROUGH;
 use serde_json::json;
 use std::fs::File;
 use std::io::{BufReader, Read, Write};

@@ -1,6 +1,7 @@
 //! Mock servers for the sinks that connect to one. They run until the tests exit.
 
-use super::site::{CSV_LINES, JSON, PASS_THROUGH, Peer, SITE_HOST, Site, connector, oversized_event};
+use super::site::{CSV_LINES, JSON, Peer, SITE_HOST, Site, connector, oversized_event};
+use crate::troy::helpers::PASS_THROUGH;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};

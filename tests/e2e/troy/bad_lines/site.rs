@@ -3,6 +3,7 @@
 use crate::harness::netns::Net;
 use crate::harness::process::{BINARY, WAIT_TIMEOUT, wait_for};
 use crate::harness::scale::scaled;
+use crate::troy::helpers::PASS_THROUGH;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::fs::{self, File, Permissions};
@@ -229,9 +230,6 @@ pub(super) fn event_numbers(text: &str) -> impl Iterator<Item = u64> {
 pub(super) fn lines(events: &[String]) -> String {
     events.iter().map(|event| format!("{event}\n")).collect()
 }
-
-/// A pipeline body that forwards every event unchanged.
-pub(super) const PASS_THROUGH: &str = "select event from in into out;";
 
 /// Defines and creates a connector. `format` has its codec and processors, and may be empty.
 pub(super) fn connector(name: &str, kind: &str, format: &str, config: &Value) -> String {
