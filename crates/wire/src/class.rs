@@ -94,12 +94,35 @@ pub const ARCHIVE: &str = "archive";
 pub const LOGS: &str = "logs";
 /// A TCP connection to a port of the worker's machine. [`Forward`](crate::worker::Forward).
 pub const FORWARD: &str = "forward";
+/// A TCP connection to a service. [`Connect`](crate::service::Connect); see [`crate::service`].
+pub const SERVICE: &str = "service";
+
+/// The owner's notification of a worker's [`ServiceDirectory`](crate::service::ServiceDirectory), sealed with the
+/// session key. Sent in each new session and after each change.
+pub const SERVICE_DIRECTORY: &str = "service.directory";
+
+/// A worker's notification of where it accepts workers of its site. `Vec` of [`ClusterUri`](crate::ClusterUri). Sent in
+/// each new session and after each change, by a worker that listens.
+pub const SERVICE_ADDRESSES: &str = "service.addresses";
+
+/// A worker lists providers for a task. [`ProvidersRequest`](crate::service::ProvidersRequest) →
+/// [`ProvidersPage`](crate::service::ProvidersPage).
+pub const SERVICE_PROVIDERS: &str = "service.providers";
+
+/// A worker's notification of how its tasks use services. `Vec` of [`UpstreamUsage`](crate::service::UpstreamUsage).
+pub const SERVICE_USAGE: &str = "service.usage";
+
+/// Queries the service usage of a control node's workers.
+pub const SERVICE_SUMMARIES: &str = "service.summaries";
+
 /// Reads a file on the worker's machine. [`FileRead`](crate::file::FileRead).
 pub const FILE_READ: &str = "file.read";
 /// Downloads a file, a binary or an archive. [`FileGet`](crate::file::FileGet).
 pub const FILE_GET: &str = "file.get";
 /// Like [`FILE_GET`], but the content is compressed as Zstandard frames.
 pub const FILE_GET_ZSTD: &str = "file.get.zstd";
+/// Downloads a binary or an archive as a difference. [`DeltaGet`](crate::file::DeltaGet).
+pub const FILE_GET_DELTA: &str = "file.get.delta";
 
 /// Replies with the request body. Every worker supports it.
 pub const ECHO: &str = "echo";

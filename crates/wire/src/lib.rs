@@ -33,6 +33,7 @@ pub mod note;
 pub mod peer;
 pub mod schedule;
 pub mod secret;
+pub mod service;
 pub mod settings;
 pub mod task;
 pub mod topic;

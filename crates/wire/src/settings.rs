@@ -4,6 +4,7 @@ use crate::app::Flow;
 use crate::data::{DataPolicy, DataSpec, is_default};
 use crate::health::HealthCheck;
 use crate::schedule::Schedule;
+use crate::service::{ServedPort, Upstream};
 use crate::task::{Limits, Ready, RestartPolicy, StopSignal, TaskSpec};
 use crate::{Digest, TaskId, level};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -45,6 +46,10 @@ pub struct TaskSettings {
     /// The feature level whose template and schedule syntax the flow needs, or 0 for that of [`level::TASK_CONFIG`]. It
     /// also selects how templates are evaluated, so that upgrading a worker never changes their output.
     pub syntax_level: u32,
+    /// The ports that the flow offers as services, by name.
+    pub serves: BTreeMap<String, ServedPort>,
+    /// The services that the flow connects to, by the name that its templates use.
+    pub uses: BTreeMap<String, Upstream>,
 }
 
 impl TaskSettings {
@@ -68,6 +73,8 @@ impl TaskSettings {
             registry_login,
             watch_digest,
             syntax_level,
+            serves,
+            uses,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -79,6 +86,7 @@ impl TaskSettings {
             (registry_login.is_some(), level::TASK_CONFIG),
             (watch_digest.is_some(), level::SAFE_CHANGES),
             (true, *syntax_level),
+            (!serves.is_empty() || !uses.is_empty(), level::SAFE_CHANGES),
         ])
     }
 }
@@ -179,6 +187,10 @@ impl_flat_serde! {
             watch_digest: Option<Digest>,
             #[serde(default, skip_serializing_if = "is_default")]
             syntax_level: u32,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            serves: BTreeMap<String, ServedPort>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            uses: BTreeMap<String, Upstream>,
         }
     }
 }
@@ -255,6 +267,10 @@ impl_flat_serde! {
             watch_digest: Option<Digest>,
             #[serde(default, skip_serializing_if = "is_default")]
             syntax_level: u32,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            serves: BTreeMap<String, ServedPort>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            uses: BTreeMap<String, Upstream>,
         }
     }
 }
