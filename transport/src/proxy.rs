@@ -95,7 +95,11 @@ impl Proxy {
 
     /// Opens TLS to the proxy itself. The certificate is verified against `tls.ca_file` if that is set, and otherwise
     /// against the system trust store.
-    pub(crate) async fn connect_tls<S: Io>(&self, tls: &ClientTls, stream: S) -> Result<TlsStream<S>, ProxyError> {
+    pub(crate) async fn connect_tls<S: Io>(
+        &self,
+        tls: &ClientTls,
+        stream: S,
+    ) -> Result<TlsStream<crate::tls::ReadAhead<S>>, ProxyError> {
         let connector = tls.proxy_connector(&self.0.host).map_err(ProxyError::TlsSettings)?;
         Ok(connector.connect(stream).await.map_err(ProxyError::Tls)?.stream)
     }

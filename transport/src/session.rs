@@ -29,6 +29,7 @@ mod driver;
 mod keep_alive;
 mod memory;
 mod negotiation;
+mod pacer;
 mod reader;
 mod request;
 mod shared;
@@ -65,7 +66,7 @@ use tokio::time::Instant;
 pub struct SessionOptions {
     /// Interval between pings, which both sides send. See also [`Session::expect_heartbeats`].
     pub ping_interval: Duration,
-    /// The session closes if nothing is received for this long, or if queued data cannot be written for this long.
+    /// The session closes if nothing is received for this long, or if queued data makes no progress for this long.
     pub liveness_timeout: Duration,
     /// Maximum number of inbound requests in progress. Further ones are rejected as `busy`.
     pub max_requests: u32,

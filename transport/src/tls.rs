@@ -7,6 +7,7 @@ mod client;
 mod describe;
 mod explain;
 mod key;
+mod read_ahead;
 mod server;
 mod trust;
 
@@ -14,6 +15,7 @@ pub(crate) use client::Connector;
 pub use client::{ClientTls, ClientTlsOptions};
 pub(crate) use describe::describe;
 pub(crate) use explain::TlsHandshakeError;
+pub(crate) use read_ahead::ReadAhead;
 pub use server::ServerTls;
 
 use rustls::ConnectionCommon;

@@ -13,6 +13,7 @@ use super::route::{Hop, ROUTE_POLL_INTERVAL, Route, WorkerRouter};
 use bytes::Bytes;
 use longshore_transport::{Head, Request, Session};
 use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, Role, class};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -39,11 +40,11 @@ pub(crate) struct WorkerRequest {
 
 /// Delivers requests to workers. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct WorkerRequests(WorkerRouter);
+pub(crate) struct WorkerRequests(Arc<WorkerRouter>);
 
 impl WorkerRequests {
     pub(crate) fn new(router: WorkerRouter) -> Self {
-        Self(router)
+        Self(Arc::new(router))
     }
 
     /// Forwards a request that arrived over a session to the worker that it is addressed to.

@@ -1,13 +1,16 @@
 //! The session driver: spawns the reader and the writer, sends pings, enforces deadlines and closes the link.
 
 use super::keep_alive::KeepAlive;
+use super::pacer::PROBE_PAYLOAD;
 use super::shared::{CloseMode, Shared, TASKS};
 use super::{SessionHandler, reader, writer};
 use crate::link::Io;
 use longshore_wire::frame::Kind;
 use longshore_wire::{Code, Failure};
 use std::io;
+use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -18,6 +21,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const GOODBYE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// A new RTT sample has a weight of 1/8 in the moving average, as in TCP (RFC 6298).
 const RTT_SMOOTHING_DIVISOR: u32 = 8;
+/// A link is busy once it has carried this many bytes since the last ping. Heartbeats alone stay below that.
+const BUSY_LINK_BYTES: u32 = 8 * 1024;
+/// How many pings in a row count as write progress, so that a peer which pings and never reads is still disconnected.
+/// They last two minutes by default, in which a link of 32 kbit/s drains 480 kB.
+const MAX_PINGS_WHILE_STALLED: u8 = 24;
 
 /// The result of the reader or the writer task.
 pub(super) enum TaskExit {
@@ -34,7 +42,7 @@ pub(super) fn start(shared: Arc<Shared>, io: Box<dyn Io>, handler: Arc<dyn Sessi
     tasks.spawn(reader::run(Arc::clone(&shared), read_half, handler));
     tasks.spawn(writer::run(Arc::clone(&shared), write_half));
     let now = Instant::now();
-    let driver = SessionDriver { shared, last_ping: None, abort_at: None, scheduled_wake: now };
+    let driver = SessionDriver { shared, last_ping: None, link_bytes_at_ping: 0, abort_at: None, scheduled_wake: now };
     TASKS.spawn(driver.run(tasks));
 }
 
@@ -42,6 +50,7 @@ pub(super) fn start(shared: Arc<Shared>, io: Box<dyn Io>, handler: Arc<dyn Sessi
 struct SessionDriver {
     shared: Arc<Shared>,
     last_ping: Option<Instant>,
+    link_bytes_at_ping: u32,
     /// When to close the link even if data is still queued.
     abort_at: Option<Instant>,
     /// When the driver was last scheduled to wake up. A much later wake-up means that the process was stalled.
@@ -141,9 +150,13 @@ impl SessionDriver {
             self.shared.close(Failure::new(Code::Unavailable, message).into(), CloseMode::Abort);
             return now;
         }
+        let link_bytes = self.shared.link_bytes.load(Relaxed);
+        let is_busy = link_bytes.wrapping_sub(self.link_bytes_at_ping) >= BUSY_LINK_BYTES;
+        let keep_alive = if is_busy { keep_alive.while_busy() } else { keep_alive };
         let next_ping = |last_ping| keep_alive.next_ping(last_ping, last_received.min(last_taken));
         if self.last_ping.is_none_or(|last_ping| now >= next_ping(last_ping)) {
             self.last_ping = Some(now);
+            self.link_bytes_at_ping = link_bytes;
             self.shared.ping(now);
         }
         self.shared.expire_overdue_calls(now);
@@ -166,19 +179,38 @@ impl SessionDriver {
 impl Shared {
     /// Sends a ping whose payload is its send time.
     fn ping(&self, now: Instant) {
-        let sent = u64::try_from((now - self.started).as_nanos()).unwrap_or(u64::MAX);
+        let sent = u64::try_from((now - self.started).as_nanos()).unwrap_or(u64::MAX).max(1);
         self.with_state(|state| {
-            state.ping_sent = Some(sent);
+            state.ping_sent = NonZeroU64::new(sent);
             state.push(Kind::Ping, 0, &sent.to_be_bytes());
         });
     }
 
-    /// Updates the RTT estimate from a pong. Pongs that do not match the latest ping are ignored.
+    /// Answers a ping, and counts it as write progress.
+    ///
+    /// On a slow link, the buffers of TLS, the kernel and proxies can refuse writes for longer than the liveness timeout
+    /// while they drain. A peer closes a session on which it receives nothing, so its ping shows that bytes still move.
+    pub(super) fn on_ping(&self, payload: &[u8], now: Instant) {
+        self.with_state(|state| {
+            let is_writing = state.last_write_progress.is_some();
+            if is_writing && payload != PROBE_PAYLOAD && state.pings_while_stalled < MAX_PINGS_WHILE_STALLED {
+                state.pings_while_stalled += 1;
+                state.last_write_progress = Some(now);
+            }
+            state.push(Kind::Pong, 0, payload);
+        });
+    }
+
+    /// Updates the pacer or the RTT estimate from a pong. Pongs that match no probe and not the latest ping are ignored.
     pub(super) fn on_pong(&self, payload: &[u8], now: Instant) {
         let sent = payload.try_into().map(u64::from_be_bytes).ok();
         self.with_state(|state| {
-            if let Some(sent) = state.ping_sent.take_if(|ping_sent| Some(*ping_sent) == sent) {
-                let sample = now.saturating_duration_since(self.started + Duration::from_nanos(sent));
+            if payload == PROBE_PAYLOAD
+                && let Some(pacer) = &mut state.pacer
+            {
+                pacer.on_pong(now);
+            } else if let Some(sent) = state.ping_sent.take_if(|ping_sent| Some(ping_sent.get()) == sent) {
+                let sample = now.saturating_duration_since(self.started + Duration::from_nanos(sent.get()));
                 let smoothed = |rtt: Duration| rtt - rtt / RTT_SMOOTHING_DIVISOR + sample / RTT_SMOOTHING_DIVISOR;
                 state.rtt = Some(state.rtt.map_or(sample, smoothed).max(Duration::from_nanos(1)));
             }

@@ -36,6 +36,12 @@ impl KeepAlive {
         Self { ping_interval, liveness_timeout, heartbeat }
     }
 
+    /// Returns the timing for a link that is carrying more than heartbeats. Its pings tell a peer whose writes are
+    /// blocked that this side still receives.
+    pub(super) fn while_busy(self) -> Self {
+        Self { heartbeat: None, ..self }
+    }
+
     /// Returns when the next ping is due. `idle_since` is the last activity in the less recently used direction: a side
     /// that only receives must also send pings, because the peer's ping may be queued behind bulk data.
     pub(super) fn next_ping(self, last_ping: Instant, idle_since: Instant) -> Instant {

@@ -248,7 +248,7 @@ fn dispatch_frame(
             let reason = decode_payload(&payload)?;
             shared.with_state(|state| state.on_reset(id, reason))?;
         }
-        Kind::Ping => shared.with_state(|state| state.push(Kind::Pong, 0, &payload)),
+        Kind::Ping => shared.on_ping(&payload, now),
         Kind::Pong => shared.on_pong(&payload, now),
         Kind::Goodbye => {
             let last = payload.try_get_u32().map_err(|_| "received a goodbye frame without the last request id")?;

@@ -1,21 +1,29 @@
 //! Copies data between a stream and another stream or a local connection.
 
 use super::{Stream, stream_failure};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use longshore_wire::{Code, Failure};
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::task::{Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::io::poll_read_buf;
 
-/// The most bytes that one direction holds between reading and writing them. This is less than half of an initial
-/// window, so a copy that stalls at once returns no credit.
-const COPY_BUFFER_BYTES: usize = 16 * 1024;
+/// The size of a chunk that may have to wait for its destination. This is less than half of an initial window, so a
+/// copy that stalls at once returns no credit.
+const SMALL_CHUNK_BYTES: usize = 16 * 1024;
+/// The size of a chunk while data flows. With the frames before it, it fits the 64 KiB that rustls accepts at once.
+const LARGE_CHUNK_BYTES: usize = 63 * 1024;
+/// A local connection gets large chunks after this many bytes, which is more than its socket buffers absorb.
+const FLOWING_BYTES: usize = 512 * 1024;
 
 /// Copies in both directions until both streams have finished or one fails. A failure resets both streams.
 pub async fn splice(mut first: Stream, mut second: Stream) {
-    if let Err(error) = copy_bidirectional(&mut first, &mut second).await {
+    let to_first = first.sender();
+    let to_second = second.sender();
+    let result = tokio::try_join!(relay(&mut first, to_second), relay(&mut second, to_first));
+    if let Err(error) = result {
         let failure = to_failure(&error, "the relayed stream failed");
         first.reset(failure.clone());
         second.reset(failure);
@@ -30,8 +38,11 @@ pub async fn splice_local(
     mut stream: Stream,
     local: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<(), Failure> {
-    match copy_bidirectional(&mut stream, local).await {
-        Ok(()) => Ok(()),
+    let (from_local, to_local) = tokio::io::split(local);
+    let sender = stream.sender();
+    let result = tokio::try_join!(copy_to_local(&mut stream, to_local), copy_from_local(from_local, sender));
+    match result {
+        Ok(_) => Ok(()),
         Err(error) => {
             let failure = to_failure(&error, "the connection failed");
             stream.reset(failure.clone());
@@ -40,26 +51,51 @@ pub async fn splice_local(
     }
 }
 
-/// Like Tokio's function of this name, but an idle direction holds no buffer.
-async fn copy_bidirectional(first: impl AsyncRead + AsyncWrite, second: impl AsyncRead + AsyncWrite) -> io::Result<()> {
-    let (first_reader, first_writer) = tokio::io::split(first);
-    let (second_reader, second_writer) = tokio::io::split(second);
-    tokio::try_join!(copy(first_reader, second_writer), copy(second_reader, first_writer)).map(drop)
+/// Passes chunks on without copying them, and then the end of the stream.
+async fn relay(from: &mut Stream, mut to: Stream) -> io::Result<()> {
+    loop {
+        let max = if to.has_ample_credit() { usize::MAX } else { SMALL_CHUNK_BYTES };
+        match poll_fn(|cx| from.poll_chunk(cx, max)).await? {
+            Some(chunk) => to.send(chunk).await?,
+            None => return to.shutdown().await,
+        }
+    }
 }
 
-/// Copies until EOF, then shuts down the writer.
-async fn copy(mut reader: impl AsyncRead + Unpin, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
+/// Copies until the stream ends, then shuts down the writer.
+async fn copy_to_local(from: &mut Stream, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+    let mut copied = 0_usize;
+    loop {
+        let max = if copied < FLOWING_BYTES { SMALL_CHUNK_BYTES } else { usize::MAX };
+        let Some(chunk) = poll_fn(|cx| from.poll_chunk(cx, max)).await? else { return to.shutdown().await };
+        copied = copied.saturating_add(chunk.len());
+        to.write_all(&chunk).await?;
+        to.flush().await?;
+    }
+}
+
+/// Copies until EOF, then finishes the stream. Holds no buffer while it waits for data.
+async fn copy_from_local(mut from: impl AsyncRead + Unpin, mut to: Stream) -> io::Result<()> {
+    let mut size = SMALL_CHUNK_BYTES;
     loop {
         let read = poll_fn(|cx| {
-            let mut buffer = BytesMut::with_capacity(COPY_BUFFER_BYTES);
-            poll_read_buf(Pin::new(&mut reader), cx, &mut buffer).map_ok(|_| buffer)
+            let mut buffer = BytesMut::with_capacity(size);
+            let length = ready!(poll_read_buf(Pin::new(&mut from), cx, &mut buffer))?;
+            // A short chunk is copied, so that it does not keep the whole buffer alive in the session's queue.
+            Poll::Ready(io::Result::Ok(if length < size / 2 {
+                Bytes::copy_from_slice(&buffer)
+            } else {
+                buffer.freeze()
+            }))
         });
         let chunk = read.await?;
-        if chunk.is_empty() {
-            return writer.shutdown().await;
+        let length = chunk.len();
+        if length == 0 {
+            return to.shutdown().await;
         }
-        writer.write_all(&chunk).await?;
-        writer.flush().await?;
+
+        to.send(chunk).await?;
+        size = if length >= SMALL_CHUNK_BYTES && to.has_ample_credit() { LARGE_CHUNK_BYTES } else { SMALL_CHUNK_BYTES };
     }
 }
 

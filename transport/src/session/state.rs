@@ -4,11 +4,13 @@ use super::call::Call;
 use super::close_info::CloseInfo;
 use super::memory::{ACCOUNTING_STEP_BYTES, MemoryCharge};
 use super::negotiation::Negotiation;
+use super::pacer::{PROBE_PAYLOAD, Pacer};
 use super::request::InboundRequest;
 use super::stream_state::StreamState;
 use bytes::Bytes;
-use longshore_wire::frame::{Head, Header, Kind, MIN_WINDOW_BYTES, StreamLimits};
+use longshore_wire::frame::{Head, Header, Kind, MIN_FRAME_COST_BYTES, MIN_WINDOW_BYTES, StreamLimits};
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU64;
 use std::task::Waker;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
@@ -27,6 +29,8 @@ const BUSY_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
 const ABORT_THRESHOLD_BYTES: usize = 36 * 1024 * 1024;
 /// Initial capacity of the control queue, in bytes. Most messages fit, so it rarely has to grow.
 const INITIAL_CONTROL_CAPACITY: usize = 512;
+/// Data frames are copied into one write until it has this size, which is that of a TLS record.
+const COALESCED_WRITE_BYTES: usize = 16 * 1024;
 
 /// The mutable state of a session, guarded by one lock.
 pub(super) struct State {
@@ -44,6 +48,8 @@ pub(super) struct State {
     pub(super) write_batch_number: u64,
     /// The queue of outgoing stream data.
     pub(super) data: VecDeque<DataFrame>,
+    /// Created with the first stream data. `None` if the peer does not negotiate.
+    pub(super) pacer: Option<Box<Pacer>>,
     /// Whether the writer task is asleep and must be notified of new output.
     writer_parked: bool,
     /// Tasks to wake once the lock is released.
@@ -75,12 +81,14 @@ pub(super) struct State {
     pub(super) last_received: Instant,
     /// When the writer last made progress. `None` while there is nothing to write.
     pub(super) last_write_progress: Option<Instant>,
+    /// How many of the peer's pings have counted as progress since the link last accepted bytes.
+    pub(super) pings_while_stalled: u8,
     /// When the writer last dequeued output.
     pub(super) last_dequeued: Instant,
     /// The interval of the heartbeats on this session, if there are any.
     pub(super) heartbeat: Option<Duration>,
     /// Send time of the outstanding ping, in nanoseconds since the session started.
-    pub(super) ping_sent: Option<u64>,
+    pub(super) ping_sent: Option<NonZeroU64>,
     /// The smoothed round-trip time of pings, or `None` before the first pong.
     pub(super) rtt: Option<Duration>,
     /// Why the session is closing or closed. `None` while it is open.
@@ -100,13 +108,18 @@ pub(super) struct DataFrame {
     /// The payload, or `None` to mark the end of the stream.
     pub(super) bytes: Option<Bytes>,
     /// The frame's share of the queue capacity, released on drop.
-    pub(super) _permit: Option<OwnedSemaphorePermit>,
+    pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The writer's next action.
 pub(super) enum Output {
-    /// Write the dequeued control frames, followed by this data frame, if any.
-    Write(Option<DataFrame>),
+    /// Write the dequeued frames, followed by the payload of the last data frame.
+    Write {
+        /// The last frame, if its payload was too large to copy. Its header is among the dequeued frames.
+        last: Option<DataFrame>,
+        /// The bytes of stream data among the dequeued frames.
+        copied_bytes: usize,
+    },
     /// The queues are empty.
     Idle,
     /// The session has closed and the queues are drained.
@@ -122,6 +135,7 @@ impl State {
             writing_bytes: 0,
             write_batch_number: 0,
             data: VecDeque::new(),
+            pacer: None,
             writer_parked: false,
             wakers: Vec::new(),
             calls: BTreeMap::new(),
@@ -139,6 +153,7 @@ impl State {
             driver_wakes_at: now,
             last_received: now,
             last_write_progress: None,
+            pings_while_stalled: 0,
             last_dequeued: now,
             heartbeat: None,
             ping_sent: None,
@@ -152,7 +167,17 @@ impl State {
 
     /// Whether the writer has work to do: queued frames, or a link to shut down.
     fn has_output(&self) -> bool {
-        self.queued_bytes() > 0 || !self.data.is_empty() || self.close_info.is_some()
+        self.queued_bytes() > 0 || self.can_send_data() || self.close_info.is_some()
+    }
+
+    fn can_send_data(&self) -> bool {
+        !self.data.is_empty() && !self.pacer.as_ref().is_some_and(|pacer| pacer.is_blocked())
+    }
+
+    /// Records that the link has accepted bytes.
+    pub(super) fn record_write_progress(&mut self, now: Instant) {
+        self.last_write_progress = Some(now);
+        self.pings_while_stalled = 0;
     }
 
     /// Returns the size of all queued frames except stream data.
@@ -197,12 +222,14 @@ impl State {
         if self.writer_parked {
             self.last_write_progress = None;
             self.control = Vec::new();
-            self.data = VecDeque::new();
+            if self.data.is_empty() {
+                self.data = VecDeque::new();
+            }
         }
         self.writer_parked
     }
 
-    /// Moves all control frames and some deferred replies into `control`, which must be empty. Takes one data frame.
+    /// Moves all control frames and some deferred replies into `control`, which must be empty. Adds stream data.
     pub(super) fn take_output(&mut self, control: &mut Vec<u8>) -> Output {
         self.writing_bytes = 0;
         if !self.has_output() {
@@ -216,8 +243,8 @@ impl State {
         self.writing_bytes = control.len();
         self.write_batch_number += 1;
         self.last_dequeued = Instant::now();
-        self.last_write_progress = Some(self.last_dequeued);
-        Output::Write(self.take_data(control))
+        self.record_write_progress(self.last_dequeued);
+        self.take_data(control)
     }
 
     /// Moves deferred replies into `control` until its length exceeds `limit`.
@@ -286,17 +313,46 @@ impl State {
         write(&mut self.control);
     }
 
-    /// Dequeues the next data frame and appends its header to `control`.
-    fn take_data(&mut self, control: &mut Vec<u8>) -> Option<DataFrame> {
-        let data = self.data.pop_front()?;
-        let length = data.bytes.as_ref().map_or(0, Bytes::len);
-        let length = u32::try_from(length).expect("a data frame is at most 64 KiB");
-        let kind = if data.bytes.is_some() { Kind::Data } else { Kind::Finish };
-        control.extend_from_slice(&Header { kind, id: data.stream, length }.encode());
-        if kind == Kind::Finish
-            && let Some(entry) = self.streams.get_mut(&data.stream)
+    /// Appends data frames to `control`, up to the first that is too large to copy.
+    fn take_data(&mut self, control: &mut Vec<u8>) -> Output {
+        let mut copied_bytes = 0;
+        while let Some(data) = self.next_data_frame() {
+            let payload = data.bytes.as_deref().unwrap_or_default();
+            let length = u32::try_from(payload.len()).expect("a data frame is at most 64 KiB");
+            let kind = if data.bytes.is_some() { Kind::Data } else { Kind::Finish };
+            control.extend_from_slice(&Header { kind, id: data.stream, length }.encode());
+            if kind == Kind::Finish
+                && let Some(entry) = self.streams.get_mut(&data.stream)
+            {
+                self.wakers.extend(entry.mark_finish_sent());
+            }
+            if control.len() + payload.len() >= COALESCED_WRITE_BYTES {
+                return Output::Write { last: Some(data), copied_bytes };
+            }
+            control.extend_from_slice(payload);
+            copied_bytes += payload.len();
+        }
+        Output::Write { last: None, copied_bytes }
+    }
+
+    /// Dequeues a data frame, or as much of it as the pacer allows. Queues a probe if one is due.
+    fn next_data_frame(&mut self) -> Option<DataFrame> {
+        if !self.can_send_data() {
+            return None;
+        }
+        let mut data = self.data.pop_front()?;
+        if self.negotiation == Negotiation::Agreed
+            && let Some(bytes) = &mut data.bytes
         {
-            self.wakers.extend(entry.mark_finish_sent());
+            let pacer = self.pacer.get_or_insert_with(|| Box::new(Pacer::new(self.last_dequeued, self.rtt)));
+            // A remainder below the minimum cost of a frame would need more credit than was deducted.
+            if bytes.len() >= pacer.max_frame_bytes() + MIN_FRAME_COST_BYTES as usize {
+                let rest = bytes.split_off(pacer.max_frame_bytes());
+                self.data.push_front(DataFrame { stream: data.stream, bytes: Some(rest), permit: data.permit.take() });
+            }
+            if pacer.on_sent(bytes.len(), self.last_dequeued) {
+                self.push(Kind::Ping, 0, &PROBE_PAYLOAD);
+            }
         }
         Some(data)
     }

@@ -81,18 +81,39 @@ pub struct Stream {
     permits: PollSemaphore,
     /// The number of bytes for which a permit request is pending.
     requested_bytes: Option<u32>,
+    /// Whether dropping this handle releases the stream. Any other handle must be dropped first.
+    is_owner: bool,
 }
 
 impl Stream {
     fn new(shared: &Arc<Shared>, id: u32) -> Self {
         let permits = PollSemaphore::new(Arc::clone(&shared.data_permits));
-        Self { shared: Arc::clone(shared), id, unread_chunk: Bytes::new(), permits, requested_bytes: None }
+        Self {
+            shared: Arc::clone(shared),
+            id,
+            unread_chunk: Bytes::new(),
+            permits,
+            requested_bytes: None,
+            is_owner: true,
+        }
     }
 
     /// Whether the peer negotiates no stream limits, as releases before 0.5.0 do. All its streams then count against
     /// [`SessionOptions::max_streams`](super::SessionOptions::max_streams).
     pub fn has_legacy_peer(&self) -> bool {
         self.shared.with_state(|state| state.negotiation == Negotiation::Legacy)
+    }
+
+    /// Whether a whole data frame can be sent without waiting for credit.
+    pub(super) fn has_ample_credit(&self) -> bool {
+        self.shared.with_state(|state| state.stream(self.id).has_ample_credit())
+    }
+
+    /// Returns a second handle for the sending direction, so that both directions can be used at once.
+    pub(super) fn sender(&self) -> Self {
+        let mut sender = Self::new(&self.shared, self.id);
+        sender.is_owner = false;
+        sender
     }
 
     /// Aborts the stream in both directions and sends the reason to the peer. Data in flight is discarded.
@@ -121,7 +142,7 @@ impl Stream {
         Ok(())
     }
 
-    fn poll_chunk(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<io::Result<Option<Bytes>>> {
+    pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<io::Result<Option<Bytes>>> {
         if !self.unread_chunk.is_empty() {
             return Poll::Ready(Ok(Some(std::mem::take(&mut self.unread_chunk))));
         }
@@ -154,7 +175,9 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.shared.with_state(|state| state.drop_stream(self.id, None));
+        if self.is_owner {
+            self.shared.with_state(|state| state.drop_stream(self.id, None));
+        }
     }
 }
 

@@ -86,6 +86,11 @@ impl StreamState {
         self.write_waker.take()
     }
 
+    /// Whether the stream has credit for a whole data frame, so that a large chunk would not wait outside the window.
+    pub(super) fn has_ample_credit(&self) -> bool {
+        self.send_window > MIN_WINDOW_BYTES
+    }
+
     /// Fails if the stream was reset or its session has closed.
     pub(super) fn check_open(&self) -> io::Result<()> {
         match &self.error {
@@ -252,7 +257,7 @@ impl State {
         let stream = self.stream(id);
         stream.check_open()?;
         stream.send_window -= credit_cost(bytes.len());
-        self.data.push_back(DataFrame { stream: id, bytes: Some(bytes), _permit: Some(permit) });
+        self.data.push_back(DataFrame { stream: id, bytes: Some(bytes), permit: Some(permit) });
         Ok(())
     }
 
@@ -266,7 +271,7 @@ impl State {
         stream.write_waker = Some(cx.waker().clone());
         if stream.send_state == SendState::Open {
             stream.send_state = SendState::FinishQueued;
-            self.data.push_back(DataFrame { stream: id, bytes: None, _permit: None });
+            self.data.push_back(DataFrame { stream: id, bytes: None, permit: None });
         }
         Poll::Pending
     }

@@ -1,6 +1,6 @@
 //! The writer task, which is the only task that writes to the link.
 //!
-//! Each round writes all control frames and one data frame, so a request never waits behind more than 64 KiB of data.
+//! Each round writes all control frames, then small data frames and at most one large one.
 
 use super::driver::TaskExit;
 use super::shared::Shared;
@@ -21,9 +21,10 @@ async fn write_loop(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Resu
     let mut control = Vec::new();
     loop {
         match shared.take_output(&mut control) {
-            Output::Write(data) => {
-                let data = data.and_then(|data| data.bytes);
-                write_batch(shared, &mut io, &control, data.unwrap_or_default()).await?;
+            Output::Write { last, copied_bytes } => {
+                let data = last.and_then(|data| data.bytes).unwrap_or_default();
+                shared.options.traffic.record_sent(control.len() - copied_bytes, copied_bytes + data.len());
+                write_batch(shared, &mut io, &control, data).await?;
                 control.clear();
             }
             Output::Idle => {
@@ -43,7 +44,6 @@ async fn write_loop(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Resu
 
 /// Writes the encoded control frames in `control`, followed by the stream data in `data`.
 async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: &[u8], data: Bytes) -> io::Result<()> {
-    shared.options.traffic.record_sent(control.len(), data.len());
     let mut bytes = control.chain(data);
     loop {
         match io.write_buf(&mut bytes).await? {
@@ -53,6 +53,6 @@ async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: 
         if !bytes.has_remaining() {
             return Ok(());
         }
-        shared.with_state(|state| state.last_write_progress = Some(Instant::now()));
+        shared.with_state(|state| state.record_write_progress(Instant::now()));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::explain::Verification;
 use super::trust::{CertPolicy, NoCaVerifier};
-use super::{TlsError, exporter, provider, read_certificates};
+use super::{ReadAhead, TlsError, exporter, provider, read_certificates};
 use crate::files::{FileWatcher, Reload};
 use crate::link::Io;
 use longshore_wire::Endpoint;
@@ -148,7 +148,7 @@ pub(crate) struct Connector {
 
 /// An established client TLS connection.
 pub(crate) struct TlsConnection<S> {
-    pub(crate) stream: TlsStream<S>,
+    pub(crate) stream: TlsStream<ReadAhead<S>>,
     /// The `tls-exporter` channel binding of the connection (RFC 9266).
     pub(crate) exporter: [u8; 32],
     /// Whether the server's certificate was verified against a CA or a pin.
@@ -166,7 +166,7 @@ impl Connector {
     }
 
     pub(crate) async fn connect<S: Io>(self, stream: S) -> std::io::Result<TlsConnection<S>> {
-        let result = TlsConnector::from(self.config).connect(self.name, stream).await;
+        let result = TlsConnector::from(self.config).connect(self.name, ReadAhead::new(stream)).await;
         let stream = result.map_err(|error| self.verification.explain(error))?;
         let exporter = exporter(stream.get_ref().1)?;
         Ok(TlsConnection { stream, exporter, cert_verified: self.verification.verifies_certificate() })

@@ -1,6 +1,6 @@
 //! TLS for incoming connections, including a node's self-signed certificate.
 
-use super::{TlsError, explain, exporter, key, not_after, provider, read_certificates};
+use super::{ReadAhead, TlsError, explain, exporter, key, not_after, provider, read_certificates};
 use crate::files::{FileWatcher, Reload};
 use crate::link::Io;
 use longshore_util::atomic_file;
@@ -171,9 +171,9 @@ impl ServerTls {
     }
 
     /// Runs the server side of the TLS handshake. Returns the stream and its exporter.
-    pub(crate) async fn accept<S: Io>(&self, stream: S) -> std::io::Result<(TlsStream<S>, [u8; 32])> {
-        let stream =
-            TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await.map_err(explain::explain_accept_error)?;
+    pub(crate) async fn accept<S: Io>(&self, stream: S) -> std::io::Result<(TlsStream<ReadAhead<S>>, [u8; 32])> {
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.config));
+        let stream = acceptor.accept(ReadAhead::new(stream)).await.map_err(explain::explain_accept_error)?;
         let exporter = exporter(stream.get_ref().1)?;
         Ok((stream, exporter))
     }

@@ -38,6 +38,7 @@ mod race;
 mod renewal;
 mod resumption;
 mod session;
+mod slow_links;
 mod slow_readers;
 mod sockets;
 mod streams;
