@@ -3,6 +3,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod blobs;
+pub(crate) mod deltas;
 pub(crate) mod files;
 pub(crate) mod kv;
 pub(crate) mod membership;

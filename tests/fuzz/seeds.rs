@@ -174,6 +174,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     vec![
         ("server", vec![hello.clone(), [&hello[..], &proof].concat(), [&hello[..], &hello].concat(), proof]),
         ("client", vec![challenge.clone(), [&challenge[..], &welcome].concat(), welcome, framed(&encode(&reject()))]),
+        ("delta", pieces()),
         ("dns", zones()),
         ("messages", messages()),
         ("middle", vec![vec![], vec![0, 0, 1], vec![0x80, 9, 0x40], vec![1, 2, 0, 0x81, 3, 0xff], vec![5; 6]]),
@@ -208,4 +209,12 @@ fn proxies() -> Vec<Vec<u8>> {
         vec![0x80, 5, 2, 1, 0, 5, 0, 0, 3, 2, b'a', b'b', 0, 80],
         vec![1, 5, 0xff],
     ]
+}
+
+/// Differences, written by hand so that they do not depend on Zstandard's version: a frame with one raw block, and a
+/// copy of the base's first word, which is zero.
+fn pieces() -> Vec<Vec<u8>> {
+    let header = |numbers: &[u32]| numbers.iter().copied().flat_map(u32::to_be_bytes).collect::<Vec<u8>>();
+    let frame = b"\x28\xb5\x2f\xfd\x20\x02\x11\x00\x00hi";
+    vec![[&header(&[0, 2, 11, 0, 0])[..], frame].concat(), header(&[0, 4, 0, 0x2144_df1c, 1, 0, 4])]
 }

@@ -19,6 +19,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-archive",
             "longshore-config",
             "longshore-control",
+            "longshore-delta",
             "longshore-discovery",
             "longshore-features",
             "longshore-http",
@@ -37,6 +38,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         &[
             "longshore-api",
             "longshore-archive",
+            "longshore-delta",
             "longshore-discovery",
             "longshore-http",
             "longshore-input",
@@ -56,6 +58,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         &[
             "longshore-api",
             "longshore-archive",
+            "longshore-delta",
             "longshore-discovery",
             "longshore-http",
             "longshore-transport",
@@ -70,6 +73,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // Not shipped: it drives the built binary as an external client.
     ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),
+    ("longshore-delta", &[]),
     ("longshore-discovery", &["longshore-wire"]),
     // Contains no code.
     ("longshore-features", &["longshore-transport"]),

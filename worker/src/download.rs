@@ -9,9 +9,11 @@
 //! The local file is the only state, so a download may be cancelled at any point. There is no overall timeout.
 
 mod decompress;
+mod difference;
 mod locks;
 mod spool;
 
+pub(crate) use difference::LocalBase;
 pub(crate) use locks::DigestLocks;
 pub(crate) use spool::{PartialDownload, Spool};
 
@@ -50,6 +52,13 @@ pub(crate) enum DownloadSource {
 }
 
 impl DownloadSource {
+    const fn digest(self) -> Digest {
+        match self {
+            Self::File(content, _) => content.digest,
+            Self::Archive(digest, _) => digest,
+        }
+    }
+
     const fn size(self) -> Option<u64> {
         match self {
             Self::File(_, size) => Some(size),
@@ -148,11 +157,7 @@ impl Downloader {
     async fn download_once(&self, source: DownloadSource, file: &File, offset: u64) -> Result<(), Failure> {
         // Holding the session keeps it open for the whole transfer, even if the owner changes.
         let session = self.wait_for_session().await?;
-        let mut content = match source {
-            DownloadSource::File(content, _) => content,
-            DownloadSource::Archive(digest, _) => FileContent { digest, holder: session.peer().node, rate: None },
-        };
-        content.rate = content.rate.into_iter().chain(self.rate_limit).min();
+        let content = self.content(source, &session);
         let request = encode(&FileGet { content, offset, xz: true });
         let compressed = session.open(class::FILE_GET_ZSTD, request.clone()).await?;
         let mut result = match timeout(STALL_TIMEOUT, decompress(compressed)).await.map_err(stall_failure)? {
@@ -170,6 +175,15 @@ impl Downloader {
             }
             (result, _) => result,
         }
+    }
+
+    /// Returns what to request over `session`, with this worker's rate limit.
+    fn content(&self, source: DownloadSource, session: &Session) -> FileContent {
+        let content = match source {
+            DownloadSource::File(content, _) => content,
+            DownloadSource::Archive(digest, _) => FileContent { digest, holder: session.peer().node, rate: None },
+        };
+        FileContent { rate: content.rate.into_iter().chain(self.rate_limit).min(), ..content }
     }
 
     async fn wait_for_session(&self) -> Result<Session, Failure> {

@@ -295,6 +295,7 @@ impl CoreComponents {
     fn build_metrics_registry(&self, dependents: &DependentComponents) -> Registry {
         let mut metrics = Registry::default();
         self.group.register_metrics(&mut metrics);
+        dependents.files.deltas().register_metrics(&mut metrics);
         dependents.live_sessions.register_metrics(&mut metrics, Arc::clone(&self.timers.session.traffic));
         metrics.register_collector(Box::new(self.peers.clone()));
         metrics.register_collector(Box::new(dependents.proxies.clone()));
@@ -328,6 +329,7 @@ impl CoreComponents {
                 peers: peers.clone(),
                 files: files.clone(),
                 upgrades: self.upgrades.clone(),
+                own_binaries_kept: Arc::default(),
             },
             files,
             secret_keys,
@@ -379,6 +381,7 @@ impl CoreComponents {
         lifecycle.spawn("credential loop", dependents.live_sessions.clone().run());
         lifecycle.spawn("archive loop", Arc::clone(&dependents.replication).run());
         lifecycle.spawn("file loop", dependents.files.clone().run());
+        lifecycle.spawn_task(dependents.control_upgrader.clone().keep_own_binaries_later());
         lifecycle.spawn("secret key loop", dependents.secret_keys.clone().run());
         lifecycle.spawn("Raft group", watch_group(self.group.clone(), lifecycle.clone()));
         lifecycle

@@ -8,12 +8,17 @@
 //! The files are not part of the replicated state. This node removes a file [`FILE_TTL`] after its last use, and
 //! removes all files when it starts.
 
+mod binaries;
 mod compressed;
+mod difference;
 
 use super::blobs::{SendOptions, send_file_with};
+use super::deltas::Deltas;
 use super::upload::{TempFile, Upload};
 use crate::peers::Peers;
+use binaries::Binaries;
 use compressed::CompressedBinary;
+use longshore_delta::Sketch;
 use longshore_storage::DiskSpace;
 use longshore_transport::Stream;
 use longshore_wire::file::{FileContent, FileGet};
@@ -52,6 +57,8 @@ struct Inner {
     /// Allows only one xz encoder at a time, because each needs a lot of memory.
     xz_permits: Semaphore,
     entries: Mutex<HashMap<Digest, Arc<CachedFile>>>,
+    binaries: Binaries,
+    deltas: Deltas,
 }
 
 /// A cache entry. It is not evicted while a reference to it exists, nor for [`FILE_TTL`] after its last use.
@@ -62,6 +69,8 @@ pub(crate) struct CachedFile {
     /// The xz-compressed copy, created when a worker that accepts xz first requests the whole file. Holds `None` if the
     /// file is not compressed.
     compressed: OnceCell<Option<CompressedBinary>>,
+    /// Built when a binary is first compared with a possible base.
+    sketch: OnceCell<Sketch>,
     last_used: Mutex<Instant>,
 }
 
@@ -70,6 +79,7 @@ impl CachedFile {
         Arc::new(Self {
             file: OnceCell::new_with(file),
             compressed: OnceCell::new(),
+            sketch: OnceCell::new(),
             last_used: Mutex::new(Instant::now()),
         })
     }
@@ -92,6 +102,8 @@ impl Files {
             tracing::warn!(dir = %dir.display(), %error, "cannot create the file cache; `longshore file send` will not work through this control node");
         }
         Self(Arc::new(Inner {
+            binaries: Binaries::new(data_dir, disk.clone()),
+            deltas: Deltas::new(dir.clone(), disk.clone()),
             me,
             peers,
             dir,
@@ -105,6 +117,11 @@ impl Files {
 
     fn entries(&self) -> MutexGuard<'_, HashMap<Digest, Arc<CachedFile>>> {
         self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The cache of differences, of archives as well as binaries.
+    pub(crate) fn deltas(&self) -> &Deltas {
+        &self.0.deltas
     }
 
     /// Whether this node has the file, or can request it from another node.
@@ -142,8 +159,17 @@ impl Files {
         Ok(cached)
     }
 
-    /// Downloads a file from the control node that holds it, and verifies its digest.
+    /// Copies a kept binary, or downloads a file from the control node that holds it, and verifies its digest.
     async fn fetch(&self, content: FileContent) -> Result<TempFile, Failure> {
+        if let Some(kept) = self.0.binaries.find(content.digest)
+            && let Ok(source) = tokio::fs::File::open(&kept).await
+        {
+            let (file, _, digest) = self.receive(source).await?;
+            if digest == content.digest {
+                return Ok(file);
+            }
+            tracing::warn!(path = %kept.display(), removed = ?fs::remove_file(&kept), "a kept binary is corrupt");
+        }
         if content.holder == self.0.me {
             let message = "the uploaded file is no longer in this control node's cache; send it again";
             return Err(Failure::new(Code::NotFound, message));
@@ -217,6 +243,7 @@ impl Files {
         loop {
             sleep(EVICTION_INTERVAL).await;
             self.evict_unused(FILE_TTL);
+            self.0.deltas.evict_unused();
         }
     }
 

@@ -30,7 +30,7 @@ use longshore_transport::{
 };
 use longshore_wire::credential::{NewSecret, OwnSecret};
 use longshore_wire::data::Removal;
-use longshore_wire::file::{FileContent, FileGet};
+use longshore_wire::file::{DeltaGet, FileContent, FileGet};
 use longshore_wire::heartbeat::Leases;
 use longshore_wire::info::{MAX_NODE_INFO_BYTES, NodeSummary};
 use longshore_wire::level::DURABLE_WORKERS;
@@ -87,6 +87,19 @@ impl WorkerContext {
             return self.files.serve_worker(content, options, stream).await;
         }
         self.attacher.proxies.send_archive(content.digest, options, stream).await;
+    }
+
+    /// Sends a worker an archive or a binary as a difference.
+    async fn serve_delta(&self, request: &DeltaGet, mut stream: Stream) {
+        let result = if self.attacher.group.state().blobs().contains_key(&request.content.digest) {
+            self.attacher.proxies.send_archive_delta(self.files.deltas(), request, &mut stream).await
+        } else {
+            self.files.send_delta(request, &mut stream).await
+        };
+        if let Err(failure) = result {
+            tracing::debug!(digest = %request.content.digest, %failure, "failed to send a difference");
+            stream.reset(failure);
+        }
     }
 
     /// The machine summaries of this node's workers.
@@ -240,6 +253,13 @@ impl SessionHandler for WorkerHandler {
                         worker.context.serve_download(content, options, stream).await;
                     });
                 }
+                Err(failure) => stream.reset(failure),
+            },
+            class::FILE_GET_DELTA => match decode_body(&body) {
+                Ok(request) => lifecycle.spawn_task(async move {
+                    let _permit = worker.download_permits.acquire().await;
+                    worker.context.serve_delta(&request, stream).await;
+                }),
                 Err(failure) => stream.reset(failure),
             },
             class::MEMBERS if worker.connection().is_none() => stream.reset(not_attached_failure()),

@@ -73,6 +73,11 @@ impl Upgrader {
         upgraded.or_else(troy::find_installed)
     }
 
+    /// The binaries that this node runs: this process's, even if a package has replaced it since, and the Troy runtime.
+    pub fn current_binaries(&self) -> Vec<PathBuf> {
+        std::iter::once(PathBuf::from("/proc/self/exe")).chain(self.troy_runtime()).collect()
+    }
+
     /// Returns the shared state, or a `Forbidden` failure if remote upgrades are disabled.
     fn require_enabled(&self) -> Result<&Inner, Failure> {
         self.0

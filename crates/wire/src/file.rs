@@ -64,6 +64,21 @@ pub struct FileGet {
     pub xz: bool,
 }
 
+/// Opens a stream that downloads an archive or a binary as its difference from an older version, the base.
+///
+/// The stream carries the SHA-256 of the base that the control node has chosen, and then the pieces from `offset` on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeltaGet {
+    /// The content to rebuild. Its rate limit counts the bytes of the difference.
+    pub content: FileContent,
+    /// The number of bytes of the content that the worker already has.
+    pub offset: u64,
+    /// The archives or binaries that the worker has.
+    pub bases: Vec<Digest>,
+    /// Whether the first piece must not refer to the base, because the worker's copy is damaged there.
+    pub base_damaged: bool,
+}
+
 /// Opens a stream that reads a file from a worker.
 ///
 /// The stream carries a 4-byte big-endian length, an encoded [`FileHead`] of that length, the file's content from

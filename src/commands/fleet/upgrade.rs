@@ -191,7 +191,7 @@ impl<'a> Rollout<'a> {
         output::message(&format!("sending the binary ({}); each node verifies that it can run it", sizes.join(", ")));
         if targets.values().any(|node| !node.is_control) {
             output::message(
-                "the first downloads may wait until a control node has compressed the binary, about 1 s per MB",
+                "workers that need the whole binary may wait until a control node has compressed it, about 1 s per MB",
             );
         }
         let total = targets.values().map(|node| self.uploads[node.upload_index].size).sum();

@@ -89,6 +89,47 @@ fn an_archive_is_compressed_on_the_wire() {
 }
 
 #[test]
+fn a_new_version_arrives_as_a_difference_even_if_its_base_is_partly_damaged() {
+    let single = SingleNode::start();
+    let cli = single.cli();
+    let [control, proxy] = [1, 7].map(|host| SocketAddr::new(single.subnet.host(host), TCP_PORT));
+    let capture = Capture::start(proxy, control);
+    let data = single.dir.path().join("worker-data");
+    let mut worker = worker(&single, "w1", &format!("longshore://{proxy};transport=tcp"), "")
+        .with_env("LONGSHORE_NODE__DATA_DIR", data.to_str().unwrap());
+    worker.start(&[]);
+    let dir = single.dir.path().join("big");
+    write(&dir, "big", "#!/bin/sh\nexec sleep 600\n");
+    let mut image = vec![0; 5 << 20];
+    fs::File::open("/dev/urandom").unwrap().read_exact(&mut image).unwrap();
+    fs::write(dir.join("image-1"), &image).unwrap();
+    deploy(&single, 0);
+    cli.text(&["flow", "start", "big", "--wait"]);
+    let sent = || capture.recordings().iter().map(|each| each.from_acceptor.len()).sum::<usize>();
+    let upgrade = || {
+        let before = sent();
+        let digest = deploy(&single, 0);
+        cli.text(&["flow", "upgrade", "big"]);
+        (digest, sent() - before)
+    };
+
+    fs::remove_file(dir.join("image-1")).unwrap();
+    image.insert(1 << 20, 1);
+    fs::write(dir.join("image-2"), &image).unwrap();
+    let (digest, bytes) = upgrade();
+    assert!(bytes < 100_000, "{bytes} bytes were sent for a renamed and shifted file");
+
+    let unpacked = data.join("cache").join(digest).join("image-2");
+    fs::set_permissions(&unpacked, Permissions::from_mode(0o644)).unwrap();
+    fs::File::options().write(true).open(unpacked).unwrap().write_all(b"damaged").unwrap();
+    fs::write(dir.join("notes"), "new").unwrap();
+    let (digest, bytes) = upgrade();
+    assert!(bytes < 4 << 20, "{bytes} bytes were sent for one damaged piece");
+    assert!(fs::read(data.join("cache").join(digest).join("image-2")).unwrap() == image);
+    cli.text(&["flow", "stop", "big", "--wait"]);
+}
+
+#[test]
 fn a_download_waits_for_disk_space_and_needs_no_second_copy() {
     let (single, mut worker, data) = setup();
     let Some(disk) = or_skip(SmallDisk::mount(&data, "96m")) else { return };

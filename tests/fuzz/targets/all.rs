@@ -3,6 +3,7 @@
 
 pub(crate) mod client;
 pub(crate) mod common;
+pub(crate) mod delta;
 pub(crate) mod dns;
 pub(crate) mod messages;
 pub(crate) mod middle;
@@ -20,6 +21,7 @@ pub(crate) type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets.
 pub(crate) const ALL: &[Target] = &[
     ("client", client::run),
+    ("delta", delta::run),
     ("dns", dns::run),
     ("messages", messages::run),
     ("middle", middle::run),

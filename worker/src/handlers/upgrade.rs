@@ -3,12 +3,13 @@
 
 use super::jobs::JobOutput;
 use super::progress::with_progress;
-use crate::download::{Downloader, disk_failure, run_blocking};
+use crate::download::{DownloadSource, Downloader, LocalBase, disk_failure, run_blocking};
 use longshore_upgrade::{Transfer, Upgrader};
 use longshore_wire::file::FileContent;
 use longshore_wire::job::JobRequest;
 use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
 use longshore_wire::{Code, Failure, decode, encode};
+use std::fs::File;
 
 /// Handles upgrade requests.
 pub(super) struct UpgradeHandler {
@@ -35,6 +36,16 @@ impl UpgradeHandler {
         Ok(())
     }
 
+    /// Downloads and verifies a binary, if possible as its difference from one that this worker runs.
+    async fn download(&self, content: FileContent, size: u64, file: &File) -> Result<(), Failure> {
+        let paths = self.upgrades.current_binaries();
+        let bases = run_blocking(move || Ok(paths.into_iter().filter_map(LocalBase::file).collect())).await?;
+        if self.downloader.try_difference(DownloadSource::File(content, size), bases, file).await? {
+            return Ok(());
+        }
+        self.downloader.download_and_verify(content, size, file).await
+    }
+
     /// Downloads a new binary unless the worker already has it, and stages it for an upgrade.
     async fn receive_binary(
         &self,
@@ -47,7 +58,7 @@ impl UpgradeHandler {
             Transfer::Needed(incoming) => {
                 let partial = self.downloader.spool.claim(content.digest).await;
                 let file = partial.open()?;
-                with_progress(self.downloader.download_and_verify(content, size, &file), &file, output).await?;
+                with_progress(self.download(content, size, &file), &file, output).await?;
                 let mut binary = incoming.file.try_clone().await.map_err(disk_failure)?.into_std().await;
                 run_blocking(move || {
                     std::io::copy(&mut partial.reader(size)?, &mut binary).map_err(disk_failure)?;

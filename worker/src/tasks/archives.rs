@@ -4,6 +4,7 @@
 //! from it. A corrupt archive no longer counts as cached, so the owner has it downloaded again. The janitor removes
 //! unused archives.
 
+mod base;
 mod fetch;
 
 use crate::background::Background;
@@ -107,7 +108,7 @@ impl Archives {
     }
 
     /// Returns how long each archive has been unused, at most since the worker started.
-    pub(super) fn idle_times(&self) -> Vec<(Duration, Digest)> {
+    fn idle_times(&self) -> Vec<(Duration, Digest)> {
         let cached = self.cached.borrow().clone();
         let CacheState { last_used, verified, .. } = &mut *self.state();
         last_used.retain(|digest, _| cached.contains(digest));

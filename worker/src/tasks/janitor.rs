@@ -158,9 +158,11 @@ fn find_garbage(context: &Context) -> Garbage {
         .map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
     Garbage {
         dirs: select_evictions(dirs, free_bytes, disposable_bytes).into_iter().collect(),
-        archives: select_evictions(context.archives.idle_times(), MAX_UNUSED_ARCHIVE_BYTES, |digest| {
-            disk_usage(&archives.join(digest.to_string()))
-        }),
+        archives: select_evictions(
+            context.archives.idle_times_sparing_bases(MAX_AGE),
+            MAX_UNUSED_ARCHIVE_BYTES,
+            |digest| disk_usage(&archives.join(digest.to_string())),
+        ),
     }
 }
 

@@ -50,6 +50,7 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Lines
     } else {
         let content = FileContent { digest: sha256, holder, rate: None };
         let cached_file = api.files.get(content).await?;
+        api.control_upgrader.keep_binary(sha256, &cached_file).await;
         (UpgradeStep::Send { content: FileContent { holder: api.node_id, ..content }, size }, Some(cached_file))
     };
     api.group.record_upgrade(&caller, step, nodes);

@@ -3,7 +3,10 @@
 use super::connection::WorkerConnection;
 use super::{Proxies, ProxyOptions};
 use crate::resources::blobs::{SendOptions, push_file, send_file_with};
+use crate::resources::deltas::{DeltaFiles, Deltas};
+use longshore_state::State;
 use longshore_transport::Stream;
+use longshore_wire::file::DeltaGet;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::worker::ArchiveHead;
 use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, decode, encode, legacy};
@@ -33,6 +36,29 @@ impl Proxies {
             tracing::debug!(%digest, %failure, "failed to send an archive");
             stream.reset(failure);
         }
+    }
+
+    /// Serves a worker's download of an archive as a difference.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] if this node has none of the worker's versions of the app, or the failure of the transfer.
+    pub(crate) async fn send_archive_delta(
+        &self,
+        deltas: &Deltas,
+        request: &DeltaGet,
+        stream: &mut Stream,
+    ) -> Result<(), Failure> {
+        let (target, _) = self.local_archive(request.content.digest).await?;
+        let _permit = self.transfer_permits.acquire().await;
+        let blobs = &self.options.blobs;
+        let candidates = rank_bases(&self.state(), request);
+        for base_digest in candidates {
+            if blobs.verify(base_digest).await.is_some() {
+                let files = DeltaFiles { base_digest, base: &blobs.path(&base_digest), target: &target };
+                return deltas.send(files, request, stream).await;
+            }
+        }
+        Err(Failure::new(Code::NotFound, "this control node has no version of the app that the worker has"))
     }
 
     /// Serves `blob.get`, with which a 0.1.0 worker downloads the archive for a request.
@@ -101,6 +127,19 @@ impl Proxies {
             }
         }
     }
+}
+
+/// Returns those of the worker's archives that are versions of the requested app, the nearest version first.
+fn rank_bases(state: &State, request: &DeltaGet) -> Vec<Digest> {
+    let mut bases = Vec::new();
+    for app in state.apps() {
+        if let Some(target) = app.versions.values().find(|version| version.digest == request.content.digest) {
+            let offered = app.versions.values().filter(|version| request.bases.contains(&version.digest));
+            bases.extend(offered.map(|version| (version.version.abs_diff(target.version), version.digest)));
+        }
+    }
+    bases.sort_unstable();
+    bases.into_iter().map(|(_, digest)| digest).collect()
 }
 
 /// Checks that the archive fits on the worker's disk. A 0.1.0 worker does not check this itself.

@@ -3,12 +3,12 @@
 use super::Archives;
 use crate::data_dir::create_traversable_dir;
 use crate::download::{DownloadSource, PartialDownload, disk_failure, file_digest, run_blocking};
-use longshore_archive::{ArchiveError, Limits, peek, repair, unpack};
-use longshore_wire::app::Manifest;
+use longshore_archive::{ArchiveError, Limits, peek, repair, unpack, unpacked_size};
+
 use longshore_wire::{Code, Digest, Failure};
-use std::collections::BTreeSet;
+
 use std::fs::File;
-use std::path::Path;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncRead;
@@ -19,8 +19,6 @@ use tokio::time::sleep;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the failure of a download is remembered. The tasks that await the archive poll more often than that.
 const FAILURE_RETENTION: Duration = Duration::from_secs(3);
-/// The space that a file system allocates for the smallest file or directory.
-const DISK_BLOCK_BYTES: u64 = 4096;
 
 /// Broadcasts the result of a download to all its waiters.
 type FetchResultSender = watch::Sender<Option<Result<(), Failure>>>;
@@ -111,7 +109,10 @@ impl Archives {
     async fn download(self: &Arc<Self>, digest: Digest, size: Option<u64>) -> Result<(), Failure> {
         let partial = self.downloader.spool.claim(digest).await;
         let Some(file) = self.prepare_download(digest, &partial).await? else { return Ok(()) };
-        self.downloader.download_remaining(DownloadSource::Archive(digest, size), &file).await?;
+        let source = DownloadSource::Archive(digest, size);
+        if !self.downloader.try_difference(source, self.bases(digest), &file).await? {
+            self.downloader.download_remaining(source, &file).await?;
+        }
         self.install(digest, partial).await
     }
 
@@ -164,20 +165,12 @@ impl Archives {
                 }
             }
         };
-        let manifest = peek(&file, &limits).map_err(to_failure)?;
+        let needed = unpacked_size(&peek(&file, &limits).map_err(to_failure)?);
         create_traversable_dir(&self.dir).map_err(disk_failure)?;
-        let reader = partial.reader(disk_usage(&manifest))?;
+        let reader = partial.reader(needed)?;
         if dir.is_dir() {
             return repair(reader, digest, &limits, &dir).map_err(to_failure);
         }
         unpack(reader, digest, &limits, &self.dir, &digest.to_string()).map(drop).map_err(to_failure)
     }
-}
-
-/// Estimates the disk space of an unpacked archive, in bytes.
-fn disk_usage(manifest: &Manifest) -> u64 {
-    let dirs: BTreeSet<_> = manifest.files.iter().flat_map(|file| Path::new(&file.path).ancestors().skip(1)).collect();
-    let file_bytes: u64 = manifest.files.iter().map(|file| file.size.next_multiple_of(DISK_BLOCK_BYTES)).sum();
-    let manifest_bytes = serde_json::to_vec_pretty(manifest).map_or(0, |json| json.len() as u64);
-    file_bytes + manifest_bytes.next_multiple_of(DISK_BLOCK_BYTES) + dirs.len() as u64 * DISK_BLOCK_BYTES
 }

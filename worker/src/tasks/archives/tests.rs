@@ -3,8 +3,9 @@
 use super::*;
 use crate::testing::{eventually, pack_script};
 use bytes::Bytes;
+use longshore_delta::{Index, encode_piece};
 use longshore_transport::{AuthenticatedLink, Head, RejectAll, Session, SessionHandler, SessionOptions, Stream};
-use longshore_wire::file::FileGet;
+use longshore_wire::file::{DeltaGet, FileGet};
 use longshore_wire::{Code, Failure, NodeId, Role, class, decode};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,10 +23,37 @@ struct MockOwner {
     is_legacy: AtomicBool,
     /// The start offset of each transfer.
     offsets: Mutex<Vec<u64>>,
+    /// The responses to the next requests for a difference, last first. All but the final one end in a lost connection.
+    differences: Mutex<Vec<Vec<u8>>>,
+    /// The start offset of each transfer of a difference.
+    difference_offsets: Mutex<Vec<u64>>,
+}
+
+impl MockOwner {
+    fn send_difference(&self, request: &DeltaGet, mut stream: Stream) {
+        let mut differences = self.differences.lock().unwrap();
+        let Some(pieces) = differences.pop() else {
+            return stream.reset(Failure::new(Code::Unsupported, "unknown class"));
+        };
+        self.difference_offsets.lock().unwrap().push(request.offset);
+        let is_final = differences.is_empty();
+        let bytes = [&request.bases[0].0[..], &pieces].concat();
+        TaskTracker::new().spawn(async move {
+            stream.send(bytes.into()).await.unwrap();
+            if is_final {
+                let _ = stream.shutdown().await;
+            } else {
+                stream.reset(Failure::new(Code::Unavailable, "connection lost"));
+            }
+        });
+    }
 }
 
 impl SessionHandler for MockOwner {
     fn open(&self, _: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
+        if head.class == class::FILE_GET_DELTA {
+            return self.send_difference(&decode(&body).unwrap(), stream);
+        }
         let offset = match (head.class, self.is_legacy.load(Ordering::Relaxed)) {
             (class::FILE_GET, false) => {
                 let get: FileGet = decode(&body).unwrap();
@@ -81,6 +109,20 @@ impl Fixture {
         let session = watch::channel(Ok(self.sessions[0].clone())).1;
         let downloader = Downloader::new(self.dir.path().join("downloads"), session, Some(RATE));
         Archives::start(self.dir.path().join("cache"), downloader, &Background::default()).await.unwrap()
+    }
+
+    /// Opens the cache with an older version of the app. Returns that version's directory, and the archive's difference
+    /// from it in two pieces.
+    async fn start_with_base(&self) -> (Arc<Archives>, PathBuf, [Vec<u8>; 2]) {
+        let archives = self.start().await;
+        let (digest, base) = pack_script("echo older");
+        archives.receive(digest, base.len() as u64, &base[..]).await.unwrap();
+        let index = Index::build(&base, base.len() as u32).unwrap();
+        let (first, second) = self.owner.bytes.split_at(1000);
+        let pieces =
+            [(0, first), (1000, second)].map(|(start, bytes)| encode_piece(&base, &index, start, bytes).unwrap());
+        let dir = archives.find(digest).unwrap();
+        (archives, dir, pieces)
     }
 
     /// Returns the path of the archive's incomplete download.
@@ -200,4 +242,65 @@ async fn disk_error_is_not_reported_as_corruption() {
     let cache = fixture.dir.path().join("cache");
     fs::remove_dir(&cache).and_then(|()| fs::write(&cache, "")).unwrap();
     assert_eq!(archives.fetch(fixture.digest, None).await.unwrap_err().code, Code::Internal);
+}
+
+#[tokio::test]
+async fn unpacked_archive_reads_as_its_tar_file() {
+    let fixture = Fixture::new();
+    let archives = fixture.start().await;
+    archives.fetch(fixture.digest, None).await.unwrap();
+    let offered = archives.bases(Digest([0; 32])).remove(0);
+    let base = (offered.open)(offered.path).unwrap();
+    for offset in [0, 1, 511, 700, fixture.size - 1030, fixture.size - 1] {
+        let mut bytes = vec![1; (fixture.size - offset) as usize];
+        base.read_into(&mut bytes, offset).unwrap();
+        assert!(bytes == fixture.owner.bytes[offset as usize..], "at {offset}");
+    }
+    assert!(base.read_into(&mut [0], fixture.size).is_err());
+}
+
+#[tokio::test]
+async fn difference_resumes_after_a_restart_and_a_lost_connection() {
+    let fixture = Fixture::new();
+    let (archives, _, [_, second]) = fixture.start_with_base().await;
+    fs::write(fixture.partial_path(), &fixture.owner.bytes[..1200]).unwrap();
+    *fixture.owner.differences.lock().unwrap() = vec![second.clone(), second[..10].to_vec()];
+    archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
+    assert_eq!(*fixture.owner.difference_offsets.lock().unwrap(), [1200, 1200]);
+    assert_eq!(fixture.offsets(), [0_u64; 0]);
+}
+
+#[tokio::test]
+async fn invalid_difference_is_continued_by_the_whole_download() {
+    let fixture = Fixture::new();
+    let (archives, _, [first, _]) = fixture.start_with_base().await;
+    *fixture.owner.differences.lock().unwrap() = vec![[first, vec![0xff; 40]].concat()];
+    archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
+    assert_eq!(fixture.offsets(), [1000]);
+}
+
+#[tokio::test]
+async fn download_is_whole_after_a_wrong_digest_a_lost_base_or_a_refusal() {
+    for case in ["wrong digest", "lost base", "refusal"] {
+        let fixture = Fixture::new();
+        let (archives, base_dir, [first, second]) = fixture.start_with_base().await;
+        *fixture.owner.differences.lock().unwrap() = vec![[first, second].concat()];
+        match case {
+            "wrong digest" => fs::write(fixture.partial_path(), [7; 600]).unwrap(),
+            "lost base" => longshore_archive::remove(&base_dir).unwrap(),
+            _ => fixture.owner.differences.lock().unwrap().clear(),
+        }
+        archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
+        assert_eq!(fixture.offsets(), [0], "{case}");
+    }
+}
+
+#[tokio::test]
+async fn last_used_archive_of_an_app_does_not_expire() {
+    let fixture = Fixture::new();
+    let (archives, ..) = fixture.start_with_base().await;
+    archives.fetch(fixture.digest, None).await.unwrap();
+    archives.find(fixture.digest);
+    let idle_times = archives.idle_times_sparing_bases(Duration::ZERO);
+    assert!(idle_times[0] == (Duration::ZERO, fixture.digest) && idle_times[1].0 > Duration::ZERO, "{idle_times:?}");
 }

@@ -1,0 +1,109 @@
+//! Encodes single pieces. Offsets have 32 bits, so a target and its base must be smaller than 4 GiB.
+
+use crate::index::Match;
+use crate::piece::{Header, MAX_RANGES, read_dictionary};
+use crate::{Base, Index, MAX_DICTIONARY_BYTES, WINDOW_LOG};
+use std::cmp::Reverse;
+use std::io::{self, Write as _};
+use std::ops::Range;
+use zstd::stream::write::Encoder;
+use zstd::zstd_safe::CParameter;
+
+/// A piece is encoded once for all workers, so it gets a higher level than a whole download.
+const COMPRESSION_LEVEL: i32 = 9;
+/// A decoder produces output only for whole blocks. Small ones show progress on a slow link.
+const COMPRESSED_BLOCK_BYTES: u32 = 16 * 1024;
+/// The most bytes on each side of a match that are assumed to have moved along with it.
+const MAX_REACH_BYTES: usize = 128 * 1024;
+/// Extra bytes on each side of a range, for content that has shifted slightly.
+const MARGIN_BYTES: usize = 512;
+
+/// Encodes `content`, the bytes of the target at `start`. It must have between 1 and [`crate::PIECE_BYTES`] bytes.
+///
+/// # Errors
+/// If the base cannot be read.
+pub fn encode_piece(base: &dyn Base, index: &Index, start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+    let matches = index.matches(start, content);
+    if let Some(range) = find_copy(base, &matches, content) {
+        let dictionary_crc = crc32fast::hash(content);
+        return Ok(
+            Header { start, size: content.len(), payload_size: 0, dictionary_crc, ranges: vec![range] }.to_bytes()
+        );
+    }
+    compress(base, select_ranges(&matches, content.len(), index.base_size()), start, content)
+}
+
+/// Like [`encode_piece`], but refers to no base.
+///
+/// # Errors
+/// If compression fails.
+pub fn encode_plain_piece(start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+    compress(&Vec::new(), Vec::new(), start, content)
+}
+
+/// Encodes the rest of `piece`, which is `content` at `start`, with the same dictionary. This needs no index.
+///
+/// # Errors
+/// If the piece is malformed, or the base cannot be read.
+pub fn trim_piece(base: &dyn Base, mut piece: &[u8], start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+    compress(base, Header::read(&mut piece).map_err(io::Error::other)?.ranges, start, content)
+}
+
+/// Returns the range of the base that equals `content`, if the first or last match is in one.
+fn find_copy(base: &dyn Base, matches: &[Match], content: &[u8]) -> Option<Range<u32>> {
+    let mut candidate = vec![0; content.len()];
+    [matches.first()?, matches.last()?].into_iter().find_map(|found| {
+        let start = found.in_base.checked_sub(found.in_piece)?;
+        base.read_into(&mut candidate, start as u64).ok()?;
+        (candidate == content).then(|| start as u32..(start + content.len()) as u32)
+    })
+}
+
+/// Selects the parts of the base that probably resemble the piece: each match, extended as far as its neighbours are.
+fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<Range<u32>> {
+    let mut ranges = Vec::with_capacity(matches.len());
+    let mut previous = 0;
+    for (number, found) in matches.iter().enumerate() {
+        let next = matches.get(number + 1).map_or(piece_size, |next| next.in_piece);
+        let before = (found.in_piece - previous).min(MAX_REACH_BYTES) + MARGIN_BYTES;
+        let after = (next - found.in_piece).min(MAX_REACH_BYTES) + MARGIN_BYTES;
+        ranges.push(found.in_base.saturating_sub(before) as u32..(found.in_base + after).min(base_size) as u32);
+        previous = found.in_piece;
+    }
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|range, merged| {
+        let overlaps = range.start <= merged.end;
+        if overlaps {
+            merged.end = merged.end.max(range.end);
+        }
+        overlaps
+    });
+    // Where the limits do not allow all ranges, the longest ones are the most useful.
+    ranges.sort_by_key(|range| Reverse(range.len()));
+    ranges.truncate(MAX_RANGES);
+    let mut budget = MAX_DICTIONARY_BYTES;
+    ranges.retain_mut(|range| {
+        let length = range.len().min(budget);
+        budget -= length;
+        range.end = range.start + length as u32;
+        length > 0
+    });
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges
+}
+
+fn compress(base: &dyn Base, ranges: Vec<Range<u32>>, start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+    let mut dictionary = Vec::new();
+    read_dictionary(base, &ranges, &mut dictionary)?;
+    let mut encoder = Encoder::with_ref_prefix(Vec::new(), COMPRESSION_LEVEL, &dictionary)?;
+    encoder.set_pledged_src_size(Some(content.len() as u64))?;
+    encoder.window_log(WINDOW_LOG)?;
+    // Tar headers and code repeat so often that the ordinary search misses the long matches.
+    encoder.long_distance_matching(true)?;
+    encoder.set_parameter(CParameter::TargetCBlockSize(COMPRESSED_BLOCK_BYTES))?;
+    encoder.write_all(content)?;
+    let payload = encoder.finish()?;
+    let dictionary_crc = crc32fast::hash(&dictionary);
+    let header = Header { start, size: content.len(), payload_size: payload.len(), dictionary_crc, ranges };
+    Ok([header.to_bytes(), payload].concat())
+}

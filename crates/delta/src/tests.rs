@@ -1,0 +1,97 @@
+//! Round trips, sizes, resumption and bad input.
+
+use super::*;
+
+fn random(seed: u64, size: usize) -> Vec<u8> {
+    let mut state = seed;
+    let next = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 56) as u8
+    };
+    std::iter::repeat_with(next).take(size).collect()
+}
+
+fn encode(base: &Vec<u8>, target: &[u8]) -> Vec<Vec<u8>> {
+    let index = Index::build(base, base.len() as u32).unwrap();
+    let pieces = target.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES));
+    pieces.map(|(content, start)| encode_piece(base, &index, start, content).unwrap()).collect()
+}
+
+fn rebuild(difference: &[u8], base: &Vec<u8>, offset: usize) -> (Vec<u8>, Result<(), DecodeError>) {
+    let mut out = Vec::new();
+    let result = decode(difference, base, offset as u64, &mut out);
+    (out, result)
+}
+
+#[test]
+fn moved_and_shifted_content_costs_little() {
+    let base = random(1, 4 << 20);
+    let target = [&base[3_000_000..], b"inserted", &base[5..2_900_000]].concat();
+    let difference = encode(&base, &target).concat();
+    assert!(difference.len() < 2000, "{} bytes", difference.len());
+    let (out, result) = rebuild(&difference, &base, 0);
+    assert!(result.is_ok() && out == target);
+}
+
+#[test]
+fn unrelated_and_empty_bases_work() {
+    let target = random(1, 100_000);
+    for base in [Vec::new(), vec![0; 5000], random(2, 100_000)] {
+        let (out, result) = rebuild(&encode(&base, &target).concat(), &base, 0);
+        assert!(result.is_ok() && out == target);
+    }
+}
+
+#[test]
+fn interrupted_piece_resumes_where_the_output_ends() {
+    let base = random(1, 100_000);
+    let target = [random(2, 400_000), base.clone()].concat();
+    let piece = encode(&base, &target).concat();
+    let (first, result) = rebuild(&piece[..300_000], &base, 0);
+    assert!(result.is_err() && first.len() > 250_000 && target.starts_with(&first));
+    let rest = &target[first.len()..];
+    let trimmed = trim_piece(&base, &piece, first.len() as u32, rest).unwrap();
+    assert!(trimmed.len() < 160_000, "{} bytes", trimmed.len());
+    for difference in [trimmed, piece, encode_plain_piece(first.len() as u32, rest).unwrap()] {
+        let (out, result) = rebuild(&difference, &base, first.len());
+        assert!(result.is_ok() && out == rest);
+    }
+}
+
+#[test]
+fn damaged_base_stops_before_the_piece_that_needs_it() {
+    let target = random(1, 2 << 20);
+    let difference = encode(&target, &target).concat();
+    let mut changed = target.clone();
+    changed[PIECE_BYTES + 7] ^= 1;
+    for base in [changed, target[..PIECE_BYTES + 7].to_vec()] {
+        let (out, result) = rebuild(&difference, &base, 0);
+        assert!(matches!(result, Err(DecodeError::DamagedBase)) && out == target[..PIECE_BYTES]);
+    }
+}
+
+#[test]
+fn headers_beyond_the_limits_are_rejected() {
+    let max = u32::MAX;
+    let headers: [&[u32]; 7] = [
+        &[0, 0, 0, 0, 0],
+        &[0, max, 0, 0, 0],
+        &[0, 1, max, 0, 0],
+        &[0, 1, 0, 0, max],
+        &[0, 1, 0, 0, 1, 0, max],
+        &[0, 1, 0, 0, 1, max, 1],
+        &[9, 1, 0, 0, 0],
+    ];
+    for header in headers {
+        let bytes: Vec<u8> = header.iter().copied().flat_map(u32::to_be_bytes).collect();
+        assert!(matches!(rebuild(&bytes, &Vec::new(), 0).1, Err(DecodeError::Invalid(_))), "{header:?}");
+    }
+}
+
+#[test]
+fn sketch_prefers_the_related_file() {
+    let sketch = |bytes: &Vec<u8>| Sketch::build(bytes, bytes.len() as u32).unwrap();
+    let base = random(1, 200_000);
+    let target = sketch(&[random(2, 100_000), base.clone()].concat());
+    assert!(target.similarity(&sketch(&base)) > target.similarity(&sketch(&random(3, 300_000))));
+}
