@@ -84,9 +84,14 @@ package:
 
 alias package-flow := package
 
+# Runs the soak tests, which the suite lists as ignored, and the randomized unit tests at full size. Requires root.
+soak:
+    cargo test --workspace --locked --test e2e -- --ignored --skip flows::shop::outages::
+    LONGSHORE_FULL=slow cargo test --workspace --locked --lib --test placer -- schedules:: log::tests::crash::
+
 # Injects mixed faults on workers. The full-disk fault requires root.
 chaos minutes="30" seed="1":
-    LONGSHORE_CHAOS_MINUTES={{minutes}} LONGSHORE_CHAOS_SEED={{seed}} cargo test --workspace --locked --test e2e chaos:: -- --nocapture
+    LONGSHORE_CHAOS_MINUTES={{minutes}} LONGSHORE_CHAOS_SEED={{seed}} cargo test --workspace --locked --test e2e chaos:: -- --include-ignored --nocapture
 
 # Simulates rollouts, secrets and faults with this range of seeds. A single seed, such as 17..18, prints its trace.
 simulate seeds="0..100000":
@@ -96,9 +101,13 @@ simulate seeds="0..100000":
 test-shops:
     cargo test --workspace --locked --test e2e flows::shop::outages:: -- --ignored --nocapture
 
+# Runs the tests of services with failing nodes and 1,000 stalled connections, against time limits. Requires root.
+test-services:
+    LONGSHORE_FULL=1 cargo test --workspace --locked --test e2e services:: -- --include-ignored --nocapture --test-threads 1
+
 # Runs the word count (100,000 records) and the chat example under faults. The full-disk fault requires root.
 topic-faults:
-    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- topics::faults:: topics::chat:: --nocapture --test-threads 1
+    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- topics::faults:: topics::chat:: --include-ignored --nocapture --test-threads 1
 
 # Runs Troy's tests of vnode migration, outages and bad lines at full size. Requires root.
 test-troy:
@@ -119,3 +128,23 @@ chat-load *options:
 drain *options:
     [ -n "${LONGSHORE_NEW:-}" ] || cargo build --locked -p longshore -p longshore-flow
     PYTHONPATH=tests/compat python3 -B tests/drain/drain.py "${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore}" {{options}}
+
+# Measures the downloads of differences. Needs npm, zstd, and two versions of postgresql-15 in apt's lists.
+bench-delta *options:
+    #!/bin/sh
+    set -eu
+    target="${CARGO_TARGET_DIR:-target}"
+    pairs="$target/pairs"
+    mkdir -p "$pairs"
+    for version in 4.0.9 4.1.0; do
+        [ -d "$pairs/node-red-$version" ] || npm install --silent --ignore-scripts --omit=optional --prefix "$pairs/node-red-$version" "node-red@$version"
+    done
+    versions=$(apt-cache madison postgresql-15 | awk '/Packages/ { print $3 }' | sort -uV | tail -2)
+    for version in $versions; do
+        (cd "$pairs" && apt-get download "postgresql-15=$version" && dpkg-deb -x postgresql-15_"$version"_*.deb "postgresql-$version")
+    done
+    # An archive takes no link that leaves it.
+    find "$pairs" \( -xtype l -o -lname '/*' \) -delete
+    cargo build --locked --release -p longshore -p longshore-bench
+    "$target/release/longshore-bench" delta --pair "$pairs/node-red-4.0.9" "$pairs/node-red-4.1.0" \
+        --pair $(printf "$pairs/postgresql-%s " $versions) {{options}}
