@@ -24,5 +24,5 @@ pub use throttle::ProofThrottle;
 pub use verifier::{KnownCredential, KnownSecret, Verifiers, make_verifier, make_verifier_with_salt};
 
 pub(crate) use keyring::{DerivedKeys, Direction};
-pub(crate) use scram::{Transcript, server_proof, session_key, verify_client_proof};
+pub(crate) use scram::{Keys, Transcript, server_proof, session_key, verify_client_proof};
 pub(crate) use throttle::{ProofPermit, ThrottleKey};

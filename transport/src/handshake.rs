@@ -1,8 +1,8 @@
 //! Mutual authentication of a link in four messages.
 //!
 //! The client is the side that has a secret: a worker, a user's client, or a control node that connects to another one.
-//! The server is always a control node and has only the secret's verifier. The client is usually the side that dialed,
-//! but a worker is the client even when a control node dials it.
+//! The server is a control node and has only the secret's verifier. The client is usually the side that dialed,
+//! but a worker is the client even when a control node dials it. Two workers of one site use the variant in `pair`.
 //!
 //! | attack | stopped by |
 //! |---|---|
@@ -22,10 +22,12 @@
 mod client;
 mod error;
 mod exchange;
+mod pair;
 mod server;
 
 pub use client::{client_handshake, query_membership};
 pub use error::HandshakeError;
+pub use pair::{pair_client_handshake, pair_server_handshake};
 pub use server::server_handshake;
 
 use crate::auth::SessionKey;

@@ -52,7 +52,8 @@ pub use descriptors::for_api as descriptors_for_api;
 pub use dial::{DialError, DialOptions, dial, dial_traced};
 pub use files::Reload;
 pub use handshake::{
-    AuthenticatedLink, HandshakeError, Identity, Peer, client_handshake, query_membership, server_handshake,
+    AuthenticatedLink, HandshakeError, Identity, Peer, client_handshake, pair_client_handshake, pair_server_handshake,
+    query_membership, server_handshake,
 };
 pub use link::{Carrier, Io, Link, LinkInfo};
 pub use listen::{ListenError, ListenOptions, Listener, PendingConnection, UpgradeError};

@@ -44,9 +44,14 @@ impl Keys {
         // This function is compiled in the `pbkdf2` crate, which is optimized in debug builds too. The generic variants
         // would be compiled here, unoptimized.
         pbkdf2_hmac_with_params(secret, salt, Algorithm::Pbkdf2Sha256, rounds, salted.as_mut_slice());
-        let client = Zeroizing::new(hmac(&*salted, b"Client Key"));
+        Self::from_salted(&salted)
+    }
+
+    /// Derives the keys from the output of PBKDF2, or from a random key, which needs no stretching.
+    pub(crate) fn from_salted(salted: &[u8; KEY_LEN]) -> Self {
+        let client = Zeroizing::new(hmac(salted, b"Client Key"));
         let stored = Zeroizing::new(Sha256::digest(client.as_slice()).into());
-        Self { stored, client, server: Zeroizing::new(hmac(&*salted, b"Server Key")) }
+        Self { stored, client, server: Zeroizing::new(hmac(salted, b"Server Key")) }
     }
 
     /// Computes the proof that the client has the secret.
@@ -54,9 +59,19 @@ impl Keys {
         *xor(&self.client, &hmac(&*self.stored, &transcript.signing_input(Label::Client)))
     }
 
+    /// Whether `proof` is the client's proof for the same secret.
+    pub(crate) fn verify_client_proof(&self, transcript: &Transcript<'_>, proof: &[u8; KEY_LEN]) -> bool {
+        self.client_proof(transcript).ct_eq(proof).into()
+    }
+
+    /// Computes the server's proof, on a server that has the secret itself.
+    pub(crate) fn server_proof(&self, transcript: &Transcript<'_>) -> [u8; KEY_LEN] {
+        hmac(&*self.server, &transcript.signing_input(Label::Server))
+    }
+
     /// Whether `proof` was computed from this secret's verifier.
     pub(crate) fn verify_server_proof(&self, transcript: &Transcript<'_>, proof: &[u8; KEY_LEN]) -> bool {
-        hmac(&*self.server, &transcript.signing_input(Label::Server)).ct_eq(proof).into()
+        self.server_proof(transcript).ct_eq(proof).into()
     }
 
     /// Derives the key of the session that follows the handshake.

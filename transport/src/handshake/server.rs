@@ -249,7 +249,7 @@ fn log_rejection(info: &LinkInfo, hello: Option<&Hello>, error: &HandshakeError)
 }
 
 /// Sends the rejection to the client, after a delay if its proof was wrong, and closes the link.
-async fn send_rejection(mut exchange: Exchange, error: &HandshakeError) {
+pub(super) async fn send_rejection(mut exchange: Exchange, error: &HandshakeError) {
     let Some(code) = error.code() else { return };
     if let Some(permit) = exchange.wrong_proof_permit.take() {
         if let Some(admission) = &mut exchange.link.admission {

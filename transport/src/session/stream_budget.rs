@@ -39,7 +39,7 @@ struct Usage {
 /// What a stream is for, which decides what happens to it when the budget is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// An API caller's connection to a port or file of a worker. It is refused.
+    /// A connection to a service, or an API caller's connection to a port or file of a worker. It is refused.
     Connection,
     /// A tunnel, download, snapshot or other stream of the cluster itself. It opens without a reservation.
     Internal,
@@ -47,7 +47,11 @@ pub(super) enum Purpose {
 
 impl Purpose {
     pub(super) fn of(class: &str) -> Self {
-        if [class::FORWARD, class::FILE_READ].contains(&class) { Self::Connection } else { Self::Internal }
+        if [class::FORWARD, class::FILE_READ, class::SERVICE].contains(&class) {
+            Self::Connection
+        } else {
+            Self::Internal
+        }
     }
 }
 
