@@ -97,6 +97,16 @@ pub enum ArchiveError {
     /// The archive has more files than this limit.
     #[error("the archive has more than {0} files")]
     TooManyFiles(u64),
+    /// The directory that is being packed exceeds a limit.
+    #[error(
+        "the app {problem}; the largest directories are {largest}. Remove what it does not need, or list what it needs in `include` of app.toml"
+    )]
+    AppTooLarge {
+        /// The limit that is exceeded, such as `has more than 200000 files`.
+        problem: String,
+        /// The directories that contribute most, each with its amount.
+        largest: String,
+    },
     /// The first entry is not `app.json`.
     #[error("the archive does not start with app.json; create it with `longshore app pack`")]
     ManifestMissing,

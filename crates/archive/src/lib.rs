@@ -2,7 +2,8 @@
 //!
 //! An archive is a plain tar file: `app.json` (the manifest), then every file in manifest order, then the
 //! end-of-archive marker, and nothing else. Packing is reproducible: the same directory yields the same bytes on every
-//! machine. Format 2 adds symbolic links and GNU long names, and is used only by archives that need them.
+//! machine. Format 2 adds symbolic links and GNU long names, and format 3 a manifest of more than 1 MiB. An
+//! archive has the lowest format that it needs.
 //!
 //! This crate defines the format and its limits, and treats every archive as untrusted: the manifest, headers and sizes
 //! are verified against the content, [`Limits`] bound memory use, and nothing is written outside the target directory.
@@ -14,12 +15,14 @@ mod backup;
 mod digest;
 mod error;
 mod input;
+pub mod layout;
 mod link;
 mod manifest;
 mod pack;
 mod path;
 mod probe;
 mod read;
+mod service;
 mod sniff;
 pub mod template;
 mod timetable;
@@ -33,10 +36,11 @@ pub use app_toml::toml_to_json;
 pub use backup::ArchiveDir;
 pub use digest::Hashing;
 pub use error::ArchiveError;
-pub use pack::{PackOptions, PackReport, TEMP_FILE_PREFIX, pack};
+pub use manifest::parse as parse_manifest;
+pub use pack::{PackOptions, PackPhase, PackProgress, PackReport, TEMP_FILE_PREFIX, pack, pack_with_progress};
 pub use probe::{check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;
 pub use timetable::{CronSchedule, cron_warnings, is_clock_set};
-pub use unpack::{Fingerprint, remove, repair, unpack, verify};
+pub use unpack::{Fingerprint, remove, repair, unpack, unpacked_size, verify};
 pub use watch::workload_digest;

@@ -1,9 +1,10 @@
 //! Parses and validates the manifest, `app.json`.
 
-use crate::{ArchiveError, Limits, link, path, template};
+use crate::{ArchiveError, Limits, link, path, service, template};
 use longshore_wire::Digest;
 use longshore_wire::app::{
-    FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name, is_installed, is_template,
+    FileEntry, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, MAX_SMALL_MANIFEST_BYTES, Manifest,
+    check_name, is_installed, is_template,
 };
 use longshore_wire::health::Probe;
 use longshore_wire::secret;
@@ -21,7 +22,7 @@ pub(crate) const DOCKER: &str = "docker";
 pub(crate) const EMPTY_DIR_MARKER: &str = ".longshore-empty";
 
 /// Whether this entry is the placeholder file that represents an empty directory.
-pub(crate) fn is_empty_marker(file: &FileEntry) -> bool {
+pub fn is_empty_marker(file: &FileEntry) -> bool {
     file.size == 0 && file.path.rsplit('/').next() == Some(EMPTY_DIR_MARKER)
 }
 
@@ -33,7 +34,8 @@ pub(crate) fn entry(path: &str, content: &[u8]) -> FileEntry {
 
 /// SHA-256 over the files index: a line `path NUL size NUL l|x|- NUL sha256 LF` for each file, in order.
 pub(crate) fn index_digest<'a>(files: impl IntoIterator<Item = &'a FileEntry>) -> Digest {
-    let mut index = String::new();
+    let mut index = Sha256::new();
+    let mut line = String::new();
     for FileEntry { path, size, sha256, executable, link } in files {
         let mode = if link.is_some() {
             'l'
@@ -42,20 +44,29 @@ pub(crate) fn index_digest<'a>(files: impl IntoIterator<Item = &'a FileEntry>) -
         } else {
             '-'
         };
-        writeln!(index, "{path}\0{size}\0{mode}\0{sha256}").expect("writing to a String cannot fail");
+        line.clear();
+        writeln!(line, "{path}\0{size}\0{mode}\0{sha256}").expect("writing to a String cannot fail");
+        index.update(&line);
     }
-    Digest(Sha256::digest(index).into())
+    Digest(index.finalize().into())
 }
 
 /// Parses and validates `app.json`.
-pub(crate) fn parse(json: &[u8], limits: &Limits) -> Result<Manifest, ArchiveError> {
+///
+/// # Errors
+/// Returns the first validation error.
+pub fn parse(json: &[u8], limits: &Limits) -> Result<Manifest, ArchiveError> {
     let invalid = ArchiveError::ManifestInvalid;
     let manifest: Manifest = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
-    if ![MANIFEST_FORMAT, LINKS_FORMAT].contains(&manifest.format) {
+    if !(MANIFEST_FORMAT..=LARGE_FORMAT).contains(&manifest.format) {
         return Err(invalid(format!(
-            "format {} is unknown; this release supports formats up to {LINKS_FORMAT}",
+            "format {} is unknown; this release supports formats up to {LARGE_FORMAT}",
             manifest.format
         )));
+    }
+    // The format decides which workers get the archive, and older ones cannot read a larger manifest.
+    if manifest.format < LARGE_FORMAT && json.len() as u64 > MAX_SMALL_MANIFEST_BYTES {
+        return Err(ArchiveError::TooLarge { what: MANIFEST_NAME.to_owned(), limit: MAX_SMALL_MANIFEST_BYTES });
     }
     check(&manifest, limits)?;
     if manifest.sha256 != index_digest(&manifest.files) {
@@ -81,6 +92,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         let invalid = |reason: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {reason}")));
         template::check_names(&flow.settings.env, &flow.settings.files)
             .and_then(|()| check_secrets(&flow.secrets))
+            .and_then(|()| service::check(&flow.settings))
             .or_else(|reason| invalid(&format!("is invalid: {reason}")))?;
         if let Some(path) = flow.settings.files.values().find(|path| find_file(&files, path).is_none()) {
             return invalid(&format!("uses the template '{path}', which is not in the archive; add it to `include`"));

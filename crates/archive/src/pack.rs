@@ -1,24 +1,28 @@
 //! Packs an app's directory into an archive.
 
 mod collect;
+mod largest;
 mod warnings;
 
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
-use crate::{ArchiveError, Hashing, Limits, link, manifest, template, timetable};
+use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};
 use collect::Selection;
 use longshore_wire::Digest;
-use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name};
+use longshore_wire::app::{
+    FileEntry, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MAX_SMALL_MANIFEST_BYTES, Manifest, check_name,
+};
 use longshore_wire::level::SAFE_CHANGES;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 use std::process::Command;
-use tar::{Builder, EntryType, Header};
 
 /// File name prefix of an archive that is still being written. Such files are excluded, because the output may be
 /// inside the directory that is being packed.
 pub const TEMP_FILE_PREFIX: &str = ".longshore-pack-";
+/// Progress is reported after each file, and within a file after this many bytes.
+const PROGRESS_STEP_BYTES: u64 = 1 << 20;
 
 /// Options for [`pack`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,6 +46,55 @@ pub struct PackReport {
     pub notes: Vec<String>,
 }
 
+/// A step of packing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PackPhase {
+    /// The directory is being listed. Progress is counted in files, and the total is not known yet.
+    Listing,
+    /// The files are being hashed for the manifest. Progress is counted in bytes.
+    Hashing,
+    /// The files are being written to the archive. Progress is counted in bytes.
+    Writing,
+}
+
+/// How far packing has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PackProgress {
+    pub phase: PackPhase,
+    pub done: u64,
+    /// The value of `done` at the end of the phase, or 0 if it is not known.
+    pub total: u64,
+}
+
+/// Reports the progress of one phase to the caller of [`pack_with_progress`].
+struct Meter<'a> {
+    progress: PackProgress,
+    on_progress: &'a mut dyn FnMut(PackProgress),
+}
+
+impl<'a> Meter<'a> {
+    fn new(phase: PackPhase, total: u64, on_progress: &'a mut dyn FnMut(PackProgress)) -> Self {
+        Self { progress: PackProgress { phase, done: 0, total }, on_progress }
+    }
+
+    fn add(&mut self, amount: u64) {
+        self.progress.done += amount;
+        (self.on_progress)(self.progress);
+    }
+
+    /// Copies `reader` to `out`, and counts the bytes as progress. Returns their digest and their number.
+    fn copy(&mut self, reader: impl Read, out: &mut impl Write) -> io::Result<(Digest, u64)> {
+        let mut reader = Hashing::new(reader);
+        loop {
+            let copied = io::copy(&mut (&mut reader).take(PROGRESS_STEP_BYTES), out)?;
+            self.add(copied);
+            if copied < PROGRESS_STEP_BYTES {
+                return Ok(reader.finish());
+            }
+        }
+    }
+}
+
 /// Runs the app's build command, if it has one, and packs the directory `dir` into `out`.
 ///
 /// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes
@@ -53,18 +106,32 @@ pub struct PackReport {
 /// Fails if the directory is not an app, contains a special file or a link that points outside it, exceeds the default
 /// [`Limits`], or cannot be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
+    pack_with_progress(dir, options, out, &mut |_| {})
+}
+
+/// Like [`pack`], and calls `on_progress` at least once for each file. The first call follows the build command.
+///
+/// # Errors
+/// As [`pack`].
+pub fn pack_with_progress(
+    dir: &Path,
+    options: &PackOptions,
+    out: &mut impl Write,
+    on_progress: &mut dyn FnMut(PackProgress),
+) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;
     let name = app_name(dir, options, &app)?;
     app.normalize_secrets(&name)?;
+    app.resolve_services(&name)?;
     run_build_command(dir, &app.build)?;
     let libraries = if app.runtime == TROY { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
     let mut warnings = app.warnings();
     warnings.extend(check_syntax(dir, &mut app)?);
     let notes = app.describe_schedules(jiff::Timestamp::now().as_millisecond().unsigned_abs());
     let limits = Limits::default();
-    let mut files = Vec::new();
+
     let selection = Selection::new(dir, &name, &app.include)?;
-    selection.collect("", &limits, &mut files)?;
+    let mut files = selection.collect(&limits, on_progress)?;
     // A module under a symlinked directory replaces the file that its path resolves to.
     let by_path = files.iter().map(|file| (file.path.as_str(), file)).collect();
     let libraries: Libraries =
@@ -75,12 +142,20 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     app.set_watch_digests(&files)?;
     let sha256 = manifest::index_digest(&files);
     let AppToml { runtime, flows, requests, .. } = app;
-    let fits_format_1 = |file: &FileEntry| file.link.is_none() && fits_ustar(&file.path);
+    let fits_format_1 = |file: &FileEntry| file.link.is_none() && layout::fits_ustar(&file.path);
     let format = if files.iter().all(fits_format_1) { MANIFEST_FORMAT } else { LINKS_FORMAT };
-    let manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
+    let mut manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
     manifest::check_templated_executables(&manifest)?;
-    let (digest, size) = write_archive(dir, &libraries, &manifest, &limits, out)?;
+    let json = encode_manifest(&mut manifest, &limits)?;
+    let meter = Meter::new(PackPhase::Writing, manifest.files.iter().map(layout::content_len).sum(), on_progress);
+    let (digest, size) = write_archive(dir, &libraries, (&json, &manifest.files), meter, out)?;
+    if size > limits.max_bytes {
+        return Err(collect::too_many_bytes(
+            manifest.files.iter().map(|file| (file.path.as_str(), file.size)),
+            &limits,
+        ));
+    }
     warnings.extend(warnings::find(&selection, &manifest.files));
     Ok(PackReport { manifest, digest, size, warnings, notes })
 }
@@ -115,10 +190,12 @@ fn check_syntax(dir: &Path, app: &mut AppToml) -> Result<Vec<String>, ArchiveErr
             probe,
             env: &flow.settings.env,
             files: &flow.settings.files,
+            serves: &flow.settings.serves,
             syntax_level: SAFE_CHANGES,
         };
         let secrets: Vec<&str> = flow.secrets.iter().map(|declared| template::secret_name(declared)).collect();
-        let findings = template::check_templates(&templates, &flow.args, &secrets)?;
+        let uses: Vec<&String> = flow.settings.uses.keys().collect();
+        let findings = template::check_templates(&templates, &flow.args, &secrets, &uses)?;
         if findings.needs_extended_syntax
             || flow.settings.schedule.as_ref().is_some_and(timetable::needs_extended_syntax)
         {
@@ -158,71 +235,63 @@ fn app_name_from_dir(dir: &Path) -> Result<String, ArchiveError> {
     Ok(name.trim_matches(['-', '_']).to_owned())
 }
 
+/// Returns the content of `app.json`: indented if that fits the small formats, and otherwise compact. Raises the
+/// manifest's format if the compact form does not fit either.
+fn encode_manifest(manifest: &mut Manifest, limits: &Limits) -> Result<Vec<u8>, ArchiveError> {
+    let encode = |manifest: &Manifest, to_json: fn(&Manifest) -> serde_json::Result<Vec<u8>>| {
+        let mut json = to_json(manifest).expect("a manifest can always be written as JSON");
+        json.push(b'\n');
+        json
+    };
+    // No entry is shorter than its digest, so a long list need not be encoded to know that it does not fit.
+    if (manifest.files.len() * size_of::<Digest>()) as u64 <= MAX_SMALL_MANIFEST_BYTES {
+        for to_json in [serde_json::to_vec_pretty::<Manifest>, serde_json::to_vec::<Manifest>] {
+            let json = encode(manifest, to_json);
+            if json.len() as u64 <= MAX_SMALL_MANIFEST_BYTES {
+                return Ok(json);
+            }
+        }
+    }
+    manifest.format = LARGE_FORMAT;
+    let json = encode(manifest, serde_json::to_vec::<Manifest>);
+    if json.len() as u64 > limits.max_manifest_bytes {
+        return Err(ArchiveError::AppTooLarge {
+            problem: format!("has so many long paths that their list exceeds {} MiB", limits.max_manifest_bytes >> 20),
+            largest: largest::by_file_count(manifest.files.iter().map(|file| file.path.as_str())),
+        });
+    }
+    Ok(json)
+}
+
+/// Writes the manifest `json` and its `files` to `out`. Returns the digest and the size of the archive.
 fn write_archive(
     dir: &Path,
     libraries: &Libraries,
-    manifest: &Manifest,
-    limits: &Limits,
+    (json, files): (&[u8], &[FileEntry]),
+    mut meter: Meter<'_>,
     out: impl Write,
 ) -> Result<(Digest, u64), ArchiveError> {
-    let mut json = serde_json::to_vec_pretty(manifest).expect("a manifest can always be written as JSON");
-    if json.len() as u64 >= limits.max_manifest_bytes {
-        json = serde_json::to_vec(manifest).expect("a manifest can always be written as JSON");
-    }
-    json.push(b'\n');
-    let size = json.len() as u64;
-    if size > limits.max_manifest_bytes {
-        let what = format!("the list of the app's {} files ({MANIFEST_NAME})", manifest.files.len());
-        return Err(ArchiveError::TooLarge { what, limit: limits.max_manifest_bytes });
-    }
     let write_error = |source| ArchiveError::io("archive", source);
-    let mut archive = Builder::new(Hashing::new(out));
-    append(&mut archive, &manifest::entry(MANIFEST_NAME, &json), json.as_slice()).map_err(write_error)?;
-    for file in &manifest.files {
+    let mut out = Hashing::new(out);
+    let json_size = json.len() as u64;
+    for part in [&layout::manifest_header(json_size).map_err(write_error)?, json, layout::padding(json_size)] {
+        out.write_all(part).map_err(write_error)?;
+    }
+    for file in files {
+        out.write_all(&layout::header(file).map_err(write_error)?).map_err(write_error)?;
         if let Some(text) = libraries.get(&file.path) {
-            append(&mut archive, file, text.as_bytes()).map_err(write_error)?;
-            continue;
+            meter.copy(text.as_bytes(), &mut out).map_err(write_error)?;
+        } else if file.link.is_none() && !manifest::is_empty_marker(file) {
+            let path = dir.join(&file.path);
+            let file_error = |source| ArchiveError::io(path.display(), source);
+            // Reading one extra byte is enough to detect that the file has grown.
+            let content = File::open(&path).map_err(file_error)?.take(file.size + 1);
+            if meter.copy(content, &mut out).map_err(file_error)?.0 != file.sha256 {
+                return Err(ArchiveError::Changed(file.path.clone()));
+            }
         }
-        if file.link.is_some() || manifest::is_empty_marker(file) {
-            append(&mut archive, file, io::empty()).map_err(write_error)?;
-            continue;
-        }
-        let path = dir.join(&file.path);
-        let file_error = |source| ArchiveError::io(path.display(), source);
-        // Reading one extra byte is enough to detect that the file has grown.
-        let mut content = Hashing::new(File::open(&path).map_err(file_error)?.take(file.size + 1));
-        append(&mut archive, file, &mut content).map_err(file_error)?;
-        if content.finish().0 != file.sha256 {
-            return Err(ArchiveError::Changed(file.path.clone()));
-        }
+        out.write_all(layout::padding(layout::content_len(file))).map_err(write_error)?;
     }
-    let mut out = archive.into_inner().map_err(write_error)?;
-    out.flush().map_err(write_error)?;
-    let (digest, size) = out.finish();
-    if size > limits.max_bytes {
-        return Err(ArchiveError::TooLarge { what: "the archive".to_owned(), limit: limits.max_bytes });
-    }
-    Ok((digest, size))
-}
-
-/// Whether the path fits in a ustar header without a GNU long-name extension.
-fn fits_ustar(path: &str) -> bool {
-    Header::new_ustar().set_path(path).is_ok()
-}
-
-/// Appends an entry with normalized metadata: uid, gid and mtime are 0, and the mode is 0644 or 0755.
-fn append(archive: &mut Builder<impl Write>, file: &FileEntry, content: impl Read) -> io::Result<()> {
-    let mut header = if fits_ustar(&file.path) { Header::new_ustar() } else { Header::new_gnu() };
-    header.set_mode(if file.executable { 0o755 } else { 0o644 });
-    header.set_mtime(0);
-    header.set_uid(0);
-    header.set_gid(0);
-    if let Some(target) = &file.link {
-        header.set_entry_type(EntryType::Symlink);
-        header.set_size(0);
-        return archive.append_link(&mut header, &file.path, target);
-    }
-    header.set_entry_type(EntryType::Regular);
-    header.set_size(file.size);
-    archive.append_data(&mut header, &file.path, content)
+    out.write_all(&layout::END).and_then(|()| out.flush()).map_err(write_error)?;
+    Ok(out.finish())
 }

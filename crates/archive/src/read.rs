@@ -17,12 +17,13 @@ pub struct Limits {
     pub max_files: u64,
     /// Maximum size of a single file.
     pub max_file_bytes: u64,
+    /// Maximum size of `app.json`. An entry takes about 120 bytes more than its path.
     pub max_manifest_bytes: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { max_bytes: 1 << 30, max_files: 10_000, max_file_bytes: 1 << 30, max_manifest_bytes: 1 << 20 }
+        Self { max_bytes: 1 << 30, max_files: 200_000, max_file_bytes: 1 << 30, max_manifest_bytes: 64 << 20 }
     }
 }
 
@@ -83,6 +84,7 @@ fn read_entries<W: Write>(
     create(&manifest::entry(MANIFEST_NAME, &json))?
         .write_all(&json)
         .map_err(|source| ArchiveError::io(MANIFEST_NAME, source))?;
+    drop(json);
 
     let mut missing: HashMap<&str, &FileEntry> = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
     let mut long_names = LongNames::default();
@@ -159,7 +161,7 @@ fn read_manifest(mut entry: Entry<'_, impl Read>, limits: &Limits) -> Result<(Ma
     if size > limits.max_manifest_bytes {
         return Err(ArchiveError::TooLarge { what: path, limit: limits.max_manifest_bytes });
     }
-    let mut json = Vec::new();
+    let mut json = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
     entry.read_to_end(&mut json).map_err(corrupt)?;
     Ok((manifest::parse(&json, limits)?, json))
 }

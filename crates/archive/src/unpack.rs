@@ -6,14 +6,21 @@ pub use verify::{Fingerprint, repair, verify};
 
 use crate::manifest::is_empty_marker;
 use crate::read::read;
-use crate::{ArchiveError, Limits, path};
+use crate::{ArchiveError, Hashing, Limits, path};
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, Manifest};
+use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Above this many entries, the whole file system is synced at once instead of each file. That also waits for the
+/// writes of other programs, which a small archive should not have to.
+const MAX_SEPARATELY_SYNCED_FILES: usize = 500;
+/// The space that a file system allocates for the smallest file or directory.
+const DISK_BLOCK_BYTES: u64 = 4096;
 
 /// Unpacks the archive with the SHA-256 `expected` into the new read-only directory `parent`/`name`.
 ///
@@ -39,9 +46,28 @@ pub fn unpack(
         return Err(ArchiveError::Exists(target));
     }
     let staging = StagingDir::create(parent, name)?;
+    let io_error = |source| ArchiveError::io(target.display(), source);
+    // `syncfs` reports only the write errors that occur after its descriptor was opened.
+    let staging_handle = File::open(&staging.0).map_err(io_error)?;
     let manifest = staging.extract(archive, expected, limits, |_| true)?;
-    staging.finish(&target)?;
+    make_read_only(&staging.0).map_err(io_error)?;
+    if manifest.files.len() > MAX_SEPARATELY_SYNCED_FILES {
+        rustix::fs::syncfs(&staging_handle).map_err(|error| io_error(error.into()))?;
+    } else {
+        sync_tree(&staging.0).map_err(io_error)?;
+    }
+    fs::rename(&staging.0, &target).and_then(|()| File::open(parent)?.sync_all()).map_err(io_error)?;
     Ok(manifest)
+}
+
+/// Estimates the disk space of an unpacked archive, in bytes.
+pub fn unpacked_size(manifest: &Manifest) -> u64 {
+    let dirs: HashSet<&str> = manifest.files.iter().flat_map(|file| path::parents(&file.path).chain([""])).collect();
+    let file_bytes: u64 = manifest.files.iter().map(|file| file.size.next_multiple_of(DISK_BLOCK_BYTES)).sum();
+    let mut json = Hashing::new(io::sink());
+    serde_json::to_writer_pretty(io::BufWriter::new(&mut json), manifest)
+        .expect("a manifest can always be written as JSON");
+    file_bytes + json.count().next_multiple_of(DISK_BLOCK_BYTES) + dirs.len() as u64 * DISK_BLOCK_BYTES
 }
 
 /// Removes a directory created by [`unpack`], if it exists. Its directories are read-only, so a plain recursive delete
@@ -126,10 +152,11 @@ impl StagingDir {
     }
 
     fn create_file(&self, file: &FileEntry) -> Result<Box<dyn Write>, ArchiveError> {
-        let path = self.create_parents(file)?;
         if is_empty_marker(file) {
+            self.create_parents(file)?;
             return Ok(Box::new(io::sink()));
         }
+        let path = self.0.join(&file.path);
         let create = || -> io::Result<Box<dyn Write>> {
             // `create_new` neither overwrites a file nor follows a link.
             let created = File::create_new(&path)?;
@@ -137,36 +164,45 @@ impl StagingDir {
             created.set_permissions(Permissions::from_mode(mode))?;
             Ok(Box::new(created))
         };
-        create().map_err(|source| ArchiveError::io(path.display(), source))
-    }
-
-    /// Syncs the tree to disk, then renames it to `target`.
-    fn finish(self, target: &Path) -> Result<(), ArchiveError> {
-        let parent = target.parent().unwrap_or_else(|| Path::new("."));
-        make_read_only_and_sync(&self.0)
-            .and_then(|()| fs::rename(&self.0, target))
-            .and_then(|()| File::open(parent)?.sync_all())
-            .map_err(|source| ArchiveError::io(target.display(), source))
+        // Most files are not the first in their directory.
+        let created = match create() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.create_parents(file)?;
+                create()
+            }
+            created => created,
+        };
+        created.map_err(|source| ArchiveError::io(path.display(), source))
     }
 }
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        // After `finish` there is nothing to remove. After an error, the original error is the one to report.
+        // After the rename there is nothing to remove. After an error, the original error is the one to report.
         let _ = remove(&self.0);
     }
 }
 
-/// Makes the directories read-only, and syncs files and directories to disk.
-fn make_read_only_and_sync(dir: &Path) -> io::Result<()> {
+/// Makes a directory and all directories below it read-only.
+fn make_read_only(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            make_read_only(&entry.path())?;
+        }
+    }
+    fs::set_permissions(dir, Permissions::from_mode(0o555))
+}
+
+/// Syncs a directory and everything below it to disk.
+fn sync_tree(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         match entry.file_type()? {
-            kind if kind.is_dir() => make_read_only_and_sync(&entry.path())?,
+            kind if kind.is_dir() => sync_tree(&entry.path())?,
             kind if kind.is_file() => File::open(entry.path())?.sync_all()?,
             _ => {}
         }
     }
-    fs::set_permissions(dir, Permissions::from_mode(0o555))?;
     File::open(dir)?.sync_all()
 }

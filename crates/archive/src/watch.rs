@@ -40,7 +40,8 @@ pub(crate) fn parse_path(text: &str) -> Result<String, String> {
     Ok(parts.join("/"))
 }
 
-/// Returns the digest of the `watched` paths and of the files that the flow's settings refer to.
+/// Returns the digest of the `watched` paths and of the files that the flow's settings refer to. `files` must be sorted
+/// by path.
 ///
 /// # Errors
 /// Returns a user-facing message if a watched path is not among `files`.
@@ -92,6 +93,7 @@ pub(crate) fn digest(
 
 /// Collects the archive entries that some paths depend on.
 struct Dependencies<'a> {
+    /// The entries of the archive, sorted by path.
     files: &'a [FileEntry],
     by_path: HashMap<&'a str, &'a FileEntry>,
     /// The resolved paths that were already added. It ends cycles of links.
@@ -108,7 +110,16 @@ impl<'a> Dependencies<'a> {
 
     /// Whether a path resolves to a file or directory of the archive.
     fn exists(&self, path: &str) -> bool {
-        link::resolve(&self.by_path, path).is_some_and(|path| self.files.iter().any(|file| is_within(file, &path)))
+        link::resolve(&self.by_path, path).is_some_and(|path| self.entries_within(&path).next().is_some())
+    }
+
+    /// Returns the file `root`, or the entries below the directory `root`. An empty `root` is the whole archive.
+    fn entries_within(&self, root: &str) -> impl Iterator<Item = &'a FileEntry> + use<'a> {
+        let prefix = if root.is_empty() { String::new() } else { format!("{root}/") };
+        let files = self.files;
+        let start = files.partition_point(|file| file.path < prefix);
+        let below = files[start..].iter().take_while(move |file| file.path.starts_with(&prefix));
+        self.by_path.get(root).copied().into_iter().chain(below)
     }
 
     /// Adds a file, or a directory with everything below it. Links count, and so does what they point to.
@@ -119,7 +130,7 @@ impl<'a> Dependencies<'a> {
             if !self.visited.insert(resolved.clone()) {
                 continue;
             }
-            for file in self.files.iter().filter(|file| is_within(file, &resolved)) {
+            for file in self.entries_within(&resolved) {
                 self.found.insert(&file.path, file);
                 if file.link.is_some() {
                     pending.push(file.path.clone());
@@ -166,9 +177,4 @@ impl<'a> Dependencies<'a> {
             }
         }
     }
-}
-
-/// Whether a file is `root` itself or lies below it. An empty `root` is the whole archive.
-fn is_within(file: &FileEntry, root: &str) -> bool {
-    root.is_empty() || file.path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -136,3 +136,58 @@ fn the_examples_can_be_packed() {
         inspect(&bytes[..], &Limits::default()).unwrap();
     }
 }
+
+/// Adds `count` empty files with paths of about 1 KB to an app.
+fn add_long_paths(app: &Path, count: usize) {
+    let dir = app.join(["d".repeat(250).as_str(); 4].join("/"));
+    fs::create_dir_all(&dir).unwrap();
+    for number in 0..count {
+        fs::write(dir.join(number.to_string()), "").unwrap();
+    }
+}
+
+#[test]
+fn only_a_long_file_list_needs_format_3_and_level_9() {
+    let dir = app();
+    add_long_paths(dir.path(), 800);
+    assert_eq!(pack_to_vec(dir.path()).unwrap().0.manifest.format, 2);
+    add_long_paths(dir.path(), 1000);
+    let (report, bytes) = pack_to_vec(dir.path()).unwrap();
+    let target = tempfile::tempdir().unwrap();
+    let mut manifest = unpack(&bytes[..], report.digest, &Limits::default(), target.path(), "app").unwrap();
+    longshore_archive::verify(&target.path().join("app"), &Limits::default(), None).unwrap();
+    remove(&target.path().join("app")).unwrap();
+    assert_eq!(manifest, report.manifest);
+    // An older worker would be offered this manifest, but could not read it.
+    let mislabelled = serde_json::to_vec(&longshore_wire::app::Manifest { format: 2, ..report.manifest }).unwrap();
+    let parsed = longshore_archive::parse_manifest(&mislabelled, &Limits::default());
+    assert!(matches!(parsed, Err(ArchiveError::TooLarge { .. })));
+    manifest.omit_files();
+    assert_eq!((manifest.format, manifest.level(), manifest.files.len()), (3, 9, 0));
+}
+
+#[test]
+fn oversized_app_error_names_the_largest_directories() {
+    let dir = app();
+    for name in ["lib/deep/a", "lib/deep/b"] {
+        fs::File::create(dir.path().join(name)).unwrap().set_len(600 << 20).unwrap();
+    }
+    let error = pack_to_vec(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("the largest directories are lib/deep (1201 MiB)"), "{error}");
+}
+
+#[test]
+fn interpreter_of_a_virtual_environment_is_packed_as_a_copy() {
+    let dir = app();
+    let system = tempfile::tempdir().unwrap();
+    write_script(&system.path().join("python3.11"), 0o755);
+    fs::create_dir_all(dir.path().join("venv/bin")).unwrap();
+    symlink(system.path().join("python3.11"), dir.path().join("venv/bin/python3")).unwrap();
+    symlink("python3", dir.path().join("venv/bin/python")).unwrap();
+    assert!(matches!(pack_to_vec(dir.path()), Err(ArchiveError::LinkOutside { .. })));
+    fs::write(dir.path().join("venv/pyvenv.cfg"), "").unwrap();
+    let files = pack_to_vec(dir.path()).unwrap().0.manifest.files;
+    let in_bin = files.iter().filter(|file| file.path.starts_with("venv/bin/"));
+    let in_bin: Vec<_> = in_bin.map(|file| (file.link.as_deref(), file.executable)).collect();
+    assert_eq!(in_bin, [(Some("python3"), false), (None, true)]);
+}

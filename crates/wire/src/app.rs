@@ -11,6 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const MANIFEST_FORMAT: u32 = 1;
 /// The format of an archive with symbolic links or long paths.
 pub const LINKS_FORMAT: u32 = 2;
+/// The format of an archive whose manifest exceeds [`MAX_SMALL_MANIFEST_BYTES`]. It includes [`LINKS_FORMAT`].
+pub const LARGE_FORMAT: u32 = 3;
+/// The maximum size of the manifest below [`LARGE_FORMAT`], which is all that releases before 0.5 can read.
+pub const MAX_SMALL_MANIFEST_BYTES: u64 = 1 << 20;
 /// Name of the manifest inside an archive; always the first entry.
 pub const MANIFEST_NAME: &str = "app.json";
 
@@ -18,7 +22,7 @@ pub const MANIFEST_NAME: &str = "app.json";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// [`MANIFEST_FORMAT`] or [`LINKS_FORMAT`].
+    /// [`MANIFEST_FORMAT`], [`LINKS_FORMAT`] or [`LARGE_FORMAT`].
     pub format: u32,
     /// The app's name: see [`check_name`].
     pub name: String,
@@ -31,11 +35,22 @@ pub struct Manifest {
     /// The requests that the app declares. Running tasks may also handle undeclared requests.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub requests: BTreeMap<String, RequestEntry>,
-    /// Every file, in archive order.
+    /// Every file, in archive order. Empty in the replicated state after [`Manifest::omit_files`].
     pub files: Vec<FileEntry>,
 }
 
 impl Manifest {
+    /// Removes the list of files, which keeps it out of the Raft log. The archive still has it.
+    ///
+    /// The list stays if the feature level depends on it, which takes an `entry` whose file name looks like a template.
+    pub fn omit_files(&mut self) {
+        let level = self.level();
+        let files = std::mem::take(&mut self.files);
+        if self.level() != level {
+            self.files = files;
+        }
+    }
+
     /// The feature level that the cluster needs to store this app, and a worker to run it. The destructuring is
     /// exhaustive, so a new field does not compile until it is handled here.
     pub fn level(&self) -> u32 {
@@ -54,6 +69,7 @@ impl Manifest {
         );
         let base_level = level::required([
             (*format == LINKS_FORMAT, level::DURABLE_WORKERS),
+            (*format == LARGE_FORMAT, level::SAFE_CHANGES),
             (has_outside_entry, level::TASK_CONFIG),
         ]);
         flows.values().map(Flow::level).chain(requests).chain(files).fold(base_level, u32::max)

@@ -1,9 +1,9 @@
 //! Walks an app's directory and hashes the files to pack.
 
-use super::TEMP_FILE_PREFIX;
+use super::{Meter, PackPhase, PackProgress, TEMP_FILE_PREFIX, largest};
 use crate::app_toml::APP_TOML;
 use crate::manifest::{EMPTY_DIR_MARKER, entry};
-use crate::{ArchiveError, Hashing, Limits, link, path};
+use crate::{ArchiveError, Limits, link, path};
 use longshore_wire::app::{FileEntry, MANIFEST_NAME};
 use std::fs::{self, File};
 use std::io;
@@ -12,6 +12,27 @@ use std::path::{Component, Path, PathBuf};
 
 /// Excluded at every depth, because version history is not part of the app.
 const GIT_DIR: &str = ".git";
+/// Listing stops at this multiple of the file limit. That finds the largest directories, and stays quick even for a
+/// home directory that is packed by mistake.
+const LISTING_LIMIT_FACTOR: u64 = 5;
+/// The file that marks the root of a Python virtual environment.
+const VENV_CONFIG: &str = "pyvenv.cfg";
+
+/// An entry that was found in the app's directory, and has not been read yet.
+struct Listed {
+    /// The path in the archive.
+    path: String,
+    kind: Kind,
+}
+
+/// What a listed entry becomes in the archive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    File,
+    Link,
+    /// The placeholder for an empty directory.
+    EmptyMarker,
+}
 
 /// Selects the files of an app's directory that are packed.
 pub(super) struct Selection {
@@ -40,17 +61,50 @@ impl Selection {
             || self.include.iter().any(|included| included.starts_with(path) || path.starts_with(included))
     }
 
-    /// Appends the entries under `prefix`, which is empty or ends with `/`, to `files`.
+    /// Returns the manifest entries of the selected files, in no particular order. Checks the limits before it reads any
+    /// file.
     pub(super) fn collect(
         &self,
-        prefix: &str,
         limits: &Limits,
-        files: &mut Vec<FileEntry>,
+        on_progress: &mut dyn FnMut(PackProgress),
+    ) -> Result<Vec<FileEntry>, ArchiveError> {
+        let mut listed = Vec::new();
+        let max_listed = limits.max_files.saturating_mul(LISTING_LIMIT_FACTOR);
+        self.list("", max_listed, &mut listed, &mut Meter::new(PackPhase::Listing, 0, on_progress))?;
+        if listed.len() as u64 > limits.max_files {
+            let at_least = if listed.len() as u64 >= max_listed { "at least " } else { "" };
+            return Err(ArchiveError::AppTooLarge {
+                problem: format!("has {at_least}{} files, but the limit is {}", listed.len(), limits.max_files),
+                largest: largest::by_file_count(listed.iter().map(|entry| entry.path.as_str())),
+            });
+        }
+        let mut meter = Meter::new(PackPhase::Hashing, self.total_size(&listed, limits)?, on_progress);
+        let mut files = Vec::with_capacity(listed.len());
+        for Listed { path, kind } in listed {
+            files.push(match kind {
+                Kind::File => file_entry(&self.root.join(&path), path, &mut meter)?,
+                Kind::Link => self.link_entry(&path)?,
+                Kind::EmptyMarker => entry(&path, b""),
+            });
+        }
+        Ok(files)
+    }
+
+    /// Appends the entries under `prefix`, which is empty or ends with `/`, until `listed` has `max_listed` entries.
+    fn list(
+        &self,
+        prefix: &str,
+        max_listed: u64,
+        listed: &mut Vec<Listed>,
+        meter: &mut Meter<'_>,
     ) -> Result<(), ArchiveError> {
         let dir = self.root.join(prefix);
-        let initial_len = files.len();
+        let initial_len = listed.len();
         let read_error = |source| ArchiveError::io(dir.display(), source);
         for dir_entry in fs::read_dir(&dir).map_err(read_error)? {
+            if listed.len() as u64 >= max_listed {
+                return Ok(());
+            }
             let dir_entry = dir_entry.map_err(read_error)?;
             let name = dir_entry.file_name();
             let display_path = format!("{prefix}{}", name.display());
@@ -59,24 +113,55 @@ impl Selection {
             if name == GIT_DIR || is_reserved || !self.includes(display_path.as_ref()) {
                 continue;
             }
-            if files.len() as u64 >= limits.max_files {
-                return Err(ArchiveError::TooManyFiles(limits.max_files));
-            }
-            let path_bytes = [prefix.as_bytes(), name.as_encoded_bytes()].concat();
-            let archive_path = path::check(&path_bytes)?;
-            match dir_entry.file_type().map_err(read_error)? {
-                kind if kind.is_dir() => self.collect(&format!("{archive_path}/"), limits, files)?,
-                kind if kind.is_file() => files.push(file_entry(&dir_entry.path(), archive_path)?),
-                kind if kind.is_symlink() => files.push(self.link_entry(archive_path)?),
-                kind => {
-                    return Err(ArchiveError::SpecialFile { path: display_path, kind: describe_special_file(kind) });
+            path::check(&[prefix.as_bytes(), name.as_encoded_bytes()].concat())?;
+            let path = display_path;
+            let kind = match dir_entry.file_type().map_err(read_error)? {
+                kind if kind.is_dir() => {
+                    self.list(&format!("{path}/"), max_listed, listed, meter)?;
+                    continue;
                 }
-            }
+                kind if kind.is_file() || (kind.is_symlink() && self.is_venv_interpreter(&path)) => Kind::File,
+                kind if kind.is_symlink() => Kind::Link,
+                kind => return Err(ArchiveError::SpecialFile { path, kind: describe_special_file(kind) }),
+            };
+            listed.push(Listed { path, kind });
+            meter.add(1);
         }
-        if files.len() == initial_len && !prefix.is_empty() {
-            files.push(entry(&format!("{prefix}{EMPTY_DIR_MARKER}"), b""));
+        if listed.len() == initial_len && !prefix.is_empty() {
+            listed.push(Listed { path: format!("{prefix}{EMPTY_DIR_MARKER}"), kind: Kind::EmptyMarker });
         }
         Ok(())
+    }
+
+    /// Whether a link leads from a Python virtual environment to its interpreter outside the app. Such a link is packed
+    /// as a copy of the interpreter, which is what `python -m venv --copies` creates.
+    fn is_venv_interpreter(&self, archive_path: &str) -> bool {
+        let is_python =
+            |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"python"));
+        let link = self.root.join(archive_path);
+        is_python(&link)
+            && link.parent().is_some_and(|dir| dir.ends_with("bin") && dir.with_file_name(VENV_CONFIG).is_file())
+            && self.link_entry(archive_path).is_err()
+            && link.canonicalize().is_ok_and(|target| is_python(&target) && target.is_file())
+    }
+
+    /// Returns the total size of the listed files, if it is within the limits.
+    fn total_size(&self, listed: &[Listed], limits: &Limits) -> Result<u64, ArchiveError> {
+        let mut sizes = Vec::with_capacity(listed.len());
+        for entry in listed.iter().filter(|entry| entry.kind == Kind::File) {
+            let path = self.root.join(&entry.path);
+            let size = fs::metadata(&path).map_err(|source| ArchiveError::io(path.display(), source))?.len();
+            if size > limits.max_file_bytes {
+                let what = format!("file '{}'", entry.path);
+                return Err(ArchiveError::TooLarge { what, limit: limits.max_file_bytes });
+            }
+            sizes.push((entry.path.as_str(), size));
+        }
+        let total = sizes.iter().map(|(_, size)| size).sum();
+        if total > limits.max_bytes {
+            return Err(too_many_bytes(sizes.into_iter(), limits));
+        }
+        Ok(total)
     }
 
     /// Returns the entry for a link. A target that archives do not allow is rewritten as a relative path to the same
@@ -115,12 +200,17 @@ fn describe_special_file(kind: fs::FileType) -> &'static str {
     }
 }
 
-fn file_entry(path: &Path, archive_path: &str) -> Result<FileEntry, ArchiveError> {
+/// Hashes the file at `path`, and returns its manifest entry.
+fn file_entry(path: &Path, archive_path: String, meter: &mut Meter<'_>) -> Result<FileEntry, ArchiveError> {
     let read_error = |source| ArchiveError::io(path.display(), source);
     let file = File::open(path).map_err(read_error)?;
     let executable = file.metadata().map_err(read_error)?.permissions().mode() & 0o111 != 0;
-    let mut reader = Hashing::new(file);
-    io::copy(&mut reader, &mut io::sink()).map_err(read_error)?;
-    let (sha256, size) = reader.finish();
-    Ok(FileEntry { path: archive_path.to_owned(), size, sha256, executable, link: None })
+    let (sha256, size) = meter.copy(file, &mut io::sink()).map_err(read_error)?;
+    Ok(FileEntry { path: archive_path, size, sha256, executable, link: None })
+}
+
+/// Builds the error for an app whose archive would be too large. `files` are paths with their sizes.
+pub(super) fn too_many_bytes<'a>(files: impl Iterator<Item = (&'a str, u64)>, limits: &Limits) -> ArchiveError {
+    let problem = format!("is larger than {} bytes when packed", limits.max_bytes);
+    ArchiveError::AppTooLarge { problem, largest: largest::by_size(files) }
 }

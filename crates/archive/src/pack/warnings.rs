@@ -24,7 +24,7 @@ const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist
 pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = files.iter().collect();
-    files.sort_by_key(|file| path::parents(&file.path).count());
+    files.sort_by_cached_key(|file| path::parents(&file.path).count());
     let kinds = [
         excluded_file_warnings(selection),
         private_file_warnings(selection, &files),

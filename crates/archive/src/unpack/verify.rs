@@ -31,6 +31,7 @@ pub fn verify(dir: &Path, limits: &Limits, known: Option<Fingerprint>) -> Result
         .and_then(|file| file.take(limits.max_manifest_bytes).read_to_end(&mut json))
         .map_err(|source| classify_error(MANIFEST_NAME, source))?;
     let mut files = manifest::parse(&json, limits)?.files;
+    drop(json);
     // Python running as root rewrites its bytecode cache regardless of permissions.
     files.retain(|file| !file.path.contains("__pycache__/"));
     let mut hasher = DefaultHasher::new();

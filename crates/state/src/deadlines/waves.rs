@@ -14,6 +14,8 @@ use longshore_wire::task::{NodeState, TaskState};
 /// A download is not judged as stalled before this time, however short the deadline, because progress is reported only
 /// at intervals.
 const MIN_STALL_TIME_MS: u64 = 3 * PROGRESS_INTERVAL_MS;
+/// The extra time for each MiB of a complete download. Unpacking reports no progress, and is slow for many small files.
+const UNPACK_MS_PER_MIB: u64 = 1000;
 /// The rollout failure reason for a long-running task whose new version exits immediately with code 0.
 const UNEXPECTED_EXIT_REASON: &str = "exited with code 0, but the previous version kept running; a long-running task must stay in the foreground, and a job can declare restart.policy = \"never\"";
 
@@ -242,7 +244,10 @@ impl Deadlines {
     fn judge_download(&mut self, criteria: &Criteria, task: &Task, change: &Change) -> Verdict {
         let download = change.download.filter(|download| download.bytes > 0);
         let progress = download.map_or(criteria.downloaded_bytes, |download| download.bytes);
-        if self.poll_timer(Timer::Download(task.attempt(), task.node, progress)) < criteria.stall_deadline_ms {
+        let unpacking_mib =
+            download.filter(|download| download.bytes >= download.size).map_or(0, |done| done.size >> 20);
+        let deadline_ms = criteria.stall_deadline_ms.saturating_add(unpacking_mib * UNPACK_MS_PER_MIB);
+        if self.poll_timer(Timer::Download(task.attempt(), task.node, progress)) < deadline_ms {
             return Verdict::Undecided;
         }
         let detail = match (&task.start_error, download) {
@@ -250,7 +255,7 @@ impl Deadlines {
             (None, Some(download)) => format!(", after {download}"),
             (None, None) => String::new(),
         };
-        let seconds = criteria.stall_deadline_ms / 1000;
+        let seconds = deadline_ms / 1000;
         Verdict::Failed(format!("made no progress downloading version {} for {seconds} s{detail}", task.version))
     }
 

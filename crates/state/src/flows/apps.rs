@@ -4,7 +4,7 @@ use crate::flows::Flows;
 use crate::flows::record::{App, AppVersion, DesiredInstanceState};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::app::{LINKS_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
+use longshore_wire::app::{LARGE_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::job::handler;
 use longshore_wire::level::FIRST;
 use longshore_wire::{Code, Digest, Failure};
@@ -164,9 +164,9 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
             format!("'{}' is a built-in request handler on all workers; give the app another name", manifest.name);
         return Err(invalid(message));
     }
-    if ![MANIFEST_FORMAT, LINKS_FORMAT].contains(&manifest.format) {
+    if !(MANIFEST_FORMAT..=LARGE_FORMAT).contains(&manifest.format) {
         let message = format!(
-            "app '{}': manifest format {} is not supported; this release reads up to {LINKS_FORMAT}",
+            "app '{}': manifest format {} is not supported; this release reads up to {LARGE_FORMAT}",
             manifest.name, manifest.format
         );
         return Err(Failure::new(Code::Unsupported, message));
