@@ -1,6 +1,7 @@
 //! Apps: deployed archives and their versions.
 
 use crate::ReadQuery;
+use crate::services::{ServedPort, Upstream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ routes! {
     LIST: GET "/v1/apps", Read, (ReadQuery, ()) -> Json<Vec<App>>;
     /// Deploys an archive.
     DEPLOY: PUT "/v1/apps", Operate, ((), Upload) -> Json<Deployed>, accepts("application/x-tar");
-    /// Shows an app's manifest and versions.
+    /// Shows an app's manifest and versions. The header `Prefer: return=minimal` leaves `files` empty.
     SHOW: GET "/v1/apps/{app}", Read, (ReadQuery, ()) -> Json<AppDetails>;
     /// Removes an app.
     REMOVE: DELETE "/v1/apps/{app}", Operate, (RemoveAppQuery, ()) -> Json<AppRemoved>;
@@ -68,6 +69,9 @@ responses! {
         pub requests: BTreeMap<String, RequestHandler>,
         /// The files in the archive, in archive order.
         pub files: Vec<AppFile>,
+        /// Why `files` is empty, if no control node could read the archive.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub files_error: Option<String>,
         /// All versions, oldest first.
         pub versions: Vec<AppVersion>,
     }
@@ -124,6 +128,12 @@ responses! {
         /// restarts no task of a flow whose definition, including this digest, is unchanged.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub watch_digest: Option<String>,
+        /// The ports that the tasks offer as services, by name.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub serves: BTreeMap<String, ServedPort>,
+        /// The services that the tasks connect to, by the name that their templates use.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub uses: BTreeMap<String, Upstream>,
     }
 
     /// A health check. Exactly one of `http`, `tcp` and `command` is set.

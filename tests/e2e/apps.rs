@@ -6,5 +6,6 @@ mod downloads;
 mod examples;
 mod guards;
 mod isolation;
+mod large;
 mod logs;
 mod templates;

@@ -13,7 +13,9 @@ use longshore_api::apps::{self, App, AppDetails, AppRemoved, Deployed, RemoveApp
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::{Command, Reply};
+use longshore_wire::app::LARGE_FORMAT;
 use longshore_wire::data::RETENTION_DAYS;
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::{Code, Failure};
 use std::io;
 use tokio_util::io::StreamReader;
@@ -31,7 +33,12 @@ async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem
     let inspection = api.blobs.store(std::pin::pin!(reader), None).await?;
     let digest = inspection.digest;
     let size = inspection.size;
-    let install = Command::InstallApp { manifest: inspection.manifest, digest, size };
+    let mut manifest = inspection.manifest;
+    // Below the level, a large app is rejected, so its list is not needed either.
+    if api.group.state().level() >= SAFE_CHANGES || manifest.format == LARGE_FORMAT {
+        manifest.omit_files();
+    }
+    let install = Command::InstallApp { manifest, digest, size };
     // Check the feature level before replicating: an older control node would reject the archive as invalid.
     if api.group.state().check_command(&install).is_err()
         && let Err(failure) = api.read_best_effort().await.check_command(&install)
@@ -55,9 +62,27 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<App>, Problem>
     Ok(api.read(input.query.consistency).await?.apps().filter_map(describe::app).collect())
 }
 
-async fn show(api: Api, Input { path: [app], query, .. }: Input<1, ReadQuery>) -> Result<AppDetails, Problem> {
+/// Describes an app. A missing archive costs only the list of files, because starting a flow needs the rest.
+async fn show(api: Api, Input { path: [app], query, parts, .. }: Input<1, ReadQuery>) -> Result<AppDetails, Problem> {
     let state = api.read(query.consistency).await?;
-    Ok(state.app(&app).and_then(describe::details).ok_or_else(|| not_found(&app))?)
+    let mut details = state.app(&app).and_then(describe::details).ok_or_else(|| not_found(&app))?;
+    let newest = state.app(&app).and_then(|app| app.newest()).cloned().ok_or_else(|| not_found(&app))?;
+    drop(state);
+    if parts.headers.get_all("prefer").iter().any(|preference| preference == "return=minimal") {
+        return Ok(details);
+    }
+    let files = if newest.manifest.files.is_empty() {
+        api.replication.file_list(newest.digest).await
+    } else {
+        Some(newest.manifest.files.clone())
+    };
+    if let Some(files) = files {
+        details.files = files.into_iter().map(describe::file).collect();
+    } else {
+        let message = "no connected control node has the archive; deploy the app again if this persists";
+        details.files_error = Some(message.to_owned());
+    }
+    Ok(details)
 }
 
 /// Removes an app. Its data on workers is set aside, or deleted if `purge` is set.

@@ -7,6 +7,7 @@
 //!
 //! Every archive is inspected, regardless of its sender. The replicated state determines which archives are needed.
 
+mod file_list;
 mod replication;
 mod send;
 mod verify;

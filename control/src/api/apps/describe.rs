@@ -1,5 +1,6 @@
 //! Converts stored apps to the API's types.
 
+use crate::api::services::{describe_served_port, describe_upstream};
 use longshore_api::apps as api;
 use longshore_archive::workload_digest;
 use longshore_state::{App, AppVersion, VersionWarning};
@@ -17,7 +18,7 @@ pub(super) fn app(app: &App) -> Option<api::App> {
     Some(api::App { app: app.name.clone(), version, sha256: digest.to_string(), size, flows })
 }
 
-/// Describes an app with its flows, files and versions. Returns `None` if the app has no versions.
+/// Describes an app with its flows and versions, but without its files. Returns `None` if the app has no versions.
 pub(super) fn details(app: &App) -> Option<api::AppDetails> {
     let AppVersion { version, digest, size, ref manifest, .. } = *app.newest()?;
     let request = |(name, RequestEntry { entry, timeout_ms })| (name, api::RequestHandler { entry, timeout_ms });
@@ -29,7 +30,8 @@ pub(super) fn details(app: &App) -> Option<api::AppDetails> {
         flows: manifest.flows.iter().map(|(name, definition)| (name.clone(), flow(definition.clone()))).collect(),
         runtime: manifest.runtime.clone(),
         requests: manifest.requests.clone().into_iter().map(request).collect(),
-        files: manifest.files.iter().cloned().map(file).collect(),
+        files: Vec::new(),
+        files_error: None,
         versions: app.versions.values().map(app_version).collect(),
     })
 }
@@ -85,6 +87,8 @@ fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
         watch_digest,
         // It follows from the templates and the schedule.
         syntax_level: _,
+        serves,
+        uses,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
@@ -120,6 +124,8 @@ fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
         secrets: secrets.into_iter().collect(),
         registry_login,
         watch_digest: watch_digest.map(|digest| digest.to_string()),
+        serves: serves.into_iter().map(|(name, port)| (name, describe_served_port(port))).collect(),
+        uses: uses.into_iter().map(|(name, upstream)| (name, describe_upstream(upstream))).collect(),
     }
 }
 
@@ -136,6 +142,6 @@ fn health_check(
 }
 
 /// Converts a file entry of an app's manifest to the API's type.
-fn file(FileEntry { path, size, sha256, executable, link }: FileEntry) -> api::AppFile {
+pub(super) fn file(FileEntry { path, size, sha256, executable, link }: FileEntry) -> api::AppFile {
     api::AppFile { path, size, sha256: sha256.to_string(), executable, link }
 }

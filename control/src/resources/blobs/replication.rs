@@ -26,9 +26,9 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Replication {
     me: NodeId,
-    blobs: Blobs,
+    pub(super) blobs: Blobs,
     group: Group,
-    peers: Peers,
+    pub(super) peers: Peers,
     /// Wakes the loop that fetches missing archives from other control nodes.
     fetch_requested: Notify,
 }
