@@ -13,7 +13,7 @@ mod units;
 
 pub(crate) use file::OutputFile;
 pub(crate) use lines::PartialLines;
-pub(crate) use progress::Progress;
+pub(crate) use progress::{Progress, bar as progress_bar};
 pub(crate) use stdio::Stdio;
 pub(crate) use table::{Table, cell};
 pub(crate) use units::{
@@ -98,6 +98,7 @@ fn print_escaped_json(text: &str) -> anyhow::Result<()> {
 
 /// Prints a message for the operator to standard error. Write errors are ignored.
 pub(crate) fn message(text: &str) {
+    progress::clear_line();
     drop(writeln!(io::stderr().lock(), "{}", sanitize_multiline(text)));
 }
 

@@ -3,7 +3,7 @@
 mod dry_run;
 mod new;
 
-use super::{Remote, flow};
+use super::{Remote, flow, service};
 use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, ReadOptions};
 use crate::client::progress_reader;
@@ -11,12 +11,12 @@ use crate::error::CliError;
 use crate::legacy;
 use crate::output::{self, Format, OutputFile, Progress, Table, cell, format_size};
 use anyhow::Context as _;
-use longshore_api::apps::{self, AppRemoved, Deployed, RemoveAppQuery};
+use longshore_api::apps::{self, AppDetails, AppRemoved, Deployed, RemoveAppQuery};
 use longshore_api::{Client, Code, Error};
 use longshore_archive::template::outdated_archive_warnings;
-use longshore_archive::{Limits, PackOptions, PackReport};
+use longshore_archive::{Limits, PackOptions, PackPhase, PackProgress, PackReport};
 use longshore_wire::Digest;
-use longshore_wire::app::{LINKS_FORMAT, Manifest};
+use longshore_wire::app::{LARGE_FORMAT, LINKS_FORMAT, Manifest};
 use serde::Serialize;
 use serde_json::Value;
 use std::fs::File;
@@ -118,7 +118,10 @@ fn pack(args: Pack) -> anyhow::Result<()> {
 /// Packs an app directory into `out`, and prints any warnings. `name` overrides the app name in the manifest.
 pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
     let mut out = BufWriter::new(out);
-    let report = longshore_archive::pack(dir, &PackOptions { name }, &mut out)?;
+    let mut progress = Progress::new(format!("packing {}", dir.display()), 0);
+    let mut on_progress = |step| progress.show(|| describe_packing(step));
+    let report = longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &mut on_progress)?;
+    drop(progress);
     out.flush().context("cannot write the app archive")?;
     for note in &report.notes {
         output::message(&output::sanitize(note));
@@ -127,6 +130,16 @@ pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> any
         output::message(&format!("warning: {}", output::sanitize(warning)));
     }
     Ok(report)
+}
+
+/// Describes the progress of packing, for a terminal.
+fn describe_packing(PackProgress { phase, done, total }: PackProgress) -> String {
+    let verb = match phase {
+        PackPhase::Listing => return format!("({done} files found)"),
+        PackPhase::Hashing => "reading",
+        PackPhase::Writing => "writing",
+    };
+    format!("{} {verb} {} of {}", output::progress_bar(done, total), format_size(done), format_size(total))
 }
 
 /// The JSON output of `longshore app inspect`.
@@ -184,7 +197,13 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 
 /// Uploads an archive, or a directory after packing it.
 pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
-    upload(client, open_archive(args).await?, &args.path).await
+    let mut archive = open_archive(args).await?;
+    // The upload reports an invalid archive.
+    if let Ok(manifest) = longshore_archive::peek(&archive, &Limits::default()) {
+        service::warnings::print_for_deploy(client, &manifest).await;
+    }
+    archive.rewind().with_context(|| format!("cannot read {}", args.path.display()))?;
+    upload(client, archive, &args.path).await
 }
 
 /// Opens an archive, or packs a directory into a temporary file.
@@ -218,19 +237,37 @@ pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) ->
         warn_of_outdated_templates(&archive);
         archive.rewind()?;
     }
-    let has_links =
-        longshore_archive::peek(&archive, &Limits::default()).is_ok_and(|manifest| manifest.format == LINKS_FORMAT);
-    archive.rewind()?;
+
     let bytes = archive.metadata()?.len();
     let progress = Progress::new(format!("deploying {display_path}"), bytes);
-    let call = client.call(apps::DEPLOY, []).upload(progress_reader(archive, progress), bytes);
+    let call = client.call(apps::DEPLOY, []).upload(progress_reader(archive.try_clone()?, progress), bytes);
     let result = call.await;
-    // A cluster that still has 0.1.0 control nodes is below the feature level of this archive format.
+    // A cluster with control nodes of an older release may be below the feature level of the archive's format.
     let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);
-    if has_links && result.as_ref().is_err_and(is_too_old) {
-        output::message("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
+    if result.as_ref().is_err_and(is_too_old) {
+        archive.rewind()?;
+        explain_format(&archive);
     }
     Ok(result?)
+}
+
+/// Says which property of an archive older releases do not support, if any.
+fn explain_format(archive: &File) {
+    let Ok(manifest) = longshore_archive::peek(archive, &Limits::default()) else { return };
+    if manifest.format == LINKS_FORMAT {
+        output::message("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
+    } else if manifest.format == LARGE_FORMAT {
+        output::message(&format!(
+            "the app has {} files, too many for releases before 0.5; it needs feature level {} on the control nodes and on its workers",
+            manifest.files.len(),
+            manifest.level()
+        ));
+    }
+}
+
+/// Fetches the details of an app without the list of its files, which may be long.
+pub(crate) async fn details_without_files(client: &Client, app: &str) -> Result<AppDetails, Error> {
+    client.call(apps::SHOW, [app]).header("prefer", "return=minimal").await
 }
 
 /// Warns about each template that may give a wrong result because an older release packed the archive.
@@ -262,7 +299,12 @@ async fn list(remote: &Remote, read_options: ReadOptions) -> anyhow::Result<()> 
 
 /// Runs `longshore app show`.
 async fn show(remote: &Remote, app: &str, read_options: ReadOptions) -> anyhow::Result<()> {
-    let app = remote.fetch(remote.api.call(apps::SHOW, [app]).query(&read_options.into()), read_options).await?;
+    let mut call = remote.api.call(apps::SHOW, [app]).query(&read_options.into());
+    if remote.format != Format::Json {
+        call = call.header("prefer", "return=minimal");
+    }
+    let app = remote.fetch(call, read_options).await?;
+    flow::warn(app.files_error.as_ref().map(|reason| format!("the files are not listed: {reason}")).as_deref());
     remote.print(&app, |app| {
         let version = &app.version.to_string();
         for (name, text) in
@@ -279,6 +321,7 @@ async fn show(remote: &Remote, app: &str, read_options: ReadOptions) -> anyhow::
         }
         flows.print()?;
         output::line("")?;
+        service::print_declarations(app)?;
         if !app.requests.is_empty() {
             output::line(&format!("requests {}\n", output::sanitize(&cell(&app.requests.keys().collect::<Vec<_>>()))))?;
         }

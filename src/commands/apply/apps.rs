@@ -1,7 +1,7 @@
 //! The apps that an apply file refers to: packs each once, validates the flows, and finds or deploys the versions.
 
 use super::file::{ApplyFile, Flow};
-use crate::commands::app::{pack_into, upload};
+use crate::commands::app::{details_without_files, pack_into, upload};
 use crate::commands::flow::arguments::describe_mistyped;
 use crate::commands::flow::warn;
 use crate::error::CliError;
@@ -105,7 +105,7 @@ impl Apps {
         let deployed: BTreeSet<String> =
             client.call(apps::LIST, []).await?.into_iter().map(|summary| summary.app).collect();
         for archive in self.archives.iter_mut().filter(|archive| deployed.contains(&archive.manifest.name)) {
-            let versions = client.call(apps::SHOW, [&archive.manifest.name]).await?.versions.into_iter();
+            let versions = details_without_files(client, &archive.manifest.name).await?.versions.into_iter();
             archive.versions =
                 versions.filter(|entry| entry.sha256 == archive.sha256).map(|entry| entry.version).collect();
         }

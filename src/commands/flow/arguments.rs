@@ -1,9 +1,10 @@
 //! Converts `--arg` values to JSON, using the types of the flow's default values.
 
+use crate::commands::app::details_without_files;
 use crate::error::CliError;
 use crate::output;
 use longshore_api::Client;
-use longshore_api::apps::{self, AppDetails};
+use longshore_api::apps::AppDetails;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ pub(super) async fn resolve(
     if args.is_empty() {
         return Ok(resolved);
     }
-    let app = client.call(apps::SHOW, [app]).await?;
+    let app = details_without_files(client, app).await?;
     let defaults = default_args(&app, flow, version);
     for (name, text) in args {
         let display_name = output::sanitize(name);

@@ -6,7 +6,7 @@
 use super::progress::{self, describe_failure, describe_spec, is_of_secrets};
 use super::{delivery, display_text, wait, warn, warnings};
 use crate::error::{CliError, Exit};
-use crate::output;
+use crate::output::{self, Progress};
 use longshore_api::Client;
 use longshore_api::instances::{FailedRollout, Instance, InstanceState, Rollout, RolloutState, SecretOperation};
 use longshore_api::tasks::{Task, TaskState};
@@ -27,6 +27,7 @@ pub(in crate::commands) async fn follow(
     let mut last_line = String::new();
     let started = Instant::now();
     let mut last_change = started;
+    let mut status = Progress::new(name.clone(), 0);
     while rollout.state == RolloutState::Running && !progress::waits_for_window(instance, &rollout) {
         let line = progress::describe(instance, &rollout);
         if line != last_line {
@@ -34,6 +35,7 @@ pub(in crate::commands) async fn follow(
             last_line = line;
             last_change = Instant::now();
         }
+        status.show(|| wait::describe_status(instance, (rollout.ready, rollout.tasks), started));
         let noun = progress::noun(&rollout);
         let has_stalled = rollout.waits.is_some() && last_change.elapsed() > client.timeout();
         if instance.wanted == InstanceState::Paused || has_stalled {
@@ -48,6 +50,7 @@ pub(in crate::commands) async fn follow(
         *instance = wait::poll(client, instance).await.inspect_err(|_| output::message(&detach_note))?;
         rollout = find_again(instance, &rollout)?;
     }
+    drop(status);
     if let Some(failed) = reverted(&rollout) {
         return Err(CliError::new(Exit::Failed, describe_automatic_rollback(instance, &rollout, &failed)).into());
     }

@@ -2,12 +2,13 @@
 //! deployed yet.
 
 use super::{display_text, options, progress};
+use crate::commands::app::details_without_files;
 use crate::commands::task;
 use crate::error::{CliError, Exit};
 use crate::output::{self, format_count, format_names};
+use longshore_api::Client;
 use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout};
 use longshore_api::nodes::{self, NodeQuery, NodeState};
-use longshore_api::{Client, apps};
 use longshore_wire::app::Manifest;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -142,7 +143,7 @@ pub(in crate::commands) async fn add_new_archive(
     instance: &Instance,
     (manifest, args): (&Manifest, &BTreeMap<String, Value>),
 ) -> anyhow::Result<()> {
-    let app = client.call(apps::SHOW, [&instance.app]).await?;
+    let app = details_without_files(client, &instance.app).await?;
     let new_workload = longshore_archive::workload_digest(manifest, &instance.flow).map(|digest| digest.to_string());
     let mut new_args = manifest.flows.get(&instance.flow).map(|flow| flow.args.clone()).unwrap_or_default();
     new_args.extend(args.clone());

@@ -4,7 +4,7 @@ use super::{describe_pending, display_text, progress};
 use crate::commands::task;
 use crate::error::{CliError, Exit};
 use crate::legacy::has_no_eligible_worker;
-use crate::output;
+use crate::output::{self, Progress};
 use longshore_api::instances::{self, Instance, InstanceState};
 use longshore_api::nodes::NodeState;
 use longshore_api::tasks::{ChangePhase, Task, TaskState};
@@ -110,7 +110,9 @@ async fn poll_until_settled(
     // The caller's copy may be stale: it may have waited for other instances since reading this one.
     let mut is_fresh = false;
     let mut last_downloads = None;
-    let mut pending_notes = PendingNotes { started: Instant::now(), printed: None };
+    let started = Instant::now();
+    let mut status = Progress::new(name.clone(), 0);
+    let mut pending_notes = PendingNotes { started, printed: None };
     let find_blocker = if scope == Scope::AllWorkers { first_blocker } else { first_blocker_on_connected_workers };
     while let Some(blocker) = find_blocker(&instance) {
         // Only a download that has reported bytes is shown, since most finish at once.
@@ -123,7 +125,7 @@ async fn poll_until_settled(
             output::message(&format!("{name}: {downloads}"));
             last_downloads = Some(downloads);
             if scope == Scope::ConnectedWorkers {
-                deadline = deadline.max(Instant::now() + client.timeout());
+                deadline = deadline.max(Instant::now() + client.timeout() + unpack_time(&instance));
             }
         }
         if is_fresh && Instant::now() > deadline {
@@ -131,6 +133,9 @@ async fn poll_until_settled(
             let message =
                 format!("{name} is not {} yet: {blocker}; see `longshore flow show {name}`", display_text(&desired));
             return Err(CliError::new(Exit::TimedOut, message).into());
+        }
+        if desired == InstanceState::Running {
+            status.show(|| describe_status(&instance, count_running(&instance), started));
         }
         instance = if is_fresh { poll(client, &instance).await? } else { refresh(client, &instance).await? };
         is_fresh = true;
@@ -149,6 +154,32 @@ async fn poll_until_settled(
         }
     }
     check_failed(&instance).map(|()| instance)
+}
+
+/// The time to allow for unpacking, which reports no progress: a second for each MiB of the largest download.
+fn unpack_time(instance: &Instance) -> Duration {
+    let size = instance.tasks.iter().filter_map(task::download).map(|download| download.size).max();
+    Duration::from_secs(size.unwrap_or_default() >> 20)
+}
+
+/// Counts the assigned tasks that are running, and all assigned tasks.
+fn count_running(instance: &Instance) -> (usize, usize) {
+    let assigned = || instance.tasks.iter().filter(|task| task.assigned);
+    (assigned().filter(|task| task.state == TaskState::Running).count(), assigned().count())
+}
+
+/// Describes for a terminal how far the downloads have come, or else how many tasks are ready.
+pub(super) fn describe_status(instance: &Instance, (ready, tasks): (usize, usize), started: Instant) -> String {
+    let downloads = || instance.tasks.iter().filter(|task| !is_offline(task)).filter_map(task::download);
+    let size: u64 = downloads().map(|download| download.size).sum();
+    let bytes: u64 = downloads().map(|download| download.bytes).sum();
+    let elapsed = started.elapsed().as_secs();
+    if size == 0 {
+        let bar = output::progress_bar(ready as u64, tasks.max(1) as u64);
+        return format!("{bar} {ready} of {tasks} tasks ready ({elapsed} s)");
+    }
+    let action = if bytes < size { "downloading" } else { "unpacking" };
+    format!("{} {action} {} ({elapsed} s)", output::progress_bar(bytes, size), output::format_size(size))
 }
 
 /// Describes the first thing that keeps the instance from being settled. Returns `None` if it is settled.

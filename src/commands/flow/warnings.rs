@@ -2,6 +2,7 @@
 //! tasks that a change or a secret value has not reached.
 
 use super::{display_text, wait, warn};
+use crate::commands::app::details_without_files;
 use crate::commands::task;
 use crate::output::{format_count, format_names};
 use longshore_api::apps::VersionWarning;
@@ -9,7 +10,7 @@ use longshore_api::instances::{
     Instance, OutdatedSecret, Protection, Rollout, RolloutState, SkipReason, SkippedWorkers,
 };
 use longshore_api::tasks::{Task, TaskState};
-use longshore_api::{Client, apps, topics};
+use longshore_api::{Client, topics};
 
 /// Returns the instance's warnings as pairs of heading and text.
 pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
@@ -20,7 +21,7 @@ pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
 
 /// Returns the declared topics that do not exist. The API has declarations only for an app's newest version.
 pub(super) async fn missing_topics(client: &Client, instance: &Instance) -> anyhow::Result<Vec<String>> {
-    let mut app = client.call(apps::SHOW, [&instance.app]).await?;
+    let mut app = details_without_files(client, &instance.app).await?;
     if app.version != instance.version {
         return Ok(Vec::new());
     }

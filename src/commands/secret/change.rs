@@ -3,6 +3,7 @@
 use super::{format_label, parse_target, read_value};
 use crate::args::secret::{Put, Remove};
 use crate::commands::Remote;
+use crate::commands::app::details_without_files;
 use crate::commands::failures::Failures;
 use crate::commands::flow::follow::follow;
 use crate::commands::flow::{plan, warn, warnings};
@@ -155,14 +156,14 @@ fn find_rollout<'a>(instance: &'a Instance, stored: &SecretStored) -> Option<&'a
 /// Returns a warning if no app declares the secret, which suggests a typo. The value is already stored, so a failed
 /// lookup is ignored.
 async fn undeclared_warning(client: &Client, [app, name]: [&str; 2]) -> Option<String> {
-    let newest = client.call(apps::SHOW, [app]).await.ok()?;
+    let newest = details_without_files(client, app).await.ok()?;
     let declared: BTreeSet<&String> = newest.flows.values().flat_map(|flow| &flow.secrets).collect();
     if declared.iter().any(|declared| *declared == name) {
         return None;
     }
     let full_name = format!("{app}/{name}");
     for other in client.call(apps::LIST, []).await.ok()? {
-        let other = client.call(apps::SHOW, [&other.app]).await.ok()?;
+        let other = details_without_files(client, &other.app).await.ok()?;
         if other.flows.values().any(|flow| flow.secrets.contains(&full_name)) {
             return None;
         }
