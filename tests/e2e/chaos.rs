@@ -19,6 +19,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
     let setting = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let seed = setting("LONGSHORE_CHAOS_SEED").unwrap_or(1);

@@ -126,6 +126,7 @@ fn wait_membership_stable(group: &ControlGroup, live: &[usize]) -> usize {
 
 /// Acceptance test A4: while control nodes join and leave, no two nodes ever have the same short id.
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn a4_no_short_id_is_used_twice() {
     let mut group = ControlGroup::start(5, "[control]\non_stop = \"leave\"\n");
     let sampler = Sampler::start();

@@ -169,6 +169,7 @@ fn api_sockets(group: &ControlGroup) -> Vec<PathBuf> {
 
 /// A11 (repeated failover) and A12 (acknowledged writes) in one run.
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn a11_a12_repeated_failover_loses_no_acknowledged_write() {
     let mut group = ControlGroup::start(5, "");
     let writers = Writers::start(&api_sockets(&group));

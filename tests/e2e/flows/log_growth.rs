@@ -5,6 +5,7 @@ use crate::harness::process::wait_for;
 use crate::harness::workers::start_with_two_workers;
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn log_bytes_per_restart_do_not_grow_with_the_task_count() {
     let (single, _workers) = start_with_two_workers(("LONGSHORE_NODE__LABELS", "used"));
     let cli = single.cli();

@@ -82,6 +82,7 @@ fn assert_no_overlapping_holders(ledger: &str) -> usize {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn no_partition_has_two_holders() {
     let mut cluster = Cluster::prepare(4, Reachability::All);
     let cut = Arc::new(AtomicBool::new(false));

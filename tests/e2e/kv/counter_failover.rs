@@ -45,6 +45,7 @@ fn a_worker_is_redirected_to_its_owner() {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn no_increment_is_lost_when_the_leader_is_killed() {
     let mut cluster = Cluster::start(3, Reachability::All);
     cluster.run_app("counter", &["--arg", "increments=150"]);

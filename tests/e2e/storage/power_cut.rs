@@ -54,6 +54,7 @@ impl PowerCut {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn a_power_cut_loses_no_acknowledged_key() {
     let Some(mut disk) = or_skip(LoopDisk::new()) else { return };
     let mut single = SingleNode::start_on(&disk.path().join("data"));

@@ -243,6 +243,7 @@ impl Chat {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn all_servers_list_each_message_once_through_upgrades_and_outages() {
     let mut chat = Chat::start();
     chat.a_new_worker_is_ready_only_with_the_whole_history();

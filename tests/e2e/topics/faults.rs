@@ -201,6 +201,7 @@ fn append(sockets: &[PathBuf], rng: &mut SeededRng, ledger: &Mutex<Ledger>) {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn no_record_is_lost_duplicated_or_reordered_and_the_word_count_is_exact() {
     let faults = [Fault::CutWorkerLink, Fault::KillWorker, Fault::KillLeader, Fault::KillOwner, Fault::FullDisks];
     let (records, rounds) = scaled((4000, 5), (100_000, 10));

@@ -283,8 +283,18 @@ impl Simulation {
     }
 }
 
+/// Returns the number of random schedules to try: an eighth of `full_count`, unless `LONGSHORE_FULL` is set.
+fn case_count(full_count: u32) -> u32 {
+    if std::env::var_os("LONGSHORE_FULL").is_some() { full_count } else { full_count / 8 }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, max_shrink_iters: 0, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: case_count(256),
+        failure_persistence: None,
+        max_shrink_iters: 0,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn exclusive_work_never_runs_twice(schedule in prop::collection::vec((0..54_u8, 0..6720_usize), 600)) {
@@ -311,7 +321,7 @@ proptest! {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 32,
+        cases: case_count(64),
         rng_seed: prop::test_runner::RngSeed::Fixed(1),
         failure_persistence: None,
         max_shrink_iters: 0,

@@ -100,13 +100,14 @@ async fn power_failure_at_any_operation_loses_no_acknowledged_change() {
     drop(log);
     let operations = unlimited.operations();
     assert!(operations > 220, "{operations}");
+    let seeds = if std::env::var_os("LONGSHORE_FULL").is_some() { 4 } else { 1 };
     for limit in 0..operations {
         let disk = TestDisk::failing_at(limit);
         let acknowledged = match open(&disk) {
             Ok(log) => run_workload(&log).await,
             Err(_) => Acknowledged::default(),
         };
-        let random_cases = (0..4).map(|seed| Unsynced::KeepRandom((limit * 10 + seed) as u64));
+        let random_cases = (0..seeds).map(|seed| Unsynced::KeepRandom((limit * 10 + seed) as u64));
         for unsynced in [Unsynced::KeepAll, Unsynced::DropAll].into_iter().chain(random_cases) {
             let case = format!("crash after {limit} operations, unsynced data: {unsynced:?}");
             let image = disk.after_crash(unsynced);
