@@ -29,7 +29,7 @@ use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskStatus};
 use longshore_wire::topic::Append;
 use longshore_wire::worker::Fence;
-use longshore_wire::{ClusterId, Digest, Epoch, Labels, NodeId, RequestId, StatusMessage, TaskId};
+use longshore_wire::{ClusterId, ClusterUri, Digest, Epoch, Labels, NodeId, RequestId, StatusMessage, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// A command submitted to the Raft log, with the fields needed to deduplicate it.
@@ -139,6 +139,12 @@ pub enum Command {
         node: NodeId,
         /// The labels `arch` and `os`.
         platform: Labels,
+    },
+    /// Records where a worker accepts the other workers of its site.
+    SetSiteAddresses {
+        node: NodeId,
+        /// Empty if the worker does not listen.
+        addresses: Vec<ClusterUri>,
     },
     /// Writes to the key-value store; reads never enter the log. Returns `Reply::Kv`.
     Kv(KvRequest),

@@ -14,6 +14,7 @@ mod platform;
 mod reports;
 mod restore;
 mod site;
+mod site_addresses;
 mod ticks;
 mod topics;
 
@@ -148,6 +149,7 @@ impl State {
             Command::SetWorkerLimit { workers } => self.set_worker_limit(*workers),
             Command::SetLevel { level } => self.set_level(*level),
             Command::SetPlatform { node, platform } => self.set_platform(*node, platform),
+            Command::SetSiteAddresses { node, addresses } => self.set_site_addresses(*node, addresses),
             Command::SetWorkerLevel { node, boot, level } => self.set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
             Command::Txn(txn) => self.txn(ctx, txn),

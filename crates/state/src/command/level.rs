@@ -49,6 +49,7 @@ impl Command {
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
             Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => TASK_CONFIG,
             Self::SetPlatform { node: _, platform: _ } => TASK_CONFIG,
+            Self::SetSiteAddresses { node: _, addresses: _ } => SAFE_CHANGES,
             Self::ReportChanges { node: _, epoch: _, tasks: _, gone: _, ended: _ } => HEARTBEATS,
             Self::ReleaseLeases { workers: _, up_to: _ } => SHORT_LEASES,
             Self::SetWorkerLevel { node: _, boot: _, level: _ } => WORKER_LEVELS,
@@ -58,6 +59,7 @@ impl Command {
             | Self::SetLabels { nodes: _, set: _, removed: _ }
             | Self::AddOwnSecret { node: _, secret: _, verifier: _ }
             | Self::Join { token: _, name: _, verifier: _ } => FLEET,
+            Self::CreateToken(token) if token.scope == Scope::Forward => SAFE_CHANGES,
             // An older node would ignore the selector, and grant everything.
             Self::CreateToken(token) if token.selector.is_some() || token.scope == Scope::Metrics => SITE_TOKENS,
             Self::CreateToken(Token { join: Some(grant), .. }) if !grant.labels.is_empty() => TASK_CONFIG,

@@ -178,6 +178,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::SetLevel { .. }
         | Command::SetWorkerLevel { .. }
         | Command::SetPlatform { .. }
+        | Command::SetSiteAddresses { .. }
         | Command::DropVersions(_)
         | Command::EndWave(_)
         | Command::Assign(_)

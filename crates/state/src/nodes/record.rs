@@ -57,6 +57,9 @@ pub struct Node {
     pub runtimes: Arc<[String]>,
     /// The addresses at which the node accepts connections.
     pub addresses: Arc<[ClusterUri]>,
+    /// The addresses at which the node accepts the other workers of its site; empty if it does not (workers).
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    pub site_addresses: Arc<[ClusterUri]>,
     /// The session with the control node that manages this worker, if there is one.
     pub via: Option<ConnectionInfo>,
     /// Another running process that uses the same node id (workers).
@@ -94,6 +97,7 @@ impl Node {
             ephemeral: false,
             runtimes: Default::default(),
             addresses: Default::default(),
+            site_addresses: Default::default(),
             via: None,
             clone: None,
             closing: None,

@@ -2,7 +2,7 @@
 
 mod limits;
 
-pub use limits::DEFAULT_WORKERS_PER_CREDENTIAL;
+pub use limits::{DEFAULT_WORKERS_PER_CREDENTIAL, check_worker_addresses};
 
 use crate::nodes::Nodes;
 use crate::nodes::cluster::Cluster;

@@ -49,7 +49,7 @@ impl Nodes {
     pub fn check_worker(&self, worker: &WorkerNode) -> Result<(), Failure> {
         check_name_and_release(&worker.name, &worker.release)?;
         check_list("runtimes", MAX_RUNTIMES, worker.runtimes.iter().map(String::len))?;
-        check_list("addresses", MAX_WORKER_ADDRESSES, worker.addresses.iter().map(address_bytes))?;
+        check_worker_addresses(&worker.addresses)?;
         let limit = self.worker_limit();
         let is_below_limit = |count: usize| u32::try_from(count).is_ok_and(|count| count < limit);
         // Usually the total number of nodes is below the limit, so nothing needs to be counted.
@@ -66,6 +66,14 @@ impl Nodes {
         );
         Err(Failure::new(Code::TooLarge, message))
     }
+}
+
+/// Checks that a list of a worker's addresses is within its limits.
+///
+/// # Errors
+/// The limit that was exceeded.
+pub fn check_worker_addresses(addresses: &[ClusterUri]) -> Result<(), Failure> {
+    check_list("addresses", MAX_WORKER_ADDRESSES, addresses.iter().map(address_bytes))
 }
 
 /// Checks that a control node's fields are within their limits.
