@@ -1,6 +1,11 @@
 //! Checks that docs/protocol.md matches the code: numbers, names, limits, and every field of every message.
 #![allow(clippy::unwrap_used)]
 
+#[path = "document/peers.rs"]
+mod peers;
+#[path = "document/services.rs"]
+mod services;
+
 use longshore_wire::client::ClientKv;
 use longshore_wire::credential::{JoinWorker, MAX_ITERATIONS, MIN_ITERATIONS, NewSecret, OwnSecret};
 use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Download, Hold, Phase, Trial, Window};
@@ -14,10 +19,6 @@ use longshore_wire::info::NodeInfo;
 use longshore_wire::job::{JobRequest, PartRequest};
 use longshore_wire::kv::{KvRequest, WriteId};
 use longshore_wire::log::LogRequest;
-use longshore_wire::peer::{
-    ConfirmLeaderReply, ConfirmLeaderRequest, CredentialReport, CredentialUse, CredentialUseRequest, Join, NodeHealth,
-    ReadIndex, ReadIndexRequest, SnapshotStream, Tunnel,
-};
 use longshore_wire::schedule::{RunResult, Schedule, TickClaim};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{NodeState, TaskSpec, TaskState, TaskStatus};
@@ -217,6 +218,8 @@ fn worker_message_fields_are_documented() {
         user: Some(String::new()),
         watch_digest: Some(Digest([0; 32])),
         syntax_level: 9,
+        serves: [(String::new(), services::served_port())].into(),
+        uses: [(String::new(), services::upstream())].into(),
     };
     let spec = TaskSpec {
         settings,
@@ -385,36 +388,6 @@ fn every_class_is_documented() {
     let mut documented = classes("## Messages", 3);
     documented.extend(classes("## Messages between control nodes", 1));
     assert_eq!(documented, code.collect());
-}
-
-#[test]
-fn peer_message_fields_are_documented() {
-    let join = Join {
-        node: id(),
-        name: String::new(),
-        boot: RequestId::from_u128(1),
-        addresses: Vec::new(),
-        release: String::new(),
-        level: 1,
-    };
-    let used = CredentialUse { credential: String::new(), secret: 1, sessions: 0, last_used_ms: 0, nodes: Vec::new() };
-    let messages = [
-        fields(&join),
-        fields(&used),
-        fields(&Tunnel { worker: id(), origin: None }),
-        fields(&CredentialUseRequest { nodes_of: None }),
-        fields(&CredentialReport { own: String::new(), own_secret: 0, uses: Vec::new() }),
-        fields(&NodeHealth::default()),
-        fields(&ReadIndexRequest { last_read_age_ms: None }),
-        fields(&ReadIndex { index: None }),
-        fields(&ConfirmLeaderRequest { leader: id(), term: 1 }),
-        fields(&ConfirmLeaderReply { confirmed: true }),
-        fields(&SnapshotStream { head: Vec::new(), size: 1, stamp: 1 }),
-    ];
-    let section = DOCUMENT.split("\n## Messages between control nodes\n").nth(1).unwrap();
-    for field in messages.into_iter().flatten() {
-        assert!(section.contains(&format!("`{field}`")), "{field}");
-    }
 }
 
 #[test]
