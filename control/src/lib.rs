@@ -5,6 +5,7 @@
 //!                 │
 //! HTTP ───────▶ api ──────┐
 //! listeners ──▶ sessions ─┴─▶ workers    one proxy for each worker that this node owns
+//!                             services   relays connections to the providers of services
 //!                             resources  keys, archives, saved snapshots
 //!               leader ──┐       │
 //!                        └─▶ consensus   the Raft group and its replicated state ─▶ disk
@@ -27,6 +28,7 @@ mod options;
 mod peers;
 mod resources;
 mod secret_keys;
+mod services;
 mod sessions;
 mod webhooks;
 mod workers;

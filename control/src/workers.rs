@@ -5,6 +5,7 @@
 //! fanout ─▶ requests ─▶ route ─▶ the worker's session, on this node or on its owner
 //! redirect, drain, successors: direct workers to other control nodes
 //! logs: merges the output of tasks
+//! service_catalog: the index of services, from which proxies compute the directories of their workers
 //! machines: collects the machine summaries that workers report
 //! ```
 //!
@@ -20,6 +21,7 @@ mod proxy;
 pub(crate) mod redirect;
 mod requests;
 mod route;
+mod service_catalog;
 mod successors;
 
 pub(crate) use attach::Attacher;
@@ -30,5 +32,6 @@ pub(crate) use machines::collect_machines;
 pub(crate) use ownership::wake_proxies_on_change;
 pub(crate) use proxy::{AttachedSession, Proxies, ProxyOptions, WorkerConnection};
 pub(crate) use requests::WorkerRequests;
-pub(crate) use route::{Hop, WorkerRouter};
+pub(crate) use route::{Hop, Route, WorkerRouter};
+pub(crate) use service_catalog::{CatalogSnapshot, ServiceCatalog};
 pub(crate) use successors::Successors;

@@ -97,13 +97,13 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "control/src",
-        "lib node api sessions workers resources leader webhooks secret_keys consensus peers lifecycle options clock metrics",
+        "lib node api sessions services workers resources leader webhooks secret_keys consensus peers lifecycle options clock metrics",
     ),
     ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
     ("src", "main local commands run client running args output logging legacy error"),
     (
         "crates/state/src",
-        "lib proposals snapshot reconcile plan placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",
+        "lib proposals snapshot services reconcile plan placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",
     ),
     (
         "transport/src",
@@ -111,7 +111,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "worker/src",
-        "lib worker link handlers tasks download socket status users fence data_dir reserve log_index background options error",
+        "lib worker link handlers tasks services download socket status users fence data_dir descriptors reserve log_index background options error",
     ),
 ];
 /// Modules that only one other module may import, as (source directory, top-level module, permitted importer).

@@ -15,6 +15,7 @@ use crate::resources::snapshot_schedule::Schedule;
 use crate::resources::topics::Topics;
 use crate::resources::upgrade::ControlUpgrader;
 use crate::secret_keys::SecretKeys;
+use crate::services::Services;
 use crate::sessions::{
     self, Acceptor, ClientHandler, ControlHandler, CredentialUsage, LiveSessions, WorkerContext, WorkerDialer,
 };
@@ -163,6 +164,8 @@ struct DependentComponents {
     proxies: Proxies,
     /// Routes requests and streams to a worker through the control node that owns it.
     router: WorkerRouter,
+    /// Connects callers to the providers of services.
+    services: Services,
     /// Sends requests to workers.
     requests: WorkerRequests,
     /// Serves reads and writes of the key-value store.
@@ -255,6 +258,7 @@ impl CoreComponents {
             peers,
             proxies,
             router: dependents.router,
+            services: dependents.services,
             logs,
             fan_out,
             kv: dependents.kv,
@@ -333,6 +337,7 @@ impl CoreComponents {
             },
             files,
             secret_keys,
+            services: Services::new(group.clone(), peers.clone(), proxies.clone(), router.clone()),
             proxies,
             requests: WorkerRequests::new(router.clone()),
             router,
@@ -350,7 +355,7 @@ impl CoreComponents {
 
     /// Creates the acceptor, which authenticates incoming sessions and passes them to their handlers.
     fn create_acceptor(&self, dependents: &DependentComponents) -> Arc<Acceptor> {
-        let DependentComponents { proxies, requests, kv, files, live_sessions, .. } = dependents;
+        let DependentComponents { proxies, requests, kv, topics, files, services, live_sessions, .. } = dependents;
         let attaching = Attacher {
             me: self.registration.node,
             name: self.registration.name.clone(),
@@ -358,8 +363,14 @@ impl CoreComponents {
             peers: self.peers.clone(),
             proxies: proxies.clone(),
         };
-        let workers =
-            WorkerContext::new(attaching, kv.clone(), dependents.topics.clone(), files.clone(), self.lifecycle.clone());
+        let workers = WorkerContext::new(
+            attaching,
+            kv.clone(),
+            topics.clone(),
+            files.clone(),
+            services.clone(),
+            self.lifecycle.clone(),
+        );
         Arc::new(Acceptor {
             me: self.identity.clone(),
             group: self.group.clone(),
@@ -383,6 +394,7 @@ impl CoreComponents {
         lifecycle.spawn("file loop", dependents.files.clone().run());
         lifecycle.spawn_task(dependents.control_upgrader.clone().keep_own_binaries_later());
         lifecycle.spawn("secret key loop", dependents.secret_keys.clone().run());
+        lifecycle.spawn("service loop", dependents.services.clone().run(dependents.secret_keys.clone()));
         lifecycle.spawn("Raft group", watch_group(self.group.clone(), lifecycle.clone()));
         lifecycle
             .spawn("ownership loop", workers::wake_proxies_on_change(self.group.clone(), dependents.proxies.clone()));

@@ -56,6 +56,10 @@ impl SessionHandler for ControlHandler {
             let machines = self.acceptor.workers.machines();
             return request.reply(Ok(encode(&machines).into()));
         }
+        if request.class == class::SERVICE_SUMMARIES {
+            let page = decode(&request.body).map(|after| self.acceptor.workers.services.usage_page(after));
+            return request.reply(page.map(|page| encode(&page).into()).map_err(decode_failure));
+        }
         if request.class == class::UPGRADE {
             let upgrader = self.upgrader.clone();
             let step = request.body.clone();
@@ -114,6 +118,7 @@ fn parse_stream_request(head: Head<'_>, body: Bytes) -> Result<StreamRequest, Fa
     Ok(match (head.class, head.worker) {
         (class::FORWARD, Some(worker)) => StreamRequest::Worker(worker, class::FORWARD, body),
         (class::FILE_READ, Some(worker)) => StreamRequest::Worker(worker, class::FILE_READ, body),
+        (class::SERVICE, Some(worker)) => StreamRequest::Worker(worker, class::SERVICE, body),
         (class::TUNNEL, None) => StreamRequest::Tunnel(decode(&body).map_err(decode_failure)?),
         (class::BLOB_PUT, None) => StreamRequest::PutBlob(decode(&body).map_err(decode_failure)?),
         (class::BLOB_KEEP, None) => StreamRequest::KeepBlob(decode(&body).map_err(decode_failure)?),

@@ -12,6 +12,7 @@
 mod drain;
 mod events;
 mod reports;
+mod services;
 
 use super::admission::TicketSender;
 use super::credentials::{bind, unseal};
@@ -22,6 +23,7 @@ use crate::resources::blobs::SendOptions;
 use crate::resources::files::Files;
 use crate::resources::kv::Kv;
 use crate::resources::topics::Topics;
+use crate::services::Services;
 use crate::workers::{AttachedSession, Attacher, Successors, WorkerConnection, redirect};
 use bytes::Bytes;
 use longshore_state::Command;
@@ -66,6 +68,7 @@ pub(crate) struct WorkerContext {
     kv: Kv,
     topics: Topics,
     files: Files,
+    pub(super) services: Services,
     lifecycle: Lifecycle,
     /// Serves the membership stream to tasks.
     members: events::MemberReaders,
@@ -75,10 +78,27 @@ pub(crate) struct WorkerContext {
 }
 
 impl WorkerContext {
-    pub(crate) fn new(attacher: Attacher, kv: Kv, topics: Topics, files: Files, lifecycle: Lifecycle) -> Self {
+    pub(crate) fn new(
+        attacher: Attacher,
+        kv: Kv,
+        topics: Topics,
+        files: Files,
+        services: Services,
+        lifecycle: Lifecycle,
+    ) -> Self {
         let members = events::MemberReaders::new();
         let successors = Successors::default();
-        Self { attacher, kv, topics, files, lifecycle, members, successors, next_session_id: AtomicU64::new(0) }
+        Self {
+            attacher,
+            kv,
+            topics,
+            files,
+            services,
+            lifecycle,
+            members,
+            successors,
+            next_session_id: AtomicU64::new(0),
+        }
     }
 
     /// Sends a worker the requested content: a cached file, or else an app's archive with that digest.
@@ -218,13 +238,20 @@ impl SessionHandler for WorkerHandler {
                 let operation = decode_body(&request.body);
                 request.spawn(async move { Ok(encode(&topics.execute_for_task(worker, operation?).await?).into()) });
             }
+            class::SERVICE_PROVIDERS => {
+                let page = this.list_providers(&request.body);
+                request.reply(page);
+            }
             _ => RejectAll.request(session, request),
         }
     }
 
     fn notify(&self, session: &Session, head: Head<'_>, body: Bytes) {
-        if head.class == class::PACE {
-            return reports::set_heartbeat_interval(session, &body);
+        match head.class {
+            class::PACE => return reports::set_heartbeat_interval(session, &body),
+            class::SERVICE_ADDRESSES => return self.0.store_site_addresses(&body),
+            class::SERVICE_USAGE => return self.0.store_usage(&body),
+            _ => (),
         }
         let info = (head.class == class::NODE_INFO && body.len() <= MAX_NODE_INFO_BYTES).then(|| decode(&body));
         match (info, &*self.0.connection()) {
@@ -269,6 +296,7 @@ impl SessionHandler for WorkerHandler {
                 }),
                 Err(failure) => stream.reset(failure),
             },
+            class::SERVICE => worker.relay(&body, stream),
             class::TUNNEL => match decode_body::<NodeId>(&body) {
                 Ok(owner) => lifecycle.spawn_task(async move { worker.tunnel(owner, stream).await }),
                 Err(failure) => stream.reset(failure),

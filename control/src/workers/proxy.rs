@@ -16,13 +16,14 @@ mod actor;
 mod archive;
 mod clones;
 mod connection;
+mod directory;
 mod lease;
 mod report;
 mod secrets;
 
 pub(crate) use connection::{AttachedSession, WorkerConnection};
 
-use super::{machines, redirect};
+use super::{ServiceCatalog, machines, redirect};
 use crate::consensus::Group;
 use crate::lifecycle::{Lifecycle, restart_on_panic};
 use crate::metrics::write_gauges;
@@ -31,6 +32,7 @@ use crate::secret_keys::SecretKeys;
 use longshore_state::State;
 use longshore_transport::Session;
 use longshore_wire::info::NodeSummary;
+use longshore_wire::service::UpstreamUsage;
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Moved, Report};
 use longshore_wire::{Epoch, Failure, NodeId, class, encode};
@@ -55,6 +57,7 @@ pub(crate) struct Proxies {
     options: Arc<ProxyOptions>,
     transfer_permits: Arc<Semaphore>,
     connections: Arc<RwLock<Connections>>,
+    catalog: Arc<ServiceCatalog>,
 }
 
 /// The dependencies and settings that all proxies of a node share.
@@ -97,7 +100,12 @@ impl Collector for Proxies {
 impl Proxies {
     pub(crate) fn new(options: ProxyOptions) -> Self {
         let transfers = Arc::new(Semaphore::new(MAX_TRANSFERS));
-        Self { options: Arc::new(options), transfer_permits: transfers, connections: Arc::default() }
+        Self {
+            options: Arc::new(options),
+            transfer_permits: transfers,
+            connections: Arc::default(),
+            catalog: Arc::default(),
+        }
     }
 
     /// Locks the map of worker connections for reading.
@@ -125,6 +133,24 @@ impl Proxies {
     /// The machine summaries of this node's workers.
     pub(crate) fn machine_summaries(&self) -> Vec<Arc<NodeSummary>> {
         self.read().values().filter_map(|connection| connection.summary()).collect()
+    }
+
+    /// The index of services that the proxies share.
+    pub(crate) fn catalog(&self) -> &ServiceCatalog {
+        &self.catalog
+    }
+
+    /// Makes the proxies of these workers compute their service directories again.
+    pub(crate) fn mark_directories_outdated(&self, workers: &BTreeSet<NodeId>) {
+        let connections = self.read();
+        for connection in workers.iter().filter_map(|worker| connections.get(worker)) {
+            connection.mark_directory_outdated();
+        }
+    }
+
+    /// How the tasks of this node's connected workers use services.
+    pub(crate) fn service_usage(&self) -> Vec<(NodeId, Arc<[UpstreamUsage]>)> {
+        self.read().iter().filter_map(|(worker, connection)| Some((*worker, connection.usage()?))).collect()
     }
 
     /// The number of workers for which this control node runs a proxy.

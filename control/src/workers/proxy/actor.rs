@@ -11,6 +11,7 @@
 //! the next reconciliation finds the same difference and retries it.
 
 use super::connection::{ConnectionView, WorkerConnection};
+use super::directory::DirectorySync;
 use super::secrets::SealedSecrets;
 use super::{Proxies, ProxyOptions};
 use super::{archive, report};
@@ -46,7 +47,7 @@ const RESEND_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::
 enum Job {
     /// Executes one reconciliation step on the worker.
     Step(StepKey),
-    /// Proposes the worker's feature level or platform.
+    /// Proposes the worker's feature level, platform or site addresses.
     ReportLevel,
     /// Proposes the worker's connection status.
     ReportStatus,
@@ -58,6 +59,8 @@ enum Job {
     NotifyCutOff,
     /// Sends the worker the labels that operators have set on it.
     SendLabels,
+    /// Sends the worker its service directory.
+    SendDirectory,
 }
 
 /// The retry state of one of the proxy's background jobs.
@@ -92,6 +95,8 @@ pub(crate) struct Actor {
     pending_cut_off: Option<(u64, bool)>,
     /// The labels that were last sent over this session.
     sent_labels: Option<Arc<Labels>>,
+    /// What the worker has been told about services; `None` without a session.
+    directory: Option<DirectorySync>,
 }
 
 impl Actor {
@@ -105,6 +110,7 @@ impl Actor {
             notified_cut_off: false,
             pending_cut_off: None,
             sent_labels: None,
+            directory: None,
         }
     }
 
@@ -146,6 +152,7 @@ impl Actor {
             self.session_id = session_id;
             self.notified_cut_off = false;
             self.sent_labels = None;
+            self.directory = session_id.map(|_| DirectorySync::new(&state, &view));
             self.reset_backoff(|_| true);
         }
         self.prune_attempts(&view, now);
@@ -156,11 +163,12 @@ impl Actor {
         }
         self.report_level(&state, &view);
         self.send_labels(&state, &view);
+        let directory_retry = self.send_directory(&view);
         let grace_deadline = self.report_status(&state, &view, epoch);
         self.report_tasks(&state, &view, epoch);
         self.send_commands(&state, &view, epoch);
         let retry_times = self.attempts.values().filter(|attempt| !attempt.is_running).map(|attempt| attempt.next_at);
-        let wake_times = retry_times.chain(grace_deadline).filter(|time| *time > now);
+        let wake_times = retry_times.chain(grace_deadline).chain(directory_retry).filter(|time| *time > now);
         Some(wake_times.fold(now + RECONCILE_INTERVAL, Instant::min))
     }
 
@@ -216,11 +224,29 @@ impl Actor {
         }
     }
 
-    /// Proposes the worker's feature level or platform, if either differs from the state.
+    /// Sends the service directory if it has changed, one at a time. Returns when to try again, if it must wait.
+    fn send_directory(&mut self, view: &ConnectionView) -> Option<Instant> {
+        let (sync, session) = (self.directory.as_mut()?, &view.attached.as_ref()?.session);
+        if self.connection.take_directory_outdated() {
+            sync.mark_outdated();
+        }
+        if self.attempts.get(&Job::SendDirectory).is_some_and(|attempt| attempt.is_running) {
+            return None;
+        }
+        let Some(body) = sync.next(self.proxies.catalog(), view) else { return sync.retry_at() };
+        let session = session.clone();
+        self.reset_backoff(|job| *job == Job::SendDirectory);
+        self.try_start_job(Job::SendDirectory, async move { session.notify(class::SERVICE_DIRECTORY, body).await });
+        None
+    }
+
+    /// Proposes the worker's feature level, platform or site addresses, if one differs from the state.
     fn report_level(&mut self, state: &State, view: &ConnectionView) {
         let Some(attached) = &view.attached else { return };
         let level = state.worker_level_update(self.worker(), attached.boot, attached.level);
-        if let Some(command) = level.or_else(|| state.platform_update(self.worker(), &attached.platform)) {
+        let addresses = || self.directory.as_ref()?.addresses_update(state, self.worker(), view);
+        let platform = || state.platform_update(self.worker(), &attached.platform);
+        if let Some(command) = level.or_else(platform).or_else(addresses) {
             self.try_start_job(Job::ReportLevel, propose(self.options().group.clone(), command));
         }
     }

@@ -7,8 +7,9 @@ use longshore_state::CloneAlarm;
 use longshore_transport::{CloseInfo, Session};
 use longshore_wire::heartbeat::ReportChanges;
 use longshore_wire::info::{NodeInfo, NodeSummary};
+use longshore_wire::service::UpstreamUsage;
 use longshore_wire::worker::{LEASE_WAIT_MS, Report};
-use longshore_wire::{Code, Digest, Failure, NodeId, RequestId};
+use longshore_wire::{ClusterUri, Code, Digest, Failure, NodeId, RequestId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -69,6 +70,12 @@ struct ConnectionState {
     summary: Option<Arc<NodeSummary>>,
     /// Free bytes in the worker's data directory, as it last reported.
     free_space: Option<u64>,
+    /// The site addresses that the worker has announced in its current session.
+    site_addresses: Option<Arc<[ClusterUri]>>,
+    /// How the worker's tasks use services, as it last reported in its current session.
+    usage: Option<Arc<[UpstreamUsage]>>,
+    /// Whether the worker's service directory may have changed since the proxy last checked.
+    is_directory_outdated: bool,
 }
 
 /// A snapshot of a [`WorkerConnection`], for its proxy.
@@ -88,6 +95,8 @@ pub(crate) struct ConnectionView {
     pub(crate) was_attached: bool,
     /// Set while a second live process uses this worker's node id.
     pub(crate) clone: Option<CloneAlarm>,
+    /// The site addresses that the worker has announced in its current session.
+    pub(crate) site_addresses: Option<Arc<[ClusterUri]>>,
 }
 
 impl ConnectionView {
@@ -114,6 +123,9 @@ impl WorkerConnection {
             clone_attached_at: None,
             summary: None,
             free_space: None,
+            site_addresses: None,
+            usage: None,
+            is_directory_outdated: false,
         };
         Self { worker, state: Mutex::new(state), changed: Notify::new() }
     }
@@ -143,6 +155,7 @@ impl WorkerConnection {
             last_received_at: state.last_received_at,
             was_attached: state.was_attached,
             clone: state.clone.as_ref().map(|(alarm, _)| alarm.clone()),
+            site_addresses: state.site_addresses.clone(),
         }
     }
 
@@ -183,6 +196,8 @@ impl WorkerConnection {
             state.has_reported = false;
             state.base_number = None;
             state.was_attached = true;
+            state.site_addresses = None;
+            state.usage = None;
             if state.clone.as_ref().is_some_and(|(alarm, _)| alarm.boot == boot) {
                 state.clone_attached_at = Some(Instant::now());
             }
@@ -243,6 +258,40 @@ impl WorkerConnection {
     pub(super) fn summary(&self) -> Option<Arc<NodeSummary>> {
         let state = self.state();
         state.attached.as_ref().and(state.summary.clone())
+    }
+
+    /// Stores the addresses at which the worker accepts the workers of its site, unless the session is outdated.
+    pub(crate) fn store_site_addresses(&self, session_id: u64, addresses: Arc<[ClusterUri]>) {
+        let mut state = self.state();
+        if state.is_current_session(session_id) {
+            state.site_addresses = Some(addresses);
+            self.wake_proxy();
+        }
+    }
+
+    /// Stores how the worker's tasks use services, unless the session is outdated.
+    pub(crate) fn store_usage(&self, session_id: u64, usage: Arc<[UpstreamUsage]>) {
+        let mut state = self.state();
+        if state.is_current_session(session_id) {
+            state.usage = (!usage.is_empty()).then_some(usage);
+        }
+    }
+
+    /// How the worker's tasks use services, if it is connected and has reported any use.
+    pub(super) fn usage(&self) -> Option<Arc<[UpstreamUsage]>> {
+        let state = self.state();
+        state.attached.as_ref().and(state.usage.clone())
+    }
+
+    /// Makes the proxy compute the worker's service directory again.
+    pub(super) fn mark_directory_outdated(&self) {
+        self.state().is_directory_outdated = true;
+        self.wake_proxy();
+    }
+
+    /// Returns whether the directory was marked as outdated since the last call.
+    pub(super) fn take_directory_outdated(&self) -> bool {
+        std::mem::take(&mut self.state().is_directory_outdated)
     }
 
     /// Adds an archive to the stored report, ahead of the worker's next report.

@@ -75,6 +75,7 @@ mod tests {
     /// Returns a worker's node record with this state.
     fn record(state: NodeState) -> Node {
         Node {
+            site_addresses: Default::default(),
             id: NodeId::default(),
             name: "w".to_owned(),
             short_id: ShortId(1),
@@ -111,6 +112,7 @@ mod tests {
         let was_attached = report.is_some();
         let now = Instant::now();
         ConnectionView {
+            site_addresses: None,
             attached: None,
             was_attached,
             report,
