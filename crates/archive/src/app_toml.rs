@@ -3,6 +3,7 @@
 pub(crate) mod diagnostics;
 mod pitfalls;
 mod secrets;
+mod services;
 mod supervision;
 mod templates;
 mod watch;
@@ -125,6 +126,10 @@ struct RawFlow {
     /// The topics that the flow's tasks may access.
     #[serde(default)]
     topics: Vec<Spanned<String>>,
+    #[serde(default)]
+    serves: BTreeMap<Spanned<String>, services::RawServedPort>,
+    #[serde(default)]
+    uses: BTreeMap<Spanned<String>, services::RawUpstream>,
 }
 
 /// A flow's `required` table, which lists the arguments that have no default.
@@ -352,6 +357,8 @@ impl Source<'_> {
             watch_digest: None,
             // Packing sets the level when it checks the templates.
             syntax_level: 0,
+            serves: self.serves(raw.serves)?,
+            uses: self.uses(raw.uses)?,
         };
         Ok(Flow { settings, args, data: raw.data, topics, secrets })
     }

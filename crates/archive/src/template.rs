@@ -1,5 +1,5 @@
-//! Templates for a flow's environment variables, files, executable and health check. They are checked when the app is
-//! packed, and rendered on the worker.
+//! Templates for a flow's environment variables, files, executable, health check and ports. They are checked when the app
+//! is packed, and rendered on the worker.
 //!
 //! Fuel bounds most CPU and memory use, but not comparisons of nested lists, so a worker renders in a separate process.
 //! Input values are never evaluated as templates, and errors never contain a secret.
@@ -21,20 +21,23 @@ pub(crate) use check::{
 pub use older::outdated_archive_warnings;
 
 use crate::app_toml::{APP_TOML, line_of};
+use crate::service::parse_port;
 use engine::{Engine, Syntax};
 use longshore_wire::Labels;
 use longshore_wire::app::is_template;
 use longshore_wire::health::Probe;
+use longshore_wire::service::ServedPort;
 use minijinja::Value;
 use minijinja::value::Serde;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// The names of the values that a template can use.
-pub(crate) const INPUT_NAMES: [&str; 5] = ["labels", "args", "secrets", "node", "dirs"];
+pub(crate) const INPUT_NAMES: [&str; 6] = ["labels", "args", "secrets", "services", "node", "dirs"];
 /// Maximum size of a template file.
 const MAX_SOURCE_BYTES: u64 = 256 << 10;
 /// Maximum total size of a task's variables, before and after rendering. Linux allows 128 KiB per variable.
@@ -57,6 +60,8 @@ pub struct Templates<'a> {
     pub env: &'a BTreeMap<String, String>,
     /// The template path of each rendered file, by file name.
     pub files: &'a BTreeMap<String, String>,
+    /// The services whose ports are rendered.
+    pub serves: &'a BTreeMap<String, ServedPort>,
     /// The flow's [`syntax_level`](longshore_wire::settings::TaskSettings::syntax_level).
     pub syntax_level: u32,
 }
@@ -74,6 +79,9 @@ pub struct Inputs {
     pub secrets: BTreeMap<String, String>,
     /// The task's directories.
     pub dirs: Dirs,
+    /// The loopback address of each upstream, by its name in `uses`.
+    #[serde(default)]
+    pub services: BTreeMap<String, SocketAddr>,
 }
 
 /// The `node` variable of a template, which describes the worker.
@@ -100,6 +108,15 @@ pub struct Dirs {
     pub data: PathBuf,
 }
 
+/// An entry of the `services` variable of a template.
+#[derive(Serialize)]
+struct ServiceAddress {
+    /// `HOST:PORT`.
+    address: String,
+    host: String,
+    port: u16,
+}
+
 /// The rendered templates of a task. Does not implement `Debug`, because they may contain secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rendered {
@@ -112,6 +129,9 @@ pub struct Rendered {
     pub env: BTreeMap<String, String>,
     /// Contents of files by name.
     pub files: BTreeMap<String, String>,
+    /// The port of each service, by its name in `serves`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<String, u16>,
     /// Tells the user that a value is wrong because of the release that packed the app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -133,6 +153,8 @@ enum Template<'a> {
     Variable { name: &'a str, source: &'a str },
     /// A file to render and the path of its template in the app.
     File { name: &'a str, path: &'a str },
+    /// A service and the text of its port, which need not be a template.
+    Port { name: &'a str, source: &'a str },
 }
 
 /// An error in a single template, with the line in the template's source if known.
@@ -144,6 +166,17 @@ struct RenderError {
 impl From<String> for RenderError {
     fn from(reason: String) -> Self {
         Self { line: None, reason }
+    }
+}
+
+impl Rendered {
+    fn add_port(&mut self, service: &str, text: &str) -> Result<(), String> {
+        let port = parse_port(text)?;
+        if let Some((other, _)) = self.ports.iter().find(|(_, other)| **other == port) {
+            return Err(format!("the service '{other}' has port {port} too"));
+        }
+        self.ports.insert(service.to_owned(), port);
+        Ok(())
     }
 }
 
@@ -175,7 +208,7 @@ impl<'a> Templates<'a> {
         self.try_for_each(syntax, |engine, template, source| {
             let mut context = context.clone();
             // Only a template that mentions `secrets` gets them, because its error messages must then omit details.
-            if source.contains("secrets") && !matches!(template, Template::Executable(_) | Template::Probe(_)) {
+            if source.contains("secrets") && matches!(template, Template::Variable { .. } | Template::File { .. }) {
                 context.insert("secrets", Value::from(Serde(&secrets)));
             }
             let text = engine.render(source, context)?;
@@ -189,6 +222,7 @@ impl<'a> Templates<'a> {
                     rendered.probe.insert(source.to_owned(), text);
                     return Ok(());
                 }
+                Template::Port { name, .. } => return Ok(rendered.add_port(name, &text)?),
                 Template::Executable(_) => {
                     rendered.program = Some(text);
                     return Ok(());
@@ -204,18 +238,20 @@ impl<'a> Templates<'a> {
         Ok(rendered)
     }
 
-    /// Iterates over all templates of the flow: executable, health check, environment variables and files.
+    /// Iterates over all templates of the flow: executable, health check, environment variables, files and ports.
     fn iter(&self) -> impl Iterator<Item = Template<'a>> {
         let executable = self.executable.filter(|source| is_template(source) && !self.dir.join(source).is_file());
         let env = self.env.iter().map(|(name, source)| Template::Variable { name, source });
         let files = self.files.iter().map(|(name, path)| Template::File { name, path });
         let probe = self.probe.into_iter().flat_map(Probe::texts).filter(|text| is_template(text));
+        let ports = self.serves.iter().map(|(name, served)| Template::Port { name, source: &served.port });
         executable
             .map(Template::Executable)
             .into_iter()
             .chain(probe.map(|text| Template::Probe(text)))
             .chain(env)
             .chain(files)
+            .chain(ports)
     }
 
     /// Calls `visit` with the source of each template, and stops at the first error.
@@ -242,9 +278,10 @@ impl<'a> Templates<'a> {
     /// Returns a template's source text, reading it from the app's directory if it is a file.
     fn source(&self, template: Template<'_>) -> Result<String, RenderError> {
         match template {
-            Template::Executable(source) | Template::Probe(source) | Template::Variable { source, .. } => {
-                Ok(source.to_owned())
-            }
+            Template::Executable(source)
+            | Template::Probe(source)
+            | Template::Variable { source, .. }
+            | Template::Port { source, .. } => Ok(source.to_owned()),
             Template::File { path, .. } => {
                 read_source(&self.dir.join(path)).map_err(|error| format!("cannot read '{path}': {error}").into())
             }
@@ -257,6 +294,7 @@ impl<'a> Templates<'a> {
             (Template::File { path, .. }, Some(line)) => return TemplateError(format!("{path}:{line}: {reason}")),
             (Template::File { name, .. }, None) => vec!["flows", self.flow, "files", name],
             (Template::Variable { name, .. }, _) => vec!["flows", self.flow, "env", name],
+            (Template::Port { name, .. }, _) => vec!["flows", self.flow, "serves", name],
             (Template::Probe(_), _) => vec!["flows", self.flow, "health"],
             (Template::Executable(_), _) => vec!["flows", self.flow, "entry"],
         };
@@ -271,11 +309,18 @@ impl Inputs {
     /// Returns the template context without the secrets.
     fn context(&self) -> BTreeMap<&'static str, Value> {
         let labels = self.labels.pairs().map(|(name, value)| (name, value.map_or(Value::from(true), Value::from)));
+        let services = self.services.iter().map(|(name, address)| {
+            (
+                name,
+                ServiceAddress { address: address.to_string(), host: address.ip().to_string(), port: address.port() },
+            )
+        });
         BTreeMap::from([
             ("node", Value::from(Serde(&self.node))),
             ("labels", Value::from(labels.collect::<BTreeMap<_, _>>())),
             ("args", Value::from(Serde(&self.args))),
             ("dirs", Value::from(Serde(&self.dirs))),
+            ("services", Value::from(Serde(services.collect::<BTreeMap<_, _>>()))),
         ])
     }
 }

@@ -148,8 +148,16 @@ fn templates_see_a_secret_of_another_app_by_its_name() {
     assert_eq!(manifest.level(), level::SAFE_CHANGES);
     let settings = &manifest.flows["main"].settings;
     let (env, files) = (&settings.env, &settings.files);
-    let templates =
-        Templates { syntax_level: 0, dir: app.0.path(), flow: "main", executable: None, probe: None, env, files };
+    let templates = Templates {
+        syntax_level: 0,
+        dir: app.0.path(),
+        flow: "main",
+        executable: None,
+        probe: None,
+        env,
+        files,
+        serves: &[].into(),
+    };
     let inputs = Inputs { secrets: [("bank/db".to_owned(), "value".to_owned())].into(), ..Inputs::default() };
     assert_eq!(templates.render(&inputs).unwrap().env["DB"], "value");
 }

@@ -7,12 +7,15 @@ use crate::path;
 use minijinja::Value;
 use minijinja::value::Serde;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 /// Maximum number of entries in a flow's `env` table, and likewise in its `files` table.
 const MAX_ENTRIES: usize = 256;
 /// How long packing waits for one template. Fuel does not bound every operation, such as comparing nested lists.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The fields of each entry of `services`.
+const SERVICE_FIELDS: [&str; 3] = ["address", "host", "port"];
 /// The values of `arch` on Linux.
 const ARCHITECTURES: [&str; 10] =
     ["x86_64", "aarch64", "arm", "x86", "riscv64", "powerpc64", "s390x", "loongarch64", "mips", "mips64"];
@@ -69,13 +72,15 @@ pub(crate) struct Findings {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Checks the templates of a flow that declares these arguments and secrets.
+/// Checks the templates of a flow that declares these arguments, secrets and upstreams.
 pub(crate) fn check_templates(
     templates: &Templates<'_>,
     args: &BTreeMap<String, serde_json::Value>,
     secrets: &[&str],
+    uses: &[&String],
 ) -> Result<Findings, TemplateError> {
-    let mut inputs = Inputs { args: args.clone(), ..Inputs::default() };
+    let services = uses.iter().map(|name| ((*name).clone(), SocketAddr::from((Ipv4Addr::LOCALHOST, 1)))).collect();
+    let mut inputs = Inputs { args: args.clone(), services, ..Inputs::default() };
     let defaults = inputs.context();
     // The placeholder "1" is valid as a string, as a number and as a boolean.
     for value in inputs.args.values_mut() {
@@ -90,6 +95,7 @@ pub(crate) fn check_templates(
         let secrets_ban = match template {
             Template::Executable(_) => Some("other users can see a command line; pass the secret in `env` or `files`"),
             Template::Probe(_) => Some("health checks are visible in status reports; pass the secret in `env`"),
+            Template::Port { .. } => Some("other users can see a port"),
             Template::Variable { .. } | Template::File { .. } => None,
         };
         let (owned_source, context) = (source.to_owned(), context.clone());
@@ -190,7 +196,12 @@ fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), St
     let known: Vec<String> = table.try_iter().into_iter().flatten().map(|key| key.to_string()).collect();
     let known: Vec<&str> = known.iter().map(String::as_str).collect();
     if known.contains(&key) {
-        return Ok(());
+        return match parts.next() {
+            Some(field) if root == "services" && !SERVICE_FIELDS.contains(&field) => {
+                Err(format!("unknown name '{name}'; {}", suggestion(field, &SERVICE_FIELDS)))
+            }
+            _ => Ok(()),
+        };
     }
     // Jinja parses `secrets.db-password` as a subtraction.
     if let Some(full_name) =
@@ -200,6 +211,7 @@ fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), St
     }
     Err(match root {
         "args" => format!("the flow has no argument '{key}'; declare it in `args` or `required.args`"),
+        "services" => format!("the flow uses no service under the name '{key}'; declare it in `uses`"),
         "secrets" => format!("the flow has no secret '{key}'; declare it in `secrets`"),
         _ => format!("unknown name '{root}.{key}'; {}", suggestion(key, &known)),
     })

@@ -98,6 +98,7 @@ pub fn outdated_archive_warnings(
             probe: settings.health.as_ref().map(|health| &health.probe),
             env: &settings.env,
             files,
+            serves: &settings.serves,
             syntax_level: settings.syntax_level,
         };
         // A worker reports a template that cannot be read or compiled.
@@ -138,6 +139,7 @@ mod tests {
             probe: None,
             env: &settings.env,
             files: &settings.files,
+            serves: &settings.serves,
             syntax_level: syntax_level.unwrap_or(settings.syntax_level),
         };
         let args = [("size".to_owned(), size.into())].into();

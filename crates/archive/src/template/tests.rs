@@ -32,6 +32,7 @@ fn render_at_level(source: impl AsRef<[u8]>, syntax_level: u32) -> Result<String
         probe: None,
         env: &BTreeMap::new(),
         files: &files,
+        serves: &BTreeMap::new(),
         syntax_level,
     };
     templates.render(&inputs).map(|rendered| rendered.files["a"].clone()).map_err(|error| error.to_string())
