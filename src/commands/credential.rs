@@ -199,7 +199,7 @@ fn show(CredentialDetails { info, in_use, .. }: &CredentialDetails) -> anyhow::R
 }
 
 /// Derives a verifier on the blocking pool, because key derivation is CPU-intensive.
-async fn derive_verifier(
+pub(crate) async fn derive_verifier(
     secret: &Secret,
     make: impl FnOnce(&Secret) -> Verifier + Send + 'static,
 ) -> anyhow::Result<credentials::Verifier> {

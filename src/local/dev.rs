@@ -4,6 +4,7 @@ mod fleet;
 mod follow;
 mod nodes;
 mod secrets;
+mod sites;
 mod topics;
 
 use crate::args::app::Deploy;
@@ -19,17 +20,34 @@ use longshore_api::dashboard::{CREATE_LINK, NewLink};
 use longshore_api::instances::{self, InstanceState};
 use longshore_api::nodes::{LIST, NodeState, NodeUpdate, UPDATE};
 use longshore_archive::{PackOptions, pack};
+use longshore_wire::service::SITE_LABEL;
 use nodes::DevCluster;
+use sites::DEFAULT_SITE;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Interval between readiness checks while the cluster starts.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// What `longshore dev` was asked to run.
+#[derive(Default)]
+struct Workload {
+    /// The loaded file and its apps, unless the argument is an app directory.
+    apply_file: Option<(ApplyFile, Apps)>,
+    /// Whether a flow uses a service of its own site.
+    needs_site: bool,
+}
+
 /// Runs `longshore dev` until interrupted or, with `--once`, until all tasks have exited.
-pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
+pub(crate) async fn dev(mut args: Dev, timeout: Duration) -> anyhow::Result<()> {
     // Validate before starting anything, because a wrong directory is the most common error.
-    let apply_file = validate_input(&args).await?;
+    let Workload { apply_file, needs_site } = validate_input(&args).await?;
+    if needs_site && !args.labels.iter().any(|(name, _)| name == SITE_LABEL) {
+        output::message(&format!(
+            "All workers belong to the site {DEFAULT_SITE}; use --label {SITE_LABEL}=… to change that."
+        ));
+        args.labels.push((SITE_LABEL.to_owned(), DEFAULT_SITE.to_owned()));
+    }
     let mut signals = Signals::new()?;
     let nodes = tokio::select! {
         nodes = DevCluster::start(&args) => nodes?,
@@ -53,19 +71,22 @@ pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
     result
 }
 
-/// Validates the app directory or `apply` file. Returns the loaded file and its apps in the latter case.
-async fn validate_input(args: &Dev) -> anyhow::Result<Option<(ApplyFile, Apps)>> {
-    let Some(path) = args.app_dir.clone() else { return Ok(None) };
+/// Validates the app directory or `apply` file.
+async fn validate_input(args: &Dev) -> anyhow::Result<Workload> {
+    let Some(path) = args.app_dir.clone() else { return Ok(Workload::default()) };
     let Some(file) = ApplyFile::find(&path).filter(|file| file.is_file()) else {
-        tokio::task::spawn_blocking(move || pack(&path, &PackOptions::default(), &mut std::io::sink())).await??;
-        return Ok(None);
+        let packed =
+            tokio::task::spawn_blocking(move || pack(&path, &PackOptions::default(), &mut std::io::sink())).await??;
+        return Ok(Workload { apply_file: None, needs_site: packed.manifest.flows.values().any(sites::needs_site) });
     };
     if !args.args.is_empty() {
         return Err(
             CliError::usage(format!("--arg requires an app directory; set `args` in {}", file.display())).into()
         );
     }
-    apply::load(file).await.map(Some)
+    let (file, apps) = apply::load(file).await?;
+    let needs_site = apps.flows().any(|(_, flow)| sites::needs_site(flow));
+    Ok(Workload { apply_file: Some((file, apps)), needs_site })
 }
 
 /// Waits for the cluster to become ready, starts the app or applies the file, and follows the task output.

@@ -1,11 +1,13 @@
 //! The nodes of `longshore dev`. All run in this process and connect to each other over loopback sockets.
 
+use super::sites;
 use crate::args::local::Dev;
 use crate::run::{RELEASE, create_private_dir};
 use crate::running;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
+use longshore_api::Client;
 use longshore_control::{ApiListen, Bootstrap, ControlNode, Listen, Timers};
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{
@@ -87,6 +89,8 @@ impl DevCluster {
             }
             self.controls.push(control);
         }
+        let workers: Vec<String> = (1..=args.workers).map(|number| format!("worker-{number}")).collect();
+        sites::create_credentials(&Client::new(&self.api)?, &workers, &config.worker_secret).await?;
         for number in 1..=args.workers {
             let options = config.worker_options(number, &seed_uris)?;
             self.workers.push(Worker::start(options).await.with_context(|| format!("worker-{number}"))?);
@@ -236,10 +240,11 @@ impl DevConfig {
             labels: Labels::default(),
             ephemeral: false,
             listen: Vec::new(),
+            site_listen: None,
             discovery: seed_uris.to_vec(),
             resolver: ResolverOptions::default(),
             secret: self.worker_secret.clone(),
-            credential: Role::Worker.name().to_owned(),
+            credential: format!("worker-{number}"),
             dial: dial_options()?,
             users: Vec::new(),
             runtimes: longshore_config::Worker::default().runtimes,
