@@ -11,6 +11,9 @@ use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
 use longshore_wire::{Code, Failure, decode, encode};
 use std::fs::File;
 
+/// A smaller file, such as the CLI's probe for the architecture, is not worth hashing this worker's binaries.
+const MIN_DIFFERENCE_BYTES: u64 = 1 << 20;
+
 /// Handles upgrade requests.
 pub(super) struct UpgradeHandler {
     /// Stages and installs new binaries.
@@ -38,7 +41,7 @@ impl UpgradeHandler {
 
     /// Downloads and verifies a binary, if possible as its difference from one that this worker runs.
     async fn download(&self, content: FileContent, size: u64, file: &File) -> Result<(), Failure> {
-        let paths = self.upgrades.current_binaries();
+        let paths = if size < MIN_DIFFERENCE_BYTES { Vec::new() } else { self.upgrades.current_binaries() };
         let bases = run_blocking(move || Ok(paths.into_iter().filter_map(LocalBase::file).collect())).await?;
         if self.downloader.try_difference(DownloadSource::File(content, size), bases, file).await? {
             return Ok(());

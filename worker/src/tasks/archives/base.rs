@@ -20,15 +20,13 @@ use std::time::Duration;
 const MAX_OFFERED_BASES: usize = 256;
 
 impl Archives {
-    /// Lists the archives from which `target` might be rebuilt, those in use first. A corrupt copy of `target` itself
-    /// is the best base for its repair.
-    pub(super) fn bases(&self, target: Digest) -> Vec<LocalBase> {
-        let mut digests = Vec::from_iter(self.cached.borrow().iter().copied());
+    /// Lists the archives from which another might be rebuilt, those in use first. Those count even if they are corrupt,
+    /// because most of their files are probably intact. Such an archive is also the base of its own repair.
+    pub(super) fn bases(&self) -> Vec<LocalBase> {
+        let cached = self.cached.borrow().clone();
         let state = self.state();
+        let mut digests = Vec::from_iter(cached.union(&state.running).copied());
         digests.sort_by_key(|digest| Reverse((state.running.contains(digest), state.last_used.get(digest))));
-        if state.running.contains(&target) {
-            digests.insert(0, target);
-        }
         let base = |digest| LocalBase { digest, path: self.path(digest), open: UnpackedArchive::open };
         digests.into_iter().take(MAX_OFFERED_BASES).map(base).collect()
     }

@@ -110,7 +110,7 @@ impl Archives {
         let partial = self.downloader.spool.claim(digest).await;
         let Some(file) = self.prepare_download(digest, &partial).await? else { return Ok(()) };
         let source = DownloadSource::Archive(digest, size);
-        if !self.downloader.try_difference(source, self.bases(digest), &file).await? {
+        if !self.downloader.try_difference(source, self.bases(), &file).await? {
             self.downloader.download_remaining(source, &file).await?;
         }
         self.install(digest, partial).await

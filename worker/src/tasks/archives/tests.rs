@@ -249,7 +249,7 @@ async fn unpacked_archive_reads_as_its_tar_file() {
     let fixture = Fixture::new();
     let archives = fixture.start().await;
     archives.fetch(fixture.digest, None).await.unwrap();
-    let offered = archives.bases(Digest([0; 32])).remove(0);
+    let offered = archives.bases().remove(0);
     let base = (offered.open)(offered.path).unwrap();
     for offset in [0, 1, 511, 700, fixture.size - 1030, fixture.size - 1] {
         let mut bytes = vec![1; (fixture.size - offset) as usize];
