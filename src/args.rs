@@ -17,6 +17,7 @@ pub(crate) mod node;
 pub(crate) mod outcome;
 pub(crate) mod rollout;
 pub(crate) mod secret;
+pub(crate) mod service;
 pub(crate) mod snapshot;
 pub(crate) mod task;
 pub(crate) mod token;
@@ -159,6 +160,9 @@ pub(crate) enum Command {
     /// Manage tasks and read their logs
     #[command(subcommand)]
     Task(task::Task),
+    /// Show the services that tasks serve and use, and the paths of their connections
+    #[command(subcommand)]
+    Service(service::Service),
     /// List, delete and restore app data on workers
     #[command(subcommand)]
     Data(data::Data),
@@ -171,7 +175,7 @@ pub(crate) enum Command {
     /// Copy files to and from workers
     #[command(subcommand)]
     File(file::File),
-    /// Forward a local port to a TCP port on a worker, for example for ssh
+    /// Forward a local port to a service, or to a TCP port on a worker, for example for ssh
     Forward(file::Forward),
     /// Read, write and watch keys
     #[command(subcommand)]

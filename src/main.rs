@@ -73,6 +73,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Flow(args) => commands::flow(&remote().await?, args).await,
         Command::Apply(args) => commands::apply::run(&globals, args).await,
         Command::Task(args) => commands::task(&remote().await?, args).await,
+        Command::Service(args) => commands::service(&remote().await?, args).await,
         Command::Data(args) => commands::data(&remote().await?, args).await,
         Command::Exec(args) => {
             args.validate().map_err(CliError::usage)?;
@@ -81,7 +82,10 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Request(args) => commands::request(&remote().await?, &args).await,
         Command::Outcome(args) => commands::outcome(&remote().await?, &args).await,
         Command::File(args) => commands::file(&remote().await?, args).await,
-        Command::Forward(args) => commands::forward(&remote().await?, &args).await,
+        Command::Forward(args) => {
+            let route = args.parse_route().map_err(CliError::usage)?;
+            commands::forward(&remote().await?, &route).await
+        }
         Command::Topic(args) => commands::topic(&remote().await?, args).await,
         Command::Kv(args) => commands::kv(&remote().await?, args).await,
         Command::Snapshot(args) => local::snapshot(&globals, args).await,

@@ -33,6 +33,7 @@ pub mod nodes;
 pub mod openapi;
 pub mod requests;
 pub mod secrets;
+pub mod services;
 pub mod snapshots;
 pub mod socket;
 pub mod tasks;
@@ -71,6 +72,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     openapi::ROUTES,
     requests::ROUTES,
     secrets::ROUTES,
+    services::ROUTES,
     snapshots::ROUTES,
     socket::ROUTES,
     tasks::ROUTES,

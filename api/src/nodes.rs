@@ -27,7 +27,9 @@ routes! {
     /// Removes a disconnected node.
     REMOVE: DELETE "/v1/nodes/{node}", Admin, (RemoveNodeQuery, ()) -> Json<RemovedNode>;
     /// Upgrades the connection to a session for port forwarding and file transfers with a worker.
-    STREAMS: POST "/v1/nodes/{node}/streams", Admin, ((), ()) -> Raw, site(), status(101),
+    ///
+    /// A token with the scope `forward` may only forward ports.
+    STREAMS: POST "/v1/nodes/{node}/streams", Forward, ((), ()) -> Raw, site(), status(101),
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
     /// Shows the worker that serves this socket.
     WORKER: GET "/v1/worker", Worker, ((), ()) -> Json<LocalWorker>;

@@ -66,10 +66,11 @@ fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
         Access::Metrics => (Some("control"), Some("metrics")),
         Access::Read => (Some("control"), Some("read")),
         Access::Operate => (Some("control"), Some("operate")),
-        Access::Admin => (Some("control"), Some("admin")),
+        Access::Admin | Access::Forward => (Some("control"), Some("admin")),
         Access::Worker => (Some("worker-socket"), None),
         Access::Task => (None, None),
     };
+    let scopes = scope.map(|scope| [scope].into_iter().chain((spec.access == Access::Forward).then_some("forward")));
     let body = spec.body.map(|_| {
         let contents = contents(spec.body, spec.accepts, schemas);
         contents.fold(RequestBodyBuilder::new(), |body, (media, content)| body.content(media, content)).build()
@@ -80,7 +81,7 @@ fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
         .tags(Some(tags.into_iter().flatten()))
         .summary(Some(summary))
         .description(description)
-        .securities(scope.map(|scope| [SecurityRequirement::new("token", [scope])]))
+        .securities(scopes.map(|scopes| scopes.map(|scope| SecurityRequirement::new("token", [scope]))))
         .parameters(Some(parameters(spec, schemas)))
         .request_body(body)
         .response("default", Ref::from_response_name("Problem"));

@@ -109,6 +109,8 @@ pub enum Access {
     Worker,
     /// A token with at least the scope `metrics`.
     Metrics,
+    /// A token with the scope `forward` or `admin`.
+    Forward,
 }
 
 /// Header names with their descriptions.

@@ -90,5 +90,7 @@ enums! {
         Admin,
         /// Allows only reading `/metrics`.
         Metrics,
+        /// Allows only connections to services and to the ports that workers allow.
+        Forward,
     }
 }

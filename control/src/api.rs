@@ -30,6 +30,7 @@ mod requests;
 mod secret_key;
 mod secrets;
 mod serve;
+mod services;
 mod site;
 mod snapshot;
 mod streams;
@@ -57,6 +58,7 @@ use crate::resources::snapshot_schedule::Schedule;
 use crate::resources::topics::Topics;
 use crate::resources::upgrade::ControlUpgrader;
 use crate::secret_keys::SecretKeys;
+use crate::services::Services;
 use crate::sessions::{CredentialUsage, WorkerDialer};
 use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
 use access::AccessRule;
@@ -98,6 +100,8 @@ pub(crate) struct Context {
     pub(crate) files: Files,
     /// The encryption keys for app secrets that this node holds.
     pub(crate) secret_keys: SecretKeys,
+    /// Connects callers to services, and gathers how tasks use them.
+    pub(crate) services: Services,
     /// Upgrades the binaries of control nodes.
     pub(crate) control_upgrader: ControlUpgrader,
     /// Connects to workers that listen for control nodes.
@@ -144,6 +148,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
         .with(requests::routes)
         .with(secrets::routes)
         .with(secret_key::routes)
+        .with(services::routes)
         .with(snapshot::routes)
         .with(streams::routes)
         .with(tasks::routes)

@@ -222,3 +222,25 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: longshore, flow_instance: logs }
             exp_annotations: { summary: "The backlog of logs has been growing for an hour." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_service_providers_ready{job="longshore",instance="c1",service="shop/sql"}', values: 1x9 0x60 }
+      - { series: 'longshore_service_providers_ready{job="longshore",instance="c1",service="shop/unused"}', values: 0x70 }
+      - { series: 'longshore_service_users{job="longshore",instance="c1",service="shop/sql",flow_instance="till"}', values: 2x70 }
+    alert_rule_test:
+      - { alertname: LongshoreServiceDown, eval_time: 14m }
+      - alertname: LongshoreServiceDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, service: shop/sql }
+            exp_annotations: { summary: "The service shop/sql has users, but no ready provider." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_service_users_failing{job="longshore",instance="c1",service="shop/sql",flow_instance="till"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreServiceConnectionsFailing, eval_time: 24m }
+      - alertname: LongshoreServiceConnectionsFailing
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, service: shop/sql, flow_instance: till }
+            exp_annotations: { summary: "Tasks of till cannot connect; `longshore service show shop/sql` says why." }

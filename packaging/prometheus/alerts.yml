@@ -123,3 +123,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Group {{ $labels.group }} is over 10,000 records behind in topic {{ $labels.topic }}."
+      - alert: LongshoreServiceDown
+        expr: >-
+          max without (instance) (longshore_service_providers_ready) == 0
+          and max without (instance, flow_instance) (longshore_service_users) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The service {{ $labels.service }} has users, but no ready provider."
+      - alert: LongshoreServiceConnectionsFailing
+        expr: max without (instance) (longshore_service_users_failing) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} cannot connect; `longshore service show {{ $labels.service }}` says why."

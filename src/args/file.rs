@@ -2,6 +2,7 @@
 
 use super::bytes;
 use super::fleet::WorkerSelection;
+use super::service::{ServiceName, parse_service_name};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -58,27 +59,69 @@ pub(crate) struct FetchFile {
 
 /// `longshore forward`
 #[derive(Debug, Args)]
-#[command(override_usage = "longshore forward NODE [LOCAL:]PORT\n       longshore forward --stdio NODE PORT")]
+#[command(override_usage = "longshore forward NODE [LOCAL:]PORT\n       longshore forward --stdio NODE PORT\n       \
+longshore forward --service APP/NAME [NODE] PORT\n       longshore forward --stdio --service APP/NAME [NODE]")]
 #[command(
     after_help = "For OpenSSH and tools built on it:\n  ssh -o ProxyCommand='longshore forward --stdio %h %p' edge-7\n\nWorkers \
-reject port forwarding unless their configuration allows it: worker.forward = [22]"
+reject forwarding to a port unless their configuration allows it: worker.forward = [22]\nA service needs no such setting."
 )]
 pub(crate) struct Forward {
     /// Use standard input and output instead of a local port
     #[arg(long)]
-    pub(crate) stdio: bool,
+    stdio: bool,
+    /// Connect to a ready provider of this service, on NODE if it is given. PORT is then the local port
+    #[arg(long, value_name = "APP/NAME", value_parser = parse_service_name)]
+    service: Option<ServiceName>,
     /// Name, node id or short id of the worker
-    pub(crate) node: String,
+    #[arg(required_unless_present = "service")]
+    node: Option<String>,
     /// Port on the worker, optionally preceded by a different local port. Local port 0 selects any free port
-    #[arg(value_name = "[LOCAL:]PORT", value_parser = parse_ports)]
-    pub(crate) ports: Ports,
+    #[arg(value_name = "[LOCAL:]PORT", required_unless_present = "service")]
+    ports: Option<String>,
 }
 
-/// The local and remote port of a port forward.
+/// The two ends of a port forward.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ForwardRoute<'a> {
+    /// The local port; `None` for standard input and output.
+    pub(crate) local: Option<u16>,
+    pub(crate) target: ForwardTarget<'a>,
+}
+
+/// Where forwarded connections go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ports {
-    pub(crate) local: u16,
-    pub(crate) remote: u16,
+pub(crate) enum ForwardTarget<'a> {
+    Port { node: &'a str, port: u16 },
+    Service { service: &'a ServiceName, node: Option<&'a str> },
+}
+
+impl Forward {
+    /// Interprets the positional arguments. With `--service` the node is optional, so the port may come first.
+    ///
+    /// # Errors
+    /// Returns a usage message if an argument is invalid, missing or superfluous.
+    pub(crate) fn parse_route(&self) -> Result<ForwardRoute<'_>, String> {
+        let first = self.node.as_deref();
+        let second = self.ports.as_deref();
+        let Some(service) = &self.service else {
+            let (node, ports) = first.zip(second).ok_or("usage: longshore forward NODE [LOCAL:]PORT")?;
+            let (local, port) = parse_ports(ports)?;
+            return Ok(ForwardRoute {
+                local: (!self.stdio).then_some(local),
+                target: ForwardTarget::Port { node, port },
+            });
+        };
+        let (node, local) = match (first, second) {
+            (_, Some(_)) if self.stdio => return Err("--stdio --service takes no port".to_owned()),
+            (node, None) if self.stdio => (node, None),
+            (node, Some(port)) => (node, Some(parse_local_port(port)?)),
+            (Some(port), None) => (None, Some(parse_local_port(port)?)),
+            (None, None) => {
+                return Err("missing local port; usage: longshore forward --service APP/NAME [NODE] PORT".to_owned());
+            }
+        };
+        Ok(ForwardRoute { local, target: ForwardTarget::Service { service, node } })
+    }
 }
 
 fn parse_mode(text: &str) -> Result<u32, &'static str> {
@@ -95,12 +138,18 @@ fn parse_file_owner(text: &str) -> Result<String, &'static str> {
     if last.is_empty() || last.contains(':') { Err("expected USER, USER:GROUP or :GROUP") } else { Ok(text.to_owned()) }
 }
 
-fn parse_ports(text: &str) -> Result<Ports, String> {
+/// Parses `[LOCAL:]PORT` into the local and the remote port.
+fn parse_ports(text: &str) -> Result<(u16, u16), String> {
     let (local, remote) = text.split_once(':').unwrap_or((text, text));
     match (local.parse::<u16>(), remote.parse::<u16>()) {
-        (Ok(local), Ok(remote)) if remote > 0 => Ok(Ports { local, remote }),
-        _ => Err("expected a port such as 22, or LOCAL:PORT such as 8022:22".to_owned()),
+        (Ok(local), Ok(remote)) if remote > 0 => Ok((local, remote)),
+        _ => Err(format!("invalid port '{text}': expected a port such as 22, or LOCAL:PORT such as 8022:22")),
     }
+}
+
+fn parse_local_port(text: &str) -> Result<u16, String> {
+    text.parse()
+        .map_err(|_| format!("invalid port '{text}': expected a local port such as 5432, or 0 for any free port"))
 }
 
 #[cfg(test)]
@@ -119,9 +168,25 @@ mod tests {
 
     #[test]
     fn parses_local_and_remote_ports() {
-        assert_eq!(parse_ports("22"), Ok(Ports { local: 22, remote: 22 }));
-        assert_eq!(parse_ports("0:22"), Ok(Ports { local: 0, remote: 22 }));
+        assert_eq!(parse_ports("22"), Ok((22, 22)));
+        assert_eq!(parse_ports("0:22"), Ok((0, 22)));
         assert!(["", "0", "ssh", "1:2:3", "70000", "22:"].iter().all(|invalid| parse_ports(invalid).is_err()));
+    }
+
+    #[test]
+    fn forward_to_a_service_takes_an_optional_node() {
+        let parse = |line: &str| {
+            let words = ["longshore", "forward", "--service", "shop/sql"].into_iter().chain(line.split_whitespace());
+            let Command::Forward(forward) = Args::try_parse_from(words).unwrap().command else { panic!("forward") };
+            let route = forward.parse_route().ok()?;
+            let ForwardTarget::Service { node, .. } = route.target else { panic!("a service") };
+            Some((node.map(str::to_owned), route.local))
+        };
+        assert_eq!(parse("5432"), Some((None, Some(5432))));
+        assert_eq!(parse("7 0"), Some((Some("7".to_owned()), Some(0))));
+        assert_eq!(parse("--stdio"), Some((None, None)));
+        assert_eq!(parse("--stdio 7"), Some((Some("7".to_owned()), None)));
+        assert!(["", "w1", "w1 1:2", "--stdio w1 22"].iter().all(|invalid| parse(invalid).is_none()));
     }
 
     #[test]

@@ -53,6 +53,8 @@ pub(crate) enum Scope {
     Operate,
     /// Full access
     Admin,
+    /// Only `longshore forward`: connections to services, and to the ports that workers allow
+    Forward,
     /// Only join new machines as workers; prints the command to run on them
     Join,
 }

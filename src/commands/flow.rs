@@ -13,7 +13,7 @@ mod specifications;
 pub(super) mod wait;
 pub(super) mod warnings;
 
-use super::{Remote, task};
+use super::{Remote, service, task};
 use crate::args::flow::{Flow, InstanceArg as InstanceName, Start, StateChange};
 use crate::legacy::has_no_eligible_worker;
 use crate::output::{self, Table, cell};
@@ -27,7 +27,11 @@ use warnings::{missing_topics, warnings};
 /// Runs a `longshore flow` subcommand.
 pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
     match args {
-        Flow::Start(args) if args.dry_run => remote.print(&start(&remote.api, &args).await?, print_dry_run),
+        Flow::Start(args) if args.dry_run => {
+            let instance = start(&remote.api, &args).await?;
+            service::warnings::print_for_start(&remote.api, &instance).await;
+            remote.print(&instance, print_dry_run)
+        }
         Flow::Start(args) => {
             let mut instance = start(&remote.api, &args).await?;
             print_lease_note(&instance);
@@ -43,6 +47,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
                     "the declared topic '{topic}' does not exist; run `longshore topic create {topic}`"
                 )));
             }
+            service::warnings::print_for_start(&remote.api, &instance).await;
             // `--wait` prints the reason itself, and only while it holds.
             if !args.wait
                 && has_no_eligible_worker(&instance)

@@ -1,13 +1,14 @@
-//! `longshore forward`: forwards local TCP connections to a port on a worker.
+//! `longshore forward`: forwards local TCP connections to a service, or to a port on a worker.
 
 use super::Remote;
-use crate::args::file::{Forward, Ports};
+use crate::args::file::{ForwardRoute, ForwardTarget};
 use crate::error::{CliError, Exit};
 use crate::output::{self, Stdio};
 use crate::run::descriptors::raise_soft_limit;
+use longshore_api::services::{self, ServiceStreamsQuery};
 use longshore_api::{Client, nodes};
 use longshore_transport::{
-    AuthenticatedLink, RejectAll, Session, SessionOptions, Stream, StreamBudget, set_tcp_options, splice_local,
+    AuthenticatedLink, Io, RejectAll, Session, SessionOptions, Stream, StreamBudget, set_tcp_options, splice_local,
     stream_failure,
 };
 use longshore_wire::client::UPGRADE_PROTOCOL;
@@ -23,45 +24,71 @@ use tokio::time::sleep;
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Runs `longshore forward`: relays a local port, or standard input and output, to a port on a worker.
-pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<()> {
-    let Ports { local, remote: port } = args.ports;
-    let session = open_worker_session(&remote.api, &args.node).await?;
-    if args.stdio {
-        let stream = open_stream(&session, port, false).await?;
+/// The class and the body with which a stream is opened.
+type StreamRequest = (&'static str, Vec<u8>);
+
+/// Runs `longshore forward`: relays a local port, or standard input and output, to the target.
+pub(crate) async fn forward(remote: &Remote, route: &ForwardRoute<'_>) -> anyhow::Result<()> {
+    let target = route.target;
+    let session = open_session(&remote.api, target).await?;
+    let Some(local) = route.local else {
+        let stream = open_stream(&session, stream_request(target)).await?;
         return splice_local(stream, &mut Stdio::new())
             .await
             .map_err(|failure| stream_error(&session, &failure).into());
+    };
+    if let ForwardTarget::Port { port, .. } = target {
+        // Check now that the worker allows the port, rather than failing at the first connection.
+        let check = worker::Forward { caller: String::new(), port, only_check: true };
+        let allowed = open_stream(&session, (class::FORWARD, encode(&check))).await?.chunk().await;
+        allowed.map_err(|error| stream_read_error(&session, &error))?;
     }
-    // Check now that the worker allows the port, rather than failing at the first connection.
-    let allowed = open_stream(&session, port, true).await?.chunk().await;
-    allowed.map_err(|error| stream_read_error(&session, &error))?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
-        let node = &args.node;
-        let message =
-            format!("cannot listen on 127.0.0.1:{local}: {error}; use another port: longshore forward {node} 0:{port}");
-        CliError::new(Exit::Failed, message)
+        let advice = match target {
+            ForwardTarget::Port { node, port } => format!("use another port: longshore forward {node} 0:{port}"),
+            ForwardTarget::Service { .. } => "use another port, or 0 for any free one".to_owned(),
+        };
+        CliError::new(Exit::Failed, format!("cannot listen on 127.0.0.1:{local}: {error}; {advice}"))
     })?;
     // Each connection needs a descriptor, and the usual soft limit is 1,024.
     raise_soft_limit();
     let address = listener.local_addr()?;
+    let description = match target {
+        ForwardTarget::Port { node, port } => format!("port {port} of {node}"),
+        ForwardTarget::Service { service, node: Some(node) } => format!("the service {service} on {node}"),
+        ForwardTarget::Service { service, node: None } => format!("the service {service}"),
+    };
     // Scripts read the address from the first word of this line.
-    output::message(&format!(
-        "{address} forwards to port {port} of {}; press Ctrl-C to stop",
-        output::sanitize(&args.node)
-    ));
-    accept_loop(&listener, session, &remote.api, args).await
+    output::message(&format!("{address} forwards to {}; press Ctrl-C to stop", output::sanitize(&description)));
+    accept_loop(&listener, session, &remote.api, target).await
+}
+
+/// Opens a session whose streams are relayed to the target.
+async fn open_session(client: &Client, target: ForwardTarget<'_>) -> Result<Session, CliError> {
+    match target {
+        ForwardTarget::Port { node, .. } => open_worker_session(client, node).await,
+        ForwardTarget::Service { service, node } => {
+            let query = ServiceStreamsQuery { node: node.map(str::to_owned) };
+            let call = client.call(services::STREAMS, [&service.app, &service.name]).query(&query);
+            let call = call.header("connection", "upgrade").header("upgrade", UPGRADE_PROTOCOL);
+            Ok(start_session(call.send().await?.upgrade().await?))
+        }
+    }
 }
 
 /// Opens a session whose streams are relayed to the worker. It closes when the connection to the control node is lost.
 pub(super) async fn open_worker_session(client: &Client, node: &str) -> Result<Session, CliError> {
     let call = client.call(nodes::STREAMS, [node]).header("connection", "upgrade").header("upgrade", UPGRADE_PROTOCOL);
-    let io = call.send().await?.upgrade().await?;
+    Ok(start_session(call.send().await?.upgrade().await?))
+}
+
+/// Starts a session on an upgraded HTTP connection.
+fn start_session(io: impl Io) -> Session {
     // Any control node may respond, and nothing here depends on its id.
     let link = AuthenticatedLink::over_http(io, NodeId::default(), Role::Control);
     // The worker and the control nodes decide how many connections there may be.
     let streams = StreamBudget::for_connections(longshore_config::Worker::MAX_CONNECTIONS);
-    Ok(Session::start(link, SessionOptions { streams, ..SessionOptions::default() }, Arc::new(RejectAll)))
+    Session::start(link, SessionOptions { streams, ..SessionOptions::default() }, Arc::new(RejectAll))
 }
 
 /// Accepts and forwards connections until the process is stopped. Reopens the session if it has closed.
@@ -69,7 +96,7 @@ async fn accept_loop(
     listener: &TcpListener,
     mut session: Session,
     client: &Client,
-    args: &Forward,
+    target: ForwardTarget<'_>,
 ) -> anyhow::Result<()> {
     let mut connections = JoinSet::new();
     loop {
@@ -82,7 +109,7 @@ async fn accept_loop(
             continue;
         };
         if session.is_closed() {
-            match open_worker_session(client, &args.node).await {
+            match open_session(client, target).await {
                 Ok(next) => session = next,
                 Err(error) => {
                     output::message(&error.to_string());
@@ -91,14 +118,14 @@ async fn accept_loop(
                 }
             }
         }
-        connections.spawn(forward_connection(session.clone(), args.ports.remote, connection));
+        connections.spawn(forward_connection(session.clone(), stream_request(target), connection));
     }
 }
 
-async fn forward_connection(session: Session, port: u16, mut connection: TcpStream) {
+async fn forward_connection(session: Session, request: StreamRequest, mut connection: TcpStream) {
     // Interactive input is not delayed, and the kernel buffers little for a client that does not read.
     let _ = set_tcp_options(&connection);
-    let result = match open_stream(&session, port, false).await {
+    let result = match open_stream(&session, request).await {
         Ok(stream) => splice_local(stream, &mut connection).await.map_err(|failure| stream_error(&session, &failure)),
         Err(error) => Err(error),
     };
@@ -113,11 +140,19 @@ fn reset_on_close(connection: &TcpStream) {
     let _ = connection.set_zero_linger();
 }
 
-/// Opens a stream to a port on the worker. With `only_check`, the worker only verifies that the port is allowed.
-async fn open_stream(session: &Session, port: u16, only_check: bool) -> Result<Stream, CliError> {
-    let request = worker::Forward { caller: String::new(), port, only_check };
-    let opened = session.open(class::FORWARD, encode(&request)).await;
-    opened.map_err(|failure| stream_error(session, &failure))
+/// Returns the request that opens one connection to the target.
+fn stream_request(target: ForwardTarget<'_>) -> StreamRequest {
+    match target {
+        ForwardTarget::Port { port, .. } => {
+            (class::FORWARD, encode(&worker::Forward { caller: String::new(), port, only_check: false }))
+        }
+        // The request that opened the session has named the service.
+        ForwardTarget::Service { .. } => (class::SERVICE, Vec::new()),
+    }
+}
+
+async fn open_stream(session: &Session, (class, body): StreamRequest) -> Result<Stream, CliError> {
+    session.open(class, body).await.map_err(|failure| stream_error(session, &failure))
 }
 
 /// Converts a stream failure to an error for the operator.

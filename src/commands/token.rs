@@ -62,6 +62,7 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
         Scope::Read => tokens::Scope::Read,
         Scope::Operate => tokens::Scope::Operate,
         Scope::Admin => tokens::Scope::Admin,
+        Scope::Forward => tokens::Scope::Forward,
         Scope::Join => tokens::Scope::Join,
     };
     let expires = args.expires.or((args.scope == Scope::Join).then_some(DEFAULT_JOIN_TOKEN_TTL));

@@ -35,7 +35,9 @@ def fields(document, schema, path):
 
 
 def describe(document, operation):
-    scope = min((SCOPES.index(each["token"][0]) for each in operation.get("security", ())), default=0)
+    accepted = [each["token"][0] for each in operation.get("security", ())]
+    # `forward` is outside the order of scopes, and only ever an alternative to `admin`.
+    scope = min((SCOPES.index(each) for each in accepted if each != "forward"), default=0)
     facts = {f"scope={each}" for each in SCOPES[scope:]} | {f"tag={tag}" for tag in CALLER_TAGS & {*operation["tags"]}}
     for parameter in operation.get("parameters", ()):
         path = f"{parameter['in']} {parameter['name']}"

@@ -62,13 +62,13 @@ fn link_with_token(cluster: &Cluster, arguments: &[&str]) -> String {
 }
 
 /// Returns the source of axe-core, or `None` if it is not installed, in which case the test is skipped.
-fn axe_script() -> Option<String> {
+pub(crate) fn axe_script() -> Option<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/javascript-tools/node_modules/axe-core/axe.min.js");
     or_skip(fs::read_to_string(path).map_err(|_| "axe-core, which .ci/javascript installs"))
 }
 
 /// Asserts that the page has no axe accessibility violations or horizontal overflow. Saves screenshots if enabled.
-fn audit_page(page: &Page<'_>, name: &str) {
+pub(crate) fn audit_page(page: &Page<'_>, name: &str) {
     let screenshot_dir = std::env::var_os("LONGSHORE_SCREENSHOTS");
     let variants = [("dark", 400), ("light", 1600), ("light", 400), ("dark", 1600)];
     for (theme, width) in &variants[..if screenshot_dir.is_some() { 4 } else { 2 }] {

@@ -11,3 +11,4 @@ mod node_states;
 mod oversized_reports;
 mod prometheus;
 mod requests;
+mod services;

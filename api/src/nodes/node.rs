@@ -33,6 +33,9 @@ responses! {
         pub labels_set: String,
         /// The labels from the node's configuration.
         pub labels_configured: String,
+        /// A worker's site: the label `site`, if the cluster has set it and the worker has its own credential.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub site: Option<String>,
         /// A worker's `arch` and `os`. Selectors match these unless the worker has labels with the same names.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         pub platform: String,

@@ -78,11 +78,13 @@ pub(super) struct CallerToken {
     pub(super) digest: Option<Digest>,
     /// The dashboard session, if the caller presented one instead of the token itself.
     pub(super) session: Option<Session>,
+    /// Whether the token has the scope `forward`, which permits connections but no file transfers.
+    pub(super) is_forward_only: bool,
 }
 
 impl CallerToken {
     /// The value for a caller without a token or dashboard session.
-    const NONE: Self = Self { digest: None, session: None };
+    const NONE: Self = Self { digest: None, session: None, is_forward_only: false };
 
     /// Whether the caller used a token or a dashboard session, either of which can be revoked during a request.
     const fn is_revocable(self) -> bool {
@@ -113,6 +115,7 @@ impl CallerToken {
 const fn required_scope(access: Access) -> Option<Scope> {
     match access {
         Access::Public => None,
+        Access::Forward => Some(Scope::Forward),
         Access::Metrics => Some(Scope::Metrics),
         Access::Read => Some(Scope::Read),
         Access::Operate => Some(Scope::Operate),
@@ -238,7 +241,7 @@ fn authorize(
     };
     let reject_session = |failure: Failure| reject("dashboard", failure.code, failure.message);
     let session = Session::open(context, presented).transpose().map_err(reject_session)?;
-    if session.is_some_and(|session| session.read_only) && required > Scope::Read {
+    if session.is_some_and(|session| session.read_only) && !Scope::Read.includes(required) {
         return Err(reject("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
     }
     let token = match session.map(|session| session.validate(&state, now_ms())).transpose().map_err(reject_session)? {
@@ -248,7 +251,7 @@ fn authorize(
             if let Some(connection) = request.extensions().get::<ClientConnection>() {
                 connection.mark_authenticated("socket");
             }
-            return Ok(("socket".to_owned(), CallerToken { digest: None, session }, Site::default()));
+            return Ok(("socket".to_owned(), CallerToken { session, ..CallerToken::NONE }, Site::default()));
         }
     };
     let Some(token) = token else {
@@ -260,7 +263,8 @@ fn authorize(
     if let Some(connection) = request.extensions().get::<ClientConnection>() {
         connection.mark_authenticated(&token.name);
     }
-    Ok((token.name.clone(), CallerToken { digest: Some(token.digest), session }, site))
+    let is_forward_only = token.scope == Scope::Forward;
+    Ok((token.name.clone(), CallerToken { digest: Some(token.digest), session, is_forward_only }, site))
 }
 
 /// Checks the expiry, scope and selector of a known token against a route's requirements. Returns the token's site.
@@ -269,7 +273,8 @@ fn check_token(token: &Token, required: Scope, rule: AccessRule) -> Result<Site,
     if has_expired(token) {
         return Err(Failure::new(Code::Unauthenticated, format!("the token '{name}' has expired; {TOKEN_ADVICE}")));
     }
-    if *scope < required {
+    if !scope.includes(required) {
+        let required = if required == Scope::Forward { "forward or admin".to_owned() } else { required.to_string() };
         let reason = format!("the token '{name}' has the scope {scope}; this needs {required}; {TOKEN_ADVICE}");
         return Err(Failure::new(Code::Forbidden, reason));
     }

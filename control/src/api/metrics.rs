@@ -3,6 +3,7 @@
 mod cluster;
 
 use super::events::EventReaders;
+use super::services::ServiceMetrics;
 use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::consensus::Group;
@@ -28,8 +29,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn metrics(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
+    // These need replies from the other control nodes, which a registered collector cannot await.
+    let mut services = Registry::default();
+    services.register_collector(Box::new(ServiceMetrics::collect(&api).await));
     let mut text = String::new();
-    text::encode(&mut text, &api.metrics).map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
+    text::encode_registry(&mut text, &api.metrics)
+        .and_then(|()| text::encode(&mut text, &services))
+        .map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
     // Scrapers list the formats that they accept, and may parse strictly. Only other clients get the extra help lines.
     if input.parts.headers.get(header::ACCEPT).is_none_or(|accept| accept == "*/*") {
         text = with_help_for_totals(&text);

@@ -39,6 +39,7 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
         router,
         lifecycle,
         group: api.group.clone(),
+        allows_files: !token.is_forward_only,
         audited_ports: Default::default(),
     };
     let (response, upgrading) = upgrade(&mut request, &connection, UPGRADE_PROTOCOL)?;
@@ -57,13 +58,16 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
 
 /// Resolves when the caller loses access to the worker: its token becomes invalid, or the worker leaves its site.
 async fn access_revoked(group: Group, token: CallerToken, site: Site, worker: NodeId) -> Failure {
-    let left_site = async {
-        while site.contains(&group.state(), worker) {
-            tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-        }
-    };
     tokio::select! {
         failure = token.invalidated(group.clone()) => failure,
-        () = left_site => Failure::new(Code::Forbidden, "the worker no longer matches the token's selector"),
+        failure = left_site(&group, &site, worker) => failure,
     }
+}
+
+/// Resolves when the worker no longer belongs to the caller's site.
+pub(super) async fn left_site(group: &Group, site: &Site, worker: NodeId) -> Failure {
+    while site.contains(&group.state(), worker) {
+        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
+    }
+    Failure::new(Code::Forbidden, "the worker no longer matches the token's selector")
 }

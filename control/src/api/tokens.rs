@@ -29,12 +29,13 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     let labels = labels.unwrap_or_default().parse::<Labels>().map_err(|error| Problem::invalid(error.to_string()))?;
     let scope = match scope {
         tokens::Scope::Join => Scope::Join,
+        tokens::Scope::Forward => Scope::Forward,
         tokens::Scope::Metrics => Scope::Metrics,
         tokens::Scope::Read => Scope::Read,
         tokens::Scope::Operate => Scope::Operate,
         tokens::Scope::Admin => Scope::Admin,
         tokens::Scope::Other => {
-            return Err(Problem::invalid("scope: expected `join`, `metrics`, `read`, `operate` or `admin`"));
+            return Err(Problem::invalid("scope: expected `join`, `forward`, `metrics`, `read`, `operate` or `admin`"));
         }
     };
     let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
@@ -85,6 +86,7 @@ fn describe(token: &Token) -> tokens::Token {
         name: token.name.clone(),
         scope: match token.scope {
             Scope::Join => tokens::Scope::Join,
+            Scope::Forward => tokens::Scope::Forward,
             Scope::Metrics => tokens::Scope::Metrics,
             Scope::Read => tokens::Scope::Read,
             Scope::Operate => tokens::Scope::Operate,

@@ -33,6 +33,8 @@ pub(crate) struct WorkerStreams {
     pub(crate) router: WorkerRouter,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) group: Group,
+    /// Whether the caller may read files as well as connect to ports.
+    pub(crate) allows_files: bool,
     /// The ports that already have an audit record. One `forward` may carry thousands of connections to a port.
     pub(crate) audited_ports: Mutex<BTreeSet<u16>>,
 }
@@ -83,6 +85,11 @@ impl WorkerStreams {
 
 impl SessionHandler for WorkerStreams {
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
+        if head.class == class::FILE_READ && !self.allows_files {
+            let reason = format!("the token '{}' has the scope forward; reading files needs admin", self.caller);
+            tracing::info!(target: "longshore::audit", who = self.caller, why = reason, "audit: refused");
+            return stream.reset(Failure::new(Code::Forbidden, reason));
+        }
         let (class, body, to) = match self.decode_and_audit(head.class, &body) {
             Some(Ok(request)) => request,
             Some(Err(error)) => return stream.reset(Failure::new(Code::Unsupported, error.to_string())),

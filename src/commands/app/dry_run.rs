@@ -3,8 +3,8 @@
 use super::open_archive;
 use crate::args::app::Deploy;
 use crate::args::rollout::RolloutOptions;
-use crate::commands::Remote;
 use crate::commands::flow::{options, plan, rollout, warnings};
+use crate::commands::{Remote, service};
 use crate::error::CliError;
 use crate::output;
 use anyhow::Context as _;
@@ -36,6 +36,7 @@ pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&Rollo
     let sha256 = archive.digest.to_string();
     let deployed = client.call(apps::LIST, []).await?;
     let version = deployed.iter().find(|newest| newest.app == app && newest.sha256 == sha256).map(|same| same.version);
+    service::warnings::print_for_deploy(client, &archive.manifest).await;
     let mut plans = Vec::new();
     if let Some(waves) = upgrade {
         for instance in rollout::upgradable_instances(client, &app).await? {

@@ -10,6 +10,7 @@ use super::report::{
 use crate::args::apply::Apply;
 use crate::commands::flow::plan::describe_ended_tasks;
 use crate::commands::flow::{options, progress};
+use crate::commands::service::warnings::ServiceCatalog;
 use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Client;
@@ -89,6 +90,7 @@ impl Plan {
         }
         plan.compare_topics(file, &topics)?;
         plan.check_secrets(client, apps).await?;
+        plan.check_services(client, file, apps).await;
         for ((name, flow), resolved) in file.flows.iter().zip(apps.resolved.values()) {
             let entry = FlowEntry { file, apps, name, flow, resolved };
             plan.check_topics(&entry, &topics)?;
@@ -193,6 +195,17 @@ impl Plan {
             }
         }
         Ok(())
+    }
+
+    /// Warns about services that the flows cannot reach, and about the rights that the new versions withdraw.
+    async fn check_services(&mut self, client: &Client, file: &ApplyFile, apps: &Apps) {
+        let new: Vec<_> = self.deploy.iter().map(|index| &apps.archives[*index].manifest).collect();
+        let Some(catalog) = ServiceCatalog::fetch(client, &new).await else { return };
+        self.warnings.extend(catalog.withdrawals());
+        for ((name, flow), declared) in file.flows.iter().zip(apps.flows()) {
+            let warnings = catalog.check_instance(client, declared, flow.selector.get_ref()).await;
+            self.warnings.extend(warnings.into_iter().map(|warning| format!("{name}: {warning}")));
+        }
     }
 
     async fn plan_start(&mut self, client: &Client, entry: &FlowEntry<'_>) -> anyhow::Result<()> {

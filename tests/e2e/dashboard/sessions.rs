@@ -53,7 +53,7 @@ fn a_session_has_its_parent_tokens_scope_on_every_node_and_is_revoked_with_it() 
 
     let display =
         sign_in(&cluster, 1, cluster.cli(0).text(&["dashboard", "--read-only"]).trim()).success_json().unwrap();
-    for route in routes().filter(|route| matches!(route.access, Access::Operate | Access::Admin)) {
+    for route in routes().filter(|route| matches!(route.access, Access::Forward | Access::Operate | Access::Admin)) {
         let path = route.path.replace(['{', '*', '}'], "");
         for session in [&reader, &display] {
             let response = call(&cluster, 1, (route.method.as_str(), &path), &[&bearer(session)], "").unwrap();
@@ -103,7 +103,8 @@ fn a_site_session_stays_in_its_site(cluster: &Cluster) {
     let session = bearer(&sign_in(cluster, 1, &sign_in_link).success_json().unwrap());
     let nodes = call(cluster, 1, ("GET", "/v1/nodes"), &[&session], "").unwrap();
     assert_eq!(nodes.success_json().unwrap(), json!([]));
-    let is_guarded = |access| matches!(access, Access::Metrics | Access::Read | Access::Operate | Access::Admin);
+    let is_guarded =
+        |access| matches!(access, Access::Forward | Access::Metrics | Access::Read | Access::Operate | Access::Admin);
     for route in routes().filter(|route| is_guarded(route.access) && !route.site) {
         let path = route.path.replace(['{', '*', '}'], "");
         let response = call(cluster, 1, (route.method.as_str(), &path), &[&session], "").unwrap();

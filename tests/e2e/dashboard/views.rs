@@ -79,7 +79,7 @@ fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
 
     let page = browser.open(&link_with_token(&cluster, &["shop", "--scope", "admin", "--where", "note"]));
     page.wait_texts("#contact, .figure", &["Live", "1 of 1 ready", "1 of 1 running"]);
-    page.wait_texts("nav a", &["Overview", "Nodes", "Instances", "Tasks", "Events"]);
+    page.wait_texts("nav a", &["Overview", "Nodes", "Instances", "Tasks", "Services", "Events"]);
     earlier_tab.wait_texts(".banner strong", &["This tab is now signed in as shop (admin)."]);
     page.navigate("#/keys");
     page.wait_texts("main :is(h1, button)", &["Not available"]);

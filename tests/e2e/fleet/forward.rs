@@ -14,7 +14,7 @@ use std::time::Duration;
 const ALLOWED_PORTS_VAR: &str = "LONGSHORE_WORKER__FORWARD";
 
 /// Kills the child process when dropped.
-struct ChildGuard(Child);
+pub(super) struct ChildGuard(Child);
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
@@ -24,12 +24,12 @@ impl Drop for ChildGuard {
 }
 
 /// Returns a port that is currently unused.
-fn free_port() -> u16 {
+pub(super) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// Starts a server that reads until EOF and responds with the byte count. It runs until the tests exit.
-fn counting_server() -> u16 {
+pub(super) fn counting_server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -43,13 +43,19 @@ fn counting_server() -> u16 {
     port
 }
 
-/// Starts `longshore forward` and returns the process and its local address.
+/// Starts `longshore forward` to a port of `w1`, and returns the process and its local address.
 fn forward(cli: &Cli, port: u16) -> (ChildGuard, String) {
-    let mut running = ChildGuard(cli.spawn(&["forward", "w1", &format!("0:{port}")]));
+    start_forward(cli, &["w1", &format!("0:{port}")])
+}
+
+/// Starts `longshore forward` with these arguments, and returns the process and its local address.
+pub(super) fn start_forward(cli: &Cli, arguments: &[&str]) -> (ChildGuard, String) {
+    let mut running = ChildGuard(cli.spawn(&[&["forward"], arguments].concat()));
     let mut line = String::new();
     BufReader::new(running.0.stderr.as_mut().unwrap()).read_line(&mut line).unwrap();
     let address = line.split(' ').next().unwrap().to_owned();
-    assert!(line.contains("forwards to port"), "{line}");
+    let target = if arguments.contains(&"--service") { "the service" } else { "port" };
+    assert!(line.contains(&format!("forwards to {target}")), "{line}");
     (running, address)
 }
 
@@ -98,7 +104,7 @@ fn forwarded_connections_propagate_half_close_and_reset() {
 }
 
 /// The client must see a connection reset, not a clean EOF.
-fn assert_reset(connection: &mut TcpStream) {
+pub(super) fn assert_reset(connection: &mut TcpStream) {
     connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let error = connection.read(&mut [0]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");

@@ -1,4 +1,4 @@
-//! Site tokens, which are restricted by a selector, and tokens with the `metrics` scope.
+//! Site tokens, which are restricted by a selector, and tokens with the `metrics` or `forward` scope.
 
 use crate::harness::apps::{self, wait_logs};
 use crate::harness::process::{BINARY, Process, stderr, wait_for};
@@ -26,6 +26,9 @@ get /v1/summary/instances ?by=app
 get /v1/events ?follow=false
 get /v1/events/history
 get /v1/data
+get /v1/services
+get /v1/apps/{app}/services/{service}
+post /v1/apps/{app}/services/{service}/streams
 get /v1/nodes/{node}
 get /v1/tasks/{task}
 get /v1/tasks/{task}/logs
@@ -76,6 +79,13 @@ impl Fixture {
             apps::write(&dir.join(app), app, "#!/bin/sh\nwhile :; do echo tick; sleep 1; done\n");
             let mut manifest = File::options().append(true).open(dir.join(app).join("app.toml")).unwrap();
             writeln!(manifest, "args.password = \"{HIDDEN_ARGUMENT}\"").unwrap();
+            if app != "web" {
+                // Nothing connects, so the port is only a declaration.
+                let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+                writeln!(manifest, "serves.http = {{ port = {unused}, allow = [\"ours-only\", \"theirs-only\"] }}")
+                    .unwrap();
+                writeln!(manifest, "uses.ours = {{ service = \"ours-only/http\", reach = \"cluster\" }}").unwrap();
+            }
             cli.text(&["app", "deploy", dir.join(app).to_str().unwrap()]);
             cli.text(&["flow", "start", app, "--on", "all", "--where", selector, "--wait"]);
             wait_logs(&cli, &[app], "tick");
@@ -138,6 +148,7 @@ impl Fixture {
             let files = self.single.dir.path().join("files");
             let fill = |text: &str| text.replace("$NODE", node).replace("$FILES", files.to_str().unwrap());
             let target = path.replace("{node}", node).replace("{task}", &task);
+            let target = target.replace("{app}", &format!("{node}-only")).replace("{service}", "http");
             let target = target.replace("{instance}", &format!("{node}-only")).replace("{id}", &"1".repeat(26));
             let (status, body) = self.call(token, (method, &(target + &fill(word('?')))), &fill(word('{')));
             let context = format!("{method} {path} for {node}: {status} {body:.2000}");
@@ -163,6 +174,8 @@ fn every_route_enforces_token_restrictions() {
     let site = fixture.create_token("north", &["--scope", "admin", "--where", "site=north"]);
     let reader = fixture.create_token("reader", &["--scope", "read", "--where", "site=north"]);
     let metrics = fixture.create_token("prometheus", &["--scope", "metrics"]);
+    let forward = fixture.create_token("tunnel", &["--scope", "forward"]);
+    let operator = fixture.create_token("operator", &["--scope", "operate"]);
     let cases: Vec<Vec<&str>> = CASES.trim().lines().map(|line| line.split(' ').collect()).collect();
     let document: Value = serde_json::from_str(&fixture.call(&site, ("get", "/v1/openapi.json"), "").1).unwrap();
     let mut served = 0;
@@ -173,6 +186,11 @@ fn every_route_enforces_token_restrictions() {
             let (status, body) = call(&metrics);
             assert_eq!(status, if path == "/metrics" { 200 } else { 403 }, "{method} {path}");
             assert!(!body.contains(HIDDEN_ARGUMENT), "{method} {path}");
+            if path.ends_with("/streams") {
+                assert_eq!((call(&forward).0, call(&operator).0), (404, 403), "{method} {path}");
+            } else {
+                assert_eq!(call(&forward).0, 403, "{method} {path}");
+            }
             assert!(scope == "read" || call(&reader).0 == 403, "{method} {path}");
             if cases.iter().any(|case| case[..2] == [method, path]) {
                 served += 1;

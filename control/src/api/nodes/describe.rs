@@ -73,6 +73,7 @@ impl Context {
             labels: node.labels.merged(&node.set_labels, &[]).to_string(),
             labels_set: node.set_labels.to_string(),
             labels_configured: node.labels.to_string(),
+            site: state.site_of(node).map(str::to_owned),
             platform: node.platform.to_string(),
             same_name: state.workers_with_same_name(node).map(|other| other.short_id.0).take(MAX_LISTED).collect(),
             other_role: self.other_role(state, node),

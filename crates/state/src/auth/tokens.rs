@@ -14,12 +14,14 @@ use std::sync::Arc;
 /// Maximum number of tokens. Authenticating an API request compares the presented token with all of them.
 pub const MAX_TOKENS: usize = 1_024;
 
-/// The permission level of a token. Each API scope includes the previous one.
+/// The permission level of a token. From `Metrics` to `Admin`, each scope includes the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
     /// Join a new machine as a worker. Grants no API access.
     Join,
+    /// Connect to services and to the ports that workers allow. Only `Admin` includes this.
+    Forward,
     /// Read metrics only.
     Metrics,
     /// Read everything except the cluster's secrets.
@@ -30,10 +32,21 @@ pub enum Scope {
     Admin,
 }
 
+impl Scope {
+    /// Whether a token with this scope may do what needs the scope `required`.
+    pub fn includes(self, required: Self) -> bool {
+        match required {
+            Self::Forward => matches!(self, Self::Forward | Self::Admin),
+            _ => self >= required,
+        }
+    }
+}
+
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Join => "join",
+            Self::Forward => "forward",
             Self::Metrics => "metrics",
             Self::Read => "read",
             Self::Operate => "operate",
@@ -100,7 +113,7 @@ impl Auth {
         }
         if let Some(selector) = &token.selector {
             Selector::parse_trusted(selector)?;
-            if token.scope < Scope::Read {
+            if matches!(token.scope, Scope::Join | Scope::Metrics) {
                 return Err(Failure::new(
                     Code::Invalid,
                     "a selector is only allowed for tokens with the scope read, operate or admin",
@@ -217,6 +230,18 @@ mod tests {
         }
         assert!(!serde_json::to_string(&token("ci")).unwrap().contains("selector"));
         assert_eq!(longshore_wire::decode::<Token>(&longshore_wire::encode(&site)).unwrap(), site);
+    }
+
+    #[test]
+    fn the_forward_scope_needs_its_level_and_is_included_only_in_admin() {
+        let forward = Token { scope: Scope::Forward, ..token("f") };
+        for token in [Token { selector: Some("site=a".to_owned()), ..forward.clone() }, forward] {
+            assert_eq!(Command::CreateToken(token).level(), longshore_wire::level::SAFE_CHANGES);
+        }
+        for other in [Scope::Metrics, Scope::Read, Scope::Operate, Scope::Admin] {
+            assert!(!Scope::Forward.includes(other), "{other}");
+            assert_eq!(other.includes(Scope::Forward), other == Scope::Admin, "{other}");
+        }
     }
 
     #[test]
