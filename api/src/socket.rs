@@ -31,6 +31,11 @@ routes! {
     NEXT_REQUEST: GET "/v1/requests", Task, ((), ()) -> Json<Option<IncomingRequest>>, also_status(204);
     /// Replies to a request.
     REPLY: POST "/v1/requests/{id}/reply", Task, (ReplyQuery, Raw) -> Raw, status(204);
+    /// Lists the providers of a service that the task's flow declares under `uses`.
+    PROVIDERS: GET "/v1/services/{name}", Task, ((), ()) -> Json<UpstreamProviders>;
+    /// Upgrades the connection to a byte stream to a provider of a service that the task's flow uses.
+    CONNECT: GET "/v1/services/{name}/connect", Task, (ConnectQuery, ()) -> Raw, status(101),
+        headers(&[("Upgrade", "`tcp`, with `Connection: upgrade`")]);
 }
 
 requests! {
@@ -68,6 +73,13 @@ requests! {
         /// Why the process last dropped an event. It must not contain secrets.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub drop_cause: Option<String>,
+    }
+
+    /// Selects the provider of a connection.
+    pub struct ConnectQuery {
+        /// The name or id of the provider's worker, which must be within the reach. By default, the nearest provider.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub node: Option<String>,
     }
 
     /// Options of a reply.
@@ -118,6 +130,31 @@ responses! {
         /// The worker's last known labels, such as `gpu, site=berlin`.
         #[serde(default)]
         pub labels: String,
+    }
+
+    /// A service that the task uses, and its providers within the reach.
+    pub struct UpstreamProviders {
+        /// The service's full name, `APP/NAME`.
+        pub service: String,
+        /// The loopback address at which the task reaches the nearest provider.
+        pub address: String,
+        /// Whether the cluster was out of reach. If so, the list has only the providers of this worker and its site,
+        /// and those of the site may not be ready.
+        pub offline: bool,
+        /// The ready providers.
+        pub providers: Vec<UpstreamProvider>,
+    }
+
+    /// A task that serves a service.
+    pub struct UpstreamProvider {
+        /// The name of the task's worker.
+        pub node: String,
+        /// The id of the task's worker.
+        pub node_id: String,
+        /// The site of the task's worker, if it has one.
+        pub site: Option<String>,
+        /// The name of the task's instance.
+        pub instance: String,
     }
 
     /// The data of a `status` event.

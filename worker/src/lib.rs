@@ -12,12 +12,14 @@
 //! addresses. It rejects any owner whose epoch is lower than the highest that it has seen. Tasks keep running when the
 //! worker is killed, and the next worker process adopts them.
 //!
-//! The modules, from top to bottom: `worker`, `link`, `handlers`, `tasks`, `download`, `socket`. Any module may use
-//! `status`, `users`, `fence`, `data_dir`, `reserve`, `log_index`, `background`, `options` and `error`.
+//! The modules, from top to bottom: `worker`, `link`, `handlers`, `tasks`, `services`, `download`, `socket`. Any module
+//! may use `status`, `users`, `fence`, `data_dir`, `descriptors`, `reserve`, `log_index`, `background`, `options` and
+//! `error`.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod background;
 mod data_dir;
+mod descriptors;
 mod download;
 mod error;
 mod fence;
@@ -26,6 +28,7 @@ mod link;
 mod log_index;
 mod options;
 mod reserve;
+mod services;
 mod socket;
 mod status;
 mod tasks;

@@ -184,12 +184,13 @@ impl Sockets {
 
     /// Opens a task's socket for its app's Unix user, or for the worker's user if `user` is `None`. The path is stable
     /// across worker restarts, because the task outlives the worker process.
-    pub(crate) fn open(
+    pub(crate) fn open<S>(
         &self,
         spec: &TaskSpec,
         partitions: Partitions,
         short_id: Option<ShortId>,
         user: Option<AppUser>,
+        extra_routes: Routes<S>,
     ) -> io::Result<AppSocket> {
         create_traversable_dir(&self.socket_dir.task_dir(&spec.task))?;
         self.max_stop_timeout_ms.send_modify(|max| *max = spec.settings.stop_timeout_ms.max(*max));
@@ -212,7 +213,7 @@ impl Sockets {
         };
         let server = Server {
             socket,
-            router: router(app, Arc::clone(&self.key_cache)),
+            router: router(app, Arc::clone(&self.key_cache), extra_routes),
             budget: self.budget.clone(),
             max_connections: descriptors_for_api(),
             caller_name: Some(spec.task.to_string()),
@@ -271,7 +272,7 @@ impl Drop for OpenSocket {
     }
 }
 
-fn router(app: AppState, key_cache: Arc<KeyCache>) -> Router {
+fn router<S>(app: AppState, key_cache: Arc<KeyCache>, extra_routes: Routes<S>) -> Router {
     let store = TaskStore::new(app.uplink.clone(), &app.spec, key_cache);
     Routes::new(app.clone())
         .with_openapi()
@@ -283,6 +284,7 @@ fn router(app: AppState, key_cache: Arc<KeyCache>) -> Router {
         .merge(longshore_http::kv::watch::remote_route(store.clone(), app.stop.clone()))
         .merge(longshore_http::topics::routes(topics::TaskTopics::new(store.clone()), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
+        .merge(extra_routes)
         .finish(Endpoint::call)
         .layer(from_fn_with_state(app.clone(), run_state::with_fence))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "no such path in the app socket's HTTP API")))

@@ -15,7 +15,7 @@ pub(crate) mod archives;
 mod bind_mounts;
 mod clock;
 mod data;
-pub(crate) mod descriptors;
+
 mod docker;
 mod foreign_binary;
 mod guard;
@@ -45,6 +45,7 @@ pub(crate) use spawn::inherited_env;
 use crate::background::Background;
 use crate::data_dir::{DataDir, is_valid_task_id};
 use crate::fence::Fence;
+use crate::services::Services;
 use crate::socket::Sockets;
 use crate::status::StatusPublisher;
 use crate::users::AppUsers;
@@ -79,6 +80,8 @@ pub(crate) struct Context {
     pub(crate) fence: Arc<Fence>,
     /// Opens the Unix sockets through which tasks call the worker.
     pub(crate) sockets: Sockets,
+    /// Connects tasks to the services that they use.
+    pub(crate) services: Arc<Services>,
     pub(crate) status: StatusPublisher,
     /// Allocates a Unix user to each app.
     pub(crate) users: AppUsers,

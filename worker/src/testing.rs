@@ -1,26 +1,29 @@
 //! Shared test helpers.
 
+use crate::background::Background;
 use crate::data_dir::DataDir;
 use crate::download::Downloader;
 use crate::fence::Fence;
 use crate::log_index::LogIndex;
+use crate::services::directory::Directory;
+use crate::services::{Services, ServicesOptions};
 use crate::socket::{SocketDir, Sockets, Uplink};
 use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes};
 use crate::users::AppUsers;
 use longshore_archive::{PackOptions, pack};
+use longshore_transport::{Identity, SessionOptions};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::worker::Accepted;
-use longshore_wire::{Digest, Epoch, Generation, NodeId, ShortId, Slot, TaskId};
+use longshore_wire::{Digest, Epoch, Generation, NodeId, Role, ShortId, Slot, TaskId};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio_util::task::TaskTracker;
 
 /// A task spec that runs `entry` from an archive that does not exist.
 pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
@@ -75,8 +78,25 @@ pub(crate) fn disconnected_uplink() -> Uplink {
     Uplink::new(watch::channel(Err("not connected yet".to_owned())).1, LogIndex::default())
 }
 
+/// The services of a worker `w1` that never has a session.
+pub(crate) fn services(background: &Background) -> Arc<Services> {
+    let node = NodeId::from_u128(5);
+    let options = ServicesOptions {
+        node,
+        name: "w1".into(),
+        max_connections: 16,
+        metered: false,
+        identity: Identity::new(node, Role::Worker, "prod".to_owned(), "0.0.0".to_owned()),
+        session_options: SessionOptions::default(),
+        site_listener: None,
+        directory: Directory::in_memory(),
+        owner_session: watch::channel(Err("not connected yet".to_owned())).1,
+    };
+    Services::start(options, background)
+}
+
 /// Creates a supervisor context in `dir`, with an archive that contains `script` already cached.
-pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> (DataDir, Context, TaskSpec) {
+pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -> (DataDir, Context, TaskSpec) {
     let data_dir = DataDir::open(dir).unwrap();
     let downloader = Downloader::new(data_dir.downloads_dir(), watch::channel(Err(String::new())).1, None);
     let archives = Archives::start(data_dir.archives_dir(), downloader, &Default::default()).await.unwrap();
@@ -94,8 +114,9 @@ pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> 
             status.subscribe(),
             node,
             data_dir.root(),
-            tracker.clone(),
+            background.tracker.clone(),
         ),
+        services: services(background),
         status,
         data: DataStore::new(data_dir.clone(), users.clone()),
         users,

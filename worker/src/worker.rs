@@ -9,6 +9,9 @@ use crate::handlers::{HandlerOptions, Handlers};
 use crate::link::{AttachInfo, Connector, Dispatcher, Link, Listeners, Reporter, Secrets};
 use crate::log_index::LogIndex;
 use crate::options::{OnStop, Options};
+use crate::services::directory::Directory;
+use crate::services::site::SiteListener;
+use crate::services::{Services, ServicesOptions};
 use crate::socket::{CurrentSession, NodeLabels, OpenSocket, SocketDir, Sockets, Uplink};
 use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
@@ -63,6 +66,7 @@ impl Worker {
         let _stop_on_drop = background.stop.clone().drop_guard();
         let (current_session, session) = watch::channel(Err("not connected yet".to_owned()));
         let (downloader, archives) = start_downloads(&data_dir, &options, session.clone(), &background).await?;
+        let services = start_services(node, &options, &data_dir, &fence, session.clone(), &background).await?;
         let log_index = LogIndex::default();
         let status = StatusPublisher::new();
         let uplink = Uplink::new(session.clone(), log_index.clone());
@@ -76,6 +80,7 @@ impl Worker {
             archives: Arc::clone(&archives),
             fence: Arc::clone(&fence),
             sockets: sockets.clone().with_labels(&labels),
+            services: Arc::clone(&services),
             status: status.clone(),
             users,
             allowed_users: options.users.clone(),
@@ -102,7 +107,7 @@ impl Worker {
             session: session.clone(),
             background: background.clone(),
         };
-        let dispatcher = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets));
+        let dispatcher = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets), &services);
         let connector = Arc::new(Connector {
             attach_info: attach_info(&options, boot_id, &supervisor, listeners.addresses.clone()),
             identity: identity(node, &options, &fence),
@@ -251,17 +256,52 @@ async fn start_downloads(
     Ok((downloader, archives.map_err(|source| StartError::DataDir { path: data_dir.archives_dir(), source })?))
 }
 
+/// Loads the directory of services, and listens for the workers of the site if that is configured.
+async fn start_services(
+    node: NodeId,
+    options: &Options,
+    data_dir: &DataDir,
+    fence: &Fence,
+    owner_session: watch::Receiver<CurrentSession>,
+    background: &Background,
+) -> Result<Arc<Services>, StartError> {
+    let services_options = ServicesOptions {
+        node,
+        name: options.name.clone(),
+        max_connections: options.max_connections,
+        metered: options.metered,
+        identity: identity(node, options, fence),
+        session_options: options.session.clone(),
+        site_listener: SiteListener::bind(options.site_listen).await?,
+        directory: Directory::open(data_dir.root(), background).await,
+        owner_session,
+    };
+    Ok(Services::start(services_options, background))
+}
+
 /// Creates the request handlers, and the dispatcher that routes incoming traffic to them.
 fn build_dispatcher(
     options: HandlerOptions<'_>,
     fence: Arc<Fence>,
     labels: Arc<NodeLabels>,
     secrets: Arc<Secrets>,
+    services: &Services,
 ) -> Dispatcher {
     let tasks = options.tasks.clone();
     let archives = Arc::clone(&options.archives);
     let background = options.background.clone();
-    Dispatcher { fence, tasks, archives, handlers: Handlers::new(options), labels, secrets, background }
+    let (directory, providers) = (services.directory.clone(), services.providers.clone());
+    Dispatcher {
+        fence,
+        tasks,
+        archives,
+        handlers: Handlers::new(options),
+        labels,
+        secrets,
+        directory,
+        providers,
+        background,
+    }
 }
 
 /// Builds the metadata that this worker sends in attach requests.

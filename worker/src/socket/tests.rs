@@ -20,7 +20,7 @@ fn open(dir: &Path) -> OpenSocket {
         dir,
         TaskTracker::new(),
     );
-    sockets.open(&spec("t-3", &["x"]), Partitions::default(), Some(ShortId(3)), None).unwrap()._open
+    sockets.open(&spec("t-3", &["x"]), Partitions::default(), Some(ShortId(3)), None, Routes::new(())).unwrap()._open
 }
 
 /// Sends a request without a body, such as `GET /v1/self`, and returns the raw response.

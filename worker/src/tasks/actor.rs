@@ -4,6 +4,7 @@
 mod claim;
 mod commands;
 mod deployment;
+mod services;
 mod task;
 
 use super::clock::{boot_ms, millis};
@@ -69,6 +70,7 @@ impl Actor {
             let mut task = Task::new(machine, &actor.context);
             task.adopt(&mut actor.runs).await;
             task.observe(None, boot_ms());
+            task.update_providers(NodeState::Ready);
             actor.tasks.insert(id, task);
         }
         actor.publish();
@@ -81,6 +83,7 @@ impl Actor {
         let mut labels = self.context.sockets.labels().changes();
         let mut archives = self.context.archives.cached();
         let mut sessions = self.context.sockets.uplink().sessions();
+        let mut directory = self.context.services.directory.subscribe();
         loop {
             let delay = self.reconcile().await.map(|next| Duration::from_millis(next.saturating_sub(boot_ms())));
             tokio::select! {
@@ -105,6 +108,7 @@ impl Actor {
                 Ok(()) = labels.changed() => {}
                 Ok(()) = archives.changed() => {}
                 Ok(()) = sessions.changed() => {}
+                Ok(()) = directory.changed() => {}
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
         }
@@ -116,14 +120,17 @@ impl Actor {
         let is_winding_down = self.is_winding_down();
         let is_connected = self.context.sockets.uplink().is_connected();
         self.offline_since = if is_connected { None } else { self.offline_since.or(Some(now)) };
+        let node_state = self.context.status.subscribe().borrow().state;
         let mut to_remove = Vec::new();
         let mut data_in_use: BTreeSet<_> =
             self.machines().filter_map(TaskMachine::run).map(|run| data_key(run.spec())).collect();
         for (id, task) in &mut self.tasks {
+            task.update_listeners(now).await;
             task.handle_label_change().await;
             task.observe(self.offline_since, now);
             match task.tick(now) {
                 Some(Action::Start) if is_winding_down => {}
+                Some(Action::Start) if task.services.check_start(task.machine.spec()).is_err() => {}
                 // After the short id changes, the task with the old name must release the data directory first.
                 Some(Action::Start) if data_in_use.contains(&data_key(task.machine.spec())) => {}
                 Some(Action::Start) => match task.poll_archive_check() {
@@ -145,6 +152,7 @@ impl Actor {
                 Some(Action::Remove) => to_remove.push(id.clone()),
                 None => {}
             }
+            task.update_providers(node_state);
             task.propagate_state(now).await;
         }
         for task in to_remove {
@@ -161,7 +169,7 @@ impl Actor {
         {
             waiters.clear();
         }
-        self.machines().filter_map(|machine| machine.deadline(now)).min()
+        self.tasks.values().filter_map(|task| task.deadline(now)).min()
     }
 
     /// Whether the worker is shutting down or being drained.
@@ -260,7 +268,7 @@ impl Actor {
             &self.context.data.in_use,
             self.machines().flat_map(TaskMachine::specs).map(data_key).collect(),
         );
-        send_if_changed(&self.statuses, self.machines().map(|machine| machine.status(now)).collect());
+        send_if_changed(&self.statuses, self.tasks.values().map(|task| task.status(now)).collect());
         let leased = || self.machines().filter(|machine| machine.needs_lease());
         let tasks = leased().map(TaskMachine::spec).map(|spec| (spec.task.clone(), spec.revision)).collect();
         let shortest_length = leased().filter_map(TaskMachine::lease_length).min().unwrap_or_default();

@@ -28,6 +28,8 @@ pub(crate) use systemd::TasksUnit;
 
 use super::docker::{Container, remove_container};
 use super::process::Process;
+use crate::services::RunEndpoints;
+use crate::users::UnixIdentity;
 use longshore_wire::Digest;
 use longshore_wire::data::is_default;
 use longshore_wire::lease::LeaseLength;
@@ -90,9 +92,35 @@ pub(super) struct RunPlan {
     /// The fingerprint of the rendered templates. `None` if the task has none, or once the run has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rendered: Option<Digest>,
+    /// The ports of the services that the run serves and uses.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) endpoints: RunEndpoints,
     /// The initial desired state. It lets the guard enforce the lease even if the worker never sends an update.
     #[serde(rename = "wish")]
     pub(super) desired: DesiredState,
+}
+
+impl RunPlan {
+    /// Returns the Unix user of the task's processes, unless that is the worker's.
+    pub(super) fn user(&self) -> Option<&UnixIdentity> {
+        self.container.as_ref().map(Container::user).or(self.launch.user.as_ref())
+    }
+
+    /// Returns the uid of the task's processes.
+    pub(super) fn uid(&self) -> u32 {
+        self.user().map_or_else(|| rustix::process::geteuid().as_raw(), |user| user.uid)
+    }
+}
+
+/// A message from the worker to a guard.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum WorkerMessage {
+    /// A line for the task's log. It is sent only for tasks that use services, whose guards are new enough for it.
+    Log {
+        log: String,
+    },
+    Desired(DesiredState),
 }
 
 /// How a task is paused.

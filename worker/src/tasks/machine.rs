@@ -207,6 +207,13 @@ impl TaskMachine {
         }
     }
 
+    /// Stops the current run as failed, unless it is already being stopped.
+    pub(super) fn fail_run(&mut self, reason: String, now: u64) {
+        if let Some(run) = self.run.as_mut().filter(|run| run.stop_reason().is_none()) {
+            run.fail(reason, now);
+        }
+    }
+
     /// Records a lease that the owner has granted for the given revision.
     pub(super) fn grant_lease(&mut self, revision: u64, lease: Lease) {
         if revision == self.spec.revision {

@@ -33,6 +33,7 @@ pub(super) async fn prepare(spec: TaskSpec, context: Arc<Context>) -> Result<(),
     if !context.archives.check(spec.digest).await && context.archives.find(spec.digest).is_none() {
         return Err(PrepareError::ArchiveLost);
     }
+    context.services.wait_for_site(&spec).await.map_err(PrepareError::Failed)?;
     let plan = blocking(move || Ok(check_plan(spec, &context))).await;
     let plan = plan.map_err(|error| PrepareError::Failed(error.to_string()))??;
     match &plan.container {

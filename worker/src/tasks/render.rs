@@ -49,7 +49,8 @@ pub(super) fn render(
         os: OS.to_owned(),
     };
     let labels = Labels::platform().merged(&context.sockets.labels().merged(), &[]);
-    let inputs = Inputs { node, labels, args: spec.args.clone(), secrets, dirs };
+    let services = context.services.addresses(spec).map_err(SpawnError::Service)?;
+    let inputs = Inputs { node, labels, args: spec.args.clone(), secrets, services, dirs };
     RenderJob { dir, spec: spec.clone(), inputs }.run().map_err(SpawnError::Template)
 }
 

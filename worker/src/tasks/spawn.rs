@@ -10,6 +10,7 @@ use super::guard::{Cgroup, DesiredState, LaunchSpec, PauseMode, RenderedEnv, Run
 use super::render::{self, FileOwner};
 use super::workload::Workload;
 use super::{Context, secrets};
+use crate::services::{RunEndpoints, address_variable};
 use crate::users::{AppUser, UnixIdentity};
 use longshore_archive::template::Rendered;
 use longshore_wire::Digest;
@@ -62,6 +63,9 @@ pub(super) enum SpawnError {
     /// A template could not be rendered. The message is complete.
     #[error("{0}")]
     Template(String),
+    /// A port of a service is not available. The message is complete.
+    #[error("{0}")]
+    Service(String),
 }
 
 impl SpawnError {
@@ -115,6 +119,9 @@ pub(super) fn task_launch_spec(
     if !spec.settings.files.is_empty() {
         launch.env.push(("LONGSHORE_CONFIG".to_owned(), render::config_dir(spec, context).into()));
     }
+    for (name, address) in context.services.addresses(spec).map_err(SpawnError::Service)? {
+        launch.env.push((address_variable(&name), address.to_string().into()));
+    }
     launch.variables = RenderedEnv(rendered.env.clone());
     Ok(launch)
 }
@@ -129,8 +136,8 @@ pub(super) fn build_plan(
 ) -> Result<(RunPlan, Option<String>), SpawnError> {
     let rendered = render_templates(spec, context)?;
     let plan = draft_plan(spec, context, &rendered, run, desired)?;
-    let user = plan.container.as_ref().map(Container::user).or(plan.launch.user.as_ref());
-    let file_owner = user.zip(context.users.find(&spec.app)?).map(|(user, group)| FileOwner { uid: user.uid, group });
+    let file_owner =
+        plan.user().zip(context.users.find(&spec.app)?).map(|(user, group)| FileOwner { uid: user.uid, group });
     render::write(&render::config_dir(spec, context), &rendered.files, file_owner)?;
     Ok((plan, rendered.warning))
 }
@@ -145,6 +152,8 @@ pub(super) fn draft_plan(
 ) -> Result<RunPlan, SpawnError> {
     let launch = task_launch_spec(spec, context, rendered)?;
     let id = format!("{}-{}", spec.task, Ulid::generate());
+    let addresses = context.services.addresses(spec).map_err(SpawnError::Service)?;
+    let uses = addresses.into_iter().map(|(name, address)| (name, address.port())).collect();
     let mut plan = RunPlan {
         cgroup: Cgroup::for_run(&id),
         id,
@@ -153,11 +162,12 @@ pub(super) fn draft_plan(
         launch,
         container: None,
         limits: spec.settings.limits.clone(),
-        soft_open_files: *super::descriptors::ORIGINAL_SOFT_LIMIT,
+        soft_open_files: *crate::descriptors::ORIGINAL_SOFT_LIMIT,
         pause: PauseMode::Stop,
         cleanup: Vec::new(),
         stop_signal: spec.settings.stop_signal,
         rendered: render::fingerprint(rendered),
+        endpoints: RunEndpoints { serves: rendered.ports.clone(), uses },
         desired,
     };
     let mut spec = spec.clone();

@@ -2,6 +2,7 @@
 
 mod deployments;
 mod guards;
+mod services;
 
 use super::process::signal_process;
 use super::*;
@@ -27,7 +28,7 @@ impl Fixture {
     /// Starts a supervisor in `dir`, with a cached archive that contains `script`. Starts no task yet.
     async fn start(dir: &Path, script: &str) -> Self {
         let background = Background::default();
-        let (data_dir, context, spec) = context(dir, script, &background.tracker).await;
+        let (data_dir, context, spec) = context(dir, script, &background).await;
         let supervisor = Supervisor::start(context, &background).await.unwrap();
         Self { supervisor, spec, background, data_dir }
     }

@@ -2,6 +2,8 @@
 
 use super::claim::PendingClaim;
 use super::deployment::DeploymentDriver;
+use crate::descriptors;
+use crate::services::TaskServices;
 use crate::socket::{AppSocket, IntakeState, MailboxRegistration};
 use crate::tasks::clock::{boot_ms, unix_ms};
 use crate::tasks::guard::{DesiredState, GuardUpdate, RunOutcome};
@@ -9,7 +11,7 @@ use crate::tasks::health::HealthMonitor;
 use crate::tasks::machine::{Action, EventLosses, Run, SocketActivity, TaskMachine, Throughput};
 use crate::tasks::spawn::{SpawnError, build_plan, render_templates};
 use crate::tasks::workload::Workload;
-use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
+use crate::tasks::{Context, blocking, record, render, secrets};
 use longshore_wire::delivery::{Backlog, Blockage};
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::{Digest, Labels, TaskId};
@@ -18,8 +20,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Child;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+
+/// The number of lines that may wait for a guard to write them to its task's log.
+const LOG_QUEUE_CAPACITY: usize = 16;
 
 /// The active runs. Each future resolves to the task's id and the run's outcome.
 pub(super) type ActiveRuns = JoinSet<(TaskId, RunOutcome)>;
@@ -50,11 +55,15 @@ pub(super) struct Task {
     /// The versions of the secrets that the rendered files on disk may contain.
     rendered_secrets: BTreeMap<String, u64>,
     deployment: DeploymentDriver,
+    pub(super) services: TaskServices,
+    /// Carries lines to the guard of the current run, which writes them to the task's log.
+    pub(super) log_lines: Option<mpsc::Sender<String>>,
 }
 
 impl Task {
     pub(super) fn new(machine: TaskMachine, context: &Arc<Context>) -> Self {
-        let requests = context.sockets.mailbox().register(&machine.spec().task);
+        let id = machine.spec().task.clone();
+        let requests = context.sockets.mailbox().register(&id);
         let rendered_secrets = machine.run().map_or(machine.spec(), Run::spec).secrets.clone();
         Self {
             machine,
@@ -71,6 +80,8 @@ impl Task {
             labels: context.sockets.labels().changes(),
             rendered_secrets,
             deployment: DeploymentDriver::new(context),
+            services: TaskServices::new(&context.services, id.clone(), context.data_dir.task_dir(&id)),
+            log_lines: None,
         }
     }
 
@@ -86,6 +97,8 @@ impl Task {
         let running = self.context.guard(&task).exists().await;
         tracing::info!(%task, running, "recovered a task from the previous worker process");
         let Some(run) = self.machine.run_mut() else { return };
+        let (log_sender, log_lines) = mpsc::channel(LOG_QUEUE_CAPACITY);
+        self.log_lines = Some(log_sender);
         if running {
             self.render_fingerprint = self.context.guard(&task).read_plan().and_then(|plan| plan.rendered);
             // The configured labels may have changed across the restart.
@@ -94,11 +107,14 @@ impl Task {
         } else {
             run.mark_guard_lost();
         }
-        self.watch_guard(None, runs);
+        self.watch_guard(None, log_lines, runs);
     }
 
-    /// Reopens the app socket of an adopted run, provided that its specification is known.
+    /// Reopens the app socket and the services of an adopted run, provided that its specification is known.
     pub(super) fn reopen_socket(&mut self) {
+        if let Some(plan) = self.context.guard(&self.id()).read_plan() {
+            self.begin_services(&plan);
+        }
         if self.machine.run().is_some_and(|run| run.spec().revision > 0)
             && let Err(error) = self.open_socket()
         {
@@ -323,8 +339,10 @@ impl Task {
 
     /// Starts the task's next run. A failure to start is recorded as the run's outcome.
     pub(super) async fn start(&mut self, runs: &mut ActiveRuns) {
+        let (log_sender, log_lines) = mpsc::channel(LOG_QUEUE_CAPACITY);
+        self.log_lines = Some(log_sender);
         match self.start_guard(runs.len()).await {
-            Ok(child) => self.watch_guard(Some(child), runs),
+            Ok(child) => self.watch_guard(Some(child), log_lines, runs),
             Err(error) => {
                 self.finish_run(RunOutcome::NotStarted { reason: error.to_string(), permanent: error.is_permanent() })
             }
@@ -347,6 +365,10 @@ impl Task {
         self.open_socket()?;
         let context = Arc::clone(&self.context);
         let (plan, warning) = blocking(move || Ok(build_plan(&spec, &context, run_number, desired))).await??;
+        if let Some(run) = self.machine.run() {
+            self.services.check_ports(run.spec(), plan.uid(), &plan.endpoints).map_err(SpawnError::Service)?;
+        }
+        self.begin_services(&plan);
         self.render_fingerprint = plan.rendered;
         if let Some(run) = self.machine.run_mut() {
             run.render_error = warning;
@@ -359,19 +381,20 @@ impl Task {
         let spec = run.spec();
         let user = self.context.users.create_task_data_dir(&spec.task, &spec.app, spec.settings.user.as_deref())?;
         let short_id = self.context.fence.state().short_id;
-        self.socket = Some(self.context.sockets.open(spec, run.partitions(), short_id, user)?);
+        self.socket =
+            Some(self.context.sockets.open(spec, run.partitions(), short_id, user, self.services.routes())?);
         self.update_fence();
         Ok(())
     }
 
     /// Spawns the future that communicates with the current run's guard until the run exits.
-    fn watch_guard(&mut self, child: Option<Child>, runs: &mut ActiveRuns) {
+    fn watch_guard(&mut self, child: Option<Child>, log_lines: mpsc::Receiver<String>, runs: &mut ActiveRuns) {
         let Some(run) = self.machine.run() else { return };
         let (desired_sender, desired) = watch::channel(run.desired_state());
         let (update_sender, updates) = watch::channel(GuardUpdate::default());
         let task = self.id();
         let wakeup = self.context.sockets.supervisor_wakeup();
-        let outcome = self.context.guard(&task).supervise(child, desired, move |update| {
+        let outcome = self.context.guard(&task).supervise(child, desired, log_lines, move |update| {
             update_sender.send_replace(update);
             wakeup.notify_one();
         });
@@ -390,6 +413,8 @@ impl Task {
         self.update_delivery(boot_ms());
         self.socket = None;
         self.guard = None;
+        self.log_lines = None;
+        self.services.end_run();
         self.monitor = None;
         self.requests.fail_in_flight();
         self.machine.finish_run(outcome, boot_ms());

@@ -5,7 +5,7 @@
 
 use super::{
     DesiredState, GUARD_SUBCOMMAND, GuardStatus, GuardUpdate, PLAN_FILE, RunOutcome, RunPlan, STATUS_FILE, TasksUnit,
-    cleaner, read_json, self_command, send_json,
+    WorkerMessage, cleaner, read_json, self_command, send_json,
 };
 use crate::data_dir::replace_file;
 use crate::tasks::blocking;
@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 /// A guard that is still alive this long after its SIGKILL deadline is stopped or stuck, and the worker kills it.
@@ -76,6 +76,7 @@ impl GuardHandle {
         self,
         child: Option<Child>,
         mut desired_states: watch::Receiver<DesiredState>,
+        mut log_lines: mpsc::Receiver<String>,
         on_update: impl Fn(GuardUpdate),
     ) -> RunOutcome {
         let mut last_status: Option<GuardStatus> = None;
@@ -90,7 +91,9 @@ impl GuardHandle {
                         status.guard.kill();
                     }
                 }
-                Ok(stream) => exchange_messages(stream, &mut desired_states, &mut last_status, &on_update).await,
+                Ok(stream) => {
+                    exchange_messages(stream, &mut desired_states, &mut log_lines, &mut last_status, &on_update).await
+                }
                 Err(error) if is_absent(&error) => break,
                 Err(_) => sleep(RETRY_DELAY).await,
             }
@@ -174,10 +177,12 @@ fn force_kill_deadline(desired: DesiredState) -> Option<u64> {
     desired.deadlines().map(|deadlines| deadlines.kill + KILL_MARGIN_MS).into_iter().chain(lease_deadline).min()
 }
 
-/// Sends desired states and receives statuses until the connection closes. Kills the guard if it misses a deadline.
+/// Sends desired states and log lines, and receives statuses, until the connection closes. Kills the guard if it misses
+/// a deadline.
 async fn exchange_messages(
     mut stream: UnixStream,
     desired_states: &mut watch::Receiver<DesiredState>,
+    log_lines: &mut mpsc::Receiver<String>,
     last_status: &mut Option<GuardStatus>,
     on_update: &impl Fn(GuardUpdate),
 ) {
@@ -199,6 +204,7 @@ async fn exchange_messages(
                 }
             }
             Ok(()) = desired_states.changed() => send_json(writer.as_ref(), &*desired_states.borrow_and_update()),
+            Some(log) = log_lines.recv() => send_json(writer.as_ref(), &WorkerMessage::Log { log }),
             () = sleep(Duration::from_millis(time_left.unwrap_or(0)).max(RETRY_DELAY)), if time_left.is_some() => {
                 if let Some(guard) = last_status.as_ref().map(|status| &status.guard).filter(|guard| guard.is_alive()) {
                     tracing::warn!(pid = guard.pid(), "the guard process did not stop its task in time; killing the guard and the task");

@@ -5,7 +5,7 @@
 use super::cgroup::EnforcedLimits;
 use super::{
     Deadlines, DesiredState, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, PauseMode, RenderedEnv, RunOutcome, RunPlan,
-    STATUS_FILE, StopCause,
+    STATUS_FILE, StopCause, WorkerMessage,
 };
 use super::{cleaner, output, read_json, self_command, send_json};
 use crate::data_dir::replace_file;
@@ -77,7 +77,7 @@ struct Guard<'a> {
     status: GuardStatus,
     desired: DesiredState,
     log: Arc<Mutex<LogWriter>>,
-    /// The threads that copy the task's stdout and stderr to its log.
+    /// The threads that copy the task's stdout and stderr, and lines from the worker, to its log.
     outputs: JoinSet<()>,
     /// The connection from the worker, if one is connected.
     worker: Option<Lines<BufReader<UnixStream>>>,
@@ -115,6 +115,10 @@ impl Guard<'_> {
             }
         };
         self.clean_up().await;
+        // The worker may have just explained the failed connection that made the task exit.
+        while let Ok(message) = timeout(Duration::ZERO, recv_message(&mut self.worker)).await {
+            self.handle_message(message);
+        }
         let _ = timeout(OUTPUT_DRAIN_TIMEOUT, async { while self.outputs.join_next().await.is_some() {} }).await;
         self.log_event(outcome.message());
         self.status.end = Some(outcome);
@@ -225,7 +229,18 @@ impl Guard<'_> {
                     self.worker = accepted.ok().map(|(stream, _)| BufReader::new(stream).lines());
                     self.send_status();
                 }
-                desired = recv_desired(&mut self.worker) => self.apply_desired(desired),
+                message = recv_message(&mut self.worker) => self.handle_message(message),
+            }
+        }
+    }
+
+    fn handle_message(&mut self, message: WorkerMessage) {
+        match message {
+            WorkerMessage::Desired(desired) => self.apply_desired(desired),
+            WorkerMessage::Log { log: text } => {
+                while self.outputs.try_join_next().is_some() {}
+                let log = Arc::clone(&self.log);
+                self.outputs.spawn_blocking(move || log.lock().unwrap_or_else(PoisonError::into_inner).event(&text));
             }
         }
     }
@@ -393,13 +408,13 @@ async fn has_started(launcher: &UnixStream, plan: &RunPlan) -> bool {
     }
 }
 
-/// Reads the next desired state from the worker. Never resolves while no worker is connected.
-async fn recv_desired(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> DesiredState {
+/// Reads the next message from the worker. Never resolves while no worker is connected.
+async fn recv_message(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> WorkerMessage {
     if let Some(lines) = worker
         && let Ok(Some(line)) = lines.next_line().await
-        && let Ok(desired) = serde_json::from_str(&line)
+        && let Ok(message) = serde_json::from_str(&line)
     {
-        return desired;
+        return message;
     }
     *worker = None;
     std::future::pending().await

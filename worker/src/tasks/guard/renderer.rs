@@ -73,11 +73,15 @@ impl RenderJob {
     }
 
     fn templates(&self) -> Templates<'_> {
-        let TaskSpec { flow, runtime, settings: TaskSettings { entry, env, files, health, syntax_level, .. }, .. } =
-            &self.spec;
+        let TaskSpec {
+            flow,
+            runtime,
+            settings: TaskSettings { entry, env, files, health, syntax_level, serves, .. },
+            ..
+        } = &self.spec;
         let program = if runtime == "exec" { entry.first().map(String::as_str) } else { None };
         let probe = health.as_ref().map(|health| &health.probe);
-        Templates { dir: &self.dir, flow, executable: program, probe, env, files, syntax_level: *syntax_level }
+        Templates { dir: &self.dir, flow, executable: program, probe, env, files, serves, syntax_level: *syntax_level }
     }
 }
 

@@ -40,6 +40,7 @@ impl PreparedProbe {
         let mut reduced = spec.clone();
         reduced.settings.entry.clear();
         reduced.settings.files.clear();
+        reduced.settings.serves.clear();
         let is_command = matches!(check.probe, Probe::Command(_));
         if !is_command || reduced.settings.env.is_empty() {
             reduced.settings.env.clear();

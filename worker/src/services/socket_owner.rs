@@ -1,0 +1,114 @@
+//! Finds the user that owns a TCP socket of this machine, through sock_diag(7). The kernel answers from its hash table
+//! during the call, so a lookup neither blocks nor depends on the number of sockets.
+
+use rustix::io::{Errno, Result};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::{Mutex, PoisonError};
+
+/// The size of `nlmsghdr`.
+const HEADER_BYTES: usize = 16;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const IPPROTO_TCP: u8 = 6;
+const TCP_LISTEN: u8 = 10;
+const ANY_STATE: [u8; 4] = [0xff; 4];
+const ANY_INTERFACE: [u8; 4] = [0; 4];
+const NO_COOKIE: [u8; 8] = [0xff; 8];
+/// The offsets of `idiag_state`, `idiag_uid` and `idiag_inode` in a reply.
+const STATE_OFFSET: usize = HEADER_BYTES + 1;
+const UID_OFFSET: usize = HEADER_BYTES + 64;
+const INODE_OFFSET: usize = HEADER_BYTES + 68;
+
+/// Opened at the first lookup.
+static NETLINK_SOCKET: Mutex<Option<OwnedFd>> = Mutex::new(None);
+
+/// A socket that a process holds open.
+struct OpenSocket {
+    uid: u32,
+    is_listener: bool,
+}
+
+/// Returns the owner of the socket at `client` that is connected to `server`, or `None` if it has been closed.
+pub(super) fn of_client(client: SocketAddr, server: SocketAddr) -> Result<Option<u32>> {
+    // If the connection is gone, the kernel describes any listener on the client's port instead.
+    Ok(find(client, server)?.filter(|socket| !socket.is_listener).map(|socket| socket.uid))
+}
+
+/// Returns the owners of the sockets that would accept a connection to a port at 127.0.0.1 or ::1.
+pub(super) fn of_listeners(port: u16) -> impl Iterator<Item = u32> {
+    let addresses: [(IpAddr, IpAddr); 2] = [
+        (Ipv4Addr::LOCALHOST.into(), Ipv4Addr::UNSPECIFIED.into()),
+        (Ipv6Addr::LOCALHOST.into(), Ipv6Addr::UNSPECIFIED.into()),
+    ];
+    let listeners = addresses.into_iter().filter_map(move |(ip, any)| find((ip, port).into(), (any, 0).into()).ok()?);
+    listeners.map(|socket| socket.uid)
+}
+
+fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<OpenSocket>> {
+    let reply = exchange(&encode_request(local, remote))?;
+    let read_u32 = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
+    if u16::from_ne_bytes([reply[4], reply[5]]) != SOCK_DIAG_BY_FAMILY {
+        // The reply is an `nlmsgerr`.
+        let error = Errno::from_raw_os_error(read_u32(HEADER_BYTES).wrapping_neg().clamp(1, 4095).cast_signed());
+        return if error == Errno::NOENT { Ok(None) } else { Err(error) };
+    }
+    // A closed socket lingers without an inode, and its uid then reads as root's.
+    let is_open = read_u32(INODE_OFFSET) != 0;
+    Ok(is_open.then(|| OpenSocket { uid: read_u32(UID_OFFSET), is_listener: reply[STATE_OFFSET] == TCP_LISTEN }))
+}
+
+/// Encodes an `inet_diag_req_v2` for one socket.
+fn encode_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+    let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let ports = [local, remote].map(|end| end.port().to_be_bytes()).concat();
+    let hosts = [local, remote].map(|end| match end.ip() {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
+    });
+    let protocol = [family.as_raw() as u8, IPPROTO_TCP, 0, 0];
+    let body = [&protocol[..], &ANY_STATE, &ports, &hosts.concat(), &ANY_INTERFACE, &NO_COOKIE].concat();
+    let length = ((HEADER_BYTES + body.len()) as u32).to_ne_bytes();
+    [&length[..], &SOCK_DIAG_BY_FAMILY.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8], &body].concat()
+}
+
+/// Sends a request to the kernel, and returns the start of its reply.
+fn exchange(request: &[u8]) -> Result<[u8; 128]> {
+    let open =
+        || socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG));
+    let mut cached = NETLINK_SOCKET.lock().unwrap_or_else(PoisonError::into_inner);
+    // After an error the socket is closed, so that no request reads the reply to another.
+    let socket = cached.take().map_or_else(open, Ok)?;
+    let mut reply = [0; 128];
+    send(&socket, request, SendFlags::empty())?;
+    recv(&socket, &mut reply[..], RecvFlags::DONTWAIT)?;
+    *cached = Some(socket);
+    Ok(reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+
+    #[test]
+    fn an_open_socket_has_an_owner_and_a_closed_one_has_none() {
+        let uid = rustix::process::geteuid().as_raw();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        assert_eq!(of_listeners(server.port()).next(), Some(uid));
+
+        let client = TcpStream::connect(server).unwrap();
+        let (_accepted, address) = listener.accept().unwrap();
+        assert_eq!(of_client(address, server), Ok(Some(uid)));
+        assert_eq!(of_client(server, "127.0.0.1:1".parse().unwrap()), Ok(None), "a listener is not a client");
+        drop(client);
+        // A process that another test has just forked may hold a copy of the socket for a moment.
+        let is_closed = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            of_client(address, server) == Ok(None)
+        };
+        assert!((0..2000).any(is_closed));
+    }
+}

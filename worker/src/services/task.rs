@@ -1,0 +1,235 @@
+//! What one task has to do with services: a listener for each one that it uses, and a row in the table of providers for
+//! each one that it serves.
+
+use super::ports::{self, Ports};
+use super::routes::{self, RouteState};
+use super::upstream::{self, Caller, CurrentCaller};
+use super::usage::lock;
+use super::{LocalProvider, Services, socket_owner};
+use longshore_http::Routes;
+use longshore_wire::TaskId;
+use longshore_wire::service::full_name;
+use longshore_wire::task::TaskSpec;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// The ports that one run of a task was started with. They are stored in its plan, for a worker that adopts the run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RunEndpoints {
+    /// The port on which the run listens, by the name in `serves`.
+    #[serde(default)]
+    pub(crate) serves: Ports,
+    /// The loopback port to which the run connects, by the name in `uses`.
+    #[serde(default)]
+    pub(crate) uses: Ports,
+}
+
+/// The services of one task. Dropping it closes the task's listeners, and withdraws what it serves.
+pub(crate) struct TaskServices {
+    services: Arc<Services>,
+    task: TaskId,
+    dir: PathBuf,
+    /// By the name in `uses`.
+    listeners: BTreeMap<String, Listener>,
+    /// Why an upstream has no listener.
+    listen_error: Option<String>,
+    caller: CurrentCaller,
+    run: Option<ActiveRun>,
+    /// Names a port of the task that was already in use when its latest run started.
+    start_warning: Option<String>,
+    /// Names a port of the task on which another user listens.
+    port_warning: Option<String>,
+}
+
+struct Listener {
+    port: u16,
+    _close_on_drop: DropGuard,
+}
+
+struct ActiveRun {
+    uid: u32,
+    endpoints: RunEndpoints,
+    _exit_on_drop: DropGuard,
+}
+
+impl TaskServices {
+    /// `dir` is the task's directory.
+    pub(crate) fn new(services: &Arc<Services>, task: TaskId, dir: PathBuf) -> Self {
+        Self {
+            services: Arc::clone(services),
+            task,
+            dir,
+            listeners: BTreeMap::new(),
+            listen_error: None,
+            caller: CurrentCaller::default(),
+            run: None,
+            start_warning: None,
+            port_warning: None,
+        }
+    }
+
+    /// Returns the routes to add to the task's app socket.
+    pub(crate) fn routes(&self) -> Routes<RouteState> {
+        routes::routes(RouteState { services: Arc::clone(&self.services), caller: Arc::clone(&self.caller) })
+    }
+
+    /// Listens for exactly the upstreams of these specifications, which are those that the task runs or may start.
+    pub(crate) async fn update_listeners(&mut self, specs: &[&TaskSpec]) {
+        let uses = || specs.iter().flat_map(|spec| &spec.settings.uses);
+        self.listeners.retain(|name, _| {
+            let is_used = uses().any(|(used, _)| used == name);
+            if !is_used {
+                self.services.usage.remove(&self.task, name);
+            }
+            is_used
+        });
+        self.listen_error = None;
+        if uses().all(|(name, _)| self.listeners.contains_key(name)) {
+            return;
+        }
+
+        let stored = ports::load(&self.dir).await;
+        for (name, upstream) in specs.iter().flat_map(|spec| &spec.settings.uses).collect::<Vec<_>>() {
+            if self.listeners.contains_key(name) {
+                continue;
+            }
+            let port = self.run.as_ref().and_then(|run| run.endpoints.uses.get(name)).or(stored.get(name)).copied();
+            if let Err(error) = self.listen(name, &upstream.service, port).await {
+                tracing::warn!(task = %self.task, name, %error, "cannot listen for a service that the task uses");
+                self.listen_error = Some(format!("cannot listen on a loopback port for uses.{name}: {error}"));
+            }
+        }
+        let current: Ports = self.listeners.iter().map(|(name, listener)| (name.clone(), listener.port)).collect();
+        if current != stored
+            && self.listen_error.is_none()
+            && let Err(error) = ports::store(&self.dir, &current).await
+        {
+            tracing::warn!(task = %self.task, %error, "cannot store the task's ports; they may change at a reboot");
+        }
+    }
+
+    async fn listen(&mut self, name: &str, service: &str, stored_port: Option<u16>) -> io::Result<()> {
+        let listener = ports::listen(stored_port).await?;
+        let address = listener.local_addr()?;
+        self.services.usage.add(&self.task, name, service, address);
+        let closed = CancellationToken::new();
+        let _close_on_drop = closed.clone().drop_guard();
+        let accepting =
+            upstream::accept(listener, name.to_owned(), Arc::clone(&self.caller), Arc::clone(&self.services));
+        self.services.spawn(async move {
+            closed.run_until_cancelled(accepting).await;
+        });
+        self.listeners.insert(name.to_owned(), Listener { port: address.port(), _close_on_drop });
+        Ok(())
+    }
+
+    /// Checks that the services allow a run to start. An error is a message for users.
+    pub(crate) fn check_start(&self, spec: &TaskSpec) -> Result<(), String> {
+        self.listen_error.clone().map_or(Ok(()), Err)?;
+        self.services.check_site(spec)
+    }
+
+    /// Checks that the current run's addresses still lead to this worker. An error is a message for users.
+    pub(crate) fn check_addresses(&self) -> Result<(), String> {
+        for (name, port) in self.run.iter().flat_map(|run| &run.endpoints.uses) {
+            if self.listeners.get(name).is_some_and(|listener| listener.port != *port) {
+                return Err(format!(
+                    "port {port} of uses.{name} was taken by another process while the worker was down, so the task needs a new address"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no other task or user has the ports on which a run of `uid` is about to listen. An error is a message
+    /// for users.
+    pub(crate) fn check_ports(&mut self, spec: &TaskSpec, uid: u32, endpoints: &RunEndpoints) -> Result<(), String> {
+        self.start_warning = None;
+        for row in self.rows(spec, Some((uid, endpoints)), None) {
+            let LocalProvider { port, service, .. } = &row;
+            let table = self.services.table.borrow();
+            if let Some(other) = table.iter().find(|other| other.port == *port && other.task != self.task) {
+                return Err(format!(
+                    "port {port} of service '{service}' is in use by task {}; stop that task, or choose another port",
+                    other.task
+                ));
+            }
+            row.check_port()?;
+            if socket_owner::of_listeners(*port).next().is_some() {
+                self.start_warning =
+                    Some(format!("port {port} of service '{service}' was already in use when the task started"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Accepts connections from a run that is about to start or has been adopted, and explains their failures to `log`.
+    pub(crate) fn begin_run(&mut self, spec: &TaskSpec, uid: u32, endpoints: RunEndpoints, log: mpsc::Sender<String>) {
+        let exited = CancellationToken::new();
+        self.run = Some(ActiveRun { uid, endpoints, _exit_on_drop: exited.clone().drop_guard() });
+        let uses = spec.settings.uses.clone();
+        for (name, upstream) in &uses {
+            if let Some(meter) = self.services.usage.find(&self.task, name) {
+                meter.set_service(&upstream.service);
+                meter.log().forget_last();
+            }
+        }
+        let caller = Caller { task: self.task.clone(), app: spec.app.clone(), uid, uses, log, exited };
+        *lock(&self.caller) = Some(Arc::new(caller));
+    }
+
+    pub(crate) fn end_run(&mut self) {
+        self.run = None;
+        *lock(&self.caller) = None;
+    }
+
+    /// Publishes what the task serves. `refusal` says why it takes no new connections, and is set if it has no run.
+    pub(crate) fn update_providers(&mut self, spec: &TaskSpec, refusal: Option<&str>) {
+        let run = self.run.as_ref().map(|run| (run.uid, &run.endpoints));
+        let rows = self.rows(spec, run, refusal);
+        self.port_warning = rows.iter().find_map(|row| row.check_port().err());
+        self.services.set_providers(&self.task, rows);
+    }
+
+    fn rows(&self, spec: &TaskSpec, run: Option<(u32, &RunEndpoints)>, refusal: Option<&str>) -> Vec<LocalProvider> {
+        let rows = spec.settings.serves.iter().map(|(name, served)| {
+            let port = run.and_then(|(_, endpoints)| endpoints.serves.get(name).copied());
+            LocalProvider {
+                task: self.task.clone(),
+                app: spec.app.clone(),
+                instance: spec.instance.clone(),
+                service: full_name(&spec.app, name),
+                port: port.unwrap_or(0),
+                allow: served.allow.clone(),
+                refusal: refusal.or(port.is_none().then_some("its port is not known")).map(str::to_owned),
+                uid: run.map(|(uid, _)| uid).filter(|uid| *uid != 0),
+            }
+        });
+        rows.collect()
+    }
+
+    /// Returns a problem with the task's ports, for its status.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.port_warning.as_ref().or(self.start_warning.as_ref()).cloned()
+    }
+
+    /// Whether the updates must be repeated even if no event occurs: other processes bind ports without notice.
+    pub(crate) fn needs_polling(&self) -> bool {
+        self.listen_error.is_some() || self.run.as_ref().is_some_and(|run| !run.endpoints.serves.is_empty())
+    }
+}
+
+impl Drop for TaskServices {
+    fn drop(&mut self) {
+        self.end_run();
+        self.services.set_providers(&self.task, Vec::new());
+        for name in self.listeners.keys() {
+            self.services.usage.remove(&self.task, name);
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Tests of the caller's side, with providers on the same worker and no cluster.
+
+use super::*;
+use crate::testing::{eventually, services, spec, with_settings};
+use longshore_wire::Code;
+use longshore_wire::service::{ServedPort, ServiceDirectory, ServicePath, Upstream, UpstreamUsage};
+use std::io::ErrorKind;
+use std::path::Path;
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+
+fn own_uid() -> u32 {
+    rustix::process::geteuid().as_raw()
+}
+
+fn calling_spec(reach: Reach) -> TaskSpec {
+    let upstream = Upstream { service: "app/sql".into(), reach, instance: None };
+    with_settings(&spec("till-1", &["x"]), |settings| settings.uses = [("db".into(), upstream)].into())
+}
+
+fn serving_spec(task: &str) -> TaskSpec {
+    let served = ServedPort { port: String::new(), allow: ["app".into()].into() };
+    with_settings(&spec(task, &["x"]), |settings| settings.serves = [("sql".into(), served)].into())
+}
+
+fn serving(port: u16) -> RunEndpoints {
+    RunEndpoints { serves: [("sql".into(), port)].into(), ..RunEndpoints::default() }
+}
+
+fn allow(services: &Services, app: &str) {
+    let rights = [("app/sql".into(), [app.into()].into())].into();
+    services.directory.set(ServiceDirectory { rights, ..ServiceDirectory::default() });
+}
+
+async fn listen(services: &Arc<Services>, spec: &TaskSpec, dir: &Path) -> (TaskServices, SocketAddr) {
+    let mut task = TaskServices::new(services, spec.task.clone(), dir.to_owned());
+    task.update_listeners(&[spec]).await;
+    (task, services.addresses(spec).unwrap()["db"])
+}
+
+/// A calling task and a serving task, for which the test acts.
+struct Pair {
+    services: Arc<Services>,
+    address: SocketAddr,
+    log: mpsc::Receiver<String>,
+    provider: TaskServices,
+    port: TcpListener,
+    _caller: (TaskServices, TempDir),
+}
+
+impl Pair {
+    async fn start(reach: Reach, caller_uid: u32) -> Self {
+        let (services, dir) = (services(&Background::default()), tempfile::tempdir().unwrap());
+        allow(&services, "app");
+        let (mut caller, address) = listen(&services, &calling_spec(reach), dir.path()).await;
+        let (lines, log) = mpsc::channel(16);
+        caller.begin_run(&calling_spec(reach), caller_uid, RunEndpoints::default(), lines.clone());
+
+        let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let spec = serving_spec("db-1");
+        let mut provider = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
+        provider.begin_run(&spec, own_uid(), serving(port.local_addr().unwrap().port()), lines);
+        provider.update_providers(&spec, None);
+        Self { services, address, log, provider, port, _caller: (caller, dir) }
+    }
+
+    /// Returns the caller's and the provider's end of a new connection.
+    async fn connect(&self) -> (TcpStream, TcpStream) {
+        let mut caller = TcpStream::connect(self.address).await.unwrap();
+        let mut provider = self.port.accept().await.unwrap().0;
+        provider.write_u8(7).await.unwrap();
+        assert_eq!(caller.read_u8().await.unwrap(), 7);
+        (caller, provider)
+    }
+
+    /// Checks that a new connection is reset, and returns the line in the caller's log.
+    async fn refusal(&mut self) -> String {
+        let attempt = async { TcpStream::connect(self.address).await?.read_u8().await };
+        assert_eq!(attempt.await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+        self.log.recv().await.unwrap()
+    }
+
+    fn usage(&self) -> UpstreamUsage {
+        self.services.usage.snapshot().remove(0)
+    }
+}
+
+async fn assert_reset(mut connection: TcpStream) {
+    assert_eq!(connection.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn a_local_connection_needs_no_session_supports_half_close_and_is_counted() {
+    let pair = Pair::start(Reach::Cluster, own_uid()).await;
+    let (mut caller, mut provider) = pair.connect().await;
+    caller.write_all(b"question").await.unwrap();
+    caller.shutdown().await.unwrap();
+    let (mut question, mut answer) = (String::new(), String::new());
+    provider.read_to_string(&mut question).await.unwrap();
+    provider.write_all(b"yes").await.unwrap();
+    provider.shutdown().await.unwrap();
+    caller.read_to_string(&mut answer).await.unwrap();
+    assert_eq!((question.as_str(), answer.as_str()), ("question", "yes"));
+    let usage = eventually("the connection closes", || Some(pair.usage()).filter(|usage| usage.open == 0)).await;
+    assert_eq!((usage.path, usage.connections), (Some(ServicePath::Local), 1));
+    assert_eq!((usage.bytes_sent, usage.bytes_received), (8, 4));
+}
+
+#[tokio::test]
+async fn a_reset_or_a_withdrawn_right_is_an_error_at_both_ends() {
+    let mut pair = Pair::start(Reach::Machine, own_uid()).await;
+    let (caller, provider) = pair.connect().await;
+    provider.set_zero_linger().unwrap();
+    drop(provider);
+    assert_reset(caller).await;
+
+    let (caller, provider) = pair.connect().await;
+    allow(&pair.services, "other");
+    assert_reset(caller).await;
+    assert_reset(provider).await;
+    assert!(pair.log.recv().await.unwrap().starts_with("uses.db: closed a connection (no right)"));
+    assert!(pair.refusal().await.starts_with("uses.db: cannot connect to 'app/sql' (no right)"));
+    assert_eq!(pair.usage().failure.unwrap().code, Code::Forbidden);
+}
+
+#[tokio::test]
+async fn another_user_is_refused() {
+    let mut pair = Pair::start(Reach::Machine, own_uid() + 1).await;
+    assert!(pair.refusal().await.contains(&format!("it is from uid {}", own_uid())));
+    assert_eq!((pair.usage().connections, pair.usage().failures), (0, 0));
+}
+
+#[tokio::test]
+async fn a_provider_that_is_not_ready_keeps_its_connections_and_gets_no_new_ones() {
+    let mut pair = Pair::start(Reach::Machine, own_uid()).await;
+    let (mut caller, mut provider) = pair.connect().await;
+    pair.provider.update_providers(&serving_spec("db-1"), Some("it is stopping"));
+    assert!(pair.refusal().await.contains("it is stopping"));
+    caller.write_u8(1).await.unwrap();
+    assert_eq!(provider.read_u8().await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_failure_says_whether_the_provider_the_site_or_the_line_is_missing() {
+    let cases = [
+        (Reach::Machine, Code::NotFound, "no provider"),
+        (Reach::Site, Code::Invalid, "no site"),
+        (Reach::Cluster, Code::NotConnected, "no line"),
+    ];
+    for (reach, code, words) in cases {
+        let mut pair = Pair::start(reach, own_uid()).await;
+        pair.provider.update_providers(&spec("db-1", &["x"]), None);
+        assert!(pair.refusal().await.contains(words), "{reach}");
+        assert_eq!(pair.usage().failure.unwrap().code, code);
+    }
+}
+
+#[tokio::test]
+async fn an_address_is_stored_and_a_run_is_stale_if_its_port_was_taken() {
+    let (services, dir, spec) =
+        (services(&Background::default()), tempfile::tempdir().unwrap(), calling_spec(Reach::Cluster));
+    let free_port = ports::listen(None).await.unwrap().local_addr().unwrap().port();
+    ports::store(dir.path(), &[("db".into(), free_port)].into()).await.unwrap();
+    // A child process of another test may hold a copy of the closed listener for a moment.
+    eventually("the port is free", || socket_owner::of_listeners(free_port).next().is_none().then_some(())).await;
+    let (task, address) = listen(&services, &spec, dir.path()).await;
+    assert_eq!(address.port(), free_port);
+    drop(task);
+
+    let stranger = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let taken = stranger.local_addr().unwrap().port();
+    let mut task = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
+    let endpoints = RunEndpoints { uses: [("db".into(), taken)].into(), ..RunEndpoints::default() };
+    task.begin_run(&spec, own_uid(), endpoints, mpsc::channel(1).0);
+    task.update_listeners(&[&spec]).await;
+    assert!(task.check_addresses().unwrap_err().contains(&format!("port {taken} of uses.db")));
+    assert_eq!(ports::load(dir.path()).await["db"], services.addresses(&spec).unwrap()["db"].port());
+}
+
+#[tokio::test]
+async fn a_port_in_use_is_named() {
+    let mut pair = Pair::start(Reach::Machine, own_uid()).await;
+    let endpoints = serving(pair.port.local_addr().unwrap().port());
+    let spec = serving_spec("db-2");
+    let mut second = TaskServices::new(&pair.services, spec.task.clone(), "/nonexistent".into());
+    assert!(second.check_ports(&spec, own_uid(), &endpoints).unwrap_err().contains("in use by task db-1"));
+
+    pair.provider.begin_run(&serving_spec("db-1"), own_uid() + 1, endpoints.clone(), mpsc::channel(1).0);
+    pair.provider.update_providers(&serving_spec("db-1"), None);
+    assert!(pair.provider.warning().unwrap().contains("another user"));
+    assert!(pair.refusal().await.contains("another user"));
+
+    drop(pair.provider);
+    assert!(second.check_ports(&spec, own_uid() + 1, &endpoints).unwrap_err().contains("another user"));
+    assert_eq!(second.check_ports(&spec, own_uid(), &endpoints), Ok(()));
+    assert!(second.warning().unwrap().contains("already in use"));
+}

@@ -1,0 +1,201 @@
+//! The caller's side of a connection to a service: accepts it from the task, checks its user, and copies its data.
+
+use super::copy::{Metered, close_cleanly, copy_both, reset_on_close};
+use super::dial::Dialed;
+use super::provider::ProviderConnection;
+use super::usage::{Meter, OpenConnection, lock};
+use super::{Services, socket_owner};
+use crate::descriptors::ConnectionDescriptor;
+use longshore_transport::{set_tcp_options, splice_local};
+use longshore_wire::service::{Connect, ServiceCaller, Upstream};
+use longshore_wire::{Code, Failure, TaskId};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+/// How long a connection may still deliver what the task wrote before it exited.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay after `accept` has failed, as it does while the worker has no free descriptor.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The process of a task, on whose behalf connections are opened.
+pub(super) struct Caller {
+    pub(super) task: TaskId,
+    pub(super) app: String,
+    pub(super) uid: u32,
+    pub(super) uses: BTreeMap<String, Upstream>,
+    /// Carries lines to the task's log.
+    pub(super) log: mpsc::Sender<String>,
+    /// Cancelled when the process has exited.
+    pub(super) exited: CancellationToken,
+}
+
+/// A task's current process, if it has one. Its listeners and its app socket share this.
+pub(super) type CurrentCaller = Arc<Mutex<Option<Arc<Caller>>>>;
+
+/// One connection of a task, from before it has a provider.
+pub(super) struct Call {
+    services: Arc<Services>,
+    caller: Arc<Caller>,
+    /// The `NAME` of `uses.NAME`.
+    name: String,
+    pub(super) meter: Arc<Meter>,
+    pub(super) request: Connect,
+}
+
+/// A connection that a provider has accepted, with its share of the worker's limits.
+pub(super) struct Established {
+    dialed: Dialed,
+    _open: OpenConnection,
+    _reservation: (OwnedSemaphorePermit, ConnectionDescriptor),
+}
+
+/// Accepts the connections to one upstream of a task, until the future is dropped.
+pub(super) async fn accept(listener: TcpListener, name: String, current: CurrentCaller, services: Arc<Services>) {
+    loop {
+        let Ok((connection, client)) = listener.accept().await else {
+            sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        reset_on_close(&connection);
+        let Ok(call) = Call::new(&services, &current, &name) else { continue };
+        // Checked at once, because the owner is unknown once the client has closed its socket.
+        match call.check_user(client) {
+            Ok(()) => services.spawn(call.serve(connection)),
+            Err(reason) => call.log(&format!("refused a connection: {reason}")),
+        }
+    }
+}
+
+impl Call {
+    /// Begins a connection to an upstream of the task's current process.
+    pub(super) fn new(services: &Arc<Services>, current: &CurrentCaller, name: &str) -> Result<Self, Failure> {
+        let not_declared = || {
+            let message = format!("this task's flow does not use a service as '{name}'; add `uses.{name}` to app.toml");
+            Failure::new(Code::NotFound, message)
+        };
+        let caller = lock(current).clone().ok_or_else(not_declared)?;
+        let upstream = caller.uses.get(name).ok_or_else(not_declared)?.clone();
+        let meter = services.usage.find(&caller.task, name).ok_or_else(not_declared)?;
+        let origin = ServiceCaller::Task { task: caller.task.clone(), app: caller.app.clone() };
+        let request = Connect { upstream, caller: origin, node: None };
+        Ok(Self { services: Arc::clone(services), caller, name: name.to_owned(), meter, request })
+    }
+
+    pub(super) fn task(&self) -> &TaskId {
+        &self.caller.task
+    }
+
+    /// Checks that the connecting socket belongs to the task's user.
+    fn check_user(&self, client: SocketAddr) -> Result<(), String> {
+        match socket_owner::of_client(client, self.meter.address) {
+            Ok(Some(uid)) if uid == self.caller.uid => Ok(()),
+            Ok(Some(uid)) => Err(format!("it is from uid {uid}, and the task runs as uid {}", self.caller.uid)),
+            Ok(None) => Err("it was closed before its user could be checked, or the kernel lacks tcp_diag".to_owned()),
+            Err(error) => Err(format!("cannot check its user with sock_diag(7): {error}")),
+        }
+    }
+
+    /// Serves a connection from the listener. Unless both directions finish, it is reset.
+    async fn serve(self, mut connection: TcpStream) {
+        let _ = set_tcp_options(&connection);
+        // The box frees the large future once the connection is established.
+        let Ok(established) = Box::pin(self.establish()).await else { return };
+        if self.copy(established, &mut connection).await.is_ok() {
+            close_cleanly(connection);
+        }
+    }
+
+    /// Connects to a provider, and records the result.
+    pub(super) async fn establish(&self) -> Result<Established, Failure> {
+        let attempt = async {
+            let _reservation = self.reserve()?;
+            let dialed = self.services.dial(&self.request).await?;
+            let (path, direct_error) = dialed.path();
+            Ok(Established { dialed, _open: self.meter.record_connection(path, direct_error), _reservation })
+        };
+        attempt.await.inspect_err(|failure: &Failure| {
+            self.meter.record_failure(failure);
+            let summary = match failure.code {
+                Code::NotFound => " (no provider)",
+                Code::Forbidden => " (no right)",
+                _ => "",
+            };
+            self.log(&format!("cannot connect to '{}'{summary}: {}", self.request.upstream.service, failure.message));
+        })
+    }
+
+    /// Reserves what one more connection needs, or explains which limit is reached.
+    fn reserve(&self) -> Result<(OwnedSemaphorePermit, ConnectionDescriptor), Failure> {
+        let Services { name, max_connections, permits, .. } = &*self.services;
+        let open = max_connections - permits.available_permits();
+        let busy = |remedy: &str| {
+            let message = format!(
+                "the tasks of worker '{name}' already have {open} connections to services, which is the limit; close unused connections, or {remedy}"
+            );
+            Failure::new(Code::Busy, message)
+        };
+        let permit = Arc::clone(permits).try_acquire_owned();
+        let permit = permit.map_err(|_| busy("raise worker.max_connections on that machine"))?;
+        let descriptor = ConnectionDescriptor::reserve()
+            .ok_or_else(|| busy("raise its limit of open files (LimitNOFILE= in the systemd unit, or ulimit -Hn)"))?;
+        Ok((permit, descriptor))
+    }
+
+    /// Copies data until both directions have finished.
+    ///
+    /// # Errors
+    /// Fails if the connection breaks, the right is withdrawn or the task exits. The provider then gets a reset.
+    pub(super) async fn copy(
+        &self,
+        established: Established,
+        connection: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    ) -> Result<(), Failure> {
+        let Established { dialed, _open, _reservation } = established;
+        let drained = async {
+            self.caller.exited.cancelled().await;
+            sleep(DRAIN_TIMEOUT).await;
+        };
+        let result = tokio::select! {
+            biased;
+            failure = self.services.right_withdrawn(&self.request) => Err(failure),
+            result = copy_dialed(dialed, Metered { connection, meter: &self.meter }) => result,
+            () = drained => Err(Failure::new(Code::Unavailable, "the calling task has exited")),
+        };
+        // Programs reset connections routinely, so only a withdrawn right is worth a line.
+        if let Err(Failure { code: Code::Forbidden, message, .. }) = &result {
+            self.log(&format!("closed a connection (no right): {message}"));
+        }
+        result
+    }
+
+    fn log(&self, text: &str) {
+        self.meter.log().write(&self.caller.log, format!("uses.{}: {text}", self.name), Instant::now());
+    }
+}
+
+/// Copies data on any path. Dropping the future resets the provider's end.
+async fn copy_dialed(dialed: Dialed, mut connection: impl AsyncRead + AsyncWrite + Unpin) -> Result<(), Failure> {
+    match dialed {
+        Dialed::Local(provider) => {
+            let ProviderConnection { mut tcp, mut grant } = *provider;
+            reset_on_close(&tcp);
+            let copied = tokio::select! {
+                biased;
+                failure = grant.withdrawn() => return Err(failure),
+                copied = copy_both(connection, &mut tcp) => copied,
+            };
+            copied.map_err(|error| Failure::unknown(Code::Unavailable, format!("the connection failed: {error}")))?;
+            close_cleanly(tcp);
+            Ok(())
+        }
+        Dialed::Direct(stream) => splice_local(stream, &mut connection).await,
+        Dialed::Relayed { stream, session: _session, .. } => splice_local(stream, &mut connection).await,
+    }
+}
