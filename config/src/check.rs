@@ -1,8 +1,8 @@
 //! Completes and validates the merged configuration: derived defaults, required keys and constraints between values.
 
 use crate::{Config, ConfigError, Listen};
-use longshore_wire::Role;
 use longshore_wire::uri::TlsVerify;
+use longshore_wire::{Role, Transport};
 use std::path::Path;
 
 /// The maximum for `control.voters`. Additional voters only make each write wait for more disks; etcd and Consul
@@ -210,6 +210,16 @@ impl Validator<'_> {
                 "worker.max_connections",
                 !(1..=crate::Worker::MAX_CONNECTIONS).contains(&config.worker.max_connections),
                 &format!("must be between 1 and {}", crate::Worker::MAX_CONNECTIONS),
+            ),
+            (
+                "worker.site_listen",
+                config.worker.site_listen.is_some_and(|address| {
+                    address.port() != 0
+                        && listen
+                            .iter()
+                            .any(|listener| listener.bind == address && listener.transport != Transport::Quic)
+                }),
+                "is also the address of a [[listen]] section; choose another port, for example 8141",
             ),
             (
                 "snapshots.keep",

@@ -243,8 +243,10 @@ pub struct Worker {
     /// The TCP ports of this machine to which `longshore forward` may connect.
     #[serde(deserialize_with = "ports")]
     pub forward: Vec<u16>,
-    /// The maximum number of concurrent forwarded connections.
+    /// The maximum number of concurrent connections of each kind: forwarded, to services, and from tasks.
     pub max_connections: u32,
+    /// The address at which the other workers of this worker's site connect to its services.
+    pub site_listen: Option<SocketAddr>,
     /// The directories in which `longshore file` may read and write.
     #[serde(deserialize_with = "list")]
     pub files: Vec<PathBuf>,
@@ -269,6 +271,7 @@ impl Default for Worker {
             exec: Vec::new(),
             forward: Vec::new(),
             max_connections: 1024,
+            site_listen: None,
             files: Vec::new(),
             download_rate: None,
             metered: false,

@@ -188,6 +188,10 @@ fn missing_keys_come_with_an_example() {
 fn conflicting_and_invalid_values_name_their_key() {
     for (extra, expected) in [
         ("[control]\nvoters = 4\n", "control.voters"),
+        (
+            "[worker]\nsite_listen = \"127.0.0.1:1\"\n[[listen]]\nuri = \"longshore://127.0.0.1:1\"\n",
+            "worker.site_listen",
+        ),
         ("[timers]\nheartbeat = \"1s\"\n", "timers.heartbeat"),
         ("[timers]\nping_every = \"10s\"\n", "timers.ping_every"),
         (

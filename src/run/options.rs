@@ -252,6 +252,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         metered: config.worker.metered,
         forward: config.worker.forward.clone(),
         max_connections: config.worker.max_connections,
+        site_listen: config.worker.site_listen,
         files: config.worker.files.clone(),
         // Leave room for file reads, and for the connections that the worker refuses with its own error.
         session: session_options(config, StreamBudget::for_connections(2 * config.worker.max_connections)),

@@ -15,4 +15,7 @@ pub enum StartError {
     /// A listener could not be bound.
     #[error(transparent)]
     Listen(#[from] longshore_transport::ListenError),
+    /// The listener for the workers of the site could not be bound.
+    #[error("worker.site_listen: {0}")]
+    SiteListen(longshore_transport::ListenError),
 }

@@ -176,6 +176,8 @@ impl Link {
         self.background.tracker.spawn(cancel.clone().run_until_cancelled_owned(heartbeats.run()));
         let announcer = Arc::clone(&self.connector).announce_runtimes(session.clone());
         self.background.tracker.spawn(cancel.clone().run_until_cancelled_owned(announcer));
+        let directories = connection.apply_directories(self.connector.dispatcher.directory.clone());
+        self.background.tracker.spawn(cancel.clone().run_until_cancelled_owned(directories));
         let carrier = session.peer().carrier;
         tracing::info!(owner = accepted.owner_name, epoch = %accepted.epoch, %carrier, "connected to a control node");
         self.current_session.send_modify(|current| *current = Ok(session.clone()));

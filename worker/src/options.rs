@@ -4,6 +4,7 @@ use longshore_discovery::ResolverOptions;
 use longshore_transport::{Backoff, DialOptions, ListenOptions, Secret, SessionOptions};
 use longshore_upgrade::Upgrader;
 use longshore_wire::{ClusterUri, Labels};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// The configuration with which a worker is started.
@@ -38,8 +39,10 @@ pub struct Options {
     pub exec: Vec<String>,
     /// TCP ports of this machine to which `longshore forward` may connect.
     pub forward: Vec<u16>,
-    /// The maximum number of concurrent forwarded connections.
+    /// The maximum number of concurrent connections of each kind: forwarded, to services, and from tasks.
     pub max_connections: u32,
+    /// The address at which the other workers of the site connect to this worker's services.
+    pub site_listen: Option<SocketAddr>,
     /// Directories in which `longshore file` may read and write.
     pub files: Vec<PathBuf>,
     /// Rate limit for each download, in bytes per second.

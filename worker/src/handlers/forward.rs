@@ -1,23 +1,17 @@
 //! Forwards callers' streams to local TCP ports. Only ports listed in `worker.forward` are allowed, and the default is
 //! none.
 
-use crate::tasks::descriptors::ConnectionDescriptor;
-use longshore_transport::{Stream, set_tcp_options, splice_local};
+use crate::descriptors::ConnectionDescriptor;
+use crate::services::provider::loopback;
+use longshore_transport::{Stream, splice_local};
 use longshore_wire::worker::Forward;
 use longshore_wire::{Code, Failure};
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::timeout;
 
 /// Limit for concurrent forwarded connections if the owner is older than 0.5.0. Its session has 128 streams, and
 /// archives and files need some of them.
 const MAX_LEGACY_CONNECTIONS: usize = 100;
-/// A local server that takes longer than this is no longer accepting connections.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles `longshore forward` streams.
 pub(super) struct PortForwarder {
@@ -56,7 +50,7 @@ impl PortForwarder {
             Ok(admission) => admission,
             Err(failure) => return stream.reset(failure),
         };
-        let mut connection = match self.connect(port).await {
+        let mut connection = match loopback::connect(loopback::IPV6_FIRST, port, &self.worker_name).await {
             Ok(connection) => connection,
             Err(failure) => return stream.reset(failure),
         };
@@ -99,26 +93,5 @@ impl PortForwarder {
             self.worker_name
         );
         Err(Failure::new(Code::Forbidden, message))
-    }
-
-    async fn connect(&self, port: u16) -> Result<TcpStream, Failure> {
-        // Try IPv4 last, because the last error is the one reported and many machines have no IPv6.
-        let addresses = [SocketAddr::from((Ipv6Addr::LOCALHOST, port)), SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&addresses[..])).await;
-        let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let connection = connected.map_err(|error| {
-            let reason = match error.kind() {
-                io::ErrorKind::ConnectionRefused => "connection refused; nothing is listening on that port".to_owned(),
-                io::ErrorKind::TimedOut => "timed out; the server on that port is not accepting connections".to_owned(),
-                _ => error.to_string(),
-            };
-            Failure::new(
-                Code::Unavailable,
-                format!("cannot connect to port {port} on worker '{}': {reason}", self.worker_name),
-            )
-        })?;
-        // Interactive keystrokes are not delayed, and the kernel buffers little for a server that does not read.
-        let _ = set_tcp_options(&connection);
-        Ok(connection)
     }
 }

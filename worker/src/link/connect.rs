@@ -320,9 +320,11 @@ impl Connector {
         let authenticated = result.map_err(|error| self.on_handshake_error(number, &error))?;
         self.secrets.on_accepted();
         let (sender, directive) = watch::channel(OwnerDirective::Stay);
-        let handler = ControlSessionHandler { dispatcher: Arc::clone(&self.dispatcher), directive: sender, secret };
+        let (directory_sender, directory) = watch::channel(None);
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let handler = ControlSessionHandler { dispatcher, directive: sender, directory: directory_sender, secret };
         let session = Session::start(authenticated, self.session_options.clone(), Arc::new(handler));
-        Ok(Connection { session, tunnel: None, directive })
+        Ok(Connection { session, tunnel: None, directive, directory })
     }
 
     /// Converts a handshake error. If the secret was rejected, switches to the next one and allows an immediate retry.

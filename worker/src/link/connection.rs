@@ -1,6 +1,8 @@
 //! A session with a control node and, if it is tunneled, the outer session that carries it.
 
+use crate::services::directory::Directory;
 use longshore_transport::{Carrier, Session};
+use longshore_wire::service::ServiceDirectory;
 use longshore_wire::worker::Accepted;
 use longshore_wire::{ClusterUri, NodeId};
 use tokio::sync::watch;
@@ -33,12 +35,26 @@ pub(crate) struct Connection {
     pub(super) tunnel: Option<Session>,
     /// The control node's latest instruction to stay, move to a new owner, or search for one.
     pub(super) directive: watch::Receiver<OwnerDirective>,
+    /// The latest service directory that the control node has sent.
+    pub(super) directory: watch::Receiver<Option<ServiceDirectory>>,
 }
 
 impl Connection {
     /// The directly connected session: `session` itself, or the outer one of a tunnel. It can carry further tunnels.
     pub(super) fn direct_session(&self) -> &Session {
         self.tunnel.as_ref().unwrap_or(&self.session)
+    }
+
+    /// Returns a future that applies this session's service directories, including one that has already arrived.
+    pub(super) fn apply_directories(&self, directory: Directory) -> impl Future<Output = ()> + use<> {
+        let mut received = self.directory.clone();
+        async move {
+            while received.changed().await.is_ok() {
+                if let Some(latest) = received.borrow_and_update().clone() {
+                    directory.set(latest);
+                }
+            }
+        }
     }
 
     /// The transport of the direct session, which determines how the connection is protected.

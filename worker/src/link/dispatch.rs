@@ -7,12 +7,15 @@ use super::secrets::{Secrets, SessionSecret};
 use crate::background::Background;
 use crate::fence::Fence;
 use crate::handlers::Handlers;
+use crate::services::directory::Directory;
+use crate::services::provider::Providers;
 use crate::socket::NodeLabels;
 use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
 use bytes::Bytes;
 use longshore_transport::{Head, RejectAll, Request, Session, SessionHandler, Stream};
 use longshore_wire::secret::SecretValue;
+use longshore_wire::service::ServiceDirectory;
 use longshore_wire::worker::{ArchiveHead, Moved, OwnerCommand};
 use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use std::sync::Arc;
@@ -35,6 +38,8 @@ pub(crate) struct Dispatcher {
     pub(crate) handlers: Handlers,
     pub(crate) labels: Arc<NodeLabels>,
     pub(crate) secrets: Arc<Secrets>,
+    pub(crate) directory: Directory,
+    pub(crate) providers: Providers,
     pub(crate) background: Background,
 }
 
@@ -43,6 +48,8 @@ pub(super) struct ControlSessionHandler {
     pub(super) dispatcher: Arc<Dispatcher>,
     /// Publishes the control node's directives to the connection loop.
     pub(super) directive: watch::Sender<OwnerDirective>,
+    /// Holds the latest service directory, which takes effect only while this is the session with the owner.
+    pub(super) directory: watch::Sender<Option<ServiceDirectory>>,
     /// Identifies the worker secret that authenticated this session.
     pub(super) secret: SessionSecret,
 }
@@ -92,6 +99,13 @@ impl SessionHandler for ControlSessionHandler {
             });
             return;
         }
+        if head.class == class::SERVICE_DIRECTORY {
+            match session.peer().key.open(&body).and_then(|plaintext| decode(&plaintext).ok()) {
+                Some(directory) => drop(self.directory.send_replace(Some(directory))),
+                None => tracing::warn!("cannot decode the service directory; keeping the previous one"),
+            }
+            return;
+        }
         if head.class == class::LABELS
             && let Ok(labels) = decode(&body)
         {
@@ -127,6 +141,10 @@ impl SessionHandler for ControlSessionHandler {
         match head.class {
             class::ARCHIVE => match decode(&body) {
                 Ok(archive) => drop(tracker.spawn(async move { dispatcher.receive_archive(archive, stream).await })),
+                Err(error) => stream.reset(decode_failure(error)),
+            },
+            class::SERVICE => match decode(&body) {
+                Ok(request) => dispatcher.providers.spawn_stream(request, session, stream, &dispatcher.background),
                 Err(error) => stream.reset(decode_failure(error)),
             },
             class::FORWARD | class::FILE_READ => {

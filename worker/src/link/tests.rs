@@ -3,6 +3,7 @@
 mod fake;
 
 use crate::Worker;
+use crate::services::site::open_stream;
 use crate::socket::SocketDir;
 use crate::testing::{disconnected_uplink, eventually, pack_script, spec};
 use fake::{FakeControlNode, KvAction, wait_until_attached, worker_options};
@@ -11,6 +12,7 @@ use longshore_wire::credential::{NewSecret, Verifier};
 use longshore_wire::job::{JobRequest, PartRequest, ResponsePart};
 use longshore_wire::kv::KvReply;
 use longshore_wire::log::{LogPage, LogRequest};
+use longshore_wire::service::{Connect, Reach, ServiceCaller, ServiceDirectory, Upstream};
 use longshore_wire::task::{NodeState, TaskSpec, TaskState};
 use longshore_wire::worker::{ArchiveHead, AttachReply, WorkerCommand};
 use longshore_wire::{Code, Digest, Epoch, Failure, Outcome, RequestId, TaskId, class, decode, encode};
@@ -106,6 +108,24 @@ async fn one_session_carries_archives_commands_logs_and_requests() {
     let last = control.reports.lock().unwrap().last().unwrap().clone();
     assert_eq!(last.state, NodeState::Stopped);
     assert!(last.tasks.iter().all(|task| task.state == TaskState::Pending && task.exit_code == Some(143)));
+}
+
+#[tokio::test]
+async fn the_owner_sends_the_service_directory_and_opens_service_streams() {
+    let dir = tempfile::tempdir().unwrap();
+    let control = FakeControlNode::start(1, 1).await;
+    let worker = Worker::start(worker_options(dir.path(), &[&control])).await.unwrap();
+    wait_until_attached(&worker, &control).await;
+    let session = control.session();
+    let directory = ServiceDirectory { site: Some("oslo".into()), ..ServiceDirectory::default() };
+    session.notify(class::SERVICE_DIRECTORY, session.peer().key.seal(&encode(&directory))).await.unwrap();
+    let stored = eventually("the stored directory", || std::fs::read(dir.path().join("service-directory.json")).ok());
+    assert_eq!(serde_json::from_slice::<ServiceDirectory>(&stored.await).unwrap(), directory);
+
+    let upstream = Upstream { service: "db/sql".into(), reach: Reach::Cluster, instance: None };
+    let request = Connect { upstream, caller: ServiceCaller::Operator("admin".into()), node: None };
+    assert_eq!(open_stream(&session, &request).await.err().unwrap().code, Code::NotFound);
+    stop(&worker).await;
 }
 
 #[tokio::test]

@@ -221,6 +221,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
         exec: Vec::new(),
         forward: Vec::new(),
         max_connections: 1024,
+        site_listen: None,
         download_rate: None,
         metered: false,
         files: Vec::new(),
