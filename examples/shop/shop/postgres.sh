@@ -3,6 +3,7 @@
 set -eu
 # Debian does not put the server's executables on the PATH.
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
+hba_file=$PWD/pg_hba.conf
 cd "$LONGSHORE_DATA"
 
 if [ ! -d db ]; then
@@ -16,4 +17,13 @@ fi
 
 # No process from an earlier run remains, but after a reboot an unrelated process may have the recorded pid.
 rm -f db/postmaster.pid
-exec postgres -D db -c listen_addresses= -c unix_socket_directories="$PGHOST"
+
+# Set the tills' password at each start, so that `secret put` changes it. Base64 needs no quoting in SQL.
+postgres --single -j -c exit_on_error=on -c log_min_error_statement=panic -D db postgres >/dev/null <<SQL
+DO \$\$ BEGIN
+    IF to_regrole('till') IS NULL THEN CREATE ROLE till LOGIN; END IF;
+    GRANT SELECT, INSERT ON sales TO till;
+    EXECUTE format('ALTER ROLE till PASSWORD %L', convert_from(decode('$TILL_PASSWORD_BASE64', 'base64'), 'UTF8'));
+END \$\$
+SQL
+exec postgres -D db -c listen_addresses=127.0.0.1 -c hba_file="$hba_file" -c unix_socket_directories="$PGHOST"

@@ -1,4 +1,4 @@
-"""A shop's till: `GET /` shows the site and its sales, and `POST /sales` records one."""
+"""A shop's web app: `GET /` shows the site and its sales, and `POST /sales` records one."""
 
 import hmac
 import json
@@ -19,11 +19,11 @@ def sql(statement: str, item: str = "") -> str:
     return subprocess.run(command, input=statement, stdout=subprocess.PIPE, text=True, check=True, timeout=10).stdout
 
 
-class Till(BaseHTTPRequestHandler):
+class Shop(BaseHTTPRequestHandler):
     timeout = 10
 
     def do_GET(self) -> None:
-        # Do not check the database: it has its own health check, and restarting the till would not fix it.
+        # Do not check the database: it has its own health check, and restarting this app would not fix it.
         if self.path == "/health":
             self.reply(HTTPStatus.OK, {})
         elif self.path == "/":
@@ -65,6 +65,6 @@ class Till(BaseHTTPRequestHandler):
 
 
 host, port = os.environ["LISTEN"].rsplit(":", 1)
-server = ThreadingHTTPServer((host, int(port)), Till)
+server = ThreadingHTTPServer((host, int(port)), Shop)
 print(f"{SITE['site']} is open at http://{host}:{port}/", flush=True)
 server.serve_forever()

@@ -178,6 +178,7 @@ fn shops_are_updated_recover_from_faults_and_work_offline() {
     wait_shops_ready(&cli);
 
     put(&cli, &["shop/till"], "first");
+    put(&cli, &["shop/sql"], "password");
     apply(&[]);
     for site in &sites {
         site.wait_page("Welcome", 0);

@@ -41,6 +41,7 @@ fn changes_cost_no_site_more_than_its_restarts() {
         .map(|(name, host, bytes_per_second)| Site::join(&single, name, host, bytes_per_second));
     wait_shops_ready(&cli);
     put(&cli, &["shop/till"], "first");
+    put(&cli, &["shop/sql"], "password");
     run(&cli, &format!("apply -f {}", example.display()), 0);
     for site in &sites {
         site.wait_page("Welcome", 0);
