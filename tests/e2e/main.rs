@@ -18,6 +18,7 @@ mod limits;
 mod network;
 mod releases;
 mod security;
+mod services;
 mod sessions;
 mod storage;
 mod topics;

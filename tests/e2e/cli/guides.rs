@@ -198,6 +198,16 @@ fn the_database_guide_works_as_written() {
 }
 
 #[test]
+fn the_guide_to_connecting_services_works_as_written() {
+    if !has_executables(&["redis-server", "redis-cli"]) {
+        return;
+    }
+    let Some(mut machine) = Machine::new() else { return };
+    machine.follow_guide("connecting-services.md");
+    machine.retry("longshore service list | grep cache/redis");
+}
+
+#[test]
 fn the_guide_to_changing_a_fleet_works_as_written() {
     let Some(mut machine) = Machine::new() else { return };
     let blocks = code_blocks("changing-a-fleet.md");

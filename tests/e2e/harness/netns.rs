@@ -108,18 +108,29 @@ impl Net {
 
     /// Replaces the router's forwarding rules with `rules` (nftables syntax, one per line). The router drops packets
     /// silently, without ICMP errors.
-    pub(crate) fn set_rules(&self, set_rules: &str) {
+    pub(crate) fn set_rules(&self, rules: &str) {
         let text = format!(
-            "flush ruleset\ntable inet test {{\nchain forward {{\ntype filter hook forward priority 0;\n{set_rules}\n}}\n\
+            "table inet test\ndelete table inet test\ntable inet test {{\nchain forward {{\ntype filter hook forward priority 0;\n{rules}\n}}\n\
              chain output {{\ntype filter hook output priority 0;\nicmp type destination-unreachable drop\n}}\n}}\n"
         );
+        self.run_nft(&text);
+    }
+
+    /// Gives the packets that match `condition` (nftables syntax) the router's address as their source.
+    pub(crate) fn masquerade(&self, condition: &str) {
+        let chain =
+            format!("chain postrouting {{\ntype nat hook postrouting priority 100;\n{condition} masquerade\n}}");
+        self.run_nft(&format!("table ip nat {{\n{chain}\n}}\n"));
+    }
+
+    fn run_nft(&self, text: &str) {
         let mut child = Command::new("ip")
             .args(["netns", "exec", &self.router(), "nft", "-f", "-"])
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
         child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-        assert!(child.wait().unwrap().success(), "nft rejected {set_rules:?}");
+        assert!(child.wait().unwrap().success(), "nft rejected {text:?}");
     }
 
     /// Removes all rules, so that all traffic passes again.
