@@ -37,12 +37,12 @@ fn redis_is_reached_again_after_each_failure() {
     first.power_off();
     within(seconds(15), "after a provider's machine is lost", || (0..4).try_for_each(|_| reach(&fleet).map(drop)));
 
-    let owner = |fleet: &Fleet, node| fleet.cli().json(&["node", "show", node])["owner"].clone();
+    let owner = |fleet: &Fleet, node| fleet.cli().json(&["node", "show", node])["owner_name"].clone();
     for victim in ["the caller's owner", "the provider's owner", "the leader"] {
         let name = match victim {
             "the caller's owner" => owner(&fleet, "till"),
             "the provider's owner" => owner(&fleet, "second"),
-            _ => fleet.cli().json(&["cluster", "status"])["leader"].clone(),
+            _ => fleet.cli().json(&["cluster", "status"])["leader_name"].clone(),
         };
         let index = fleet.cluster.controls.iter().position(|control| name == control.name).unwrap();
         fleet.cluster.controls[index].kill();
