@@ -6,6 +6,9 @@ use std::io::{self, BufRead, Read as _, Write};
 use std::{error, fmt};
 use zstd::stream::read::Decoder;
 
+/// Bytes decompressed and written at a time.
+const BUFFER_BYTES: usize = 64 * 1024;
+
 /// Why a target cannot be rebuilt.
 #[derive(Debug)]
 pub enum DecodeError {
@@ -54,10 +57,8 @@ pub fn decode(
         }
         if header.payload_size > 0 {
             decompress(&mut input, &header, &dictionary, skipped, out).map_err(DecodeError::Io)?;
-        } else if dictionary.len() == header.size {
-            out.write_all(&dictionary[skipped as usize..]).map_err(DecodeError::Io)?;
         } else {
-            return Err(DecodeError::Invalid("a copied piece differs in size from its ranges"));
+            out.write_all(&dictionary[skipped as usize..]).map_err(DecodeError::Io)?;
         }
         offset += header.size as u64 - skipped;
     }
@@ -72,11 +73,25 @@ fn decompress(
     skipped: u64,
     out: &mut impl Write,
 ) -> io::Result<()> {
-    let mut decoder = Decoder::with_ref_prefix(input.take(header.payload_size as u64), dictionary)?.single_frame();
+    let prefix = if header.is_subtracted { &[] } else { dictionary };
+    let mut decoder = Decoder::with_ref_prefix(input.take(header.payload_size as u64), prefix)?.single_frame();
     decoder.window_log_max(WINDOW_LOG)?;
-    let mut size = io::copy(&mut decoder.by_ref().take(skipped), &mut io::sink())?;
-    size += io::copy(&mut decoder.by_ref().take(header.size as u64 - skipped), out)?;
-    if size != header.size as u64 || decoder.read(&mut [0])? != 0 || decoder.finish().limit() != 0 {
+    let mut size = io::copy(&mut decoder.by_ref().take(skipped), &mut io::sink())? as usize;
+    let mut buffer = vec![0; BUFFER_BYTES];
+    while size < header.size {
+        let count = decoder.read(&mut buffer[..BUFFER_BYTES.min(header.size - size)])?;
+        if count == 0 {
+            break;
+        }
+        if header.is_subtracted {
+            for (byte, old) in buffer[..count].iter_mut().zip(&dictionary[size..]) {
+                *byte = byte.wrapping_add(*old);
+            }
+        }
+        out.write_all(&buffer[..count])?;
+        size += count;
+    }
+    if size != header.size || decoder.read(&mut [0])? != 0 || decoder.finish().limit() != 0 {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "a piece differs in size from its header"));
     }
     Ok(())

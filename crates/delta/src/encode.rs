@@ -1,5 +1,6 @@
 //! Encodes single pieces. Offsets have 32 bits, so a target and its base must be smaller than 4 GiB.
 
+use crate::align::align;
 use crate::index::Match;
 use crate::piece::{Header, MAX_RANGES, read_dictionary};
 use crate::{Base, Index, MAX_DICTIONARY_BYTES, WINDOW_LOG};
@@ -13,6 +14,8 @@ use zstd::zstd_safe::CParameter;
 const COMPRESSION_LEVEL: i32 = 9;
 /// A decoder produces output only for whole blocks. Small ones show progress on a slow link.
 const COMPRESSED_BLOCK_BYTES: u32 = 16 * 1024;
+/// A piece that is this small with a dictionary is not worth a second attempt.
+const SMALL_PIECE_BYTES: usize = 4096;
 /// The most bytes on each side of a match that are assumed to have moved along with it.
 const MAX_REACH_BYTES: usize = 128 * 1024;
 /// Extra bytes on each side of a range, for content that has shifted slightly.
@@ -26,11 +29,22 @@ pub fn encode_piece(base: &dyn Base, index: &Index, start: u32, content: &[u8]) 
     let matches = index.matches(start, content);
     if let Some(range) = find_copy(base, &matches, content) {
         let dictionary_crc = crc32fast::hash(content);
-        return Ok(
-            Header { start, size: content.len(), payload_size: 0, dictionary_crc, ranges: vec![range] }.to_bytes()
-        );
+        return Ok(Header {
+            start,
+            size: content.len(),
+            payload_size: 0,
+            dictionary_crc,
+            is_subtracted: false,
+            ranges: vec![range],
+        }
+        .to_bytes());
     }
-    compress(base, select_ranges(&matches, content.len(), index.base_size()), start, content)
+    let piece = compress(base, select_ranges(&matches, content.len(), index.base_size()), start, content)?;
+    if piece.len() <= SMALL_PIECE_BYTES {
+        return Ok(piece);
+    }
+    let Some(ranges) = align(base, index.base_size(), &matches, content) else { return Ok(piece) };
+    Ok(std::cmp::min_by_key(piece, subtract(base, ranges, start, content)?, Vec::len))
 }
 
 /// Like [`encode_piece`], but refers to no base.
@@ -46,7 +60,18 @@ pub fn encode_plain_piece(start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
 /// # Errors
 /// If the piece is malformed, or the base cannot be read.
 pub fn trim_piece(base: &dyn Base, mut piece: &[u8], start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
-    compress(base, Header::read(&mut piece).map_err(io::Error::other)?.ranges, start, content)
+    let Header { size, is_subtracted, mut ranges, .. } = Header::read(&mut piece).map_err(io::Error::other)?;
+    if !is_subtracted {
+        return compress(base, ranges, start, content);
+    }
+    let mut skipped = size.saturating_sub(content.len());
+    ranges.retain_mut(|range| {
+        let length = range.len().min(skipped);
+        skipped -= length;
+        range.start += length as u32;
+        range.start < range.end
+    });
+    subtract(base, ranges, start, content)
 }
 
 /// Returns the range of the base that equals `content`, if the first or last match is in one.
@@ -92,18 +117,42 @@ fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<
     ranges
 }
 
+/// Encodes a piece with the ranges as its dictionary.
 fn compress(base: &dyn Base, ranges: Vec<Range<u32>>, start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
     let mut dictionary = Vec::new();
     read_dictionary(base, &ranges, &mut dictionary)?;
-    let mut encoder = Encoder::with_ref_prefix(Vec::new(), COMPRESSION_LEVEL, &dictionary)?;
+    let payload = frame(content, &dictionary)?;
+    let dictionary_crc = crc32fast::hash(&dictionary);
+    let header = Header {
+        start,
+        size: content.len(),
+        payload_size: payload.len(),
+        dictionary_crc,
+        is_subtracted: false,
+        ranges,
+    };
+    Ok([header.to_bytes(), payload].concat())
+}
+
+/// Encodes what remains of a piece after subtracting the ranges, which are as long as it is.
+fn subtract(base: &dyn Base, ranges: Vec<Range<u32>>, start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+    let mut aligned = Vec::new();
+    read_dictionary(base, &ranges, &mut aligned)?;
+    let remainder: Vec<u8> = content.iter().zip(&aligned).map(|(new, old)| new.wrapping_sub(*old)).collect();
+    let payload = frame(&remainder, &[])?;
+    let dictionary_crc = crc32fast::hash(&aligned);
+    let header =
+        Header { start, size: content.len(), payload_size: payload.len(), dictionary_crc, is_subtracted: true, ranges };
+    Ok([header.to_bytes(), payload].concat())
+}
+
+fn frame(content: &[u8], prefix: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = Encoder::with_ref_prefix(Vec::new(), COMPRESSION_LEVEL, prefix)?;
     encoder.set_pledged_src_size(Some(content.len() as u64))?;
     encoder.window_log(WINDOW_LOG)?;
     // Tar headers and code repeat so often that the ordinary search misses the long matches.
-    encoder.long_distance_matching(true)?;
+    encoder.long_distance_matching(!prefix.is_empty())?;
     encoder.set_parameter(CParameter::TargetCBlockSize(COMPRESSED_BLOCK_BYTES))?;
     encoder.write_all(content)?;
-    let payload = encoder.finish()?;
-    let dictionary_crc = crc32fast::hash(&dictionary);
-    let header = Header { start, size: content.len(), payload_size: payload.len(), dictionary_crc, ranges };
-    Ok([header.to_bytes(), payload].concat())
+    encoder.finish()
 }

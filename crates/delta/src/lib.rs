@@ -2,11 +2,12 @@
 //! (docs/decisions/0038-differences.md).
 //!
 //! A difference is a sequence of independent pieces. Each names some ranges of the base, and holds up to 1 MiB of the
-//! target, compressed with those ranges as the dictionary. The ranges are found by content, so data that has moved
+//! target, compressed with those ranges as the dictionary, or after subtracting them. The ranges are found by content, so data that has moved
 //! still matches. All I/O is blocking.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod align;
 mod decode;
 mod encode;
 mod index;

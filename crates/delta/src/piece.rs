@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The dictionary is the concatenation of the ranges. The payload is one Zstandard frame, or is empty if the piece
-//! equals its dictionary.
+//! equals its dictionary. If the top bit of the range count is set, the frame instead holds the piece minus the
+//! dictionary, byte by byte.
 
 use crate::{Base, DecodeError, MAX_DICTIONARY_BYTES, PIECE_BYTES};
 use std::io::{self, Read};
@@ -13,6 +14,8 @@ use std::ops::Range;
 
 /// The most ranges in one header.
 pub(crate) const MAX_RANGES: usize = 4096;
+/// Set in the range count of a piece from which its dictionary was subtracted.
+const SUBTRACTED_FLAG: u32 = 1 << 31;
 /// Zstandard expands incompressible data by much less than this allows.
 const MAX_PAYLOAD_BYTES: usize = PIECE_BYTES + PIECE_BYTES / 16;
 
@@ -23,13 +26,15 @@ pub(crate) struct Header {
     pub(crate) size: usize,
     pub(crate) payload_size: usize,
     pub(crate) dictionary_crc: u32,
+    /// Whether the payload holds the piece minus the dictionary.
+    pub(crate) is_subtracted: bool,
     pub(crate) ranges: Vec<Range<u32>>,
 }
 
 impl Header {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let fixed =
-            [self.start, self.size as u32, self.payload_size as u32, self.dictionary_crc, self.ranges.len() as u32];
+        let range_count = self.ranges.len() as u32 | if self.is_subtracted { SUBTRACTED_FLAG } else { 0 };
+        let fixed = [self.start, self.size as u32, self.payload_size as u32, self.dictionary_crc, range_count];
         let ranges = self.ranges.iter().flat_map(|range| [range.start, range.end - range.start]);
         fixed.into_iter().chain(ranges).flat_map(u32::to_be_bytes).collect()
     }
@@ -40,7 +45,9 @@ impl Header {
         let size = read_u32(input)? as usize;
         let payload_size = read_u32(input)? as usize;
         let dictionary_crc = read_u32(input)?;
-        let range_count = read_u32(input)? as usize;
+        let flagged_count = read_u32(input)?;
+        let is_subtracted = flagged_count & SUBTRACTED_FLAG != 0;
+        let range_count = (flagged_count & !SUBTRACTED_FLAG) as usize;
         if size == 0 || size > PIECE_BYTES || payload_size > MAX_PAYLOAD_BYTES || range_count > MAX_RANGES {
             return Err(DecodeError::Invalid("a piece is empty or too large"));
         }
@@ -55,7 +62,10 @@ impl Header {
                 _ => return Err(DecodeError::Invalid("a dictionary is too large")),
             }
         }
-        Ok(Self { start, size, payload_size, dictionary_crc, ranges })
+        if (is_subtracted || payload_size == 0) && dictionary_size != size as u64 {
+            return Err(DecodeError::Invalid("a piece differs in size from its ranges"));
+        }
+        Ok(Self { start, size, payload_size, dictionary_crc, is_subtracted, ranges })
     }
 }
 

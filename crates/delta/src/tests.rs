@@ -34,6 +34,22 @@ fn moved_and_shifted_content_costs_little() {
 }
 
 #[test]
+fn addresses_that_change_by_the_same_amount_cost_little_and_resume() {
+    let base = random(1, 500_000);
+    let mut target = [&base[..200_000], b"inserted", &base[200_000..]].concat();
+    for byte in target.iter_mut().step_by(50) {
+        *byte = byte.wrapping_add(8);
+    }
+    let piece = encode(&base, &target).concat();
+    assert!(piece.len() < 2000, "{} bytes", piece.len());
+    let trimmed = trim_piece(&base, &piece, 300_001, &target[300_001..]).unwrap();
+    for (difference, offset) in [(&piece, 0), (&piece, 77), (&trimmed, 300_001)] {
+        let (out, result) = rebuild(difference, &base, offset);
+        assert!(result.is_ok() && out == target[offset..]);
+    }
+}
+
+#[test]
 fn unrelated_and_empty_bases_work() {
     let target = random(1, 100_000);
     for base in [Vec::new(), vec![0; 5000], random(2, 100_000)] {
@@ -73,14 +89,15 @@ fn damaged_base_stops_before_the_piece_that_needs_it() {
 #[test]
 fn headers_beyond_the_limits_are_rejected() {
     let max = u32::MAX;
-    let headers: [&[u32]; 7] = [
+    let headers: [&[u32]; 8] = [
         &[0, 0, 0, 0, 0],
         &[0, max, 0, 0, 0],
         &[0, 1, max, 0, 0],
         &[0, 1, 0, 0, max],
         &[0, 1, 0, 0, 1, 0, max],
         &[0, 1, 0, 0, 1, max, 1],
-        &[9, 1, 0, 0, 0],
+        &[9, 1, 1, 0, 0],
+        &[0, 2, 9, 0, 1 << 31 | 1, 0, 1],
     ];
     for header in headers {
         let bytes: Vec<u8> = header.iter().copied().flat_map(u32::to_be_bytes).collect();
