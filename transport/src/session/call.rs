@@ -51,16 +51,17 @@ impl Shared {
 
     /// Sends a request without waiting. The callback is called exactly once, either immediately or from another task.
     /// Returns the id of the call if it was queued.
-    pub(super) fn call(&self, head: Head<'_>, body: &Bytes, timeout: Duration, callback: ReplyCallback) -> Option<u32> {
+    pub(super) fn call(&self, head: Head<'_>, body: &Bytes, deadline: Instant, callback: ReplyCallback) -> Option<u32> {
         if let Err(failure) = check_size(&head, body) {
             callback(Err(failure));
             return None;
         }
-        if timeout.is_zero() {
+        let now = Instant::now();
+        if deadline <= now {
             callback(Err(self.timeout_failure(Outcome::NotDone)));
             return None;
         }
-        let deadline = Instant::now() + timeout.min(MAX_REQUEST_TIMEOUT);
+        let deadline = deadline.min(now + MAX_REQUEST_TIMEOUT);
         let result = self.with_state(|state| {
             if state.close_info.is_some() {
                 return Err((self.closed_failure(state, Outcome::NotDone), callback));

@@ -275,12 +275,12 @@ impl Request {
         let worker = self.worker;
         let id = self.id;
         let body = self.body.clone();
-        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        let deadline = self.deadline;
         let callback = move |reply: Result<Bytes, Failure>| match reply {
             Ok(reply) => self.reply(Ok(reply)),
             Err(failure) => on_failure(self, failure),
         };
-        if let Some(call) = target.0.call(Head { class: &class, worker, id }, &body, remaining, Box::new(callback)) {
+        if let Some(call) = target.0.call(Head { class: &class, worker, id }, &body, deadline, Box::new(callback)) {
             attempt.set_execution(Execution::Forwarded(Arc::clone(&target.0), call));
         }
     }

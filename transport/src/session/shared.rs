@@ -109,6 +109,10 @@ impl Shared {
 
     /// Waits until `check` returns a value. It is retried when the control queue has capacity or the session closes.
     async fn wait_for<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
+        // The first check usually succeeds, and registering for a notification takes another lock.
+        if let Some(value) = self.with_state(&mut check) {
+            return value;
+        }
         loop {
             let mut state_changed = pin!(self.state_changed.notified());
             state_changed.as_mut().enable();
