@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     fn listen(&mut self, worker: usize) {
-        let addresses = ["longshore+tls://192.0.2.1:8141".parse().unwrap()];
+        let addresses = ["longshore://192.0.2.1:8141".parse().unwrap()];
         self.commit(self.0.site_addresses_update(id(worker), &addresses).unwrap());
     }
 
