@@ -79,7 +79,7 @@ async fn show(api: Api, Input { path: [app], query, parts, .. }: Input<1, ReadQu
     if let Some(files) = files {
         details.files = files.into_iter().map(describe::file).collect();
     } else {
-        let message = "no connected control node has the archive; deploy the app again if this persists";
+        let message = "no control node could supply the archive; deploy the app again if this persists";
         details.files_error = Some(message.to_owned());
     }
     Ok(details)

@@ -12,14 +12,14 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// Time for one control node to verify its copy and send the manifest. Two attempts fit into a client's default timeout.
-const PEER_TIMEOUT: Duration = Duration::from_secs(12);
+/// Time for another control node to verify its copy, and again for the manifest to arrive. Parsing is not limited.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// One list is parsed at a time, because a long one takes tens of MiB.
 static PARSE_PERMITS: Semaphore = Semaphore::const_new(1);
 
 impl Replication {
     /// Returns the files of an archive, from this node's copy or else from that of another control node. Returns `None`
-    /// if no connected control node has a readable copy.
+    /// if no connected control node supplies it.
     pub(crate) async fn file_list(&self, digest: Digest) -> Option<Vec<FileEntry>> {
         if let Ok(file) = tokio::fs::File::open(self.blobs.path(&digest)).await
             && let Ok(files) = read_file_list(file).await
@@ -29,7 +29,7 @@ impl Replication {
         for peer in self.peers.connected() {
             // Dropping the stream cancels the rest of the download.
             let Ok(download) = self.peers.open(peer, class::BLOB_GET, encode(&digest)).await else { continue };
-            if let Ok(Ok(files)) = timeout(PEER_TIMEOUT, read_file_list(download)).await {
+            if let Ok(files) = read_file_list(download).await {
                 return Some(files);
             }
         }
@@ -41,12 +41,12 @@ impl Replication {
 async fn read_file_list(mut archive: impl AsyncRead + Unpin) -> io::Result<Vec<FileEntry>> {
     let limits = Limits::default();
     let mut header = [0; BLOCK_BYTES];
-    archive.read_exact(&mut header).await?;
+    timeout(READ_TIMEOUT, archive.read_exact(&mut header)).await??;
     let size = manifest_size(&header).filter(|size| *size <= limits.max_manifest_bytes);
     let size = size.ok_or(io::ErrorKind::InvalidData)?;
     let permit = PARSE_PERMITS.acquire().await;
     let mut head = header.to_vec();
-    archive.take(size).read_to_end(&mut head).await?;
+    timeout(READ_TIMEOUT, archive.take(size).read_to_end(&mut head)).await??;
     let parse = move || {
         let _permit = permit;
         peek(head.as_slice(), &limits)
