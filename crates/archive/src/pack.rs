@@ -256,7 +256,7 @@ fn encode_manifest(manifest: &mut Manifest, limits: &Limits) -> Result<Vec<u8>, 
     let json = encode(manifest, serde_json::to_vec::<Manifest>);
     if json.len() as u64 > limits.max_manifest_bytes {
         return Err(ArchiveError::AppTooLarge {
-            problem: format!("has so many long paths that their list exceeds {} MiB", limits.max_manifest_bytes >> 20),
+            problem: format!("has a list of file paths that exceeds {} MiB", limits.max_manifest_bytes >> 20),
             largest: largest::by_file_count(manifest.files.iter().map(|file| file.path.as_str())),
         });
     }

@@ -169,8 +169,8 @@ async fn an_address_is_stored_and_a_run_is_stale_if_its_port_was_taken() {
     assert_eq!(address.port(), free_port);
     drop(task);
 
-    let stranger = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let taken = stranger.local_addr().unwrap().port();
+    let other_server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let taken = other_server.local_addr().unwrap().port();
     let mut task = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
     let endpoints = RunEndpoints { uses: [("db".into(), taken)].into(), ..RunEndpoints::default() };
     task.begin_run(&spec, own_uid(), endpoints, mpsc::channel(1).0);
