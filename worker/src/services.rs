@@ -30,7 +30,7 @@ use crate::background::Background;
 use crate::socket::CurrentSession;
 use directory::Directory;
 use longshore_transport::{Identity, SessionOptions};
-use longshore_wire::service::Reach;
+use longshore_wire::service::{Reach, full_name};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{NodeId, TaskId};
 use provider::Providers;
@@ -122,6 +122,27 @@ impl Services {
             None => Err(format!("the worker cannot listen on a loopback port for uses.{name}; see its log")),
         };
         spec.settings.uses.keys().map(address).collect()
+    }
+
+    /// Checks the ports on which the next version of a task would listen, so that the running version is not stopped for
+    /// one that cannot start. `uid` is its user, if that is known. An error is a message for users.
+    pub(crate) fn check_next_ports(
+        &self,
+        spec: &TaskSpec,
+        endpoints: &RunEndpoints,
+        uid: Option<u32>,
+    ) -> Result<(), String> {
+        let table = self.table.borrow();
+        for (name, &port) in &endpoints.serves {
+            let service = full_name(&spec.app, name);
+            match table.iter().find(|provider| provider.port == port) {
+                // The running version releases the port before the next one starts.
+                Some(provider) if provider.task == spec.task => {}
+                Some(provider) => return Err(provider.describe_conflict(&service)),
+                None => table::check_listeners(port, &service, uid)?,
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the worker has a site if the task needs one. An error is a message for users.

@@ -20,17 +20,19 @@ const NO_COOKIE: [u8; 8] = [0xff; 8];
 const STATE_OFFSET: usize = HEADER_BYTES + 1;
 const UID_OFFSET: usize = HEADER_BYTES + 64;
 const INODE_OFFSET: usize = HEADER_BYTES + 68;
+/// How root's uid reads in a user namespace that does not map it.
+const OVERFLOW_UID: u32 = 65_534;
 
 /// Opened at the first lookup.
 static NETLINK_SOCKET: Mutex<Option<OwnedFd>> = Mutex::new(None);
 
-/// A socket that a process holds open.
-struct OpenSocket {
+/// A socket whose owner is known.
+struct OwnedSocket {
     uid: u32,
     is_listener: bool,
 }
 
-/// Returns the owner of the socket at `client` that is connected to `server`, or `None` if it has been closed.
+/// Returns the owner of the socket at `client` that is connected to `server`, or `None` if it is no longer known.
 pub(super) fn of_client(client: SocketAddr, server: SocketAddr) -> Result<Option<u32>> {
     // If the connection is gone, the kernel describes any listener on the client's port instead.
     Ok(find(client, server)?.filter(|socket| !socket.is_listener).map(|socket| socket.uid))
@@ -46,7 +48,7 @@ pub(super) fn of_listeners(port: u16) -> impl Iterator<Item = u32> {
     listeners.map(|socket| socket.uid)
 }
 
-fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<OpenSocket>> {
+fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<OwnedSocket>> {
     let reply = exchange(&encode_request(local, remote))?;
     let read_u32 = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
     if u16::from_ne_bytes([reply[4], reply[5]]) != SOCK_DIAG_BY_FAMILY {
@@ -54,9 +56,11 @@ fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<OpenSocket>> {
         let error = Errno::from_raw_os_error(read_u32(HEADER_BYTES).wrapping_neg().clamp(1, 4095).cast_signed());
         return if error == Errno::NOENT { Ok(None) } else { Err(error) };
     }
-    // A closed socket lingers without an inode, and its uid then reads as root's.
-    let is_open = read_u32(INODE_OFFSET) != 0;
-    Ok(is_open.then(|| OpenSocket { uid: read_u32(UID_OFFSET), is_listener: reply[STATE_OFFSET] == TCP_LISTEN }))
+    // A closed socket lingers without an inode. Recent kernels report its owner until its FIN is acknowledged, which
+    // serves a client that writes and closes at once. Otherwise its uid reads as root's.
+    let uid = read_u32(UID_OFFSET);
+    let is_known = read_u32(INODE_OFFSET) != 0 || (uid != 0 && uid != OVERFLOW_UID);
+    Ok(is_known.then(|| OwnedSocket { uid, is_listener: reply[STATE_OFFSET] == TCP_LISTEN }))
 }
 
 /// Encodes an `inet_diag_req_v2` for one socket.

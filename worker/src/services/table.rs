@@ -26,14 +26,24 @@ pub(crate) struct LocalProvider {
 impl LocalProvider {
     /// Checks that no other user listens on the port. An error is a message for users.
     pub(crate) fn check_port(&self) -> Result<(), String> {
-        let Some(uid) = self.uid else { return Ok(()) };
-        match socket_owner::of_listeners(self.port).find(|owner| *owner != uid) {
-            Some(owner) => Err(format!(
-                "port {} of service '{}' is in use by a process of another user (uid {owner}); stop that process, or choose another port",
-                self.port, self.service
-            )),
-            None => Ok(()),
-        }
+        check_listeners(self.port, &self.service, self.uid)
+    }
+
+    /// Explains that another task cannot serve `service` on this provider's port.
+    pub(super) fn describe_conflict(&self, service: &str) -> String {
+        let Self { port, task, .. } = self;
+        format!("port {port} of service '{service}' is in use by task {task}; stop that task, or choose another port")
+    }
+}
+
+/// Checks that no user but `uid`, if given, listens on the port of a service. An error is a message for users.
+pub(super) fn check_listeners(port: u16, service: &str, uid: Option<u32>) -> Result<(), String> {
+    let Some(uid) = uid else { return Ok(()) };
+    match socket_owner::of_listeners(port).find(|owner| *owner != uid) {
+        Some(owner) => Err(format!(
+            "port {port} of service '{service}' is in use by a process of another user (uid {owner}); stop that process, or choose another port",
+        )),
+        None => Ok(()),
     }
 }
 

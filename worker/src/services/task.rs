@@ -154,10 +154,7 @@ impl TaskServices {
             let LocalProvider { port, service, .. } = &row;
             let table = self.services.table.borrow();
             if let Some(other) = table.iter().find(|other| other.port == *port && other.task != self.task) {
-                return Err(format!(
-                    "port {port} of service '{service}' is in use by task {}; stop that task, or choose another port",
-                    other.task
-                ));
+                return Err(other.describe_conflict(service));
             }
             row.check_port()?;
             if socket_owner::of_listeners(*port).next().is_some() {

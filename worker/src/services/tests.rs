@@ -180,6 +180,19 @@ async fn an_address_is_stored_and_a_run_is_stale_if_its_port_was_taken() {
 }
 
 #[tokio::test]
+async fn a_next_version_may_have_only_a_free_port_or_that_of_its_own_task() {
+    let pair = Pair::start(Reach::Machine, own_uid()).await;
+    let endpoints = serving(pair.port.local_addr().unwrap().port());
+    let check = |task, uid| pair.services.check_next_ports(&serving_spec(task), &endpoints, Some(uid));
+    assert_eq!(check("db-1", own_uid() + 1), Ok(()));
+    assert!(check("db-2", own_uid()).unwrap_err().contains("in use by task db-1"));
+
+    drop(pair.provider);
+    assert!(check("db-2", own_uid() + 1).unwrap_err().contains("another user"));
+    assert_eq!(check("db-2", own_uid()), Ok(()));
+}
+
+#[tokio::test]
 async fn a_port_in_use_is_named() {
     let mut pair = Pair::start(Reach::Machine, own_uid()).await;
     let endpoints = serving(pair.port.local_addr().unwrap().port());

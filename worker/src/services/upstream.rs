@@ -19,8 +19,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// How long a connection may still deliver what the task wrote before it exited.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection may still deliver what the task wrote before it exited. Buffers hold several megabytes, which
+/// take minutes on a slow line.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay after `accept` has failed, as it does while the worker has no free descriptor.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 

@@ -28,7 +28,7 @@ pub(super) enum PrepareError {
     Failed(String),
 }
 
-/// Verifies the archive, renders the templates, checks the runtime, user and executable, and pulls or loads the image.
+/// Verifies the archive, renders the templates, checks the runtime, user, executable and ports, and provides the image.
 pub(super) async fn prepare(spec: TaskSpec, context: Arc<Context>) -> Result<(), PrepareError> {
     if !context.archives.check(spec.digest).await && context.archives.find(spec.digest).is_none() {
         return Err(PrepareError::ArchiveLost);
@@ -58,6 +58,10 @@ fn check_plan(mut spec: TaskSpec, context: &Context) -> Result<RunPlan, PrepareE
         let error = io::Error::from(rustix::io::Errno::NOENT);
         return Err(PrepareError::Failed(plan.launch.describe_exec_error(&error)));
     }
+    let runs_as_app_user = plan.container.is_none() && spec.settings.user.is_none();
+    let app_user = if runs_as_app_user { context.users.find(&spec.app).ok().flatten() } else { None };
+    let uid = app_user.map(|user| user.0);
+    context.services.check_next_ports(&spec, &plan.endpoints, uid).map_err(PrepareError::Failed)?;
     Ok(plan)
 }
 

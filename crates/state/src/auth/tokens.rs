@@ -116,7 +116,7 @@ impl Auth {
             if matches!(token.scope, Scope::Join | Scope::Metrics) {
                 return Err(Failure::new(
                     Code::Invalid,
-                    "a selector is only allowed for tokens with the scope read, operate or admin",
+                    "a selector is only allowed for tokens with the scope read, operate, admin or forward",
                 ));
             }
         }
