@@ -103,6 +103,8 @@ pub(crate) enum Command {
     Rpc(Rpc),
     /// Archive transfer to a worker, compared with a bare copy over the same transport
     Push(Push),
+    /// Connections to a service: throughput, round trip, set-up time and memory, compared with SSH tunnels
+    Service(Service),
     /// Idle workers on one control node: memory, CPU time, and time to reconnect after the node is killed
     Workers(Workers),
     /// Requests to many workers while a control node is killed, or real workers compared with Salt minions
@@ -121,13 +123,32 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
         instances: u32,
     },
+    /// Packing, deploying and starting an app with many small files, compared with `tar`
+    Files {
+        /// Numbers of files
+        #[arg(long, value_delimiter = ',', default_value = "10000,100000", value_parser = clap::value_parser!(u32).range(1..))]
+        counts: Vec<u32>,
+    },
     /// Task start time, memory, idle traffic and failover with two workers, compared with Nomad. Needs root and `ip`
     Edge(Edge),
+    /// Bytes downloaded for a new version of an app or binary, compared with `zstd --patch-from`
+    Delta(Delta),
     /// Raft log bytes per task restart, and bytes transferred to send the binary to a worker
     Sizes,
     /// The remote end of a bare connection; started by the benchmarks
     #[command(hide = true)]
     OtherEnd(RemoteEnd),
+}
+
+/// Arguments of `longshore-bench delta`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Delta {
+    /// Directories with two versions of an app's files; repeatable. Needs `zstd`
+    #[arg(long, num_args = 2, value_names = ["OLD", "NEW"])]
+    pub(crate) pair: Vec<PathBuf>,
+    /// Two longshore binaries, to measure `node upgrade` from the first to the second
+    #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set)]
+    pub(crate) binaries: Vec<PathBuf>,
 }
 
 /// Arguments of `longshore-bench edge`
@@ -156,6 +177,28 @@ pub(crate) struct Topic {
     /// Directory in which the nodes' data directories are created
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
+}
+
+/// Arguments of `longshore-bench service`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Service {
+    /// The tunnel to compare with; needs OpenSSH's client and server
+    #[arg(long, value_parser = ["ssh"])]
+    pub(crate) peer: Option<String>,
+    /// Paths to benchmark
+    #[arg(long, value_delimiter = ',', default_value = "relay,direct")]
+    pub(crate) paths: Vec<ServicePath>,
+}
+
+/// How a connection reaches a server on a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ServicePath {
+    /// From another worker, through the control node
+    Relay,
+    /// From another worker of the same site
+    Direct,
+    /// From `longshore forward`, through the control node
+    Forward,
 }
 
 /// Arguments of `longshore-bench rpc`

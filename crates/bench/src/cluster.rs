@@ -11,7 +11,9 @@ use longshore_transport::{Keyring, Secret};
 use longshore_wire::{NodeId, Role, Transport};
 use serde::de::DeserializeOwned;
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -140,7 +142,42 @@ impl Cluster {
     ) -> anyhow::Result<NodeId> {
         let control = self.address(0, transport)?;
         let config = self.config(name, "worker", (transport, control)) + extra_config;
-        let mut node = self.node(name, &config, control, namespace)?;
+        self.start_worker(name, &config, control, namespace).await
+    }
+
+    /// Like [`Self::add_worker_with_config`], but the worker has a credential that only it can use.
+    pub(crate) async fn add_worker_with_own_credential(
+        &mut self,
+        name: &str,
+        transport: Transport,
+        extra_config: &str,
+    ) -> anyhow::Result<NodeId> {
+        let output =
+            self.command(0, &["credential", "create", "worker", "--node", name, "--name", name]).output().await?;
+        anyhow::ensure!(
+            output.status.success(),
+            "cannot create a credential: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        let created: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+        let secret_file = format!("secrets/{name}.secret");
+        let path = self.dir.path().join(&secret_file);
+        let mut file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        file.write_all(created["secret"].as_str().context("the new credential has no secret")?.as_bytes())?;
+        let control = self.address(0, transport)?;
+        let config = self.config(name, "worker", (transport, control)).replace("secrets/worker.secret", &secret_file);
+        self.start_worker(name, &format!("{config}credential = \"{name}\"\n{extra_config}"), control, None).await
+    }
+
+    /// Starts a worker with this configuration, and waits until it is ready.
+    async fn start_worker(
+        &mut self,
+        name: &str,
+        config: &str,
+        control: SocketAddr,
+        namespace: Option<&str>,
+    ) -> anyhow::Result<NodeId> {
+        let mut node = self.node(name, config, control, namespace)?;
         node.start()?;
         self.workers.push(node);
         let ready = |node: &nodes::Node| node.name == name && is_ready_worker(node);

@@ -10,14 +10,17 @@ mod args;
 mod bare;
 mod cluster;
 mod dashboard;
+mod delta;
 mod edge;
 mod fanout;
 mod figures;
+mod files;
 mod http;
 mod kv;
 mod node;
 mod push;
 mod rpc;
+mod service;
 mod session;
 mod simulated;
 mod sizes;
@@ -59,6 +62,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let timing = args.timing();
     let cases = match &args.command {
         Command::Rpc(args) => rpc::rpc(args, timing, &builds).await?,
+        Command::Service(args) => service::service(args, timing, &builds).await?,
         Command::Push(args) => push::push(args, timing, &builds).await?,
         Command::Workers(args) => workers::workers(args, timing, &builds).await?,
         Command::Fanout(args) => fanout::fanout(args, timing, &builds).await?,
@@ -66,7 +70,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Kv(args) => kv::kv(args, timing, &builds).await?,
         Command::Topic(args) => topic::topic(args, timing, &builds).await?,
         Command::Apply { instances } => apply::apply(*instances, timing, &builds).await?,
+        Command::Files { counts } => files::files(counts, timing, &builds).await?,
         Command::Edge(args) => edge::edge(args, timing, &builds).await?,
+        Command::Delta(args) => delta::delta(args, timing, &builds).await?,
         Command::Sizes => sizes::sizes(timing, &builds).await?,
         Command::Troy => troy::troy(timing, &builds).await?,
         Command::OtherEnd(_) => Vec::new(),

@@ -90,7 +90,7 @@ impl Node {
     }
 
     /// Reads `/proc/PID/NAME` of the server process.
-    fn read_proc_file(&self, name: &str) -> anyhow::Result<String> {
+    pub(crate) fn read_proc_file(&self, name: &str) -> anyhow::Result<String> {
         let path = format!("/proc/{}/{name}", self.pid()?);
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
     }

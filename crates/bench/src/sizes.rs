@@ -17,7 +17,7 @@ use std::path::Path;
 const PAUSED_TASKS: usize = 100;
 const LOG_BYTES_METRIC: &str = "longshore_raft_log_bytes";
 /// The metric that counts the bytes of bulk transfers, such as files, that a control node has sent.
-const BULK_SENT_METRIC: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
+pub(crate) const BULK_SENT_METRIC: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
 
 /// Runs the `sizes` benchmark: Raft log bytes per task restart, and download bytes per binary.
 pub(crate) async fn sizes(timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
@@ -90,7 +90,7 @@ async fn measure_download(cluster: &Cluster, binary: &Path) -> anyhow::Result<Ca
 }
 
 /// Reads the current value of a metric from the first control node.
-async fn metric(cluster: &Cluster, name: &str) -> anyhow::Result<f64> {
+pub(crate) async fn metric(cluster: &Cluster, name: &str) -> anyhow::Result<f64> {
     let text = cluster.api(0)?.call(health::METRICS, []).send().await?.bytes().await?;
     let value = std::str::from_utf8(&text)?.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     value.with_context(|| format!("the control node has no metric {name}"))

@@ -29,6 +29,23 @@ fn rpc_is_compared_with_a_bare_relay() {
 }
 
 #[test]
+fn services_are_measured_over_the_relay_and_directly() {
+    assert_eq!(cases(&["service"]).len(), 8);
+}
+
+#[test]
+fn forwarded_connections_are_compared_with_ssh() {
+    // As root, sshd needs the directory that its system service creates.
+    let can_run_sshd = !longshore_testkit::has_root() || std::path::Path::new("/run/sshd").exists();
+    if can_run_sshd && std::path::Path::new("/usr/sbin/sshd").exists() {
+        let cases = cases(&["service", "--paths", "forward", "--peer", "ssh"]);
+        assert_eq!((cases.len(), &cases[0]["peer"]["name"]), (4, &"ssh -L and -R".into()));
+    } else {
+        assert_eq!(cases(&["service", "--paths", "forward"]).len(), 4);
+    }
+}
+
+#[test]
 fn push_is_compared_with_a_bare_copy() {
     let cases = cases(&["push", "--transports", "wss"]);
     assert_eq!((cases.len(), &cases[0]["floor"]["name"]), (1, &"bare copy".into()));
@@ -56,6 +73,11 @@ fn kv_is_compared_with_a_baseline_or_another_build() {
 fn topics_are_measured_with_followers_and_at_two_sizes() {
     assert_eq!(cases(&["topic", "--clients", "2", "--followers", "3"]).len(), 4);
     assert_eq!(cases(&["topic", "--stored", "100"])[1]["peer"]["name"], "100 stored");
+}
+
+#[test]
+fn files_is_compared_with_tar() {
+    assert_eq!(cases(&["files"])[0]["floor"]["name"], "tar -c");
 }
 
 #[test]
@@ -105,4 +127,10 @@ fn dashboard_load_is_measured_in_a_browser() {
         let cases = cases(&["dashboard"]);
         assert_eq!(cases.iter().filter(|case| case["ours"]["rate"].as_f64() > Some(0.0)).count(), 3, "{cases:?}");
     }
+}
+
+#[test]
+fn delta_of_one_line_is_a_fraction_of_the_whole_download() {
+    let cases = cases(&["delta"]);
+    assert!(cases.len() == 2 && cases[0]["ratio"].as_f64().is_some_and(|ratio| ratio < 0.1), "{cases:?}");
 }
