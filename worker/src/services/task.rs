@@ -146,8 +146,8 @@ impl TaskServices {
         Ok(())
     }
 
-    /// Checks that no other task or user has the ports on which a run of `uid` is about to listen. An error is a message
-    /// for users.
+    /// Checks that no other task or user has the ports on which a run of `uid` is about to listen. An error is a
+    /// message for users.
     pub(crate) fn check_ports(&mut self, spec: &TaskSpec, uid: u32, endpoints: &RunEndpoints) -> Result<(), String> {
         self.start_warning = None;
         for row in self.rows(spec, Some((uid, endpoints)), None) {
