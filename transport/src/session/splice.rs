@@ -6,7 +6,9 @@ use longshore_wire::{Code, Failure};
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, ready};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::io::poll_read_buf;
 
@@ -17,6 +19,9 @@ const SMALL_CHUNK_BYTES: usize = 16 * 1024;
 const LARGE_CHUNK_BYTES: usize = 63 * 1024;
 /// A local connection gets large chunks after this many bytes, which is more than its socket buffers absorb.
 const FLOWING_BYTES: usize = 512 * 1024;
+/// How long a stream stays open after its local connection has broken. A reset discards data in flight, and servers
+/// often break a connection right after an error reply, by closing it with unread input.
+const RESET_DELAY: Duration = Duration::from_millis(100);
 
 /// Copies in both directions until both streams have finished or one fails. A failure resets both streams.
 pub async fn splice(mut first: Stream, mut second: Stream) {
@@ -40,7 +45,11 @@ pub async fn splice_local(
 ) -> Result<(), Failure> {
     let (from_local, to_local) = tokio::io::split(local);
     let sender = stream.sender();
-    let result = tokio::try_join!(copy_to_local(&mut stream, to_local), copy_from_local(from_local, sender));
+    let is_broken = AtomicBool::new(false);
+    let result = tokio::try_join!(
+        async { delay_local_error(copy_to_local(&mut stream, to_local).await, &is_broken).await },
+        async { delay_local_error(copy_from_local(from_local, sender, &is_broken).await, &is_broken).await },
+    );
     match result {
         Ok(_) => Ok(()),
         Err(error) => {
@@ -49,6 +58,15 @@ pub async fn splice_local(
             Err(failure)
         }
     }
+}
+
+/// Returns `result`, but an error of the local connection only after [`RESET_DELAY`].
+async fn delay_local_error(result: io::Result<()>, is_broken: &AtomicBool) -> io::Result<()> {
+    if result.as_ref().is_err_and(|error| stream_failure(error).is_none()) {
+        is_broken.store(true, Ordering::Relaxed);
+        tokio::time::sleep(RESET_DELAY).await;
+    }
+    result
 }
 
 /// Passes chunks on without copying them, and then the end of the stream.
@@ -75,7 +93,7 @@ async fn copy_to_local(from: &mut Stream, mut to: impl AsyncWrite + Unpin) -> io
 }
 
 /// Copies until EOF, then finishes the stream. Holds no buffer while it waits for data.
-async fn copy_from_local(mut from: impl AsyncRead + Unpin, mut to: Stream) -> io::Result<()> {
+async fn copy_from_local(mut from: impl AsyncRead + Unpin, mut to: Stream, is_broken: &AtomicBool) -> io::Result<()> {
     let mut size = SMALL_CHUNK_BYTES;
     loop {
         let read = poll_fn(|cx| {
@@ -91,7 +109,8 @@ async fn copy_from_local(mut from: impl AsyncRead + Unpin, mut to: Stream) -> io
         let chunk = read.await?;
         let length = chunk.len();
         if length == 0 {
-            return to.shutdown().await;
+            // A socket reports a reset only once. If a write has received it, this EOF is not the end of the data.
+            return if is_broken.load(Ordering::Relaxed) { Ok(()) } else { to.shutdown().await };
         }
 
         to.send(chunk).await?;

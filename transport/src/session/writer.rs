@@ -6,7 +6,7 @@ use super::driver::TaskExit;
 use super::shared::Shared;
 use super::state::{Output, State};
 use crate::link::Io;
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncWriteExt, WriteHalf};
@@ -20,30 +20,33 @@ pub(super) async fn run(shared: Arc<Shared>, io: WriteHalf<Box<dyn Io>>) -> Task
 async fn write_loop(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Result<()> {
     let mut control = Vec::new();
     loop {
-        match shared.take_output(&mut control) {
+        // No arm awaits, so that the output is not part of every session's future.
+        let data = match shared.take_output(&mut control) {
             Output::Write { last, copied_bytes } => {
                 let data = last.and_then(|data| data.bytes).unwrap_or_default();
                 shared.options.traffic.record_sent(control.len() - copied_bytes, copied_bytes + data.len());
-                write_batch(shared, &mut io, &control, data).await?;
-                control.clear();
+                Some(data)
             }
-            Output::Idle => {
-                io.flush().await?;
-                if shared.with_state(State::try_park_writer) {
-                    control = Vec::new();
-                    shared.writer_notify.notified().await;
-                }
-            }
-            Output::Shutdown => {
-                io.flush().await?;
-                return io.shutdown().await;
+            Output::Idle => None,
+            Output::Shutdown => break,
+        };
+        if let Some(data) = &data {
+            write_batch(shared, &mut io, &control, data).await?;
+            control.clear();
+        } else {
+            io.flush().await?;
+            if shared.with_state(State::try_park_writer) {
+                control = Vec::new();
+                shared.writer_notify.notified().await;
             }
         }
     }
+    io.flush().await?;
+    io.shutdown().await
 }
 
 /// Writes the encoded control frames in `control`, followed by the stream data in `data`.
-async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: &[u8], data: Bytes) -> io::Result<()> {
+async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: &[u8], data: &[u8]) -> io::Result<()> {
     let mut bytes = control.chain(data);
     loop {
         match io.write_buf(&mut bytes).await? {
