@@ -66,7 +66,7 @@ async fn measure_round(build: &Build, dir: &Path) -> anyhow::Result<[Vec<f64>; 5
     cluster.add_worker("worker", Transport::Tls, None).await?;
     let app = dir.join("many");
     let app = app.to_str().context("the path of the temporary directory is not UTF-8")?;
-    let pack = time_ms(cluster.run(&["app", "pack", app])).await?;
+    let pack = time_ms(cluster.run(&["app", "pack", app, "--output", "many.tar"])).await?;
     let deploy = time_ms(cluster.run(&["app", "deploy", "many.tar"])).await?;
     let start = time_ms(cluster.run(&["flow", "start", "many", "--wait"])).await?;
     // The task would outlive its worker.

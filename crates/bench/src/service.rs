@@ -32,12 +32,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the `service` benchmark.
 pub(crate) async fn service(args: &Service, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let server = Server::start().await?;
     let mut cases = Vec::new();
     for path in &args.paths {
         let mut setups = Vec::new();
         for build in builds {
-            setups.push(Setup::start(build, *path, server.port).await?);
+            setups.push(Setup::start(build, *path).await?);
         }
         let result = measure(args, *path, timing, builds, &setups).await;
         for setup in setups {
@@ -69,7 +68,7 @@ async fn measure(
     let mut entrances: Vec<Entrance> = setups.iter().map(|setup| setup.entrance).collect();
     let mut tunnel = None;
     if args.peer.is_some() {
-        let started = tunnel.insert(ssh::Tunnel::start(path, setups[0].server_port).await?);
+        let started = tunnel.insert(ssh::Tunnel::start(path, setups[0].server.port).await?);
         others.push(Comparison::Peer(started.name.to_owned()));
         entrances.push(started.entrance);
     }
@@ -99,11 +98,14 @@ struct Setup {
     forwarder: Option<Child>,
     cluster: Cluster,
     entrance: Entrance,
-    server_port: u16,
+    server: Server,
 }
 
 impl Setup {
-    async fn start(build: &Build, path: ServicePath, server_port: u16) -> anyhow::Result<Self> {
+    async fn start(build: &Build, path: ServicePath) -> anyhow::Result<Self> {
+        let server_address = free_address()?;
+        let server_port = server_address.port();
+        let mut server_uid = None;
         let mut cluster = Cluster::start(build, None, 1, &[Transport::Tls]).await?;
         let mut forwarder = None;
         let entrance = if path == ServicePath::Forward {
@@ -114,13 +116,17 @@ impl Setup {
             forwarder = Some(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
             Entrance { address, uid: None }
         } else {
-            start_tasks(&mut cluster, path, server_port).await?
+            start_tasks(&mut cluster, path, server_port).await?;
+            server_uid = Some(read_task_output(&cluster, PROVIDER).await?.1);
+            let (address, uid) = read_task_output(&cluster, CALLER).await?;
+            Entrance { address: address.parse()?, uid: Some(uid) }
         };
+        let server = Server::start(server_address, server_uid).await?;
         entrance.wait_until_open().await?;
         if path == ServicePath::Direct {
             wait_for_direct_path(&cluster, entrance).await?;
         }
-        Ok(Self { forwarder, cluster, entrance, server_port })
+        Ok(Self { forwarder, cluster, entrance, server })
     }
 
     /// Returns the growth in resident memory of the worker that grows most, in KiB for each open connection.
@@ -148,7 +154,7 @@ impl Setup {
 }
 
 /// Starts a task that serves the server's port and one that uses it, each on its own worker. Both tasks only sleep.
-async fn start_tasks(cluster: &mut Cluster, path: ServicePath, server_port: u16) -> anyhow::Result<Entrance> {
+async fn start_tasks(cluster: &mut Cluster, path: ServicePath, server_port: u16) -> anyhow::Result<()> {
     let reach = if path == ServicePath::Direct { "site" } else { "cluster" };
     let serves = format!("serves.bytes = {{ port = {server_port}, allow = [\"{CALLER}\"] }}");
     let uses = format!(
@@ -171,16 +177,21 @@ async fn start_tasks(cluster: &mut Cluster, path: ServicePath, server_port: u16)
         cluster.run(&["app", "deploy", &app.to_string_lossy()]).await?;
         cluster.run(&["flow", "start", name, "--name", name, "--where", name, "--wait"]).await?;
     }
+    Ok(())
+}
+
+/// Returns what a task has printed: the address of the service that it uses, if any, and its user id.
+async fn read_task_output(cluster: &Cluster, instance: &str) -> anyhow::Result<(String, u32)> {
     let start = Instant::now();
     loop {
-        let log = String::from_utf8(cluster.command(0, &["task", "logs", CALLER]).output().await?.stdout)?;
+        let log = String::from_utf8(cluster.command(0, &["task", "logs", instance]).output().await?.stdout)?;
         if let Some((_, rest)) = log.split_once('<')
             && let Some((line, _)) = rest.split_once('>')
         {
-            let (address, uid) = line.split_once(' ').context("the calling task printed no user id")?;
-            return Ok(Entrance { address: address.parse()?, uid: Some(uid.parse()?) });
+            let (address, uid) = line.split_once(' ').context("the task printed no user id")?;
+            return Ok((address.to_owned(), uid.parse()?));
         }
-        anyhow::ensure!(start.elapsed() < STARTUP_TIMEOUT, "the calling task did not print its address: {log}");
+        anyhow::ensure!(start.elapsed() < STARTUP_TIMEOUT, "task {instance} did not print its user id: {log}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

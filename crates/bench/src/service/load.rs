@@ -4,7 +4,7 @@ use super::{POLL_INTERVAL, STARTUP_TIMEOUT};
 use crate::figures::Sample;
 use anyhow::Context as _;
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -25,13 +25,15 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) async fn start() -> io::Result<Self> {
+    /// Listens as this user, because a worker serves only a port that its task's user holds.
+    pub(super) async fn start(address: SocketAddr, uid: Option<u32>) -> anyhow::Result<Self> {
         // The idle connections need two descriptors each in this process.
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
         let raised = rustix::process::Rlimit { current: limit.maximum, ..limit };
         rustix::process::setrlimit(rustix::process::Resource::Nofile, raised)?;
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let port = listener.local_addr()?.port();
+        let listener = run_as(uid, move || std::net::TcpListener::bind(address)).await?;
+        listener.set_nonblocking(true)?;
+        let listener = TcpListener::from_std(listener)?;
         let mut task = JoinSet::new();
         task.spawn(async move {
             let mut connections = JoinSet::new();
@@ -40,7 +42,7 @@ impl Server {
                 connections.spawn(serve(connection));
             }
         });
-        Ok(Self { port, _task: task })
+        Ok(Self { port: address.port(), _task: task })
     }
 }
 
@@ -114,21 +116,29 @@ impl Entrance {
         .await
     }
 
-    /// Runs blocking client code on a new thread, as the user whose connections are accepted.
+    /// Runs blocking client code as the user whose connections are accepted.
     async fn run_client<T: Send + 'static>(
         self,
         client: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
-        let run = move || {
-            if let Some(uid) = self.uid {
-                rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(uid))?;
-            }
-            client()
-        };
-        let (sender, receiver) = oneshot::channel();
-        std::thread::spawn(move || drop(sender.send(run())));
-        receiver.await?.with_context(|| format!("cannot reach the server through {}", self.address))
+        run_as(self.uid, client).await.with_context(|| format!("cannot reach the server through {}", self.address))
     }
+}
+
+/// Runs blocking code on a new thread, whose sockets belong to this user.
+async fn run_as<T: Send + 'static>(
+    uid: Option<u32>,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let run = move || {
+        if let Some(uid) = uid {
+            rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(uid))?;
+        }
+        work()
+    };
+    let (sender, receiver) = oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(run())));
+    Ok(receiver.await??)
 }
 
 /// Connects, and waits for a first response.
