@@ -103,10 +103,14 @@ impl Site {
     }
 }
 
-/// Copies `examples/shop` into the test's directory, and returns the copy.
+/// Copies `examples/shop` into the test's directory, and returns the copy. It omits the instances of the till and of
+/// head office, which need other machines; `services::shop` runs those.
 fn copy_example(single: &SingleNode) -> PathBuf {
     let copy = single.dir.path().join("example");
     assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
+    let file = copy.join("apply.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(&file, text.split_once("[flows.till]").unwrap().0).unwrap();
     copy
 }
 
