@@ -5,6 +5,7 @@ use crate::harness::netns::Net;
 use crate::harness::netns_cluster::{ClusterPlan, NetnsCluster};
 use crate::harness::process::{TaskReaper, wait_for};
 use crate::harness::scale::is_full_run;
+use longshore_wire::heartbeat::{HEARTBEAT_INTERVAL, METERED_HEARTBEAT_INTERVAL};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -36,12 +37,13 @@ fn start_idle_instances(cluster: &NetnsCluster, count: usize, on: &str) {
 /// Measures the traffic of a worker with 20 idle tasks, in MB per day. `on` is their placement, as for `flow start
 /// --on`. The measurement lasts `window_s` seconds (600 in a full run), which must be a whole number of heartbeats.
 /// Returns `None` if network namespaces are unavailable.
-fn daily_mb(extra_config: &str, on: &str, window_s: u64) -> Option<f64> {
+fn daily_mb(extra_config: &str, on: &str, heartbeat: Duration, window_s: u64) -> Option<f64> {
     let cluster =
         NetnsCluster::start_in(Net::new(2)?, ClusterPlan { worker_config: extra_config, ..ClusterPlan::pair("wss") });
     let _tasks = TaskReaper(cluster.dir.path().to_owned());
     start_idle_instances(&cluster, 20, on);
-    thread::sleep(Duration::from_secs(6));
+    // A link that has been busy gets one more ping from each side, a heartbeat interval later. That is no idle traffic.
+    thread::sleep(heartbeat + Duration::from_secs(8));
     let before = traffic_bytes(&cluster);
     let started = Instant::now();
     thread::sleep(Duration::from_secs(if is_full_run() { 600 } else { window_s }));
@@ -54,12 +56,12 @@ fn daily_mb(extra_config: &str, on: &str, window_s: u64) -> Option<f64> {
 
 #[test]
 fn an_idle_worker_with_leases_uses_at_most_8_mb_a_day() {
-    let Some(daily) = daily_mb("", "one", 30) else { return };
+    let Some(daily) = daily_mb("", "one", HEARTBEAT_INTERVAL, 30) else { return };
     assert!(daily > 0.0 && daily <= 8.0, "{daily}");
 }
 
 #[test]
 fn an_idle_metered_worker_uses_at_most_1_5_mb_a_day() {
-    let Some(daily) = daily_mb("[worker]\nmetered = true\n", "all", 50) else { return };
+    let Some(daily) = daily_mb("[worker]\nmetered = true\n", "all", METERED_HEARTBEAT_INTERVAL, 50) else { return };
     assert!(daily > 0.0 && daily <= 1.5, "{daily}");
 }
