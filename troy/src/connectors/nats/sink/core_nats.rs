@@ -17,8 +17,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const MAX_IN_FLIGHT: usize = 4096;
-/// How long the server gets to deny a message that its host has received.
-const DENIAL_WAIT: Duration = Duration::from_millis(200);
+/// How long the server gets to deny a message that its host has received. A busy server needs several 100 ms.
+const DENIAL_WAIT: Duration = Duration::from_secs(1);
 /// Limits the memory for subjects that are known to be allowed.
 const MAX_ALLOWED_SUBJECTS: usize = 4096;
 
