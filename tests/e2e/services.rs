@@ -57,9 +57,11 @@ impl Fleet {
         create.extend(labels.iter().flat_map(|label| ["--label", label]));
         let token = wait_for("a join token", || self.cli().try_json(&create));
         let dir = self.cluster.dir.path().join(name);
-        let uri = format!("longshore://{};transport=wss", Net::address(1));
+        let hosts = (1..).take(self.cluster.controls.len());
+        let uris = hosts.map(|host| format!("longshore://{};transport=wss", Net::address(host)));
         let mut join = self.command(host, BINARY);
-        join.args(["join", &uri, "--name", name, "--token", token["token"].as_str().unwrap(), "--dir"]).arg(&dir);
+        join.arg("join").args(uris);
+        join.args(["--name", name, "--token", token["token"].as_str().unwrap(), "--dir"]).arg(&dir);
         let joined = join.args(settings.iter().flat_map(|setting| ["--set", setting])).output().unwrap();
         assert!(joined.status.success(), "{}", stderr(&joined));
         let mut process = Process::new(name, dir.join("worker.toml")).in_namespace(&self.cluster.net.host(host));
