@@ -94,7 +94,7 @@ pub enum ServiceCaller {
 /// What a worker needs to connect services without its control nodes. It stores the latest one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceDirectory {
-    /// The log index of the state that this was computed from. A directory with a lower index is ignored.
+    /// The log index of the state that this was computed from. Informational: it is lower after a restore.
     pub index: u64,
     /// The worker's site; `None` unless the cluster has set [`SITE_LABEL`] and the worker has its own credential.
     #[serde(default, skip_serializing_if = "Option::is_none")]
