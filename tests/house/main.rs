@@ -64,6 +64,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-transport",
             "longshore-upgrade",
             "longshore-util",
+            "longshore-wal",
             "longshore-wire",
         ],
     ),
@@ -78,7 +79,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // Contains no code.
     ("longshore-features", &["longshore-transport"]),
     // A separate binary that talks to the worker like any task. No crate imports it.
-    ("longshore-flow", &["longshore-api", "longshore-input", "longshore-util"]),
+    ("longshore-flow", &["longshore-api", "longshore-input", "longshore-util", "longshore-wal"]),
     ("longshore-http", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     // A leaf, so that both binaries parse input identically.
     ("longshore-input", &[]),
@@ -89,6 +90,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-upgrade", &["longshore-util", "longshore-wire"]),
     // A leaf. Its lib.rs says what may be added.
     ("longshore-util", &[]),
+    ("longshore-wal", &["longshore-util"]),
     ("longshore-wire", &[]),
 ];
 
@@ -103,7 +105,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ("src", "main local commands run client running args output logging legacy error"),
     (
         "crates/state/src",
-        "lib proposals snapshot services reconcile plan placement deadlines machine events command webhooks responses dedup topics kv flows secrets auth nodes outcome event history",
+        "lib proposals snapshot services reconcile plan placement deadlines machine events command webhooks responses dedup outboxes topics kv flows secrets auth nodes outcome event history",
     ),
     (
         "transport/src",

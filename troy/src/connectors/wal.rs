@@ -1,9 +1,6 @@
 //! `wal`: a disk buffer. It acknowledges an event once it is synced, and retains it until the downstream sinks have
 //! acknowledged it too.
 
-mod record;
-mod store;
-
 use super::shared::disk::{Blocking, is_disk_full, retry_while_full, run_blocking, writable_path};
 use super::shared::local_origin;
 use super::shared::messages::next_if_ready;
@@ -12,13 +9,13 @@ use crate::event::{Event, Port};
 use crate::hub::{Backlog, BusyGuard, Context, Delivery, Ledger, Outlet, Phase};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow, ensure};
-use record::{MAX_PAYLOAD_BYTES, Record};
+use longshore_wal::record::{self, MAX_PAYLOAD_BYTES, Record};
+use longshore_wal::{Options, Store};
 use serde::Deserialize;
 use std::cell::Cell;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use store::Store;
 use tokio::sync::watch;
 
 /// Queued events are batched into one fsync, up to this size.
@@ -45,8 +42,8 @@ impl Connector for Wal {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let open = async || {
             let path = writable_path(&self.path);
-            let chunk_size = self.chunk_size.get();
-            run_blocking(move || Store::open(&path, chunk_size)).await
+            let options = Options { chunk_size: self.chunk_size.get(), retained_chunks: 0 };
+            run_blocking(move || Store::open(&path, options)).await
         };
         let describe = || format!("cannot open {}", self.path);
         let opened = context.open_with_retry(async || open().await.with_context(describe)).await;

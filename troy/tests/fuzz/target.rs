@@ -2,9 +2,8 @@
 
 #[path = "format.rs"]
 pub(crate) mod format;
-#[path = "../../src/connectors/wal/record.rs"]
-mod record;
 
+use longshore_wal::record;
 use std::io::Write;
 
 pub(crate) mod troy {

@@ -1,5 +1,7 @@
 //! File helpers for connectors: path resolution, and running blocking calls off the flow's thread.
 
+pub(crate) use longshore_wal::is_disk_full;
+
 use crate::hub::Context;
 use longshore_util::atomic_file::{self, DEFAULT_MODE};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -24,11 +26,6 @@ pub(crate) fn state_file(context: Context<'_>, extension: &str) -> Option<PathBu
 /// Replaces a small file atomically and durably.
 pub(crate) async fn replace_file(path: PathBuf, content: Vec<u8>) -> io::Result<()> {
     run_blocking(move || atomic_file::replace(&path, &path.with_added_extension("new"), DEFAULT_MODE, &content)).await
-}
-
-/// Whether the error means that the disk or the user's quota is full.
-pub(crate) fn is_disk_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Retries `write` while the disk is full, as far as `reconnect` allows. The connector's sources wait meanwhile.

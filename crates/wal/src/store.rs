@@ -8,8 +8,7 @@
 //! Freeing space never requires space, because `acknowledged` is overwritten in place. If that file is stale or torn,
 //! records are delivered again.
 
-use super::record::{self, Record};
-use crate::connectors::shared::disk::is_disk_full;
+use crate::record::{self, Record};
 use longshore_util::atomic_file::sync_parent;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,10 +16,18 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The on-disk queue of a `wal` connector.
-pub(super) struct Store {
+#[derive(Clone, Copy)]
+pub struct Options {
+    /// The size in bytes at which a new chunk is started.
+    pub chunk_size: u64,
+    /// How many of the newest chunks stay even if all their records are acknowledged.
+    pub retained_chunks: usize,
+}
+
+/// An open queue. It locks its directory.
+pub struct Store {
     directory: PathBuf,
-    chunk_size: u64,
+    options: Options,
     /// The `acknowledged` file, which also locks the directory.
     checkpoint: File,
     /// The synced length of each chunk, keyed by its first record number.
@@ -28,18 +35,18 @@ pub(super) struct Store {
     /// The chunk and offset of the next read.
     cursor: (u64, u64),
     /// The number of the first unacknowledged record.
-    pub(super) acknowledged: u64,
+    pub acknowledged: u64,
     /// The number of the next appended record.
-    pub(super) end: u64,
+    pub end: u64,
     /// The number of bytes after the last intact record that `open` truncated.
-    pub(super) torn_bytes: u64,
+    pub torn_bytes: u64,
     /// The number of records between the stored position and the first chunk. Either somebody has deleted their chunks,
     /// or they were delivered just before a crash.
-    pub(super) missing_records: u64,
+    pub missing_records: u64,
 }
 
 impl Store {
-    pub(super) fn open(directory: &Path, chunk_size: u64) -> io::Result<Self> {
+    pub fn open(directory: &Path, options: Options) -> io::Result<Self> {
         let missing_dirs = Vec::from_iter(directory.ancestors().take_while(|path| !path.exists()));
         fs::create_dir_all(directory)?;
         missing_dirs.into_iter().try_for_each(sync_parent)?;
@@ -57,7 +64,7 @@ impl Store {
         let directory = directory.to_owned();
         let mut store = Self {
             directory,
-            chunk_size,
+            options,
             checkpoint,
             chunks,
             cursor: (0, 0),
@@ -91,12 +98,12 @@ impl Store {
         sync_parent(&self.path(first))
     }
 
-    pub(super) fn total_bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.chunks.values().sum()
     }
 
     /// The size of the unacknowledged records. For a partly acknowledged chunk it assumes records of equal size.
-    pub(super) fn backlog_bytes(&self) -> u64 {
+    pub fn backlog_bytes(&self) -> u64 {
         let ends = self.chunks.keys().skip(1).chain([&self.end]);
         let sizes = self.chunks.iter().zip(ends).map(|((&first, &length), &end)| {
             let unacknowledged = end.saturating_sub(self.acknowledged.max(first));
@@ -106,12 +113,12 @@ impl Store {
     }
 
     /// Stores all payloads durably, or none.
-    pub(super) fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
+    pub fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for (number, payload) in (self.end..).zip(payloads) {
             record::write(number, payload, &mut bytes);
         }
-        let last = self.chunks.last_key_value().filter(|(_, length)| **length < self.chunk_size);
+        let last = self.chunks.last_key_value().filter(|(_, length)| **length < self.options.chunk_size);
         let (first, length) = last.map_or((self.end, 0), |(first, length)| (*first, *length));
         let file = open_or_create(&self.path(first))?;
         let write = || {
@@ -120,7 +127,9 @@ impl Store {
             if length == 0 { sync_parent(&self.path(first)) } else { Ok(()) }
         };
         if let Err(error) = write() {
+            // Otherwise a power cut could bring back records that were reported as not stored.
             file.set_len(length)?;
+            file.sync_data()?;
             // On a full disk, deleting delivered records may free enough space.
             self.remove_delivered(0)?;
             return Err(error);
@@ -131,7 +140,7 @@ impl Store {
     }
 
     /// Returns the next records after the cursor, or none at the end. Corrupt records are skipped.
-    pub(super) fn read(&mut self) -> io::Result<Vec<Record>> {
+    pub fn read(&mut self) -> io::Result<Vec<Record>> {
         for (&first, &length) in self.chunks.range(self.cursor.0..) {
             let offset = if first == self.cursor.0 { self.cursor.1 } else { 0 };
             let records = record::read(&File::open(self.path(first))?, offset, length)?;
@@ -143,15 +152,29 @@ impl Store {
         Ok(Vec::new())
     }
 
+    /// Returns the records of the newest [`Options::retained_chunks`], acknowledged or not.
+    pub fn read_retained(&self) -> io::Result<Vec<Record>> {
+        let mut retained = Vec::new();
+        for (&first, &length) in self.chunks.iter().rev().take(self.options.retained_chunks).rev() {
+            let file = File::open(self.path(first))?;
+            let mut records = record::read(&file, 0, length)?;
+            while let Some(offset) = records.last().map(|last| last.end) {
+                retained.extend(records);
+                records = record::read(&file, offset, length)?;
+            }
+        }
+        Ok(retained)
+    }
+
     /// Releases the records below `number`.
-    pub(super) fn acknowledge(&mut self, number: u64) -> io::Result<()> {
+    pub fn acknowledge(&mut self, number: u64) -> io::Result<()> {
         self.acknowledged = number;
         // Delete first, because a copy-on-write file system needs free space even to overwrite.
-        self.remove_delivered(self.chunk_size)?;
+        self.remove_delivered(self.options.chunk_size)?;
         self.checkpoint.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), 0)
     }
 
-    pub(super) fn close(&mut self) -> io::Result<()> {
+    pub fn close(&mut self) -> io::Result<()> {
         self.remove_delivered(0)?;
         self.checkpoint.sync_all()
     }
@@ -160,7 +183,7 @@ impl Store {
     fn remove_delivered(&mut self, min_length: u64) -> io::Result<()> {
         while let Some((&first, &length)) = self.chunks.first_key_value() {
             let end = self.chunks.keys().nth(1).copied().or((length >= min_length).then_some(self.end));
-            if end.is_none_or(|end| end > self.acknowledged) {
+            if end.is_none_or(|end| end > self.acknowledged) || self.chunks.len() <= self.options.retained_chunks {
                 break;
             }
             fs::remove_file(self.path(first))?;
@@ -173,6 +196,11 @@ impl Store {
     fn path(&self, first: u64) -> PathBuf {
         self.directory.join(format!("{first:020}.wal"))
     }
+}
+
+/// Whether a write has failed for lack of space.
+pub fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 fn open_or_create(path: &Path) -> io::Result<File> {
@@ -191,6 +219,8 @@ fn read_checkpoint(file: &File) -> Option<u64> {
 mod tests {
     use super::*;
 
+    const OPTIONS: Options = Options { chunk_size: 100, retained_chunks: 0 };
+
     /// Reads all remaining records, and returns their sequence numbers.
     fn numbers(store: &mut Store) -> Vec<u64> {
         let batches = std::iter::from_fn(|| Some(store.read().unwrap()).filter(|records| !records.is_empty()));
@@ -205,7 +235,7 @@ mod tests {
             b"\xc1LW1\x40\x9e\x43\x4b\x02\0\0\0\x07\0\0\0\0\0\0\0hi",
         )
         .unwrap();
-        let records = Store::open(dir.path(), 100).unwrap().read().unwrap();
+        let records = Store::open(dir.path(), OPTIONS).unwrap().read().unwrap();
         assert_eq!((records[0].number, &records[0].payload[..]), (7, &b"hi"[..]));
     }
 
@@ -230,15 +260,15 @@ mod tests {
     #[test]
     fn appends_continue_after_a_torn_write_and_delivered_chunks_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let mut store = Store::open(dir.path(), 100).unwrap();
+        let mut store = Store::open(dir.path(), OPTIONS).unwrap();
         [200_000, 100, 1, 1].into_iter().for_each(|size| store.append(&[vec![1; size]]).unwrap());
-        assert!(Store::open(dir.path(), 100).is_err());
+        assert!(Store::open(dir.path(), OPTIONS).is_err());
         assert_eq!(numbers(&mut store), [0, 1, 2, 3]);
         store.acknowledge(1).unwrap();
         open_or_create(&store.path(2)).unwrap().set_len(30).unwrap();
         drop(store);
         fs::write(dir.path().join("acknowledged"), [9; 16]).unwrap();
-        let mut store = Store::open(dir.path(), 100).unwrap();
+        let mut store = Store::open(dir.path(), OPTIONS).unwrap();
         assert_eq!((store.acknowledged, store.end, store.torn_bytes), (1, 3, 9));
         store.append(&[vec![2; 100]]).unwrap();
         assert_eq!(numbers(&mut store), [1, 2, 3]);

@@ -11,22 +11,22 @@ use std::os::unix::fs::FileExt;
 
 /// The bytes that start each record. They are invalid UTF-8, so that text in an event cannot be mistaken for them.
 const MAGIC: &[u8] = b"\xc1LW1";
-pub(super) const HEADER_BYTES: usize = 20;
+pub const HEADER_BYTES: usize = 20;
 /// The limit for one record. It fits a maximum-size message and its metadata, even after a script has enlarged it.
-pub(super) const MAX_PAYLOAD_BYTES: usize = 64 << 20;
+pub const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 /// The size of one read, unless a single record is larger.
 const READ_WINDOW_BYTES: usize = 64 << 10;
 
-pub(super) struct Record {
+pub struct Record {
     /// The record's sequence number in the log.
-    pub(super) number: u64,
-    pub(super) payload: Bytes,
+    pub number: u64,
+    pub payload: Bytes,
     /// The file offset just past this record.
-    pub(super) end: u64,
+    pub end: u64,
 }
 
 /// Appends one record, with its header and checksum, to `out`.
-pub(super) fn write(number: u64, payload: &[u8], out: &mut Vec<u8>) {
+pub fn write(number: u64, payload: &[u8], out: &mut Vec<u8>) {
     out.put_slice(MAGIC);
     out.put_u32_le(0);
     let start = out.len();
@@ -38,7 +38,7 @@ pub(super) fn write(number: u64, payload: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Returns the next intact records between `offset` and `end`, skipping corrupt bytes. Empty if there are no more.
-pub(super) fn read(file: &File, mut offset: u64, end: u64) -> io::Result<Vec<Record>> {
+pub fn read(file: &File, mut offset: u64, end: u64) -> io::Result<Vec<Record>> {
     let mut records = Vec::new();
     let mut read_len = READ_WINDOW_BYTES;
     while records.is_empty() && offset + HEADER_BYTES as u64 <= end {
