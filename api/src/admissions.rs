@@ -92,5 +92,7 @@ enums! {
         Removed,
         /// The worker's secret is newer than the restored snapshot.
         UnknownSecret,
+        /// Another machine has replaced the worker. It is admitted only by name or id, and then is on standby.
+        Replaced,
     }
 }

@@ -25,6 +25,10 @@ requests! {
         /// For a join token: the labels that the cluster sets on each worker that joins, such as `site=a, gpu`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub labels: Option<String>,
+        /// For a join token: the name or id of a disconnected worker that the new machine replaces. The caller asserts
+        /// that the old machine is off.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub replaces: Option<String>,
         /// Restricts the token to nodes whose cluster-assigned labels match this selector.
         #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
         pub selector: Option<String>,
@@ -51,6 +55,9 @@ responses! {
         /// For a join token: the labels that the cluster sets on each worker that joins.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub labels: Option<String>,
+        /// For a join token: the name of the worker that the new machine replaces, or its id if it was removed.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub replaces: Option<String>,
         /// The selector that restricts the token to matching nodes.
         #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
         pub selector: Option<String>,

@@ -40,6 +40,10 @@ pub(crate) struct Create {
     /// Label to set on each worker that joins with a join token, for example site=a; can be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) labels: Vec<String>,
+    /// Disconnected worker that the joining machine replaces: it gets the name, cluster labels and pins, and starts on
+    /// standby. You assert that the old machine is off
+    #[arg(long, value_name = "NODE")]
+    pub(crate) replaces: Option<String>,
 }
 
 /// The permissions of a token. From `Metrics` to `Admin`, each scope includes the previous one.

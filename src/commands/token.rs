@@ -1,8 +1,9 @@
 //! `longshore token`: access tokens for the API.
 
-use super::Remote;
+use super::{Remote, fleet};
 use crate::args::token::{Create, Scope, Token};
-use crate::output::{self, Format, Table, cell};
+use crate::output::{self, Format, Table, cell, sanitize};
+use longshore_api::nodes;
 use longshore_api::tokens::{self, NewToken, TokenCreated};
 use longshore_wire::ClusterUri;
 use serde::Serialize;
@@ -20,7 +21,7 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
             let all = remote.api.call(tokens::LIST, []).await?;
             remote.print(&all, |all| {
                 let mut table = Table::new(
-                    &["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED", "LABELS", "WHERE"],
+                    &["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED", "LABELS", "WHERE", "REPLACES"],
                     remote.wide(),
                 );
                 for token in all {
@@ -33,6 +34,7 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
                         cell(&token.used.zip(token.uses).map(|(used, uses)| format!("{used} of {uses}"))),
                         cell(&token.labels),
                         cell(&token.selector),
+                        cell(&token.replaces),
                     ]);
                 }
                 table.print()
@@ -69,16 +71,28 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     let expires = expires.map(|expires| u64::try_from(expires.as_millis()).unwrap_or(u64::MAX));
     let labels = (!args.labels.is_empty()).then(|| args.labels.join(", "));
     let selector = args.selector.clone();
-    let request =
-        NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses, labels, selector };
+    let replaces = args.replaces.clone();
+    let request = NewToken {
+        name: args.name.clone(),
+        scope,
+        expires_in_ms: expires,
+        uses: args.uses,
+        labels,
+        replaces,
+        selector,
+    };
     let created = remote.api.call(tokens::CREATE, []).body(&request).await?;
+    if let Some(old) = &args.replaces {
+        explain_replacement(remote, old).await;
+    }
     let command = (args.scope == Scope::Join).then(|| join_command(&created));
     if remote.format == Format::Json {
         return output::json(&CreateOutput { token: created, command });
     }
     if let Some(command) = command {
+        let machines = if args.replaces.is_some() { "the new machine" } else { "each new machine" };
         output::message(&format!(
-            "created join token '{}'; uses: {}. Run this command as root on each new machine. It is shown only once:",
+            "created join token '{}'; uses: {}. Run this command as root on {machines}. It is shown only once:",
             args.name,
             cell(&created.info.uses)
         ));
@@ -98,10 +112,29 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     output::line(&created.token)
 }
 
+/// Says what a replacement assumes, and what it does not carry over. A failed lookup must not cost the new token.
+async fn explain_replacement(remote: &Remote, node: &str) {
+    let Ok(old) = remote.api.call(nodes::SHOW, [node]).await else { return };
+    let name = sanitize(&old.name);
+    output::message(&format!(
+        "Make sure that the old {name} is off: if it is only offline, its tasks may still run until it reconnects. The new \
+         machine starts on standby; load its data, and then run `longshore node ready {name}`."
+    ));
+    if !old.labels_configured.is_empty() {
+        output::message(&format!(
+            "warning: these labels are in the old machine's configuration, so pass them to `join --labels`: {}",
+            sanitize(&old.labels_configured)
+        ));
+    }
+    fleet::data::warn_of_expiry(&[old]);
+}
+
 /// Builds the command that joins a new machine to the cluster as a worker.
 fn join_command(created: &TokenCreated) -> String {
     let uris: String = created.uris.iter().flatten().map(|uri| format!(" '{uri}'")).collect();
-    format!("longshore join{uris} --token {}", created.token)
+    // Earlier releases do not read the name from the token. Node names need no quoting.
+    let name = created.info.replaces.as_ref().map(|name| format!(" --name {name}")).unwrap_or_default();
+    format!("longshore join{uris}{name} --token {}", created.token)
 }
 
 fn is_loopback(uri: &str) -> bool {

@@ -10,6 +10,7 @@
 
 mod cluster;
 mod draft;
+mod replacement;
 mod settings;
 
 use crate::args::Globals;
@@ -26,6 +27,7 @@ use longshore_transport::{Keyring, Secret, make_verifier_with_salt};
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use longshore_wire::Role;
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
+use longshore_wire::worker::LEASE_WAIT_MS;
 use longshore_worker::{Tickets, stored_node_id};
 use serde::Serialize;
 use std::fs::{self, DirBuilder};
@@ -75,9 +77,14 @@ struct Report<'a> {
 }
 
 /// Runs `longshore join`: obtains a credential, writes the configuration, and starts the systemd service if any.
-pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
-    let deadline = Instant::now() + globals.timeout;
+pub(crate) async fn join(globals: &Globals, mut args: Join) -> anyhow::Result<()> {
+    let mut deadline = Instant::now() + globals.timeout;
     let token = read_join_token(&args.token)?;
+    if let Some(name) = token.replaces() {
+        replacement::take_name(&mut args, name)?;
+        // The cluster accepts the worker only after the old machine's leases have expired.
+        deadline += Duration::from_millis(LEASE_WAIT_MS);
+    }
     let file = args.dir.join("worker.toml");
     let timed_out = |_| CliError::new(Exit::TimedOut, "the cluster did not respond in time; try again");
     let JoinOutcome { name, credential, config_changed: is_changed } =
@@ -93,8 +100,14 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
     if globals.format() == Format::Json {
         return output::json(&Report { name, cluster, credential, config: &file, ready: is_started, command });
     }
+    if token.replaces().is_some() {
+        output::message(&format!(
+            "this machine replaces {name}. It starts on standby, and gets no tasks until `longshore node ready {name}`"
+        ));
+    }
     if is_started {
-        return output::line(&format!("{name} is a worker of cluster {cluster} and is ready"));
+        let state = if token.replaces().is_some() { "connected" } else { "ready" };
+        return output::line(&format!("{name} is a worker of cluster {cluster} and is {state}"));
     }
     output::message(&format!(
         "{name} is authorized to join cluster {cluster}. No systemd service manages it on this machine, so start the worker with:"
@@ -111,7 +124,7 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     let name = name.unwrap_or_else(|| existing.clone().unwrap_or_default().node.name);
     let pending = args.dir.join(PENDING_SECRET_FILE);
     let secret = Secret::from_file(&pending).unwrap_or_else(|_| Secret::generate());
-    let verifier = derive_verifier(&secret, &name);
+    let verifier = derive_verifier(&secret, &name, token);
     let text = match existing {
         Some(_) => longshore_input::read_text(file).with_context(|| format!("cannot read {}", file.display()))?,
         None => config_text(args, &name, token, &verifier.credential),
@@ -120,7 +133,8 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     let config = draft.apply(args)?;
     // The cluster accepts the shared secret from `init`, but a worker that has never run does not count as joined.
     let is_template = config.auth.credential == Role::Worker.name() && stored_node_id(&config.node.data_dir).is_none();
-    if existing.is_some() && !is_template && cluster::is_member(&config).await? {
+    let may_keep_credential = token.replaces().is_none() || replacement::has_used_token(&config, token, file)?;
+    if existing.is_some() && !is_template && may_keep_credential && cluster::is_member(&config).await? {
         output::message(
             "this machine has already joined and keeps its credential. The token was not used: if the worker lacks the token's labels, set them with `longshore node label`",
         );
@@ -183,8 +197,10 @@ fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
 ///
 /// The secret has 256 random bits, so more PBKDF2 iterations would not make it harder to guess, and would take seconds
 /// on a slow CPU.
-fn derive_verifier(secret: &Secret, name: &str) -> Verifier {
-    let hash = Keyring::new(secret.clone(), String::new()).fingerprint();
+fn derive_verifier(secret: &Secret, name: &str, token: &JoinToken) -> Verifier {
+    // A replacement's credential also depends on its token, so that a repeated join can recognize it.
+    let context = if token.replaces().is_some() { token.to_string() } else { String::new() };
+    let hash = Keyring::new(secret.clone(), context).fingerprint();
     let credential = format!("worker-{name:.40}-{:.6}", hash.to_string());
     make_verifier_with_salt(secret, &credential, Role::Worker, hash.0[16..].to_vec(), MIN_ITERATIONS)
 }

@@ -75,6 +75,10 @@ responses! {
         /// The instances that are short of a worker because this one is drained. Present only in lists.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stranded: Option<Vec<Stranded>>,
+        /// The tasks that have failed under the restart policy `never`, and that run again after a drain. The response
+        /// to an update has those from before it.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub failed_jobs: Vec<String>,
         /// The longest `stop.timeout` among a drained worker's tasks, in milliseconds. Present only in lists.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,

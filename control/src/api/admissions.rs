@@ -16,7 +16,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
 /// Lists the workers that could not rejoin by themselves and wait for an operator to readmit them, or have been
 /// readmitted.
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Problem> {
-    Ok(api.read(input.query.consistency).await?.admissions().filter_map(describe).collect())
+    let state = api.read(input.query.consistency).await?;
+    Ok(state.admissions().filter_map(|admission| describe(&state, admission)).collect())
 }
 
 /// Readmits the named workers, or all waiting ones, and reports the result for each.
@@ -29,7 +30,10 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
     let labels = labels.map_err(|error| Problem::invalid(format!("labels: {error}")))?;
     let state = api.read(Consistency::Linearizable).await?;
     let mut selected = nodes.iter().map(|node| state.find_admission(node)).collect::<Result<Vec<_>, _>>()?;
-    selected.extend(state.admissions().filter(|admission| all && admission.is_waiting()));
+    if all {
+        let waiting = state.admissions().filter(|admission| admission.is_waiting());
+        selected.extend(waiting.filter(|admission| state.replaced_worker(admission.node).is_none()));
+    }
     // Secret rotations that the cluster has lost are replayed in their original order.
     selected.sort_by_key(|admission| (admission.ticket.secret.created_ms, admission.node));
     selected.dedup_by_key(|admission| admission.node);
@@ -67,10 +71,16 @@ async fn rekey(api: Api, _: Input<0>) -> Result<KeyReplaced, Problem> {
 
 /// Converts the stored record of a worker's readmission to the cluster to the API's type. Returns `None` if its status
 /// is `Removed`.
-fn describe(admission: &stored::Admission) -> Option<Admission> {
+fn describe(cluster: &stored::State, admission: &stored::Admission) -> Option<Admission> {
     let (state, reason, address) = match &admission.status {
         AdmissionStatus::Waiting { removed, address } => {
-            let reason = if *removed { AdmissionReason::Removed } else { AdmissionReason::UnknownSecret };
+            let reason = if cluster.replaced_worker(admission.node).is_some() {
+                AdmissionReason::Replaced
+            } else if *removed {
+                AdmissionReason::Removed
+            } else {
+                AdmissionReason::UnknownSecret
+            };
             (AdmissionState::Waiting, Some(reason), address.clone())
         }
         AdmissionStatus::Admitted(_) => (AdmissionState::Admitted, None, None),

@@ -4,10 +4,10 @@ use super::access::hash_token;
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use longshore_api::ReadQuery;
 use longshore_api::tokens::{self, NewToken, TokenCreated, TokenRevoked};
+use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, JoinGrant, Scope, Selector, Token};
+use longshore_state::{Command, JoinGrant, Scope, Selector, State, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::{ClusterUri, Labels, Role};
@@ -20,11 +20,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>, Problem> {
-    Ok(api.read(input.query.consistency).await?.tokens().map(describe).collect())
+    let state = api.read(input.query.consistency).await?;
+    Ok(state.tokens().map(|token| describe(&state, token)).collect())
 }
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
-    let NewToken { name, scope, expires_in_ms, uses, labels, selector } = input.body;
+    let NewToken { name, scope, expires_in_ms, uses, labels, replaces, selector } = input.body;
     let selector = selector.map(|text| Selector::parse_trusted(&text)).transpose()?.map(|parsed| parsed.to_string());
     let labels = labels.unwrap_or_default().parse::<Labels>().map_err(|error| Problem::invalid(error.to_string()))?;
     let scope = match scope {
@@ -38,11 +39,23 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
             return Err(Problem::invalid("scope: expected `join`, `forward`, `metrics`, `read`, `operate` or `admin`"));
         }
     };
+    let replaced = match replaces {
+        Some(_) if scope != Scope::Join => {
+            return Err(Problem::invalid("replaces: only tokens with the scope join can replace a worker"));
+        }
+        Some(node) => Some(api.read(Consistency::Linearizable).await?.find_node(&node)?.clone()),
+        None => None,
+    };
     let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let (secret, join) = match (scope, uses) {
         (Scope::Join, uses) => {
-            let token = JoinToken { cluster: api.cluster_name.clone(), name: name.clone(), secret: random };
-            let grant = JoinGrant { verifier: join_verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels };
+            let mut token = JoinToken { cluster: api.cluster_name.clone(), name: name.clone(), secret: random };
+            if let Some(old) = &replaced {
+                token = token.replacing(&old.name);
+            }
+            let replaces = replaced.map(|old| old.id);
+            let grant =
+                JoinGrant { verifier: join_verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels, replaces };
             (token.to_string(), Some(grant))
         }
         _ if !labels.is_empty() => {
@@ -57,7 +70,7 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     let token = Token { name, scope, digest, created_ms, expires_ms, join, selector };
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
     let uris = (scope == Scope::Join).then(|| join_uris(&api).iter().map(ToString::to_string).collect());
-    Ok(TokenCreated { info: describe(&token), token: secret, uris })
+    Ok(TokenCreated { info: describe(&api.group.state(), &token), token: secret, uris })
 }
 
 /// Derives the verifier of a join token. The secret is random, so the minimum number of iterations is enough; they take
@@ -81,7 +94,8 @@ async fn revoke(api: Api, Input { path: [name], .. }: Input<1>) -> Result<TokenR
     Ok(TokenRevoked { name, revoked: true })
 }
 
-fn describe(token: &Token) -> tokens::Token {
+fn describe(state: &State, token: &Token) -> tokens::Token {
+    let replaces = token.join.as_ref().and_then(|grant| grant.replaces);
     tokens::Token {
         name: token.name.clone(),
         scope: match token.scope {
@@ -93,6 +107,8 @@ fn describe(token: &Token) -> tokens::Token {
             Scope::Admin => tokens::Scope::Admin,
         },
         selector: token.selector.clone(),
+        replaces: replaces
+            .map(|old| state.replaced_worker(old).map_or_else(|| state.node_name(old), |it| it.name.clone())),
         created: token.created_ms,
         expires: token.expires_ms,
         expired: token.expires_ms.is_some_and(|expires| expires <= now_ms()),

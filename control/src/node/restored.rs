@@ -139,6 +139,7 @@ mod tests {
             retired_ms: (number == 1).then_some(1),
         };
         let mut existing = Credential {
+            succession: None,
             name: "control".to_owned(),
             role: Role::Control,
             holder: None,

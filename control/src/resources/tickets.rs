@@ -45,6 +45,7 @@ pub(crate) fn open(state: &State, sealed: &[u8]) -> Option<Ticket> {
     // A snapshot with a held feature level may be older than the ticket, whose labels could then not enter the log.
     if state.level() < SAFE_CHANGES {
         ticket.labels = None;
+        ticket.succession = None;
     }
     Some(ticket)
 }

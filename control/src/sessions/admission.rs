@@ -2,7 +2,7 @@
 
 use crate::consensus::Group;
 use crate::resources::tickets;
-use longshore_state::{AdmissionCommand, Command, State, Ticket, TicketKey};
+use longshore_state::{AdmissionCommand, Command, State, Succession, Ticket, TicketKey};
 use longshore_transport::Session;
 use longshore_wire::handshake::Hello;
 use longshore_wire::{Labels, NodeId, Role, class};
@@ -16,8 +16,8 @@ use std::sync::{Mutex, PoisonError};
 pub(super) struct TicketSender {
     /// Whether admission tickets are sent. False until the worker has been accepted and is known to support them.
     is_enabled: AtomicBool,
-    /// The key that encrypted the last admission ticket that was sent, and the labels in that ticket.
-    last_sent: Mutex<(Option<TicketKey>, Option<Labels>)>,
+    /// The key that encrypted the last admission ticket that was sent, and the parts of that ticket that can change.
+    last_sent: Mutex<(Option<TicketKey>, Option<Labels>, Option<Succession>)>,
 }
 
 impl TicketSender {
@@ -26,7 +26,7 @@ impl TicketSender {
         self.is_enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Sends the worker an admission ticket, unless it already has one with the current key and labels.
+    /// Sends the worker an admission ticket, unless it already has one with the current key and contents.
     pub(super) async fn update(&self, group: &Group, session: &Session) {
         if !self.is_enabled.load(Ordering::Relaxed) {
             return;
@@ -34,7 +34,8 @@ impl TicketSender {
         tickets::ensure_ticket_key(group).await;
         let state = group.state();
         let peer = session.peer();
-        let current = (state.ticket_key(), state.ticket_labels(Some(peer.node), &peer.credential).cloned());
+        let labels = state.ticket_labels(Some(peer.node), &peer.credential).cloned();
+        let current = (state.ticket_key(), labels, state.ticket_succession(Some(peer.node), &peer.credential));
         let previous =
             std::mem::replace(&mut *self.last_sent.lock().unwrap_or_else(PoisonError::into_inner), current.clone());
         if previous != current

@@ -11,11 +11,12 @@
 
 mod drain;
 mod events;
+mod replaced;
 mod reports;
 mod services;
 
 use super::admission::TicketSender;
-use super::credentials::{bind, unseal};
+use super::credentials::unseal;
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
@@ -341,10 +342,7 @@ impl WorkerSession {
         let worker = self.peer.node;
         // Set this first: without a leader, the decision takes longer than the timeout for the first attach.
         self.has_requested_attach.store(true, Ordering::Relaxed);
-        let reply = match bind(&self.context.attacher.group, &self.peer).await {
-            Ok(()) => self.context.attacher.decide(&self.peer, &attach, request.deadline).await,
-            Err(failure) => Err(failure),
-        };
+        let reply = self.decide_attach(&session, &attach, request.deadline).await;
         if let Err(failure) = &reply {
             self.has_requested_attach.store(false, Ordering::Relaxed);
             tracing::warn!(%worker, %failure, "rejected a worker's attach request");
@@ -406,6 +404,7 @@ impl WorkerSession {
             if std::mem::replace(&mut had_streams, session.stream_count() > 0) || self.is_in_use(&session) {
                 last_used_at = Instant::now();
             }
+            self.close_if_replaced(&session);
             Box::pin(self.ticket.update(&self.context.attacher.group, &session)).await;
             if let Some(body) = self.new_secret_params().map(|new_secret| encode(&new_secret)) {
                 // Boxed, because this is rarely reached, and would otherwise enlarge the future of every session. It

@@ -5,6 +5,7 @@
 
 use super::ownership::{self, Owner};
 use super::proxy::Proxies;
+use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::peers::Peers;
 use longshore_state::{Command, State, WorkerNode};
@@ -170,7 +171,7 @@ impl Attacher {
         }
         let worker = WorkerNode {
             node: peer.node,
-            name: attach.name.clone(),
+            name: self.group.state().registered_name(peer.node, &attach.name),
             boot: attach.boot,
             labels: attach.labels.clone(),
             release: attach.release.clone(),
@@ -182,6 +183,7 @@ impl Attacher {
         };
         // Check first, so that a rejected worker costs no log entry.
         self.group.state().check_worker(&worker)?;
+        self.group.state().check_succession(&worker, now_ms())?;
         self.group.propose_one(Command::RegisterWorker(worker)).await?;
         self.group.read_index().await
     }
@@ -191,7 +193,7 @@ impl Attacher {
 fn is_registered(state: &State, peer: &Peer, attach: &Attach) -> bool {
     state.node(peer.node).is_some_and(|node| {
         node.boot(Role::Worker) == Some(attach.boot)
-            && node.name == attach.name
+            && node.name == state.registered_name(node.id, &attach.name)
             && *node.labels == attach.labels
             && node.release == attach.release
             && *node.runtimes == *attach.runtimes

@@ -77,7 +77,7 @@ const details = (node) => definitionList([
 ]);
 
 /** @param {{node: Node}} props */
-function Actions({ node: { id, name, wanted, tasks, state: currentState } }) {
+function Actions({ node: { id, name, wanted, tasks, failed_jobs: failedJobs, state: currentState } }) {
   const offlineWarning = isOffline(currentState) ? `${name} is offline: the drain takes effect when it reconnects.` : "";
   /** @type {(state: string, done: string) => (fields: Record<string, string>) => Promise<string>} */
   const setState = (state, message) => async ({ seconds }) => {
@@ -96,6 +96,7 @@ function Actions({ node: { id, name, wanted, tasks, state: currentState } }) {
     ${wanted !== "drained" && html`
       <${Action} label="Drain" destructive title="Drain ${name}?" run=${setState("drained", `Requested the drain of ${name}. ${offlineWarning}`)}>
         <p>This stops ${formatCount(tasks, "task")}. Those that can run elsewhere move to other workers.</p>
+        ${failedJobs && html`<p class="error">These failed jobs will run again: ${failedJobs.join(", ")}.</p>`}
         ${offlineWarning && html`<p class="error">${offlineWarning}</p>`}
         <label>Seconds until SIGKILL <input name="seconds" type="number" min="1" max="86400" placeholder="default" /></label>
       <//>`}`;

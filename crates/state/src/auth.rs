@@ -3,10 +3,12 @@
 pub(crate) mod admission;
 pub(crate) mod credentials;
 pub(crate) mod own_secrets;
+pub(crate) mod replacements;
 pub(crate) mod tokens;
 
 use crate::auth::admission::{Admission, TicketKey};
 use crate::auth::credentials::Credential;
+use crate::auth::replacements::ReplacedWorker;
 use crate::auth::tokens::Token;
 use crate::nodes::Nodes;
 use imbl::OrdMap;
@@ -29,6 +31,7 @@ pub struct Auth {
     pub(crate) ticket_key: Option<TicketKey>,
     /// The readmission state of workers that were removed, or lost in a restore.
     pub(crate) admissions: OrdMap<NodeId, Arc<Admission>>,
+    pub(crate) replaced_workers: OrdMap<NodeId, Arc<ReplacedWorker>>,
 }
 
 impl Deref for Auth {

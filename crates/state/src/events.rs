@@ -19,6 +19,7 @@ mod delivery;
 mod nodes;
 pub(crate) mod read;
 mod record;
+mod replacements;
 mod runs;
 mod tasks;
 pub(crate) mod writes;

@@ -6,6 +6,7 @@ pub(crate) mod data;
 pub(crate) mod delivery;
 pub(crate) mod deployments;
 pub(crate) mod exclusive;
+mod failed_jobs;
 pub(crate) mod instances;
 pub(crate) mod numbered_specs;
 pub(crate) mod options;

@@ -40,6 +40,7 @@ mod webhooks;
 pub use auth::Auth;
 pub use auth::admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, TicketKey};
 pub use auth::credentials::{Credential, Holder, MAX_CREDENTIALS, MAX_VALID_SECRETS, wrong_holder_message};
+pub use auth::replacements::{ReplacedWorker, Succession};
 pub use auth::tokens::{JoinGrant, MAX_TOKENS, Scope, Token};
 pub use command::{Command, Proposal, SpacePriority};
 pub use deadlines::Deadlines;

@@ -11,6 +11,7 @@ mod level;
 mod membership;
 
 mod platform;
+mod replacement;
 mod reports;
 mod restore;
 mod site;
@@ -126,10 +127,7 @@ impl State {
             Command::InitCluster { cluster_id, name, verifiers } => self.init(ctx, *cluster_id, name, verifiers),
             Command::SetVoters { desired } => self.set_voters(*desired),
             Command::RegisterControl(control) => self.register_control(ctx, control),
-            Command::RegisterWorker(worker) => self.register_worker(ctx, worker).inspect(|_| {
-                self.finish_admission(worker.node);
-                self.set_join_labels(worker.node, &worker.credential);
-            }),
+            Command::RegisterWorker(worker) => self.enroll_worker(ctx, worker),
             Command::SetConnected { node, epoch, owner, state, since_ms, transport, remote, clone } => {
                 self.check_owner(*node, *owner, *epoch)?;
                 let via = ConnectionInfo { transport: transport.clone(), remote: remote.clone() };

@@ -9,6 +9,7 @@ use crate::machine::State;
 use crate::outcome::ApplyContext;
 use crate::placement::Placer;
 use longshore_wire::secret::split_declared;
+use longshore_wire::task::RestartPolicy;
 use longshore_wire::{Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -147,6 +148,7 @@ impl State {
             if may_use_labels
                 && is_staying
                 && settings.schedule.is_none()
+                && settings.restart != RestartPolicy::Never
                 && !plan.restart.contains(&task.node)
                 && labels(self, task.node) != labels(after, task.node)
             {
@@ -181,6 +183,9 @@ impl State {
         for (task, node) in
             self.placed_tasks(instance).filter(|(task, node)| !task.is_done() && !ending.contains(&node.id))
         {
+            if !is_new_rollout && after.task(&task.id).is_some_and(|task| after.is_failed_job(task)) {
+                continue;
+            }
             let current = self.secret_versions(task);
             for declared in self.declared_secrets(instance, task.running_version()) {
                 let Some(target) = after.final_secret(task, declared) else { continue };

@@ -63,6 +63,9 @@ impl<'a> Reconciliation<'a> {
     /// Returns the step that sends a specification to the worker, or `None` if it must be withheld.
     fn start_step(&self, spec: Box<TaskSpec>) -> Option<Step> {
         let task = self.state.task(&spec.task)?;
+        if self.state.must_retry_elsewhere(task) {
+            return None;
+        }
         let lacks_secret = self.state.secret_error(task).is_some();
         if !self.desired.uses_deployments {
             // A start command takes effect at once, so it would bypass the task's rollout wave.

@@ -94,6 +94,17 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
+    /// Appends the name of the worker that the token replaces to its secret, where earlier releases accept it.
+    #[must_use]
+    pub fn replacing(self, worker: &str) -> Self {
+        Self { secret: format!("{}.{worker}", self.secret), ..self }
+    }
+
+    /// The name of the worker that the token replaces, if any.
+    pub fn replaces(&self) -> Option<&str> {
+        self.secret.split_once('.').map(|(_, worker)| worker)
+    }
+
     /// Returns the name to send in place of a credential name.
     pub fn credential(&self) -> String {
         format!("{JOIN_CREDENTIAL_PREFIX}{}", self.name)
@@ -136,6 +147,9 @@ mod tests {
         assert_eq!(token.to_string(), "lsj_prod:site:s-3_cret");
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("s-3_cret"));
+        assert_eq!(token.replaces(), None);
+        let replacing: JoinToken = token.replacing("shop-1.ulm").to_string().parse().unwrap();
+        assert_eq!(replacing.replaces(), Some("shop-1.ulm"));
         for invalid in ["", "lst_abc", "lsj_prod:site", "lsj_prod::x", "lsj_a:b:c:d"] {
             assert!(invalid.parse::<JoinToken>().is_err(), "{invalid}");
         }

@@ -29,6 +29,7 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
     let updated =
         update_nodes(remote, &args.targets, &NodeUpdate { state, deadline_ms, ..NodeUpdate::default() }).await?;
     fleet::data::warn_of_expiry(&updated);
+    warn_of_failed_jobs(updated.iter().flat_map(|node| &node.failed_jobs));
     let ids: BTreeSet<String> = updated.into_iter().map(|node| node.id).collect();
     tasks.retain(|task| ids.contains(&task.node));
     warn(delivery::describe_left_behind(&tasks).as_deref());
@@ -82,6 +83,18 @@ fn warn_of_stranded<'a>(stranded: impl Iterator<Item = &'a Stranded>) {
     let warnings: BTreeSet<String> = stranded.map(warning).collect();
     for warning in &warnings {
         output::message(warning);
+    }
+}
+
+/// Warns that a drain gives failed jobs another run, despite their restart policy.
+fn warn_of_failed_jobs<'a>(tasks: impl Iterator<Item = &'a String>) {
+    let tasks: Vec<String> = tasks.map(|task| sanitize(task)).collect();
+    if !tasks.is_empty() {
+        output::message(&format!(
+            "warning: these failed jobs will run again despite restart.policy = \"never\", on another worker or when this one is \
+             ready: {}. `longshore flow stop` ends them; `longshore task stop` before a drain prevents this",
+            fleet::abbreviate_names(&tasks)
+        ));
     }
 }
 
@@ -166,6 +179,7 @@ pub(crate) async fn drain_local(globals: &Globals, args: &DrainLocal) -> anyhow:
     let client = crate::client::worker_client(globals, args.socket.as_deref()).await?;
     let query = DrainQuery { deadline_ms: args.deadline.map(to_millis) };
     let mut progress = client.call(nodes::DRAIN, []).query(&query).await?;
+    warn_of_failed_jobs(progress.failed_jobs.iter());
     let give_up_at = Instant::now() + drain_timeout(args.deadline, progress.stop_timeout_ms);
     let mut last_remaining = 0;
     while progress.worker.state != NodeState::Stopped || progress.committed == Some(false) {

@@ -49,8 +49,8 @@ async fn get_worker(State(worker): State<LocalWorker>, _: Input<0>) -> Result<no
 
 /// Handles a drain request: asks the owner to drain this worker, and returns the progress of the drain.
 async fn drain(State(worker): State<LocalWorker>, input: Input<0, DrainQuery>) -> Result<DrainProgress, Problem> {
-    worker.uplink.request_once(class::DRAIN, encode(&Drain { grace_ms: input.query.deadline_ms })).await?;
-    drain_progress(worker).await
+    let reply = worker.uplink.request_once(class::DRAIN, encode(&Drain { grace_ms: input.query.deadline_ms })).await?;
+    Ok(DrainProgress { failed_jobs: decode(&reply).unwrap_or_default(), ..drain_progress(worker).await? })
 }
 
 /// Returns the worker's status, and whether the cluster has committed its drain (`null` if the owner's release cannot
@@ -71,6 +71,7 @@ async fn drain_progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
         worker: description,
         committed,
         stranded,
+        failed_jobs: Vec::new(),
         stop_timeout_ms: *worker.max_stop_timeout_ms.borrow(),
     })
 }

@@ -1,6 +1,7 @@
 //! `PATCH /v1/nodes`: sets the desired state and the labels of one node, or of all nodes that match a selector.
 //! `POST /v1/plans/labels` simulates a change of labels.
 
+use super::describe::failed_jobs;
 use crate::api::read::parse_selector;
 use crate::api::site::Site;
 use crate::api::{Api, Context, changes};
@@ -25,11 +26,13 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
             format!("'{}' is a control node and runs no tasks; the state can be set only on workers", node.name);
         return Err(Failure::new(Code::Invalid, message).into());
     }
+    // A drain may remove these before the response is built.
+    let failed_jobs = failed_jobs(&state, node);
     commit_node_update(&api, &change, addressed_roles(&state, node, &name)).await?;
     let state = site.view(api.read_after_write().await);
     let node =
         state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
-    Ok(api.describe_node(&state, node))
+    Ok(nodes::Node { failed_jobs, ..api.describe_node(&state, node) })
 }
 
 /// Changes the desired state and the labels of all nodes that match a selector.
@@ -47,8 +50,9 @@ pub(super) async fn update_all(
         return Err(selector.no_match_error().into());
     }
     commit_node_update(&api, &change, nodes.clone()).await?;
-    let state = site.view(api.read_after_write().await);
-    Ok(nodes.iter().filter_map(|node| state.node(*node)).map(|node| api.describe_node(&state, node)).collect())
+    let after = site.view(api.read_after_write().await);
+    let describe = |node| nodes::Node { failed_jobs: failed_jobs(&state, node), ..api.describe_node(&after, node) };
+    Ok(nodes.iter().filter_map(|node| after.node(*node)).map(describe).collect())
 }
 
 /// Returns what a change of labels would do to tasks.

@@ -55,8 +55,6 @@ impl Context {
             nodes::NodeState::NotConnected => Some(node.since_ms),
             _ => Some(now_ms()),
         };
-        let is_secret_invalid = api_state == nodes::NodeState::NotConnected
-            && state.credential(&node.credential).is_some_and(|credential| !credential.accepts(node.secret));
         let roles = [node.is_control().then_some(Role::Control), node.is_worker().then_some(Role::Worker)];
         let clone = node.clone.as_ref();
         nodes::Node {
@@ -67,7 +65,7 @@ impl Context {
             roles: roles.into_iter().flatten().collect(),
             state: api_state,
             wanted: node.is_worker().then_some(desired_state(node.desired_state)),
-            reason: is_secret_invalid.then(|| "the node's secret is no longer valid".to_owned()),
+            reason: disconnect_reason(state, node, api_state).map(str::to_owned),
             last_seen,
             alive: node.is_control().then_some(node.alive),
             labels: node.labels.merged(&node.set_labels, &[]).to_string(),
@@ -92,10 +90,26 @@ impl Context {
             feature_level: Some(if node.is_control() { node.level } else { node.supported_level() }),
             since: node.since_ms,
             stranded: None,
+            failed_jobs: failed_jobs(state, node),
             stop_timeout_ms: None,
             machine: None,
         }
     }
+}
+
+/// Explains why a node cannot connect, if the cluster knows.
+fn disconnect_reason(state: &State, node: &Node, api_state: nodes::NodeState) -> Option<&'static str> {
+    if state.replaced_worker(node.id).is_some() {
+        return Some("a new machine has joined to replace it");
+    }
+    let is_secret_invalid = api_state == nodes::NodeState::NotConnected
+        && state.credential(&node.credential).is_some_and(|credential| !credential.accepts(node.secret));
+    is_secret_invalid.then_some("the node's secret is no longer valid")
+}
+
+/// The ids of the failed jobs that a drain of this worker would run again.
+pub(super) fn failed_jobs(state: &State, node: &Node) -> Vec<String> {
+    state.failed_jobs_on(node.id).map(ToString::to_string).collect()
 }
 
 /// Returns the node's role as the API's type.

@@ -10,11 +10,13 @@ use longshore_wire::task::DesiredNodeState;
 use longshore_wire::worker::Drain;
 use longshore_wire::{Failure, NodeId, encode};
 
-/// Commits a worker's request to drain itself.
+/// Commits a worker's request to drain itself. Returns the failed jobs that will run again, if there are any.
 pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
     let command = Command::SetDesiredState { nodes: vec![worker], desired: DesiredNodeState::Drained, grace_ms };
     let caller = format!("worker:{}", group.state().node_name(worker));
-    with_actor(caller, group.propose_one(command)).await.0.map(|_| Bytes::new())
+    let failed_jobs: Vec<_> = group.state().failed_jobs_on(worker).cloned().collect();
+    with_actor(caller, group.propose_one(command)).await.0?;
+    Ok(if failed_jobs.is_empty() { Bytes::new() } else { encode(&failed_jobs).into() })
 }
 
 /// Returns the worker's encoded `DrainStatus`, from a linearizable read.

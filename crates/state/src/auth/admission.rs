@@ -139,6 +139,7 @@ impl Auth {
             AdmissionCommand::AdmitWithLabels { node, labels } => return self.admit(ctx, *node, Some(labels)),
             AdmissionCommand::Remove(node) => {
                 let ticket = self.valid_ticket(*node)?;
+                self.modify_replaced(*node, |replaced| replaced.is_admitted = false);
                 self.put_admission(ctx, *node, ticket, AdmissionStatus::Removed);
             }
         }
@@ -147,6 +148,11 @@ impl Auth {
 
     /// Lists a worker as waiting for `node admit`, unless it is already listed or its ticket holds no new valid secret.
     fn add_to_waiting_list(&mut self, ctx: ApplyContext, node: NodeId, ticket: &Ticket, address: Option<String>) {
+        if self.replaced_worker(node).is_some() {
+            // Its secret is known, but it needs an admission all the same.
+            let ticket = Ticket { labels: Some(Labels::default()), succession: None, ..ticket.clone() };
+            return self.put_admission(ctx, node, ticket, AdmissionStatus::Waiting { removed: true, address });
+        }
         if self.is_waiting(node, ticket) || self.unadmitted_verifiers(node, ticket).is_empty() {
             return;
         }
@@ -170,12 +176,23 @@ impl Auth {
     /// Allows a worker to register again with the secret in its admission ticket.
     fn admit(&mut self, ctx: ApplyContext, node: NodeId, extra_labels: Option<&Labels>) -> Outcome {
         let mut ticket = self.valid_ticket(node)?;
+        let is_replaced = self.replaced_worker(node).is_some();
+        if is_replaced {
+            // Its labels have passed to its successor.
+            ticket.labels = Some(Labels::default());
+        }
         if let Some(extra_labels) = extra_labels {
             check_set_labels(extra_labels)?;
             let labels = ticket.labels.unwrap_or_default().with_changes(extra_labels, &[]);
             ticket.labels = Some(labels.map_err(|error| Failure::new(Code::TooLarge, error.to_string()))?);
         }
+        if is_replaced {
+            self.admit_replaced(node)?;
+        }
         let secret = self.redeem(node, &ticket);
+        if let Some(succession) = ticket.succession.clone() {
+            self.record_succession(&ticket.secret.verifier.credential, &ticket.name, succession);
+        }
         self.put_admission(ctx, node, ticket, AdmissionStatus::Admitted(secret));
         self.finish_admission(node);
         Ok(Reply::Done)

@@ -6,6 +6,7 @@
 //! rejected.
 
 use crate::auth::Auth;
+use crate::auth::replacements::Succession;
 use crate::nodes::record::StoredSecret;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use imbl::OrdMap;
@@ -46,6 +47,9 @@ pub struct Credential {
     /// Labels from the join token. They move to the worker when it registers.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// Set if the holder has joined to replace another machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Succession>,
 }
 
 impl Credential {
@@ -72,6 +76,7 @@ impl Credential {
             created_ms: ctx.now_ms,
             revoked_ms: None,
             labels: Labels::default(),
+            succession: None,
         }
     }
 

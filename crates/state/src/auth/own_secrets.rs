@@ -14,7 +14,11 @@ use longshore_wire::{Code, Failure, NodeId};
 impl Auth {
     /// The secrets that a node has generated for this credential, oldest first.
     pub fn own_secrets(&self, credential: &Credential, node: NodeId) -> Vec<&StoredSecret> {
-        let own = self.node(node).map_or(&[][..], |node| &*node.own_secrets);
+        let own = match (self.node(node), self.replaced_worker(node)) {
+            (Some(worker), _) => &*worker.own_secrets,
+            (None, Some(replaced)) => &*replaced.own_secrets,
+            (None, None) => &[],
+        };
         let admitted = self.admission(node).and_then(Admission::secret);
         own.iter().chain(admitted).filter(|own| own.verifier.credential == credential.name).collect()
     }

@@ -87,6 +87,9 @@ pub struct JoinGrant {
     /// Labels that the cluster sets on each worker that joins.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// The worker that the joining machine replaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<NodeId>,
 }
 
 impl Auth {
@@ -110,6 +113,12 @@ impl Auth {
         }
         if let Some(grant) = &token.join {
             check_set_labels(&grant.labels)?;
+            if let Some(old) = grant.replaces {
+                if grant.uses != 1 {
+                    return Err(Failure::new(Code::Invalid, "a token that replaces a worker has exactly one use"));
+                }
+                self.check_replaceable(old, &grant.labels)?;
+            }
         }
         if let Some(selector) = &token.selector {
             Selector::parse_trusted(selector)?;
@@ -178,7 +187,18 @@ impl Auth {
                 "only a worker can join with a token, and its name must have 1 to 64 characters: letters, digits, '-', '_' or '.'",
             ));
         }
+        let replaces = grant.replaces;
+        if let Some(old) = replaces {
+            let old_name = self.check_replaceable(old, &grant.labels)?;
+            if name != old_name {
+                let message = format!("the join token '{token}' replaces '{old_name}'; join with `--name {old_name}`");
+                return Err(Failure::new(Code::Invalid, message));
+            }
+        }
         let reply = self.create_credential(ctx, verifier, Some(&Holder::Awaited(name.to_owned())))?;
+        if let Some(old) = replaces {
+            self.begin_replacement(old, &verifier.credential, ctx.now_ms);
+        }
         if let Some(grant) = self.tokens.get_mut(token).and_then(|token| Arc::make_mut(token).join.as_mut()) {
             grant.used += 1;
             if let Some(credential) = self.credentials.get_mut(&verifier.credential) {

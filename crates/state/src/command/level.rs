@@ -59,6 +59,7 @@ impl Command {
             | Self::SetLabels { nodes: _, set: _, removed: _ }
             | Self::AddOwnSecret { node: _, secret: _, verifier: _ }
             | Self::Join { token: _, name: _, verifier: _ } => FLEET,
+            Self::CreateToken(Token { join: Some(grant), .. }) if grant.replaces.is_some() => SAFE_CHANGES,
             Self::CreateToken(token) if token.scope == Scope::Forward => SAFE_CHANGES,
             // An older node would ignore the selector, and grant everything.
             Self::CreateToken(token) if token.selector.is_some() || token.scope == Scope::Metrics => SITE_TOKENS,

@@ -146,7 +146,10 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         Command::Webhook(WebhookCommand::Remove(name)) => object_event("webhook.removed", "removed", "webhook", name),
         Command::CreateToken(token) => {
             let scope = if token.join.is_some() { "join".to_owned() } else { token.scope.to_string() };
-            object_event("token.created", "created", "token", &token.name).with("scope", scope).with("where", &token.selector)
+            object_event("token.created", "created", "token", &token.name)
+                .with("scope", scope)
+                .with("where", &token.selector)
+                .with("replaces", token.join.as_ref().and_then(|grant| grant.replaces).map(|old| flows.node_name(old)))
         }
         Command::RevokeToken { name } => object_event("token.revoked", "revoked", "token", name),
         Command::Join { token, name, verifier } => object_event("token.used", "joined with", "token", token)

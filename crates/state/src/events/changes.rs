@@ -1,7 +1,7 @@
 //! Events of nodes, tasks and rollouts. They are derived by comparing two states, so no command can change one of these
 //! without an event.
 
-use super::{delivery, tasks};
+use super::{delivery, replacements, tasks};
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::record::Instance;
@@ -21,6 +21,7 @@ pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
         events.push(NewEvent::new(Category::Cluster, "cluster.level", text).with("level", now.level()));
     }
     events.extend(changed_values(&before.nodes, &now.nodes).flat_map(|(old, new)| node_events(old, new)));
+    events.extend(replacements::between(before, now));
     events.extend(changed_values(&before.instances, &now.instances).flat_map(|(old, new)| instance_events(old, new)));
     for (old, new) in changed_values(&before.tasks, &now.tasks) {
         events.extend(tasks::events(before, old, new));
@@ -33,7 +34,7 @@ pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
 }
 
 /// Iterates over the entries that differ, as pairs of old and new value.
-fn changed_values<'a, K: Ord + Clone, V: PartialEq>(
+pub(super) fn changed_values<'a, K: Ord + Clone, V: PartialEq>(
     before: &'a OrdMap<K, Arc<V>>,
     now: &'a OrdMap<K, Arc<V>>,
 ) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {

@@ -16,8 +16,8 @@ pub const EVENT_KINDS: &str = "\
     flow.blocked flow.dropped flow.paused flow.promote flow.released flow.resumed flow.rollback flow.run flow.started flow.stopped \
     flow.unblocked flow.update flow.upgrade forward \
     kv.delete kv.put kv.txn leader.changed lease.granted lease.revoked \
-    node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.restarted \
-    node.standby node.state node.upgrade request \
+    node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.replaced \
+    node.restarted node.returned node.standby node.state node.upgrade request \
     rollout.failed rollout.finished rollout.held rollout.promoted rollout.started rollout.task_failed snapshot.download \
     secret.key_created secret.key_loaded secret.key_rotated secret.key_saved secret.put secret.removed \
     task.blocked task.dropped task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop \

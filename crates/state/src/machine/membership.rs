@@ -49,6 +49,7 @@ impl State {
         node.ephemeral
             && node.state == NodeState::NotConnected
             && !node.is_control()
+            && self.replaced_worker(node.id).is_none()
             && self.tasks_on(node.id).all(|task| !task.exclusive || task.state().is_final())
             && self.instances_pinned_to(node.id).is_empty()
     }

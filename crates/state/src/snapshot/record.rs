@@ -3,6 +3,7 @@
 use crate::auth::Auth;
 use crate::auth::admission::{Admission, TicketKey};
 use crate::auth::credentials::Credential;
+use crate::auth::replacements::ReplacedWorker;
 use crate::auth::tokens::Token;
 use crate::dedup::{CachedReply, Dedup};
 use crate::flows::Flows;
@@ -63,6 +64,7 @@ pub(super) enum Record<'a> {
     /// The key for admission tickets, with which a restored cluster recognizes workers' secrets.
     TicketKey(TicketKey),
     Admission(Cow<'a, Admission>),
+    ReplacedWorker(Cow<'a, ReplacedWorker>),
     Node(Cow<'a, Node>),
     /// The short id of a removed node, and the log index until which it is reserved.
     Reserved {
@@ -113,6 +115,7 @@ impl Record<'_> {
             | Self::End { .. } => level::FIRST,
             Self::Topics(_) | Self::Webhook(_) | Self::Responses(_) => level::TOPICS,
             Self::SecretKey(_) | Self::Secret(_) => level::TASK_CONFIG,
+            Self::ReplacedWorker(_) => level::SAFE_CHANGES,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -125,7 +128,7 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
     let State { inner: below, kv: _, topics: _, webhooks: _, responses: _, dedup: _ } = state;
     let Flows { inner: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
         below;
-    let Auth { inner: below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
+    let Auth { inner: below, credentials: _, tokens: _, ticket_key: _, admissions: _, replaced_workers: _ } = below;
     let Nodes {
         applied: _,
         last_revision: _,
@@ -171,6 +174,7 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
         .chain(state.secrets.versions().map(|version| Record::Secret(Cow::Borrowed(version))))
         .chain(state.ticket_key.map(Record::TicketKey))
         .chain(state.admissions.values().map(|admission| Record::Admission(Cow::Borrowed(admission))))
+        .chain(state.replaced_workers.values().map(|replaced| Record::ReplacedWorker(Cow::Borrowed(replaced))))
         .chain(nodes)
         .chain(reserved)
         .chain(apps)
@@ -209,6 +213,9 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         Record::TicketKey(key) => state.ticket_key = Some(key),
         Record::Admission(admission) => {
             state.admissions.insert(admission.node, Arc::new(admission.into_owned()));
+        }
+        Record::ReplacedWorker(replaced) => {
+            state.replaced_workers.insert(replaced.node, Arc::new(replaced.into_owned()));
         }
         Record::Node(node) => state.insert_node(node.into_owned()),
         Record::Reserved { short_id, until } => {

@@ -450,7 +450,8 @@ fn verifier(name: &str, line: &Line) -> Verifier {
 fn join_token(name: String, line: &Line) -> Token {
     let verifier = Verifier { role: Role::Joiner, ..verifier("worker", line) };
     let labels = line.option("labels").parse().unwrap();
-    let join = JoinGrant { verifier, uses: u32::try_from(line.number("uses", 0)).unwrap(), used: 0, labels };
+    let join =
+        JoinGrant { verifier, uses: line.number("uses", 0).try_into().unwrap(), used: 0, labels, replaces: None };
     let expires_ms = Some(line.number("expires", u64::MAX));
     Token {
         name,

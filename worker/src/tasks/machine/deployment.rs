@@ -8,7 +8,7 @@ use super::preparation::Preparation;
 use super::trial::RunTimers;
 use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
 use longshore_wire::deployment::{Deployment, Hold, NO_SECRET_VALUE, Trial, Window};
-use longshore_wire::task::{TaskSpec, TaskState};
+use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -254,8 +254,10 @@ impl TaskMachine {
         if self.run.is_some() || missing_secret(&self.spec).is_some() {
             return;
         }
+        // The values also change with the worker's labels, so only the cluster can tell whether a job may run again.
+        let is_job = self.spec.settings.restart == RestartPolicy::Never && self.spec.settings.schedule.is_none();
         let has_failed = match self.history.result {
-            Some(result) => result == TaskState::Failed,
+            Some(result) => result == TaskState::Failed && !is_job,
             None => self.history.failures > 0,
         };
         if has_failed {

@@ -2,6 +2,7 @@
 
 use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, MAX_VALID_SECRETS};
+use crate::auth::replacements::Succession;
 use crate::nodes::record::StoredSecret;
 use longshore_wire::credential::Verifier;
 use longshore_wire::level::SAFE_CHANGES;
@@ -38,12 +39,15 @@ pub struct Ticket {
     /// The labels that the cluster had set on the worker. `None` in a ticket from below feature level 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<Labels>,
+    /// Set if the worker has replaced another machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Succession>,
 }
 
 impl Ticket {
-    /// Whether two tickets differ at most in their labels.
+    /// Whether two tickets are for the same worker and secret.
     pub(super) fn has_same_identity(&self, other: &Self) -> bool {
-        let Self { node, name, secret, own, bound, labels: _ } = self;
+        let Self { node, name, secret, own, bound, labels: _, succession: _ } = self;
         (node, name, secret, own, bound) == (&other.node, &other.name, &other.secret, &other.own, &other.bound)
     }
 }
@@ -66,7 +70,8 @@ impl Auth {
         };
         let own = own.into_iter().find(|own| own.number == number).map(|own| own.verifier.clone());
         let labels = self.ticket_labels(node, &credential.name).cloned();
-        Some(Ticket { node, name, secret, own, bound: credential.holder.is_some(), labels })
+        let succession = self.ticket_succession(node, &credential.name);
+        Some(Ticket { node, name, secret, own, bound: credential.holder.is_some(), labels, succession })
     }
 
     /// The labels that a worker's ticket records: those that the cluster has set, or that its join token is about to

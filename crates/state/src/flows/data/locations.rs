@@ -181,6 +181,25 @@ impl Flows {
         }
     }
 
+    /// The instances, each with its app, whose exclusive task has data on this worker and does not move when it is lost.
+    pub(crate) fn instances_waiting_for(&self, node: NodeId) -> Vec<(String, String)> {
+        let is_counted = |task: &Task| self.instance(&task.instance).is_some_and(|it| it.on.task_count().is_some());
+        self.tasks_on(node)
+            .filter(|task| task.exclusive && !task.leased && task.should_run() && !task.is_done())
+            .filter(|task| is_counted(task) && self.task_data_policy(task) != DataPolicy::Scratch)
+            .map(|task| (task.instance.clone(), task.app.clone()))
+            .collect()
+    }
+
+    /// Moves a replaced worker's pins to its successor, and pins the instances in `waiting` there too.
+    pub(crate) fn move_pins(&mut self, old: NodeId, new: NodeId, mut waiting: Vec<(String, String)>) {
+        waiting.extend(self.locations.pins_on(old).map(|pin| (pin.instance.clone(), pin.app.clone())));
+        for (instance, app) in waiting {
+            self.locations.remove(&(instance.clone(), app.clone(), old));
+            self.record_location((instance, app, new), true);
+        }
+    }
+
     /// Records that a worker has an instance's data, or removes that record if `present` is false.
     pub(crate) fn set_data_location(&mut self, key: Key, present: bool) -> Outcome {
         if present {

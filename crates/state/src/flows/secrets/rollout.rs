@@ -12,6 +12,7 @@ use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::SecretName;
 use longshore_wire::deployment::NO_SECRET_VALUE;
+use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -224,7 +225,7 @@ impl Flows {
             if is_urgent && !task.previous_secrets.is_empty() {
                 self.release_secrets(&mut task, revision);
             } else if was_missing && task.status.is_some() {
-                task.deliver_secrets(revision);
+                self.deliver_changed_secrets(&mut task, revision);
             } else if task.previous_secrets != earlier.previous_secrets
                 && let Some(running) = instance.running_secret_rollout()
                 && task.delivery_in_wave(&running.rollout).is_some()
@@ -311,7 +312,17 @@ impl Flows {
     pub(crate) fn release_secrets(&self, task: &mut Task, revision: u64) {
         let earlier = task.clone();
         task.previous_secrets.retain(|declared, _| self.is_withheld(&earlier, declared));
+        self.deliver_changed_secrets(task, revision);
+    }
+
+    /// Sends a task the values that an operator has changed. They may be the fix for a failed job, so that runs again.
+    fn deliver_changed_secrets(&self, task: &mut Task, revision: u64) {
+        let must_retry =
+            task.state() == TaskState::Failed && self.is_failed_job(task) && self.secret_error(task).is_none();
         task.deliver_secrets(revision);
+        if must_retry {
+            task.restart(revision);
+        }
     }
 
     /// Sends new values to the tasks on `workers` whose secrets have changed since `before` without a rollout, because
@@ -325,16 +336,18 @@ impl Flows {
             let Some(earlier) = before.task_at(&task.instance, task.node) else { continue };
             let versions = before.secret_versions(earlier);
             let stored = task.previous_secrets.clone();
+            // Its worker has already erased the values, and a new revision would make an older worker run it again.
+            let is_failed_job = self.is_failed_job(&task);
             for (declared, version) in &versions {
                 if before.target_version(earlier, declared) != self.target_version(&task, declared) {
                     task.lost_secrets.remove(declared);
                     task.previous_secrets.insert(declared.clone(), *version);
-                    if !self.is_withheld(&task, declared) {
+                    if is_failed_job || !self.is_withheld(&task, declared) {
                         task.previous_secrets.remove(declared);
                     }
                 }
             }
-            if self.secret_versions(&task) != versions {
+            if self.secret_versions(&task) != versions && !is_failed_job {
                 task.deliver_secrets(self.next_revision(ctx));
             } else if task.previous_secrets == stored {
                 continue;

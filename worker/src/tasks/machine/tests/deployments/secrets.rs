@@ -58,20 +58,22 @@ fn missing_value_stops_no_process_and_starts_none() {
 }
 
 #[test]
-fn job_finishes_with_its_old_value_and_runs_again_only_if_it_has_failed() {
+fn job_finishes_with_its_old_value_and_runs_again_only_if_the_cluster_restarts_it() {
     let job = |revision| {
         let mut job = with_secret(deployment(1, revision), revision);
         job.spec.settings.restart = RestartPolicy::Never;
         job
     };
-    for (code, runs) in [(0, 1), (1, 2)] {
+    for (code, state) in [(0, TaskState::Complete), (1, TaskState::Failed)] {
         let mut site = Site::running(job(1));
         site.deploy(job(2));
         assert_eq!(site.secrets_phase(), Some(Phase::AfterRun));
         site.exit(code);
         assert_eq!((site.starts.len(), site.stored_versions()), (1, [].into()));
         site.deploy(job(3));
-        assert_eq!(site.starts.len(), runs);
+        assert_eq!((site.starts.len(), site.status().state, site.stored_versions()), (1, state, [].into()));
+        site.deploy(Deployment { restart_revision: 4, ..job(4) });
+        assert_eq!((site.starts.len(), site.progress().secrets["db"]), (2, 4));
     }
 }
 

@@ -1,0 +1,52 @@
+//! Tests that a relabel does not move a failed job with the restart policy `never`.
+
+use super::fixture::Fixture;
+use super::{id, start};
+use longshore_state::reconcile::{Reconciliation, Step};
+use longshore_state::{Command, LEVEL};
+use longshore_wire::Digest;
+use longshore_wire::task::{NodeState, TaskState};
+use longshore_wire::worker::Report;
+use serde_json::json;
+
+/// A cluster whose job has ended in `result` on worker 1, which then stopped matching.
+fn relabelled_job(restart: &str, on: &str, result: TaskState) -> Fixture {
+    let mut fixture = Fixture::new("scratch");
+    fixture.install(Digest([9; 32]), &json!({"args": {}, "data": "scratch", "restart": restart}));
+    fixture.reported_state = result;
+    fixture.run(start("job", on, "rack=1"));
+    fixture.label(1, "rack=9");
+    fixture
+}
+
+#[test]
+fn failed_job_keeps_its_record_until_its_worker_is_drained() {
+    for on in ["all", "one", "partitions:2"] {
+        for result in [TaskState::Failed, TaskState::Stopped] {
+            let mut fixture = relabelled_job("never", on, result);
+            let task = fixture.state.tasks().next().unwrap().clone();
+            if on != "all" {
+                fixture.label(2, "rack=1");
+            }
+            fixture.label(1, "rack=1");
+            assert!(fixture.state.tasks().eq([&task]), "{on}");
+            assert!(fixture.state.failed_jobs_on(id(1)).eq([&task.id]));
+            fixture.drain(1);
+            assert_eq!(fixture.state.tasks_on(id(1)).count(), 0);
+        }
+    }
+    assert!(relabelled_job("on-failure", "one", TaskState::Failed).tasks().is_empty());
+}
+
+#[test]
+fn restarted_job_starts_only_on_a_worker_that_matches() {
+    let mut fixture = relabelled_job("never", "one", TaskState::Failed);
+    fixture.label(2, "rack=1");
+    let status = fixture.state.tasks().next().unwrap().current_status().unwrap().clone();
+    super::commit(&mut fixture.state, Command::RestartTask(status.task.clone())).unwrap();
+    let report = Report { state: NodeState::Ready, tasks: vec![status], archives: vec![Digest([9; 32])] };
+    let steps = Reconciliation::new(&fixture.state, id(1), LEVEL, &report).unwrap().steps(|_| false);
+    assert_eq!(steps, Vec::<Step>::new());
+    fixture.settle();
+    assert_eq!(fixture.tasks(), ["job@w2"]);
+}
