@@ -88,8 +88,10 @@ fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
     wait_state(&cluster, "worker-1", "ready");
     wait_json(&cli, &["node", "waiting"], |waiting| waiting[0]["name"] == "edge");
     assert!(stderr(&cli.run(&["node", "list"])).contains("`longshore node admit`: edge"));
-    let held = cli.json(&["flow", "show", "moved"]);
-    assert!(held["tasks"][0]["state"] == "pending" && held["reason"].to_string().contains("flow release"), "{held}");
+    // The task's state is unknown until the reconnected worker has reported.
+    wait_json(&cli, &["flow", "show", "moved"], |held| {
+        held["tasks"][0]["state"] == "pending" && held["reason"].to_string().contains("flow release")
+    });
     cli.text(&["node", "admit", "edge"]);
     wait_holder(&cli, "moved", "edge", fence);
     cli.text(&["flow", "release", "gone"]);
