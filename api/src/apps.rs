@@ -241,6 +241,9 @@ responses! {
         /// A warning for each consumer group of the app that keeps a topic from dropping records.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub group_warnings: Vec<String>,
+        /// A warning about undelivered records in the app's outboxes.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub outbox_warning: Option<String>,
     }
 }
 

@@ -1,6 +1,7 @@
 //! The data directories of apps on workers.
 
 use crate::requests::{Batch, FAN_OUT_HEADERS, NodeResult, Timeout};
+use crate::topics::OutboxBacklog;
 
 routes! {
     /// Lists the data directories on workers.
@@ -33,7 +34,7 @@ requests! {
         pub batch: Option<Batch>,
         /// The timeout for each worker.
         pub timeout: Option<Timeout>,
-        /// The name of the instance whose data is selected, or `APP/requests`.
+        /// The name of the instance whose data is selected, `APP/requests`, or `APP/outbox[/TOPIC]`.
         pub instance: String,
         /// The app's name. Required if several apps have had an instance with this name.
         pub app: Option<String>,
@@ -76,5 +77,8 @@ responses! {
         pub path: String,
         /// When a set-aside copy will be deleted, in Unix milliseconds; `null` if it is never deleted automatically.
         pub expires: Option<u64>,
+        /// Set if this is one topic of the app's outbox. `instance` is then `APP/outbox/TOPIC`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub outbox: Option<OutboxBacklog>,
     }
 }

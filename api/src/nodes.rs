@@ -158,6 +158,9 @@ responses! {
         pub removed: bool,
         /// Tasks that may keep running until the machine shuts down or reconnects.
         pub may_still_run: Vec<String>,
+        /// A warning about undelivered records in the worker's outbox.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub outbox_warning: Option<String>,
         /// The node's own credentials. They stay valid, so the machine can return until they are revoked.
         #[serde(default)]
         pub valid_credentials: Vec<String>,

@@ -85,8 +85,8 @@ fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
         .parameters(Some(parameters(spec, schemas)))
         .request_body(body)
         .response("default", Ref::from_response_name("Problem"));
-    for status in [spec.status].into_iter().chain(spec.also_status) {
-        operation = operation.response(status.to_string(), response(spec, status, schemas));
+    for (status, content) in [(spec.status, spec.response)].into_iter().chain(spec.also_response) {
+        operation = operation.response(status.to_string(), response(spec, status, content, schemas));
     }
     operation.build()
 }
@@ -142,13 +142,13 @@ fn without_null(mut schema: RefOr<Schema>) -> RefOr<Schema> {
 }
 
 /// Builds the OpenAPI description of a route's successful response.
-fn response(spec: &Spec, status: u16, schemas: &mut Schemas) -> Response {
+fn response(spec: &Spec, status: u16, content: route::Content, schemas: &mut Schemas) -> Response {
     let reason = http::StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
     let mut response = ResponseBuilder::new().description(reason.unwrap_or_default());
     for (name, doc) in spec.reply_headers {
         response = response.header(*name, HeaderBuilder::new().description(Some(*doc)).build());
     }
-    let contents = contents(spec.response, spec.media, schemas).filter(|_| !matches!(status, 101 | 204));
+    let contents = contents(content, spec.media, schemas).filter(|_| !matches!(status, 101 | 204));
     contents.fold(response, |response, (media, content)| response.content(media, content)).build()
 }
 

@@ -149,8 +149,8 @@ pub struct Spec {
     pub(crate) body: Content,
     /// The media type and schema of the response body, if the route has one.
     pub(crate) response: Content,
-    /// A second HTTP status that a successful response may have.
-    pub(crate) also_status: Option<u16>,
+    /// A second HTTP status that a successful response may have, and its body.
+    pub(crate) also_response: Option<(u16, Content)>,
     /// An alternative media type of the response.
     pub(crate) media: Option<&'static str>,
     /// An alternative media type of the request body.
@@ -190,7 +190,7 @@ impl Spec {
             query: inline_schema::<Q>,
             body: B::CONTENT,
             response: R::CONTENT,
-            also_status: None,
+            also_response: None,
             media: None,
             accepts: None,
             headers: &[],
@@ -205,7 +205,12 @@ impl Spec {
 
     /// Documents a second HTTP status that a successful response may have.
     pub(crate) const fn also_status(self, status: u16) -> Self {
-        Self { also_status: Some(status), ..self }
+        self.also_response(status, self.response)
+    }
+
+    /// Documents a second successful response, which has a body of its own.
+    pub(crate) const fn also_response(self, status: u16, content: Content) -> Self {
+        Self { also_response: Some((status, content)), ..self }
     }
 
     /// Adds an alternative media type for the response.

@@ -1,6 +1,7 @@
 //! Tasks. A task is one copy of an instance on one worker.
 
 use crate::nodes::NodeState;
+use crate::topics::OutboxBacklog;
 use crate::{Consistency, ReadQuery, Summary};
 use serde::{Deserialize, Serialize};
 
@@ -134,6 +135,9 @@ responses! {
         /// The approximate number of records that the task has yet to process from topics and streams. Unset if it is
         /// small or unknown.
         pub lag: Option<u64>,
+        /// The undelivered records in the outbox of the task's app, by topic, as its worker last reported them.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub outbox: Vec<OutboxBacklog>,
         /// The number of events that the task has dropped, over all its restarts.
         #[serde(default)]
         pub dropped: u64,

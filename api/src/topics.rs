@@ -2,14 +2,17 @@
 //! [`Reader`] follows a topic, reconnecting as needed.
 
 mod client;
+mod outbox;
 mod records;
 
 pub use client::Reader;
+pub use outbox::{Buffered, OutboxBacklog};
 pub use records::{
     AppendQuery, Appended, GapReason, NewRecord, OffsetRange, ReadError, ReadProgress, Record, RecordGap, RecordLine,
     RecordsQuery,
 };
 
+use crate::route::Format;
 use crate::{Consistency, ReadQuery};
 use serde::{Deserialize, Deserializer};
 
@@ -32,9 +35,9 @@ routes! {
     /// Appends a record or a batch.
     ///
     /// The body is the record's value. With `application/x-ndjson`, each line is a `NewRecord`, and the batch is stored
-    /// atomically.
+    /// atomically. With `buffer=true`, the app socket responds with 202 once the records are in the worker's outbox.
     APPEND: POST "/v1/topics/{topic}/records", Operate, (AppendQuery, Raw) -> Json<Appended>,
-        accepts(NDJSON), dedup(), app_socket();
+        accepts(NDJSON), also_response(202, <Json<Buffered> as Format>::CONTENT), dedup(), app_socket();
     /// Reads or follows records.
     READ: GET "/v1/topics/{topic}/records", Read, (RecordsQuery, ()) -> Lines<RecordLine>, app_socket();
     /// Shows a consumer group's offsets and lag.

@@ -206,6 +206,7 @@ impl Validator<'_> {
             ("limits.pending_per_address", limits.pending_per_address == 0, "must be greater than 0"),
             ("limits.sessions", limits.sessions == 0, "must be greater than 0"),
             ("limits.stream_memory_mib", limits.stream_memory_mib < 16, "must be at least 16"),
+            ("worker.outbox", config.worker.outbox < 1000, "must be at least \"1kB\""),
             (
                 "worker.max_connections",
                 !(1..=crate::Worker::MAX_CONNECTIONS).contains(&config.worker.max_connections),

@@ -253,6 +253,9 @@ pub struct Worker {
     /// The rate limit in bytes per second for each download of an archive, a file or a binary.
     #[serde(deserialize_with = "crate::values::rate")]
     pub download_rate: Option<u64>,
+    /// The limit in bytes on the undelivered records in each app's outbox.
+    #[serde(deserialize_with = "crate::values::size")]
+    pub outbox: u64,
     /// Whether the link is metered. If so, an idle worker sends less traffic, and its loss is detected later.
     pub metered: bool,
 }
@@ -274,6 +277,7 @@ impl Default for Worker {
             site_listen: None,
             files: Vec::new(),
             download_rate: None,
+            outbox: 1024 * 1024 * 1024,
             metered: false,
         }
     }

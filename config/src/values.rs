@@ -114,21 +114,25 @@ pub(crate) fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u1
     list::<Port, D>(deserializer)?.into_iter().map(parse_port).collect()
 }
 
-/// Deserializes a rate in bytes per second, from a number or a size with a unit.
-pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    /// A rate in bytes per second as written in the configuration: a number, or a size such as `512KiB`.
+/// Deserializes a number of bytes, from a number or a size with a unit.
+pub(crate) fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     #[derive(serde::Deserialize)]
     #[serde(untagged, expecting = "expected a size such as \"512KiB\"")]
-    enum Rate {
+    enum Size {
         Number(u64),
         Text(String),
     }
-    let bytes = match Rate::deserialize(deserializer)? {
-        Rate::Number(bytes) => bytes,
-        Rate::Text(text) => {
-            longshore_input::parse_size(&text).map_err(|reason| D::Error::custom(format!("'{text}': {reason}")))?
+    match Size::deserialize(deserializer)? {
+        Size::Number(bytes) => Ok(bytes),
+        Size::Text(text) => {
+            longshore_input::parse_size(&text).map_err(|reason| D::Error::custom(format!("'{text}': {reason}")))
         }
-    };
+    }
+}
+
+/// Deserializes a rate in bytes per second, written like a size.
+pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let bytes = size(deserializer)?;
     // A lower rate probably lacks its unit, and would prevent the worker from ever being upgraded.
     if bytes < 1000 {
         Err(D::Error::custom("the download rate must be at least \"1kB\" per second"))

@@ -25,6 +25,7 @@ mod leases;
 mod logs;
 mod metrics;
 mod nodes;
+mod outbox;
 mod read;
 mod requests;
 mod secret_key;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 /// The subcommands of `longshore data`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Data {
-    /// List data directories on workers, with their size, last use and whether a task is using them
+    /// List data directories and outboxes on workers, with their size, last use and whether a task is using them
     List {
         /// List only workers that match this selector, for example `dc=eu`
         #[arg(long = "where", value_name = "SELECTOR", value_parser = crate::args::parse_selector)]
@@ -21,7 +21,7 @@ pub(crate) enum Data {
 /// The command-line arguments of `longshore data remove` and `longshore data restore`.
 #[derive(Debug, Args)]
 pub(crate) struct DataTarget {
-    /// Name of the instance, as shown by `longshore data list`
+    /// Name of the instance, as shown by `longshore data list`; `APP/outbox[/TOPIC]` removes undelivered records
     pub(crate) instance: String,
     /// Names, node ids or short ids of workers
     #[arg(value_name = "NODE", required_unless_present_any = ["selector", "all"], conflicts_with_all = ["selector", "all"])]

@@ -47,6 +47,7 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
             let remote = remote().await?;
             let removed = remote.api.call(apps::REMOVE, [&app]).query(&RemoveAppQuery { purge }).await?;
             flow::warn(removed.data_warning.as_deref());
+            flow::warn(removed.outbox_warning.as_deref());
             for warning in &removed.group_warnings {
                 flow::warn(Some(warning));
             }

@@ -70,6 +70,7 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
                 }
                 Ok(())
             })?;
+            super::flow::warn(removed.outbox_warning.as_deref());
             warn_of_valid_credentials(&removed.valid_credentials);
             Ok(())
         }

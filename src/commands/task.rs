@@ -9,6 +9,7 @@ use crate::args::task::Task as Args;
 use crate::output::{self, Table, cell};
 use longshore_api::instances::Instance;
 use longshore_api::tasks::{self, ChangePhase, Task, TaskChanged, TaskQuery, TaskState};
+use longshore_api::topics::OutboxBacklog;
 use longshore_api::{Json, Route};
 use longshore_wire::deployment::Download;
 use std::collections::BTreeMap;
@@ -69,6 +70,7 @@ fn print_details(task: &Task) -> anyhow::Result<()> {
         fields["blocked"] = format!("since {}: {}", output::format_timestamp(blocked.since), blocked.cause).into();
         fields["advice"] = blocked.advice.as_str().into();
     }
+    fields["outbox"] = describe_outboxes(task).into();
     fields["last_dropped"] = task.last_dropped.map(output::format_timestamp).into();
     for (name, count) in [("dropped", task.dropped), ("invalid", task.invalid)] {
         fields[name] = (count > 0).then_some(count).into();
@@ -100,6 +102,21 @@ fn describe_change(task: &Task) -> Option<String> {
         (None, Some(opens)) => format!("{}; the window opens at {}", change.phase, output::format_timestamp(opens)),
         (None, None) => change.phase.to_string(),
     })
+}
+
+/// Describes the undelivered records of a task's app on its worker.
+fn describe_outboxes(task: &Task) -> Option<String> {
+    let describe = |outbox: &OutboxBacklog| {
+        let oldest = outbox.oldest.map(|time| format!(", the oldest from {} ago", output::format_age(time)));
+        Some(format!(
+            "{} for {}{}",
+            format_backlog(outbox.bytes, outbox.records)?,
+            outbox.topic,
+            oldest.unwrap_or_default()
+        ))
+    };
+    let parts: Vec<_> = task.outbox.iter().filter_map(describe).collect();
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 /// Says which secrets a task has an older value of, as the predicate of a sentence.
@@ -174,7 +191,13 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
 /// Returns the texts of the REASON column: the reason for the task's state, its older secrets, and any note about its
 /// data.
 fn reasons(task: &Task) -> Vec<String> {
-    task.reason.clone().into_iter().chain(describe_outdated_secrets(task)).chain(task.data_note.clone()).collect()
+    task.reason
+        .clone()
+        .into_iter()
+        .chain(describe_outdated_secrets(task))
+        .chain(task.data_note.clone())
+        .chain(describe_outboxes(task).map(|outboxes| format!("outbox: {outboxes}")))
+        .collect()
 }
 
 /// Formats a task's state. For the state `unknown`, adds the time at which it began.

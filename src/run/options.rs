@@ -249,6 +249,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         runtimes: config.worker.runtimes.clone(),
         exec: config.worker.exec.clone(),
         download_rate: config.worker.download_rate,
+        outbox_bytes: config.worker.outbox,
         metered: config.worker.metered,
         forward: config.worker.forward.clone(),
         max_connections: config.worker.max_connections,

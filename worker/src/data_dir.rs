@@ -4,7 +4,7 @@
 //! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>
 //! trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  ports.json  log/<position>  config/  data/<app>/  data-<app>.json
-//! aside/<instance>-<id>/data/<app>/  reserve/  known-keys/
+//! aside/<instance>-<id>/data/<app>/  reserve/  known-keys/  outbox/<app>/<topic>/
 //! ```
 //!
 //! The worker writes nothing outside this directory. Names that come from the cluster are validated before they become
@@ -70,6 +70,11 @@ impl DataDir {
     /// The cache of unpacked archives.
     pub(crate) fn archives_dir(&self) -> PathBuf {
         self.root.join("cache")
+    }
+
+    /// Holds the records that apps have buffered.
+    pub(crate) fn outbox_dir(&self) -> PathBuf {
+        self.root.join("outbox")
     }
 
     /// Holds partial downloads.

@@ -25,7 +25,7 @@ use crate::background::Background;
 use crate::data_dir::DataDir;
 use crate::download::Downloader;
 use crate::options::Options;
-use crate::socket::{CurrentSession, Mailbox};
+use crate::socket::{CurrentSession, Outbox, Sockets};
 use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
 use allowed_dirs::AllowedDirs;
@@ -38,7 +38,9 @@ use info::MachineMonitor;
 use jobs::outcomes::Outcomes;
 use jobs::{Job, JobOutput, Jobs};
 use longshore_transport::{Request, Session, Stream};
+use longshore_wire::data::{DataCopy, DataRequest};
 use longshore_wire::job::{JobRequest, PartRequest, handler};
+use longshore_wire::outbox::parse_data_name;
 use longshore_wire::{Code, DecodeError, Failure, RequestId, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +56,7 @@ pub(crate) struct HandlerOptions<'a> {
     pub(crate) tasks: Supervisor,
     pub(crate) archives: Arc<Archives>,
     pub(crate) downloader: Downloader,
-    pub(crate) mailbox: Mailbox,
+    pub(crate) sockets: &'a Sockets,
     pub(crate) session: watch::Receiver<CurrentSession>,
     pub(crate) background: Background,
 }
@@ -71,6 +73,7 @@ struct Inner {
     outcomes: Outcomes,
     exec: ExecHandler,
     apps: AppHandler,
+    outbox: Arc<Outbox>,
     files: FileHandler,
     upgrade: UpgradeHandler,
     /// Handles the streams of `longshore forward`.
@@ -83,7 +86,7 @@ impl Handlers {
     /// Creates the handlers, and spawns the loop that reports machine information to the control node that manages this
     /// worker.
     pub(crate) fn new(handler_options: HandlerOptions<'_>) -> Self {
-        let HandlerOptions { options, data_dir, boot_id, tasks, archives, downloader, mailbox, session, background } =
+        let HandlerOptions { options, data_dir, boot_id, tasks, archives, downloader, sockets, session, background } =
             handler_options;
         let name = options.name.clone();
         let machine = Arc::new(MachineMonitor::new(data_dir.root().to_owned(), options.release.clone()));
@@ -103,7 +106,8 @@ impl Handlers {
                 downloader,
                 worker_stop: background.stop.clone(),
             },
-            apps: AppHandler { tasks, archives, mailbox },
+            apps: AppHandler { tasks, archives, mailbox: sockets.mailbox() },
+            outbox: sockets.outbox(),
             machine,
             background,
         }))
@@ -186,6 +190,16 @@ impl Handlers {
         Ok((job, 0, max_part_bytes))
     }
 
+    /// Serves `longshore data`, which covers both data directories and outboxes.
+    async fn handle_data_request(&self, request: DataRequest) -> Result<Vec<DataCopy>, Failure> {
+        let Inner { apps, outbox, .. } = &*self.0;
+        match request {
+            DataRequest::Remove(filter) if parse_data_name(&filter.instance).is_some() => outbox.remove(&filter).await,
+            DataRequest::List => Ok([apps.tasks.handle_data_request(request).await?, outbox.list().await?].concat()),
+            _ => apps.tasks.handle_data_request(request).await,
+        }
+    }
+
     /// Dispatches a job's request to the handler that it names.
     async fn run_handler(&self, request: JobRequest, output: JobOutput) -> Result<(), Failure> {
         match request.service.as_str() {
@@ -199,8 +213,7 @@ impl Handlers {
                 Ok(())
             }
             handler::DATA => {
-                let copies =
-                    self.0.apps.tasks.handle_data_request(decode(&request.body).map_err(decode_failure)?).await?;
+                let copies = self.handle_data_request(decode(&request.body).map_err(decode_failure)?).await?;
                 output.write(&encode(&copies)).await;
                 Ok(())
             }

@@ -47,6 +47,8 @@ pub struct Options {
     pub files: Vec<PathBuf>,
     /// Rate limit for each download, in bytes per second.
     pub download_rate: Option<u64>,
+    /// The limit on the undelivered records in each app's outbox.
+    pub outbox_bytes: u64,
     /// Whether the network link is metered. If so, an idle worker sends less traffic.
     pub metered: bool,
     /// Keepalive settings and limits for sessions.

@@ -14,6 +14,7 @@ mod labels;
 mod listener;
 mod local;
 mod mailbox;
+mod outbox;
 mod run_state;
 mod socket_dir;
 mod topics;
@@ -24,6 +25,8 @@ pub(crate) use labels::NodeLabels;
 pub(crate) use listener::bind;
 use local::LocalWorker;
 pub(crate) use mailbox::{IntakeState, Mailbox, MailboxRegistration};
+use outbox::TaskOutbox;
+pub(crate) use outbox::{Outbox, OutboxOptions};
 pub(crate) use run_state::Partitions;
 use run_state::RunState;
 pub(crate) use socket_dir::SocketDir;
@@ -77,6 +80,7 @@ pub(crate) struct Sockets {
     /// Limits the number of tasks' requests that watch the cluster membership at the same time.
     membership_permits: Arc<Semaphore>,
     key_cache: Arc<KeyCache>,
+    outbox: Arc<Outbox>,
     supervisor_wakeup: Arc<Notify>,
     /// The longest stop timeout that any task has set. `longshore drain` must wait that long.
     max_stop_timeout_ms: watch::Sender<Option<u64>>,
@@ -125,6 +129,7 @@ impl Sockets {
         status: watch::Receiver<Status>,
         (node, name): (NodeId, String),
         data_dir: &Path,
+        outbox: Arc<Outbox>,
         tracker: TaskTracker,
     ) -> Self {
         let key_cache = KeyCache::new(data_dir, tracker.clone());
@@ -146,6 +151,7 @@ impl Sockets {
             labels,
             membership_permits,
             key_cache,
+            outbox,
             supervisor_wakeup,
             max_stop_timeout_ms,
         }
@@ -175,6 +181,10 @@ impl Sockets {
     /// Notified when a task changes state that the supervisor must act on.
     pub(crate) fn supervisor_wakeup(&self) -> Arc<Notify> {
         Arc::clone(&self.supervisor_wakeup)
+    }
+
+    pub(crate) fn outbox(&self) -> Arc<Outbox> {
+        Arc::clone(&self.outbox)
     }
 
     /// The queue of requests for running tasks.
@@ -213,7 +223,7 @@ impl Sockets {
         };
         let server = Server {
             socket,
-            router: router(app, Arc::clone(&self.key_cache), extra_routes),
+            router: router(app, self, extra_routes),
             budget: self.budget.clone(),
             max_connections: descriptors_for_api(),
             caller_name: Some(spec.task.to_string()),
@@ -272,8 +282,9 @@ impl Drop for OpenSocket {
     }
 }
 
-fn router<S>(app: AppState, key_cache: Arc<KeyCache>, extra_routes: Routes<S>) -> Router {
-    let store = TaskStore::new(app.uplink.clone(), &app.spec, key_cache);
+fn router<S>(app: AppState, sockets: &Sockets, extra_routes: Routes<S>) -> Router {
+    let store = TaskStore::new(app.uplink.clone(), &app.spec, Arc::clone(&sockets.key_cache));
+    let outbox = TaskOutbox::new(sockets.outbox(), Arc::clone(&app.spec));
     Routes::new(app.clone())
         .with_openapi()
         .add(socket::SELF, get_self)
@@ -282,7 +293,7 @@ fn router<S>(app: AppState, key_cache: Arc<KeyCache>, extra_routes: Routes<S>) -
         .with(run_state::routes)
         .merge(events::routes(app.clone()))
         .merge(longshore_http::kv::watch::remote_route(store.clone(), app.stop.clone()))
-        .merge(longshore_http::topics::routes(topics::TaskTopics::new(store.clone()), app.stop.clone()))
+        .merge(longshore_http::topics::routes(topics::TaskTopics::new(store.clone(), outbox), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
         .merge(extra_routes)
         .finish(Endpoint::call)

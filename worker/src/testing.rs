@@ -7,7 +7,7 @@ use crate::fence::Fence;
 use crate::log_index::LogIndex;
 use crate::services::directory::Directory;
 use crate::services::{Services, ServicesOptions};
-use crate::socket::{SocketDir, Sockets, Uplink};
+use crate::socket::{Outbox, OutboxOptions, SocketDir, Sockets, Uplink};
 use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes};
@@ -114,6 +114,7 @@ pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -
             status.subscribe(),
             node,
             data_dir.root(),
+            outbox(data_dir.root()),
             background.tracker.clone(),
         ),
         services: services(background),
@@ -148,4 +149,15 @@ pub(crate) async fn eventually<T>(description: &str, mut check: impl FnMut() -> 
 fn the_tests_can_be_a_guard() {
     let arguments = std::env::args_os().skip_while(|argument| argument != "testing::the_tests_can_be_a_guard");
     crate::run_guard(arguments.skip(1));
+}
+
+/// Starts an outbox of 64 KiB for each app, which never has a session.
+pub(crate) fn outbox(dir: &Path) -> Arc<Outbox> {
+    let options = OutboxOptions {
+        dir: dir.join("outbox"),
+        archives_dir: dir.join("cache"),
+        max_bytes: 64 * 1024,
+        metered: false,
+    };
+    Outbox::start(options, disconnected_uplink(), &Background::default())
 }

@@ -12,7 +12,7 @@ use crate::options::{OnStop, Options};
 use crate::services::directory::Directory;
 use crate::services::site::SiteListener;
 use crate::services::{Services, ServicesOptions};
-use crate::socket::{CurrentSession, NodeLabels, OpenSocket, SocketDir, Sockets, Uplink};
+use crate::socket::{CurrentSession, NodeLabels, OpenSocket, Outbox, OutboxOptions, SocketDir, Sockets, Uplink};
 use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE_PERIOD, Supervisor, TasksUnit};
@@ -71,9 +71,10 @@ impl Worker {
         let status = StatusPublisher::new();
         let uplink = Uplink::new(session.clone(), log_index.clone());
         let labels = NodeLabels::open(data_dir.root(), options.labels.clone(), &background).await;
+        let outbox = Outbox::start(outbox_options(&options, &data_dir), uplink.clone(), &background);
+        let tracker = background.tracker.clone();
         let id_and_name = (node, options.name.clone());
-        let sockets =
-            Sockets::new(sockets, uplink, status.subscribe(), id_and_name, data_dir.root(), background.tracker.clone());
+        let sockets = Sockets::new(sockets, uplink, status.subscribe(), id_and_name, data_dir.root(), outbox, tracker);
         let context = Context {
             data: DataStore::new(data_dir.clone(), users.clone()),
             data_dir: data_dir.clone(),
@@ -103,7 +104,7 @@ impl Worker {
             tasks: supervisor.clone(),
             archives,
             downloader,
-            mailbox: sockets.mailbox(),
+            sockets: &sockets,
             session: session.clone(),
             background: background.clone(),
         };
@@ -277,6 +278,15 @@ async fn start_services(
         owner_session,
     };
     Ok(Services::start(services_options, background))
+}
+
+fn outbox_options(options: &Options, data_dir: &DataDir) -> OutboxOptions {
+    OutboxOptions {
+        dir: data_dir.outbox_dir(),
+        archives_dir: data_dir.archives_dir(),
+        max_bytes: options.outbox_bytes,
+        metered: options.metered,
+    }
 }
 
 /// Creates the request handlers, and the dispatcher that routes incoming traffic to them.

@@ -1,7 +1,7 @@
 //! Client support for topics: batch appends, and a reader that reconnects automatically.
 
-use super::{APPEND, AppendQuery, Appended, NDJSON, NewRecord, READ, ReadError, RecordLine, RecordsQuery};
-use crate::{Call, Client, Error, ErrorKind, Json, Lines, Raw, Response};
+use super::{APPEND, AppendQuery, Appended, Buffered, NDJSON, NewRecord, READ, ReadError, RecordLine, RecordsQuery};
+use crate::{Call, Client, Error, ErrorKind, Json, Lines, Raw, Response, Route};
 use std::time::{Duration, Instant};
 
 /// How long a read may be silent before it counts as broken. The server reports progress at least every 10 s.
@@ -12,6 +12,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 impl Client {
     /// Appends records atomically. Retries never store them twice.
     pub fn append(&self, topic: &str, records: &[NewRecord]) -> Call<AppendQuery, Raw, Json<Appended>> {
+        self.post_records(topic, records)
+    }
+
+    /// Stores records in the worker's outbox, which delivers them when it can. Only on a task's app socket.
+    pub fn append_buffered(&self, topic: &str, records: &[NewRecord]) -> Call<AppendQuery, Raw, Json<Buffered>> {
+        self.post_records(topic, records).query(&AppendQuery { buffer: true, ..AppendQuery::default() })
+    }
+
+    fn post_records<R>(&self, topic: &str, records: &[NewRecord]) -> Call<AppendQuery, Raw, Json<R>> {
         let mut body = Vec::new();
         for record in records {
             let start = body.len();
@@ -24,7 +33,8 @@ impl Client {
             }
             body.push(b'\n');
         }
-        self.call(APPEND, [topic]).header("content-type", NDJSON).bytes(body)
+        let route: Route<1, AppendQuery, Raw, Json<R>> = Route::new(APPEND.spec());
+        self.call(route, [topic]).header("content-type", NDJSON).bytes(body)
     }
 
     /// Creates a reader for a topic. No request is sent until [`Reader::next_page`] is called.

@@ -14,6 +14,10 @@ requests! {
         pub key: Option<String>,
         /// The partition to append to, regardless of the key.
         pub partition: Option<u32>,
+        /// Stores the records in the worker's outbox, which delivers them later. Only on the app socket. The response is
+        /// then a `Buffered`, which `Client::append_buffered` expects.
+        #[serde(default, deserialize_with = "flag", skip_serializing_if = "crate::is_default")]
+        pub buffer: bool,
     }
 
     /// A record in a batch.
@@ -91,6 +95,12 @@ responses! {
         pub time: String,
         /// When the record was appended, in Unix milliseconds.
         pub time_ms: u64,
+        /// For a buffered record: when the app wrote it, as an RFC 3339 timestamp by the worker's clock.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub written: Option<String>,
+        /// For a buffered record: when the app wrote it, in Unix milliseconds by the worker's clock.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub written_ms: Option<u64>,
         /// The record key, if any.
         pub key: Option<String>,
         /// The record's value, encoded as given by `encoding`.

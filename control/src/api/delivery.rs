@@ -1,10 +1,12 @@
 //! Describes blocked tasks, their backlog and their losses.
 
+use super::outbox;
 use longshore_api::instances::{BlockedTask, InstanceDelivery};
 use longshore_api::tasks;
 use longshore_state::{Instance, LossHistory, State, Task};
 use longshore_wire::data::is_default;
-use longshore_wire::delivery::{Backlog, Blockage};
+use longshore_wire::delivery::Backlog;
+use longshore_wire::task::NodeState;
 
 /// The delivery of all tasks of an instance. Tasks on disconnected workers count only with their losses.
 #[derive(Default)]
@@ -20,12 +22,12 @@ pub(super) struct Totals<'a> {
 impl<'a> Totals<'a> {
     pub(super) fn new(state: &'a State, instance: &Instance, now_ms: u64) -> Self {
         let mut totals = Self { losses: instance.losses_of_removed_tasks().clone(), ..Self::default() };
-        for task in state.tasks_of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
+        for task in state.tasks_of_instance(&instance.name).filter(|task| may_have_data(state, task)) {
             let worker = state.node(task.node).map(|node| state.node_state(node));
-            if let Some(Blockage { since_ms, .. }) = state.blockage(task, worker, now_ms) {
+            if let Some(tasks::Blockage { since, .. }) = blockage(state, task, worker, now_ms) {
                 totals.blocked += 1;
-                if totals.longest_blocked.is_none_or(|(_, earliest)| *since_ms < earliest) {
-                    totals.longest_blocked = Some((task, *since_ms));
+                if totals.longest_blocked.is_none_or(|(_, earliest)| since < earliest) {
+                    totals.longest_blocked = Some((task, since));
                 }
             }
             let Backlog { bytes, lag } = state.backlog(task, worker, now_ms);
@@ -47,7 +49,7 @@ impl<'a> Totals<'a> {
             Some(BlockedTask {
                 task: task.id.to_string(),
                 node: state.node_name(task.node),
-                blocked: describe_blockage(state, task, state.blockage(task, worker, now_ms)?),
+                blocked: blockage(state, task, worker, now_ms)?,
             })
         });
         Some(InstanceDelivery {
@@ -63,13 +65,20 @@ impl<'a> Totals<'a> {
     }
 }
 
-pub(super) fn describe_blockage(state: &State, task: &Task, blockage: &Blockage) -> tasks::Blockage {
-    tasks::Blockage {
+/// A cheap test that rules out most tasks.
+pub(super) fn may_have_data(state: &State, task: &Task) -> bool {
+    task.has_delivery_data() || !state.outboxes().on(task.node).is_empty()
+}
+
+/// Why a running task, or its outbox, makes no progress.
+pub(super) fn blockage(state: &State, task: &Task, worker: Option<NodeState>, now_ms: u64) -> Option<tasks::Blockage> {
+    let Some(blockage) = state.blockage(task, worker, now_ms) else { return outbox::blockage(state, task, now_ms) };
+    Some(tasks::Blockage {
         cause: blockage.cause.to_string(),
         since: blockage.since_ms,
         intermittent: blockage.intermittent,
         advice: advice(state, task),
-    }
+    })
 }
 
 /// Says what the operator can do about a blocked task, including how to skip the records of a topic that it reads.

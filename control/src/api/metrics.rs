@@ -1,6 +1,7 @@
 //! `/metrics`: exports the metrics of all modules in the OpenMetrics text format, and defines the API's own metrics.
 
 mod cluster;
+mod outbox;
 
 use super::events::EventReaders;
 use super::services::ServiceMetrics;

@@ -122,6 +122,7 @@ async fn remove(
     for node in &machine {
         response = removal_response(node.id, &node.name, &check_removal(&state, node, &query)?);
     }
+    response.outbox_warning = machine.iter().find_map(|node| super::outbox::node_warning(&state, node));
     response.valid_credentials = machine.iter().flat_map(|node| state.valid_credentials_of(node.id)).collect();
     for node in machine {
         if !query.force
@@ -147,6 +148,7 @@ fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
         name: name.to_owned(),
         removed: true,
         may_still_run,
+        outbox_warning: None,
         valid_credentials: Vec::new(),
     }
 }

@@ -1,7 +1,7 @@
 //! `/v1/tasks`: lists, describes, restarts and stops tasks.
 
 use super::site::Site;
-use super::{Api, Context, Routes, changes, delivery, summary};
+use super::{Api, Context, Routes, changes, delivery, outbox, summary};
 use crate::clock::now_ms;
 use longshore_api::tasks::{
     self, ChangePhase, TaskChange, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskRun, TaskSchedule,
@@ -159,7 +159,7 @@ fn effective_state(api: &Context, state: &State, task: &Task) -> TaskState {
 
 fn is_blocked(api: &Context, state: &State, task: &Task) -> bool {
     let node_state = || state.node(task.node).and_then(|node| api.node_state(state, node));
-    task.has_delivery_data() && state.blockage(task, node_state(), now_ms()).is_some()
+    delivery::may_have_data(state, task) && delivery::blockage(state, task, node_state(), now_ms()).is_some()
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Problem> {
@@ -211,7 +211,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
     let status = task.current_status();
     let view = state.task_view(task, node_state, now_ms());
     let outdated = state.outdated_secrets(task);
-    let blockage = state.blockage(task, node_state, now_ms());
+    let blocked = delivery::blockage(state, task, node_state, now_ms());
     let backlog = state.backlog(task, node_state, now_ms());
     let losses = task.losses();
     tasks::Task {
@@ -222,14 +222,15 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         node_state: node_state.map(longshore_http::convert::node_state),
         state: api_task_state(view.state),
         since: view.since_ms,
-        reason: view.reason,
+        reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
         data_note: task.data_note.clone(),
         restarts: status.map_or(0, |status| status.restarts),
         exit_code: status.and_then(|status| status.exit_code),
         message: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
         health: health(task, view.state),
         health_reason: status.and_then(|status| status.health.as_ref()?.reason.as_ref()).map(ToString::to_string),
-        blocked: blockage.map(|blockage| delivery::describe_blockage(state, task, blockage)),
+        blocked,
+        outbox: outbox::of_task(state, task).map(|backlog| outbox::describe(state, task.node, backlog)).collect(),
         backlog_bytes: (backlog.bytes > 0).then_some(backlog.bytes),
         lag: (backlog.lag > 0).then_some(backlog.lag),
         dropped: losses.counts.dropped,

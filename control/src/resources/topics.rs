@@ -5,12 +5,12 @@
 use super::task_caller::TaskCaller;
 use crate::consensus::Group;
 use longshore_http::topics::Store;
-use longshore_state::{Command, Reply, State, Topic, TopicCommand, check_append, check_commit};
+use longshore_state::{Command, Reply, State, Topic, TopicCommand, check_commit};
 use longshore_wire::kv::{Consistency, WriteId};
 use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::topic::{Commit, Page, Read, Start, TopicReply, TopicRequest};
+use longshore_wire::topic::{Append, Commit, Page, Read, Start, TopicReply, TopicRequest, check_records};
 use longshore_wire::worker::{Fence, TaskTopic, TopicResponse};
-use longshore_wire::{Code, Failure, NodeId, TaskId};
+use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -44,6 +44,10 @@ impl Store for Topics {
             commit.seek = !commit.offsets.is_empty();
         }
         self.execute(id, request).await
+    }
+
+    async fn buffer(&self, _: Option<RequestId>, _: Append) -> Result<(), Failure> {
+        Err(Failure::new(Code::Invalid, "buffer=true works only on a task's app socket; a control node has no outbox"))
     }
 }
 
@@ -81,7 +85,7 @@ impl Topics {
     pub(crate) async fn execute(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {
         match request {
             TopicRequest::Append(append) => {
-                check_append(&append)?;
+                check_records(&append.topic, &append.records)?;
                 let count = append.records.len();
                 match self.write(id, Command::Append(append)).await? {
                     Reply::Appended(ranges)

@@ -11,6 +11,7 @@
 
 mod drain;
 mod events;
+mod outbox;
 mod replaced;
 mod reports;
 mod services;
@@ -232,6 +233,7 @@ impl SessionHandler for WorkerHandler {
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
+            class::OUTBOX | class::OUTBOX_REPORT => outbox::handle_request(this, request),
             class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached_failure())),
             class::TOPIC => {
                 let topics = this.context.topics.clone();

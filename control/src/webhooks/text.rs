@@ -59,6 +59,9 @@ pub(super) fn subject(event: &Event) -> u64 {
             | "task.ready"
             | "task.ended"
             | "task.unhealthy"
+            | "outbox.blocked"
+            | "outbox.gap"
+            | "outbox.stranded"
             | "task.blocked"
             | "task.dropped"
     ) {

@@ -6,6 +6,7 @@ mod headers;
 mod txn;
 pub mod watch;
 
+pub(crate) use headers::request_id;
 pub use headers::{default_since, write_id};
 
 use crate::{Input, Problem, Reply, Routes, convert};

@@ -48,6 +48,11 @@ impl<T: Serialize> Reply<Json<T>> {
     pub fn json(value: &T) -> Self {
         Self::new(axum::Json(value).into_response())
     }
+
+    /// Creates the response with status 202 that the route declares besides its usual one.
+    pub(crate) fn accepted(value: &impl Serialize) -> Self {
+        Self::new((StatusCode::ACCEPTED, axum::Json(value)).into_response())
+    }
 }
 
 impl<T> Reply<Json<Option<T>>> {

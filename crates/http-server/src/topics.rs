@@ -15,8 +15,10 @@ use longshore_api::topics::{
 };
 use longshore_api::{Empty, ReadQuery};
 use longshore_wire::kv::WriteId;
-use longshore_wire::topic::{Commit, CommitOffset, GroupInfo, PartitionInfo, TopicInfo, TopicReply, TopicRequest};
-use longshore_wire::{Code, Failure};
+use longshore_wire::topic::{
+    Append, Commit, CommitOffset, GroupInfo, PartitionInfo, TopicInfo, TopicReply, TopicRequest,
+};
+use longshore_wire::{Code, Failure, RequestId};
 use tokio_util::sync::CancellationToken;
 
 /// The backend of the topic routes: a control node's local topics, or a worker's proxy to the topics of the control
@@ -28,6 +30,9 @@ pub trait Store: Clone + Send + Sync + 'static {
         id: Option<WriteId>,
         request: TopicRequest,
     ) -> impl Future<Output = Result<TopicReply, Failure>> + Send;
+
+    /// Stores records in the worker's outbox. A recently used id stores nothing.
+    fn buffer(&self, id: Option<RequestId>, append: Append) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
 /// Returns the topic routes. Cancelling `stop` aborts their streams.

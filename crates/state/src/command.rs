@@ -17,6 +17,7 @@ use crate::flows::options::{InstanceSpec, RolloutGates, UpgradeOptions, UpgradeT
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::rollout::{Update, WaveResult};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
+use crate::outboxes::OutboxCommand;
 use crate::responses::ResponseCommand;
 use crate::secrets::SecretCommand;
 use crate::secrets::reseal::KeyRotationCommand;
@@ -152,6 +153,8 @@ pub enum Command {
     Txn(Txn),
     /// Appends records to a topic. Returns `Reply::Appended`.
     Append(Append),
+    /// Delivers or reports the records of a worker's outbox.
+    Outbox(OutboxCommand),
     /// Any topic change other than an append.
     Topic(TopicCommand),
     /// Claims the request id of an API write, or stores its response.

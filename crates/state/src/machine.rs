@@ -9,6 +9,7 @@ mod key_rotation;
 mod kv;
 mod level;
 mod membership;
+mod outbox;
 
 mod platform;
 mod replacement;
@@ -27,6 +28,7 @@ use crate::flows::Flows;
 use crate::flows::apps::StoredArchive;
 use crate::kv::Store;
 use crate::nodes::record::ConnectionInfo;
+use crate::outboxes::Outboxes;
 use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
 use crate::responses::{Responses, StoredResponse};
 use crate::topics::Topics;
@@ -47,6 +49,7 @@ pub struct State {
     pub(crate) inner: Flows,
     pub(crate) kv: Store,
     pub(crate) topics: Topics,
+    pub(crate) outboxes: Outboxes,
     pub(crate) webhooks: Webhooks,
     /// The stored responses to API writes, for retries.
     pub(crate) responses: Responses,
@@ -152,6 +155,7 @@ impl State {
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
             Command::Txn(txn) => self.txn(ctx, txn),
             Command::Append(append) => self.append(ctx, append),
+            Command::Outbox(command) => self.apply_outbox_command(ctx, command),
             Command::Response(command) => self.responses.apply(ctx, command),
             Command::Topic(command) => self.apply_topic_command(ctx, command),
             Command::GrantLease { ttl_ms } => {

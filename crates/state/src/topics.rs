@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! stored     topics as snapshot records
+//! streams    batches of workers' outboxes, without repeats
 //! read       pages of records, merged across partitions
 //! quota      which appends fit, and who holds the space
 //! events     removal of selected records from the built-in topic
@@ -18,6 +19,7 @@ mod partition;
 mod quota;
 mod read;
 mod stored;
+mod streams;
 mod topic;
 
 pub use chunk::RecordRef;
@@ -29,8 +31,8 @@ pub use topic::Topic;
 use imbl::OrdMap;
 use longshore_wire::kv::MAX_KEY_BYTES;
 use longshore_wire::topic::{
-    Append, Commit, EVENTS, MAX_BATCH_BYTES, MAX_BATCH_RECORDS, MAX_PARTITIONS, NewRecord, OffsetRange, Retention,
-    check_name,
+    Append, Commit, EVENTS, MAX_PARTITIONS, NewRecord, OffsetRange, Retention, check_name, check_not_builtin,
+    check_records,
 };
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
@@ -179,19 +181,29 @@ impl Topics {
         now_ms: u64,
         rule: QuotaRule,
     ) -> Result<Vec<OffsetRange>, Failure> {
-        let added = (check_append(append)? + append.records.len() * chunk::HEADER_BYTES) as u64;
-        let topic = self.find(&append.topic)?;
-        append.records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
+        self.append_records(&append.topic, &append.records, (now_ms, None), rule)
+    }
+
+    fn append_records(
+        &mut self,
+        name: &str,
+        records: &[NewRecord],
+        (now_ms, written_ms): (u64, Option<u64>),
+        rule: QuotaRule,
+    ) -> Result<Vec<OffsetRange>, Failure> {
+        let added = (check_records(name, records)? + records.len() * chunk::header_bytes(written_ms)) as u64;
+        let topic = self.find(name)?;
+        records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
         let (used, quota) = self.usage();
         // Retention may free as much as the append adds, so try the append and roll it back if it exceeds the quota.
         let before = (used + added > quota).then(|| self.clone());
-        let ranges = self.modify(&append.topic, |topic| topic.append(&append.records, now_ms))?;
+        let ranges = self.modify(name, |topic| topic.append(records, now_ms, written_ms))?;
         if let Some(before) = before
             && self.bytes > quota.max(used)
-            && (rule == QuotaRule::Strict || !before.may_exceed_quota(before.find(&append.topic)?, self.bytes))
+            && (rule == QuotaRule::Strict || !before.may_exceed_quota(before.find(name)?, self.bytes))
         {
             *self = before;
-            return Err(self.quota_failure(&append.topic, added));
+            return Err(self.quota_failure(name, added));
         }
         Ok(ranges)
     }
@@ -213,7 +225,7 @@ impl Topics {
     pub fn append_event(&mut self, partition: u32, now_ms: u64, key: Option<&str>, value: &[u8], max_bytes: u64) {
         let Some(topic) = self.by_name.get_mut(EVENTS).map(Arc::make_mut) else { return };
         let key = key.filter(|key| key.len() <= MAX_KEY_BYTES).map(str::to_owned);
-        topic.append(&[NewRecord { key, value: value.to_vec(), partition: Some(partition) }], now_ms);
+        topic.append(&[NewRecord { key, value: value.to_vec(), partition: Some(partition) }], now_ms, None);
         topic.modify_partition(partition, |partition| {
             while partition.bytes > max_bytes && partition.records > 1 {
                 partition.pop();
@@ -252,49 +264,9 @@ impl Topics {
     }
 }
 
-/// Checks the limits that do not depend on the state. Returns the bytes of keys and values.
-///
-/// # Errors
-/// [`Code::TooLarge`], [`Code::Invalid`], and [`Code::Forbidden`] for the built-in topic.
-pub fn check_append(append: &Append) -> Result<usize, Failure> {
-    check_name(&append.topic).map_err(invalid)?;
-    check_not_builtin(&append.topic)?;
-    let too_large = |message| Err(Failure::new(Code::TooLarge, message));
-    let mut bytes = 0;
-    for (number, record) in (1_u64..).zip(&append.records) {
-        match record.key.as_ref().map(String::len) {
-            Some(0) => return Err(invalid(format!("the key of record {number} is empty; omit it instead"))),
-            Some(length) if length > MAX_KEY_BYTES => {
-                return too_large(format!(
-                    "the key of record {number} has {length} bytes; the limit is {MAX_KEY_BYTES}"
-                ));
-            }
-            length => bytes += length.unwrap_or(0) + record.value.len(),
-        }
-    }
-    match append.records.len() {
-        0 => Err(invalid("cannot append to the topic: the batch has no records".to_owned())),
-        count if count > MAX_BATCH_RECORDS => {
-            too_large(format!("the batch has {count} records; the limit is {MAX_BATCH_RECORDS}"))
-        }
-        count if bytes > MAX_BATCH_BYTES => {
-            let what = if count == 1 { "record" } else { "batch" };
-            too_large(format!("the {what} has {bytes} bytes; the limit is {MAX_BATCH_BYTES}"))
-        }
-        _ => Ok(bytes),
-    }
-}
-
 fn check_retention(keep: Retention) -> Result<(), Failure> {
     if matches!(keep, Retention::Records(0) | Retention::Bytes(0) | Retention::AgeMs(0)) {
         return Err(invalid("the retention must be greater than 0; use `all` for no limit".to_owned()));
-    }
-    Ok(())
-}
-
-fn check_not_builtin(name: &str) -> Result<(), Failure> {
-    if name == EVENTS {
-        return Err(Failure::new(Code::Forbidden, format!("topic '{EVENTS}' is built in and read-only")));
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! | from → to | requests | notifications | streams |
 //! |---|---|---|---|
-//! | worker → control node | `attach`, `report`, `changes`, `heartbeat`, `lease`, `drain`, `drain_status`, `kv`, `topic`, `event`, `own_secret` | `node_info`, `pace` | `tunnel`, `blob.get`, `file.get`, `members` |
+//! | worker → control node | `attach`, `report`, `changes`, `heartbeat`, `lease`, `drain`, `drain_status`, `kv`, `topic`, `outbox`, `outbox.report`, `event`, `own_secret` | `node_info`, `pace` | `tunnel`, `blob.get`, `file.get`, `members` |
 //! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
@@ -56,6 +56,10 @@ pub const KV: &str = "kv";
 /// A topic operation of a task. [`TaskTopic`](crate::worker::TaskTopic) →
 /// [`TopicResponse`](crate::worker::TopicResponse).
 pub const TOPIC: &str = "topic";
+/// A worker delivers buffered records. [`OutboxBatch`](crate::outbox::OutboxBatch) → nil, once they are committed.
+pub const OUTBOX: &str = "outbox";
+/// A worker reports its undelivered records. `Vec` of [`OutboxBacklog`](crate::outbox::OutboxBacklog) → nil.
+pub const OUTBOX_REPORT: &str = "outbox.report";
 /// A task adds an event to the history. [`TaskEvent`](crate::events::TaskEvent) → the kind under which it is stored.
 pub const EVENT: &str = "event";
 /// One page of the membership stream. [`MembersRequest`](crate::events::MembersRequest); the control node sends one

@@ -1,5 +1,6 @@
 //! Apps' data directories on workers: retention policies, and the operations that operators run on them.
 
+use crate::outbox::OutboxBacklog;
 use serde::{Deserialize, Serialize};
 
 /// How long an app's data is retained after `app remove`.
@@ -105,6 +106,9 @@ pub struct DataCopy {
     /// The revision of the [`Removal`] that set this copy aside.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal: Option<u64>,
+    /// Set if this is one topic of the app's outbox. `instance` is then `APP/outbox/TOPIC`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outbox: Option<OutboxBacklog>,
 }
 
 /// Whether a value is its type's default. Such fields are not serialized: released binaries reject unknown fields.

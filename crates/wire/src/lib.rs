@@ -30,6 +30,7 @@ pub mod legacy;
 pub mod level;
 pub mod log;
 pub mod note;
+pub mod outbox;
 pub mod peer;
 pub mod schedule;
 pub mod secret;

@@ -2,7 +2,8 @@
 //! stored on disk.
 
 use crate::data::is_default;
-use crate::kv::Consistency;
+use crate::kv::{Consistency, MAX_KEY_BYTES};
+use crate::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
 /// The name of the built-in topic that holds the cluster's event history. Only the cluster appends to it.
@@ -177,11 +178,12 @@ pub struct Page {
 pub struct PackedRecord(u32, u64, u64, Option<String>, #[serde(with = "serde_bytes")] Vec<u8>);
 
 impl Page {
-    /// Moves the records after the last gap from `items` to `packed`.
+    /// Moves the trailing records that fit the released form of [`PackedRecord`] from `items` to `packed`.
     pub fn pack(&mut self) {
-        let start = self.items.iter().rposition(|item| matches!(item, Item::Gap(_))).map_or(0, |gap| gap + 1);
+        let fits = |item: &Item| matches!(item, Item::Record(Record { written_ms: None, .. }));
+        let start = self.items.iter().rposition(|item| !fits(item)).map_or(0, |last| last + 1);
         for item in self.items.drain(start..) {
-            if let Item::Record(Record { partition, offset, time_ms, key, value }) = item {
+            if let Item::Record(Record { partition, offset, time_ms, key, value, .. }) = item {
                 self.packed.push(PackedRecord(partition, offset, time_ms, key, value));
             }
         }
@@ -190,7 +192,7 @@ impl Page {
     /// Moves the packed records back to `items`.
     pub fn unpack(&mut self) {
         for PackedRecord(partition, offset, time_ms, key, value) in self.packed.drain(..) {
-            self.items.push(Item::Record(Record { partition, offset, time_ms, key, value }));
+            self.items.push(Item::Record(Record { partition, offset, time_ms, written_ms: None, key, value }));
         }
     }
 }
@@ -210,6 +212,9 @@ pub struct Record {
     pub offset: u64,
     /// The append time, in Unix milliseconds.
     pub time_ms: u64,
+    /// For a record from an outbox: when the worker accepted it, in Unix milliseconds by its clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_ms: Option<u64>,
     pub key: Option<String>,
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
@@ -308,6 +313,56 @@ pub enum TopicReply {
     Committed,
     Page(Page),
     Info(TopicInfo),
+}
+
+/// Checks the limits of an append that do not depend on the state. Returns the bytes of keys and values.
+///
+/// # Errors
+/// [`Code::TooLarge`], [`Code::Invalid`], and [`Code::Forbidden`] for the built-in topic.
+pub fn check_records(topic: &str, records: &[NewRecord]) -> Result<usize, Failure> {
+    let invalid = |message| Failure::new(Code::Invalid, message);
+    check_name(topic).map_err(invalid)?;
+    check_not_builtin(topic)?;
+    let too_large = |message| Err(Failure::new(Code::TooLarge, message));
+    let mut bytes = 0;
+    for (number, record) in (1_u64..).zip(records) {
+        match record.key.as_ref().map(String::len) {
+            Some(0) => return Err(invalid(format!("the key of record {number} is empty; omit it instead"))),
+            Some(length) if length > MAX_KEY_BYTES => {
+                return too_large(format!(
+                    "the key of record {number} has {length} bytes; the limit is {MAX_KEY_BYTES}"
+                ));
+            }
+            length => bytes += length.unwrap_or(0) + record.value.len(),
+        }
+    }
+    match records.len() {
+        0 => Err(invalid("cannot append to the topic: the batch has no records".to_owned())),
+        count if count > MAX_BATCH_RECORDS => {
+            too_large(format!("the batch has {count} records; the limit is {MAX_BATCH_RECORDS}"))
+        }
+        count if bytes > MAX_BATCH_BYTES => {
+            let what = if count == 1 { "record" } else { "batch" };
+            too_large(format!("the {what} has {bytes} bytes; the limit is {MAX_BATCH_BYTES}"))
+        }
+        _ => Ok(bytes),
+    }
+}
+
+/// Rejects a change of the built-in topic.
+///
+/// # Errors
+/// [`Code::Forbidden`].
+pub fn check_not_builtin(name: &str) -> Result<(), Failure> {
+    if name == EVENTS {
+        return Err(Failure::new(Code::Forbidden, format!("topic '{EVENTS}' is built in and read-only")));
+    }
+    Ok(())
+}
+
+/// The rejection of a topic that a flow does not list.
+pub fn undeclared_topic_message(topic: &str, version: u32) -> String {
+    format!("version {version} of the flow does not declare topic '{topic:.80}'; add it to `topics` in app.toml")
 }
 
 /// Validates a topic name. A name of only digits is rejected, because `--on partitions:16` would be ambiguous.

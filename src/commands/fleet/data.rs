@@ -52,16 +52,23 @@ async fn list(remote: &Remote, selector: Option<String>) -> anyhow::Result<()> {
 fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
     let has_copies = rows.iter().any(|row| row.dir.copy.is_some());
     let [id, expires] = if has_copies { ["COPY", "EXPIRES"] } else { ["(COPY)", "(EXPIRES)"] };
-    let names = ["INSTANCE", "APP", "NODE", "POLICY", "SIZE", "LAST USED", "STATE", id, expires, "(PATH)"];
+    let has_outboxes = rows.iter().any(|row| row.dir.outbox.is_some());
+    let mut names = vec!["INSTANCE", "APP", "NODE", "POLICY", "SIZE", "LAST USED", "STATE", id, expires, "(PATH)"];
+    if has_outboxes {
+        names.extend(["RECORDS", "OLDEST", "REASON"]);
+    }
     let mut table = Table::new(&names, remote.wide());
     for Row { dir, node } in rows {
         let ago = || format!("{} ago", output::format_age(dir.last_used));
+        let outbox = dir.outbox.as_ref();
+        let blocked = outbox.and_then(|outbox| outbox.blocked.as_ref());
         let (last_used, state) = match dir.copy {
+            _ if outbox.is_some() => ("-".to_owned(), if blocked.is_some() { "blocked" } else { "delivering" }),
             _ if dir.in_use => ("now".to_owned(), "in use"),
             None => (ago(), "unused"),
             Some(_) => (ago(), "set aside"),
         };
-        table.add_row(vec![
+        let mut row = vec![
             cell(&dir.instance),
             cell(&dir.app),
             node_label(node),
@@ -72,7 +79,15 @@ fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
             cell(&dir.copy),
             cell(&dir.copy.map(|_| dir.expires.map_or_else(|| "never".to_owned(), output::format_timestamp))),
             cell(&dir.path),
-        ]);
+        ];
+        if has_outboxes {
+            row.extend([
+                cell(&outbox.map(|outbox| outbox.records)),
+                cell(&outbox.and_then(|outbox| outbox.oldest).map(output::format_age)),
+                cell(&blocked.map(|blocked| &blocked.cause)),
+            ]);
+        }
+        table.add_row(row);
     }
     table.print()
 }
@@ -104,12 +119,14 @@ async fn remove_or_restore(
                 _ if updated && copies.is_empty() => {
                     output::line(&format!("{node}: had no data; released the pin of {instance}"))
                 }
-                _ => copies.iter().try_for_each(|DataFolder { size, copy, .. }| {
-                    output::line(&format!(
-                        "{node}: {past_tense} {} of {instance}{}",
-                        output::format_size(*size),
-                        copy_suffix(*copy)
-                    ))
+                _ => copies.iter().try_for_each(|DataFolder { size, copy, outbox, .. }| {
+                    let suffix = match outbox {
+                        Some(outbox) => {
+                            format!(" ({} undelivered records for {})", outbox.records, cell(&outbox.topic))
+                        }
+                        None => copy_suffix(*copy),
+                    };
+                    output::line(&format!("{node}: {past_tense} {} of {instance}{suffix}", output::format_size(*size)))
                 }),
             }
         })

@@ -27,7 +27,7 @@ type Line = anyhow::Result<Vec<u8>>;
 
 /// Runs `longshore topic append`: appends one record, or one record per line of standard input.
 pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append) -> anyhow::Result<()> {
-    let query = AppendQuery { key, partition: None };
+    let query = AppendQuery { key, ..AppendQuery::default() };
     let mut total = Appended { topic, ..Appended::default() };
     if text != "-" {
         total = remote.api.call(topics::APPEND, [&total.topic]).query(&query).bytes(text.into_vec()).await?;

@@ -253,6 +253,7 @@ impl DevConfig {
             forward: vec![22],
             max_connections: longshore_config::Worker::default().max_connections,
             download_rate: None,
+            outbox_bytes: longshore_config::Worker::default().outbox,
             metered: false,
             files: vec![files],
             session: SessionOptions::default(),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::status::StatusPublisher;
-use crate::testing::{disconnected_uplink, spec};
+use crate::testing::{disconnected_uplink, outbox, spec};
 use longshore_wire::TaskId;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
@@ -18,6 +18,7 @@ fn open(dir: &Path) -> OpenSocket {
         StatusPublisher::new().subscribe(),
         node,
         dir,
+        outbox(dir),
         TaskTracker::new(),
     );
     sockets.open(&spec("t-3", &["x"]), Partitions::default(), Some(ShortId(3)), None, Routes::new(())).unwrap()._open

@@ -1,12 +1,13 @@
 //! Topics on the app socket. The owner checks the task's permissions.
 
+use super::outbox::TaskOutbox;
 use super::run_state::FENCE;
 use super::uplink::{TaskStore, is_retryable};
 use longshore_http::topics::Store;
 use longshore_wire::kv::WriteId;
-use longshore_wire::topic::{TopicReply, TopicRequest};
+use longshore_wire::topic::{Append, TopicReply, TopicRequest};
 use longshore_wire::worker::TaskTopic;
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, RequestId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -22,13 +23,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(super) struct TaskTopics {
     store: TaskStore,
+    outbox: Arc<TaskOutbox>,
     /// Limits the number of streams with which the task follows topics.
     followers: Arc<Semaphore>,
 }
 
 impl TaskTopics {
-    pub(super) fn new(store: TaskStore) -> Self {
-        Self { store, followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)) }
+    pub(super) fn new(store: TaskStore, outbox: TaskOutbox) -> Self {
+        Self { store, outbox: Arc::new(outbox), followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)) }
     }
 
     /// Waits for a follower's next page, retrying through any outage until the task closes the stream.
@@ -59,5 +61,14 @@ impl Store for TaskTopics {
         }
         let (_permit, write) = self.store.admit(id).await?;
         self.store.uplink.call_topic(&TaskTopic { write: Some(write), ..call }).await
+    }
+
+    async fn buffer(&self, id: Option<RequestId>, append: Append) -> Result<(), Failure> {
+        if FENCE.try_get().is_ok_and(|fence| fence.partition.is_some()) {
+            let message =
+                "fenced writes cannot be buffered: the partition may move before they arrive; omit buffer=true";
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        self.outbox.append(id, append).await
     }
 }

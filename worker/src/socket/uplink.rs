@@ -167,6 +167,11 @@ impl Uplink {
         Ok(reply)
     }
 
+    /// Sends a request that may be large, without retries. It times out only if the link makes no progress.
+    pub(super) async fn transfer_once(&self, class: &str, body: Vec<u8>) -> Result<(), Failure> {
+        self.attempt(class, body.into(), Instant::now() + REQUEST_TIMEOUT).await
+    }
+
     /// Sends any other request to the owner, without retries.
     ///
     /// # Errors
@@ -279,7 +284,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
 }
 
 /// Whether there is a session with the owner, and it is still open.
-fn is_live(session: &CurrentSession) -> bool {
+pub(super) fn is_live(session: &CurrentSession) -> bool {
     session.as_ref().is_ok_and(|session| !session.is_closed())
 }
 

@@ -39,6 +39,7 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
     write_schedules(encoder, state)?;
     write_changes(encoder, state)?;
     write_delivery(encoder, state, now_ms)?;
+    super::outbox::write(encoder, state, now_ms)?;
     let failing =
         state.webhooks().iter().map(|webhook| ([webhook.name.clone()], u64::from(webhook.delivery.error.is_some())));
     write_family(

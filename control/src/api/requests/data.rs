@@ -4,7 +4,7 @@ use super::lines::{LinesResponse, done, failed, pending, stream_lines};
 use super::targets::{self, Targets};
 use crate::api::access::CallerName;
 use crate::api::site::Site;
-use crate::api::{Api, Context};
+use crate::api::{Api, Context, outbox};
 use crate::clock::now_ms;
 use crate::workers::FanOutRequest;
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use longshore_state::{Command, Node, State};
 use longshore_wire::app::check_name;
 use longshore_wire::data::{DataCopy, DataFilter, DataPolicy, DataRequest};
 use longshore_wire::job::handler;
+use longshore_wire::outbox::parse_data_name;
 use longshore_wire::{Code, Failure, NodeId, decode, encode};
 use std::collections::HashMap;
 use std::future::ready;
@@ -60,7 +61,9 @@ async fn send_data_change(
     let site = input.extension::<Site>();
     let DataSelection { selector, nodes, batch, timeout, instance, app, copy } = input.body;
     let timeout = targets::parse_timeout(timeout)?;
-    check_name("instance", instance.strip_suffix("/requests").unwrap_or(&instance)).map_err(Problem::invalid)?;
+    if parse_data_name(&instance).is_none() {
+        check_name("instance", instance.strip_suffix("/requests").unwrap_or(&instance)).map_err(Problem::invalid)?;
+    }
     app.iter().try_for_each(|app| check_name("app", app)).map_err(Problem::invalid)?;
     let state = api.read(Consistency::Linearizable).await?;
     let targets = Targets { selector, nodes, task: None }.resolve(&site.view(Arc::clone(&state)))?;
@@ -111,7 +114,7 @@ fn send_to_workers(
             [match record_locations(&api, node, &request, reply).await {
                 Ok((copies, updated)) => {
                     let state = api.group.state();
-                    let data = Some(copies.into_iter().map(|copy| describe(&state, copy)).collect());
+                    let data = Some(copies.into_iter().map(|copy| describe(&state, node, copy)).collect());
                     DataLine { result: done(result), data, placement_updated: Some(updated) }
                 }
                 Err(failure) => DataLine { result: failed(result, &failure), ..DataLine::default() },
@@ -122,15 +125,16 @@ fn send_to_workers(
 }
 
 /// Converts a worker's copy of an app's data to the API's type.
-fn describe(state: &State, copy: DataCopy) -> DataFolder {
-    let DataCopy { app, instance, policy, size, last_used, in_use, copy, path, removal } = copy;
+fn describe(state: &State, node: NodeId, copy: DataCopy) -> DataFolder {
+    let DataCopy { app, instance, policy, size, last_used, in_use, copy, path, removal, outbox } = copy;
+    let outbox = outbox.map(|backlog| outbox::describe(state, node, &backlog));
     let expires = removal.and_then(|revision| state.data_expiry(&app, revision, now_ms()));
     let policy = match policy {
         DataPolicy::Keep => "keep",
         DataPolicy::Scratch => "scratch",
         DataPolicy::Pinned => "pinned",
     };
-    DataFolder { app, instance, policy: policy.to_owned(), size, last_used, in_use, copy, path, expires }
+    DataFolder { app, instance, policy: policy.to_owned(), size, last_used, in_use, copy, path, expires, outbox }
 }
 
 /// Decodes a worker's reply and commits the data locations that it has deleted or restored, for the placer. Returns the

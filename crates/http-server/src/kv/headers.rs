@@ -2,6 +2,7 @@
 
 use crate::Problem;
 use axum::http::{HeaderMap, HeaderName, header};
+use longshore_wire::RequestId;
 use longshore_wire::kv::{Condition, WriteId};
 
 /// The id of a write, a ULID. A retry with the same id returns the original outcome.
@@ -38,7 +39,7 @@ fn parse_revision(text: &str) -> Result<Condition, Problem> {
 /// # Errors
 /// Fails if a header is malformed, or only one of the two is present.
 pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
-    let (id, since) = match (single_header(headers, &REQUEST_ID)?, single_header(headers, &SINCE)?) {
+    let (id, since) = match (request_id(headers)?, single_header(headers, &SINCE)?) {
         (None, None) => return Ok(None),
         (Some(id), Some(since)) => (id, since),
         _ => {
@@ -49,9 +50,14 @@ pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
             return Err(Problem::invalid(message));
         }
     };
-    let id = id.parse().map_err(|_| Problem::invalid(format!("{REQUEST_ID}: '{id}' is not a ULID (26 characters)")))?;
     let since = since.parse().map_err(|_| Problem::invalid(format!("{SINCE}: '{since}' is not a Raft log index")))?;
     Ok(Some(WriteId { id, since }))
+}
+
+/// Parses the request id alone.
+pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<RequestId>, Problem> {
+    let Some(id) = single_header(headers, &REQUEST_ID)? else { return Ok(None) };
+    id.parse().map(Some).map_err(|_| Problem::invalid(format!("{REQUEST_ID}: '{id}' is not a ULID (26 characters)")))
 }
 
 /// Fills in a missing `X-Longshore-Since` for a client that marks its retries with `X-Longshore-Repeat: yes` instead.

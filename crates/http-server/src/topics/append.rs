@@ -1,13 +1,14 @@
 //! `POST /v1/topics/T/records`: appends a raw body as one record, or an NDJSON body as a batch.
 
 use super::{Store, unexpected_reply};
-use crate::kv::write_id;
-use crate::{Input, Problem};
+use crate::kv::{request_id, write_id};
+use crate::{Input, Problem, Reply};
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
+use longshore_api::Json;
 use longshore_api::kv::Encoding;
-use longshore_api::topics::{self as api, AppendQuery, Appended, NDJSON};
+use longshore_api::topics::{self as api, AppendQuery, Appended, Buffered, NDJSON};
 use longshore_wire::topic::{
     Append, MAX_BATCH_BYTES, MAX_BATCH_RECORDS, NewRecord, OffsetRange, TopicReply, TopicRequest,
 };
@@ -20,7 +21,7 @@ pub(super) const MAX_BODY_BYTES: usize = 4 * MAX_BATCH_BYTES;
 pub(super) async fn append<S: Store>(
     State(store): State<S>,
     input: Input<1, AppendQuery, Bytes>,
-) -> Result<Appended, Problem> {
+) -> Result<Reply<Json<Appended>>, Problem> {
     let Input { path: [topic], query, body, parts } = input;
     let records = if is_batch(&parts.headers) {
         parse_batch(body, &query)?
@@ -28,9 +29,14 @@ pub(super) async fn append<S: Store>(
         check_size("record", body.len())?;
         vec![NewRecord { key: query.key, value: body.into(), partition: query.partition }]
     };
+    if query.buffer {
+        let buffered = Buffered { topic: topic.clone(), count: records.len() as u64 };
+        store.buffer(request_id(&parts.headers)?, Append { topic, records }).await?;
+        return Ok(Reply::accepted(&buffered));
+    }
     let request = TopicRequest::Append(Append { topic: topic.clone(), records });
     match store.request(write_id(&parts.headers)?, request).await? {
-        TopicReply::Appended(ranges) => Ok(describe_appended(topic, &ranges)),
+        TopicReply::Appended(ranges) => Ok(Reply::json(&describe_appended(topic, &ranges))),
         _ => Err(unexpected_reply().into()),
     }
 }
@@ -124,7 +130,7 @@ mod tests {
         let windows = format!("\u{feff}{}\r\n", lines.join("\r\n"));
         let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for body in [lines.join("\n").into(), windows.into(), utf16.into()] {
-            let records = parse_batch(body, &AppendQuery { key: Some("k".into()), partition: None }).unwrap();
+            let records = parse_batch(body, &AppendQuery { key: Some("k".into()), ..AppendQuery::default() }).unwrap();
             assert_eq!(records, [record("a", b"x\n"), record("k", br#"{"z":1.10}"#), record("k", b"\xff")]);
         }
     }

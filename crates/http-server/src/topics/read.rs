@@ -100,13 +100,27 @@ fn describe(item: Item) -> RecordLine {
             let reason = if restored { GapReason::Restore } else { GapReason::Retention };
             RecordLine::Gap { gap: RecordGap { partition, from, to, reason } }
         }
-        Item::Record(Record { partition, offset, time_ms, key, value }) => {
+        Item::Record(Record { partition, offset, time_ms, written_ms, key, value }) => {
             let (value, encoding) = Encoding::encode(value);
-            let time = UNIX_EPOCH + Duration::from_millis(time_ms.min(MAX_TIME_MS));
-            let time = humantime::format_rfc3339_millis(time).to_string();
-            RecordLine::Record(api::Record { partition, offset, time, time_ms, key, value, encoding })
+            let time = format_time(time_ms);
+            let written = written_ms.map(format_time);
+            RecordLine::Record(api::Record {
+                partition,
+                offset,
+                time,
+                time_ms,
+                written,
+                written_ms,
+                key,
+                value,
+                encoding,
+            })
         }
     }
+}
+
+fn format_time(unix_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_TIME_MS))).to_string()
 }
 
 /// Validates the query, and builds the request for the first page.

@@ -27,6 +27,7 @@ impl Command {
             Self::Promote { instance: _, force: _ } | Self::Secret(SecretCommand::Revoke { secret: _, value: _ }) => {
                 SAFE_CHANGES
             }
+            Self::Outbox(_) => SAFE_CHANGES,
             Self::Secret(_) => TASK_CONFIG,
             Self::KeyRotation(_) => longshore_wire::level::SAFE_CHANGES,
             Self::Webhook(command) if command.is_stop() => SAFE_CHANGES,

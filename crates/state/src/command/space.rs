@@ -2,6 +2,7 @@
 
 use crate::command::Command;
 use crate::flows::record::DesiredInstanceState;
+use crate::outboxes::OutboxCommand;
 use crate::secrets::SecretCommand;
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
@@ -44,6 +45,7 @@ impl Command {
             // which may be after a restart of the nodes.
             | Self::SetInstance { desired: DesiredInstanceState::Stopped, .. }
             | Self::StopTask(_)
+            | Self::Outbox(OutboxCommand::Report { .. })
             | Self::ReportTasks { .. }
             | Self::ReportChanges { .. }
             | Self::RegisterControl(_)

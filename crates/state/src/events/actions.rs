@@ -199,6 +199,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::EndLeaseWait
         | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
         | Command::Topic(TopicCommand::Expire { .. })
+        | Command::Outbox(_)
         | Command::Response(_)
         | Command::Audited { .. }
         | Command::RecordEvent { .. } => return None,

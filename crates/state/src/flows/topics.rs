@@ -4,7 +4,7 @@ use crate::flows::Flows;
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use longshore_wire::app::Flow;
-use longshore_wire::topic::Commit;
+use longshore_wire::topic::{Commit, undeclared_topic_message};
 use longshore_wire::{Code, Failure, TaskId};
 
 impl Flows {
@@ -65,8 +65,4 @@ pub(super) fn check_declared(topic: Option<&str>, flow: &Flow, version: u32) -> 
         }
         _ => Ok(()),
     }
-}
-
-fn undeclared_topic_message(topic: &str, version: u32) -> String {
-    format!("version {version} of the flow does not declare topic '{topic:.80}'; add it to `topics` in app.toml")
 }

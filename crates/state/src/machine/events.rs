@@ -17,7 +17,12 @@ impl State {
         let (who, command) = match command {
             Command::Audited { who, command } => (Some(who), &**command),
             // These frequent commands change no node, task or rollout, so skip comparing the states.
-            Command::Kv(_) | Command::Txn(_) | Command::Append(_) | Command::Topic(_) | Command::Fenced { .. } => {
+            Command::Kv(_)
+            | Command::Txn(_)
+            | Command::Append(_)
+            | Command::Outbox(_)
+            | Command::Topic(_)
+            | Command::Fenced { .. } => {
                 return self.execute(ctx, command);
             }
             _ => (None, command),
@@ -59,6 +64,7 @@ impl State {
         if moves_tasks || !self.instances.ptr_eq(&before.instances) || !self.secrets.is_same(&before.secrets) {
             self.prune_secrets();
         }
+        self.track_outboxes(ctx, &before);
         let mut changes = changes::between(&before, self);
         if let (Some(who), Ok(reply)) = (who, &outcome)
             && let Some(action) = actions::audit_event(&before, command, reply)

@@ -21,9 +21,13 @@ impl State {
         site.instances.clear();
         site.tasks.clear();
         site.tasks_by_node.clear();
+        site.outboxes.by_node.clear();
         let mut apps = BTreeSet::new();
         for node in self.nodes().filter(|node| node.matches_trusted(selector)) {
             site.insert_node(node.clone());
+            site.outboxes
+                .by_node
+                .extend(self.outboxes.by_node.get(&node.id).map(|outbox| (node.id, Arc::clone(outbox))));
             for task in self.tasks_on(node.id) {
                 // The original note names the worker that has the data, which may be outside the site.
                 let data_note = task.data_note.as_ref().map(|_| "some of its data is on another worker".to_owned());

@@ -16,6 +16,7 @@ use crate::nodes::Nodes;
 use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
 use crate::nodes::ring::{Ring, SlotState};
+use crate::outboxes::WorkerOutbox;
 use crate::responses::ResponseRecord;
 use crate::secrets::SecretVersion;
 use crate::topics::TopicRecord;
@@ -76,6 +77,7 @@ pub(super) enum Record<'a> {
     Kv(KvEntry),
     /// A topic's metadata, a chunk of its records, or the topic quota.
     Topics(TopicRecord),
+    Outbox(NodeId, Cow<'a, WorkerOutbox>),
     /// A stored response to an API write with a request id, or the eviction index of those responses.
     Responses(ResponseRecord),
     /// One version of an app. A manifest lists every file, so all versions together might not fit into one record.
@@ -116,6 +118,7 @@ impl Record<'_> {
             Self::Topics(_) | Self::Webhook(_) | Self::Responses(_) => level::TOPICS,
             Self::SecretKey(_) | Self::Secret(_) => level::TASK_CONFIG,
             Self::ReplacedWorker(_) => level::SAFE_CHANGES,
+            Self::Outbox(..) => level::SAFE_CHANGES,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -125,7 +128,7 @@ impl Record<'_> {
 /// Passes every record of the state except the trailer to `push`, in a fixed order.
 pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is listed, so that a new one does not compile until it is written below or marked as derived.
-    let State { inner: below, kv: _, topics: _, webhooks: _, responses: _, dedup: _ } = state;
+    let State { inner: below, kv: _, topics: _, outboxes: _, webhooks: _, responses: _, dedup: _ } = state;
     let Flows { inner: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
         below;
     let Auth { inner: below, credentials: _, tokens: _, ticket_key: _, admissions: _, replaced_workers: _ } = below;
@@ -181,6 +184,7 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
         .chain(instances)
         .chain(tasks)
         .chain(state.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
+        .chain(state.outboxes.by_node.iter().map(|(node, outbox)| Record::Outbox(*node, Cow::Borrowed(outbox))))
         .chain(outcomes)
         .chain(state.responses.snapshot().map(Record::Responses))
         .chain(kv)
@@ -222,6 +226,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
             state.reserved_short_ids.insert(short_id, until);
         }
         Record::Lease(lease) => state.kv.restore_lease(lease),
+        Record::Outbox(node, outbox) => drop(state.outboxes.by_node.insert(node, Arc::new(outbox.into_owned()))),
         Record::Topics(record) => state.topics.restore(record),
         Record::Responses(record) => state.responses.restore(record),
         Record::Kv(entry) => state.kv.restore(entry),

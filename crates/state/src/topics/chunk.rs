@@ -3,12 +3,15 @@
 //! ```text
 //! seq (8) │ time (8) │ key length (2, 0 = no key) │ value length (4) │ key │ value      (little-endian)
 //! ```
+//!
+//! In a record from an outbox, the top bit of the value length is set, and the time of writing (8) follows it.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 /// The size of a record's fixed fields.
-pub(super) const HEADER_BYTES: usize = 22;
+const HEADER_BYTES: usize = 22;
+const WRITTEN_FLAG: u32 = 1 << 31;
 /// The size at which a chunk is full; the chunk ends with the record that reaches it. Together with `MAX_RECORDS`, this
 /// bounds the cost of a read, which scans its first chunk from the start.
 const MAX_BYTES: usize = 32 * 1024;
@@ -24,6 +27,8 @@ pub struct RecordRef<'a> {
     pub seq: u64,
     /// Append time in Unix milliseconds.
     pub time_ms: u64,
+    /// When a worker's outbox accepted the record, in Unix milliseconds.
+    pub written_ms: Option<u64>,
     pub key: Option<&'a str>,
     pub value: &'a [u8],
 }
@@ -31,7 +36,7 @@ pub struct RecordRef<'a> {
 impl<'a> RecordRef<'a> {
     /// The record's encoded size in bytes, including its header.
     pub(super) fn size(&self) -> usize {
-        HEADER_BYTES + self.key.map_or(0, str::len) + self.value.len()
+        header_bytes(self.written_ms) + self.key.map_or(0, str::len) + self.value.len()
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -40,7 +45,13 @@ impl<'a> RecordRef<'a> {
         out.extend_from_slice(&self.seq.to_le_bytes());
         out.extend_from_slice(&self.time_ms.to_le_bytes());
         out.extend_from_slice(&u16::try_from(key.len()).expect("the key length was validated").to_le_bytes());
-        out.extend_from_slice(&u32::try_from(self.value.len()).expect("the value length was validated").to_le_bytes());
+        let value_length = u32::try_from(self.value.len()).expect("the value length was validated");
+        if let Some(written_ms) = self.written_ms {
+            out.extend_from_slice(&(value_length | WRITTEN_FLAG).to_le_bytes());
+            out.extend_from_slice(&written_ms.to_le_bytes());
+        } else {
+            out.extend_from_slice(&value_length.to_le_bytes());
+        }
         out.extend_from_slice(key.as_bytes());
         out.extend_from_slice(self.value);
     }
@@ -50,11 +61,21 @@ impl<'a> RecordRef<'a> {
         let (time_ms, rest) = rest.split_first_chunk()?;
         let (key_length, rest) = rest.split_first_chunk()?;
         let (value_length, rest) = rest.split_first_chunk()?;
+        let value_length = u32::from_le_bytes(*value_length);
+        let (written, rest) = rest.split_at_checked(if value_length & WRITTEN_FLAG == 0 { 0 } else { 8 })?;
+        let written_ms = written.try_into().ok().map(u64::from_le_bytes);
         let (key, rest) = rest.split_at_checked(u16::from_le_bytes(*key_length).into())?;
-        let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*value_length) as usize)?;
+        let (value, rest) = rest.split_at_checked((value_length & !WRITTEN_FLAG) as usize)?;
         *input = rest;
         let key = if key.is_empty() { None } else { std::str::from_utf8(key).ok() };
-        Some(Self { offset, seq: u64::from_le_bytes(*seq), time_ms: u64::from_le_bytes(*time_ms), key, value })
+        Some(Self {
+            offset,
+            seq: u64::from_le_bytes(*seq),
+            time_ms: u64::from_le_bytes(*time_ms),
+            written_ms,
+            key,
+            value,
+        })
     }
 }
 
@@ -149,6 +170,11 @@ impl Chunk {
         self.span.start += size;
         size as u64
     }
+}
+
+/// The size of a record without its key and value.
+pub(super) const fn header_bytes(written_ms: Option<u64>) -> usize {
+    if written_ms.is_some() { HEADER_BYTES + 8 } else { HEADER_BYTES }
 }
 
 /// Whether a chunk with this many records and bytes has reached either limit.

@@ -62,6 +62,7 @@ impl Topic {
                 partition: *number,
                 offset: record.offset,
                 time_ms: record.time_ms,
+                written_ms: record.written_ms,
                 key: record.key.map(str::to_owned),
                 value: record.value.to_vec(),
             }));

@@ -2,7 +2,9 @@
 //! memory.
 
 use super::chunk::Chunk;
+use super::streams::Stream;
 use super::{Topic, Topics};
+use longshore_wire::RequestId;
 use longshore_wire::data::is_default;
 use longshore_wire::topic::{Retention, Seek};
 use serde::{Deserialize, Serialize};
@@ -24,6 +26,8 @@ pub(crate) enum TopicRecord {
         #[serde(with = "serde_bytes")]
         data: Vec<u8>,
     },
+    /// The progress of one stream of a worker's outbox. From level 9.
+    Stream { topic: String, id: RequestId, stream: Stream },
 }
 
 /// A topic's settings, counters and consumer groups in a snapshot, without its records.
@@ -76,7 +80,12 @@ impl Topics {
                     data: chunk.bytes().to_vec(),
                 })
             });
-            std::iter::once(TopicRecord::Topic(topic.into())).chain(records)
+            let streams = topic.streams.iter().map(|(&id, &stream)| TopicRecord::Stream {
+                topic: topic.name().to_owned(),
+                id,
+                stream,
+            });
+            std::iter::once(TopicRecord::Topic(topic.into())).chain(records).chain(streams)
         });
         self.quota.map(TopicRecord::Quota).into_iter().chain(topics)
     }
@@ -85,6 +94,9 @@ impl Topics {
     pub(crate) fn restore(&mut self, record: TopicRecord) {
         match record {
             TopicRecord::Quota(bytes) => self.quota = Some(bytes),
+            TopicRecord::Stream { topic, id, stream } => {
+                drop(self.modify(&topic, |topic| topic.streams.insert(id, stream)))
+            }
             TopicRecord::Topic(stored) => self.insert(stored.into()),
             TopicRecord::Records { topic, partition, offset, data } => {
                 // The topic exists, because its record comes first and the snapshot's checksums cover the order.

@@ -2,6 +2,7 @@
 
 use super::chunk::{Chunk, RecordRef};
 use super::partition::Partition;
+use super::streams::Streams;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::topic::{NewRecord, OffsetRange, Retention, Seek};
 use longshore_wire::{Code, Failure};
@@ -35,6 +36,8 @@ pub struct Topic {
     pub(super) last_seeks: OrdMap<Arc<str>, OrdMap<u32, Seek>>,
     /// The number of the last seek in any group; 0 before the first.
     pub(super) seeks: u64,
+    /// How far the streams of workers' outboxes have been delivered.
+    pub(super) streams: Streams,
     /// The `seq` and partition number of each partition's oldest record.
     oldest: OrdSet<(u64, u32)>,
     /// The number of stored records.
@@ -103,6 +106,7 @@ impl Topic {
             groups: OrdMap::new(),
             last_seeks: OrdMap::new(),
             seeks: 0,
+            streams: Streams::new(),
             oldest: OrdSet::new(),
             records: 0,
             bytes: 0,
@@ -133,7 +137,7 @@ impl Topic {
     }
 
     /// Appends records to their partitions, applies retention by count or size, and returns their offsets.
-    pub(super) fn append(&mut self, records: &[NewRecord], now_ms: u64) -> Vec<OffsetRange> {
+    pub(super) fn append(&mut self, records: &[NewRecord], now_ms: u64, written_ms: Option<u64>) -> Vec<OffsetRange> {
         if now_ms > self.last_ms || self.last_ms - now_ms > CLOCK_SKEW_MS {
             self.last_ms = now_ms;
         }
@@ -154,6 +158,7 @@ impl Topic {
                     offset,
                     seq: *seq,
                     time_ms,
+                    written_ms,
                     key: record.key.as_deref(),
                     value: &record.value,
                 });

@@ -171,6 +171,7 @@ impl SessionHandler for FakeHandler {
                 encode(&ReportReply { index: 7, same_name: vec![], number: None })
             }
             class::HEARTBEAT => encode(&HeartbeatReply { index: 7, ..HeartbeatReply::default() }),
+            class::OUTBOX_REPORT => encode(&()),
             class::KV => {
                 fake.kv_requests.lock().unwrap().push(decode(&request.body).unwrap());
                 match fake.kv_actions.lock().unwrap().pop_front().expect("a KV action is scripted for this request") {
@@ -223,6 +224,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
         max_connections: 1024,
         site_listen: None,
         download_rate: None,
+        outbox_bytes: 0,
         metered: false,
         files: Vec::new(),
         session: SessionOptions::default(),

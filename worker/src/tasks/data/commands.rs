@@ -125,6 +125,7 @@ impl DataStore {
             copy: entry.copy_id(),
             path: entry.path().display().to_string(),
             removal: entry.copy_id().and(record.removal),
+            outbox: None,
         })
     }
 }

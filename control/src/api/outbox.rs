@@ -1,0 +1,81 @@
+//! Describes the backlogs of workers' outboxes, and warns of commands that leave records behind.
+
+use longshore_api::{tasks, topics};
+use longshore_state::{Node, State, Task, list_names};
+use longshore_wire::NodeId;
+use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::outbox::OutboxBacklog;
+use longshore_wire::task::TaskState;
+use std::collections::BTreeSet;
+
+/// The backlogs on a task's worker for the topics that its flow declares. Tasks of one app share them.
+pub(super) fn of_task<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a OutboxBacklog> {
+    let backlogs = state.outboxes().on(task.node).iter();
+    backlogs.filter(|backlog| backlog.app == task.app && state.check_topic_access(task, &backlog.topic).is_ok())
+}
+
+/// Why a task's outbox is blocked. As for other causes, only a running task counts as blocked.
+pub(super) fn blockage(state: &State, task: &Task, now_ms: u64) -> Option<tasks::Blockage> {
+    let blockage = of_task(state, task).find_map(|backlog| describe(state, task.node, backlog).blocked)?;
+    let worker = state.node(task.node).map(|node| state.node_state(node));
+    if state.task_view(task, worker, now_ms).state != TaskState::Running {
+        return None;
+    }
+    Some(tasks::Blockage { cause: format!("outbox: {}", blockage.cause), ..blockage })
+}
+
+pub(super) fn describe(state: &State, node: NodeId, backlog: &OutboxBacklog) -> topics::OutboxBacklog {
+    let blocked = backlog.blocked.as_ref().map(|blockage| tasks::Blockage {
+        cause: blockage.cause.to_string(),
+        since: blockage.since_ms,
+        intermittent: blockage.intermittent,
+        advice: format!(
+            "the records stay on the worker, and are delivered once the cause is removed. To delete them instead, run `longshore data remove {} {}`",
+            backlog.data_name(),
+            state.node(node).map_or_else(|| node.to_string(), |node| node.short_id.to_string()),
+        ),
+    });
+    let OutboxBacklog { records, bytes, oldest_ms: oldest, .. } = *backlog;
+    topics::OutboxBacklog { topic: backlog.topic.clone(), records, bytes, oldest, blocked }
+}
+
+/// The warning for removing a worker that may hold undelivered records.
+pub(super) fn node_warning(state: &State, node: &Node) -> Option<String> {
+    let backlogs = state.outboxes().on(node.id);
+    let holds = if !backlogs.is_empty() {
+        let names = list_names(&backlogs.iter().map(OutboxBacklog::data_name).collect::<Vec<_>>());
+        format!("last reported {} undelivered records in its outbox ({names})", count_records(backlogs))
+    } else if may_hold_unreported(node) && state.outbox_grants(node.id).next().is_some() {
+        "may have stored records in its outbox since it was last connected".to_owned()
+    } else {
+        return None;
+    };
+    Some(format!("worker '{}' {holds}; they stay on its disk, and are delivered only if it joins again", node.name))
+}
+
+/// The warning for removing an app of which workers may hold undelivered records.
+pub(super) fn app_warning(state: &State, app: &str) -> Option<String> {
+    let (mut nodes, backlogs): (BTreeSet<_>, Vec<_>) =
+        state.outboxes().iter().filter(|(_, backlog)| backlog.app == app).unzip();
+    let has_run_app = |node: &Node| state.outbox_grants(node.id).any(|(granted, _)| granted == app);
+    nodes.extend(state.workers().filter(|node| may_hold_unreported(node) && has_run_app(node)).map(|node| node.id));
+    if nodes.is_empty() {
+        return None;
+    }
+    let names = list_names(&nodes.into_iter().map(|node| state.node_name(node)).collect::<Vec<_>>());
+    let holds = match count_records(backlogs) {
+        0 => "may hold".to_owned(),
+        count => format!("holds at least {count}"),
+    };
+    Some(format!(
+        "the outbox of '{app}' on {names} {holds} undelivered records; they are kept, and are delivered when their topic accepts them, unless you run `longshore data remove {app}/outbox --all`"
+    ))
+}
+
+fn may_hold_unreported(node: &Node) -> bool {
+    node.is_disconnected() && node.level >= SAFE_CHANGES
+}
+
+fn count_records<'a>(backlogs: impl IntoIterator<Item = &'a OutboxBacklog>) -> u64 {
+    backlogs.into_iter().map(|backlog| backlog.records).fold(0, u64::saturating_add)
+}

@@ -1,0 +1,151 @@
+//! Outbox commands and their events. They span tasks, which give the right to deliver, and topics.
+
+use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
+use crate::flows::Flows;
+use crate::machine::State;
+use crate::nodes::diff_key;
+use crate::outboxes::{OutboxCommand, Outboxes};
+use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::outbox::{MAX_REPORTED_BACKLOGS, OutboxBacklog, OutboxBatch};
+use longshore_wire::{Code, Failure, NodeId, app, topic};
+use std::collections::BTreeSet;
+
+impl State {
+    pub const fn outboxes(&self) -> &Outboxes {
+        &self.outboxes
+    }
+
+    /// Iterates over each app and topic for which a worker may hold records, possibly with repeats.
+    pub fn outbox_grants(&self, node: NodeId) -> impl Iterator<Item = (&str, &str)> {
+        let apps: BTreeSet<&str> = self.tasks_on(node).map(|task| task.app.as_str()).collect();
+        let current = apps.into_iter().flat_map(|app| declared_topics(self, app).map(move |topic| (app, topic)));
+        current.chain(self.outboxes.grants(node))
+    }
+
+    /// Applies a command to a copy, so that the retries of a blocked worker stay out of the log.
+    ///
+    /// # Errors
+    /// The rejection that applying the command would give.
+    pub fn check_outbox_command(&self, command: &OutboxCommand, now_ms: u64) -> Result<(), Failure> {
+        let ctx = ApplyContext { index: self.applied, now_ms, reply_budget: 0 };
+        self.clone().apply_outbox_command(ctx, command).map(drop)
+    }
+
+    pub(super) fn apply_outbox_command(&mut self, ctx: ApplyContext, command: &OutboxCommand) -> Outcome {
+        match command {
+            OutboxCommand::Deliver { node, batch } => self.deliver_outbox(ctx, *node, batch),
+            OutboxCommand::Report { node, backlogs } => self.report_outbox(ctx, *node, backlogs),
+        }
+    }
+
+    /// Follows a change of tasks and nodes. A worker keeps the right to deliver what an earlier task has written.
+    pub(super) fn track_outboxes(&mut self, ctx: ApplyContext, before: &Flows) {
+        if self.level() < SAFE_CHANGES {
+            return;
+        }
+        let now = self.inner.clone();
+        for item in before.tasks.diff(&now.tasks) {
+            let Some(old) = before.tasks.get(diff_key(&item)) else { continue };
+            if now.tasks.get(diff_key(&item)).is_none_or(|new| new.app != old.app || new.version != old.version) {
+                for topic in BTreeSet::from_iter(declared_topics(before, &old.app)) {
+                    self.outboxes.grant(old.node, &old.app, topic);
+                }
+            }
+        }
+        for node in before.nodes.diff(&now.nodes).map(|item| *diff_key(&item)) {
+            if now.node(node).is_some() {
+                continue;
+            }
+            for backlog in self.outboxes.clone().on(node) {
+                let text = format!("still held {} records when the worker was removed", backlog.records);
+                self.record_outbox_event(ctx, &backlog_event(before, node, backlog, "outbox.stranded", &text));
+            }
+            self.outboxes.mark_removed(node, &now);
+        }
+    }
+
+    fn deliver_outbox(&mut self, ctx: ApplyContext, node: NodeId, batch: &OutboxBatch) -> Outcome {
+        let OutboxBatch { app, topic, corrupt, .. } = batch;
+        if !self.outbox_grants(node).any(|grant| grant == (app.as_str(), topic.as_str())) {
+            let message = format!(
+                "the cluster has not placed app '{app:.64}' with topic '{topic:.64}' on this worker; start one of its flows there"
+            );
+            return Err(Failure::new(Code::Forbidden, message));
+        }
+        let delivered = self.topics.deliver(node, batch, ctx.now_ms)?;
+        let missing = delivered.missing;
+        let is_repeat = delivered.appended == 0 && !batch.appends.is_empty();
+        let text = if *corrupt > 0 && !is_repeat {
+            format!("lost {corrupt} appends, which are corrupt on the worker's disk")
+        } else if missing > 0 {
+            format!(
+                "continues after {missing} records that the topic lacks: the cluster was restored, the topic was created again, or the worker lost files"
+            )
+        } else {
+            return Ok(Reply::Done);
+        };
+        let event = outbox_event(self, node, (app, topic), "outbox.gap", &text);
+        self.record_outbox_event(ctx, &event.with("missing", missing).with("corrupt", corrupt));
+        Ok(Reply::Done)
+    }
+
+    fn report_outbox(&mut self, ctx: ApplyContext, node: NodeId, backlogs: &[OutboxBacklog]) -> Outcome {
+        let invalid = |message| Failure::new(Code::Invalid, message);
+        if self.node(node).is_none() {
+            return Err(Failure::new(Code::NotFound, format!("no node {node}")));
+        }
+        if backlogs.len() > MAX_REPORTED_BACKLOGS {
+            return Err(invalid(format!("a worker may report at most {MAX_REPORTED_BACKLOGS} backlogs")));
+        }
+        for backlog in backlogs {
+            app::check_name("app", &backlog.app).and(topic::check_name(&backlog.topic)).map_err(invalid)?;
+        }
+        let earlier = self.outboxes.on(node).to_vec();
+        let is_blocked_in = |list: &[OutboxBacklog], backlog| {
+            list.iter().any(|other| other.is_same_queue(backlog) && other.blocked.is_some())
+        };
+        for backlog in backlogs {
+            if let Some(blockage) = &backlog.blocked
+                && !is_blocked_in(&earlier, backlog)
+            {
+                let event = backlog_event(self, node, backlog, "outbox.blocked", &format!("is {blockage}"));
+                self.record_outbox_event(ctx, &event.with("reason", &blockage.cause));
+            }
+        }
+        for backlog in &earlier {
+            if backlog.blocked.is_some() && !is_blocked_in(backlogs, backlog) {
+                let queue = (backlog.app.as_str(), backlog.topic.as_str());
+                let event = outbox_event(self, node, queue, "outbox.unblocked", "is no longer blocked");
+                self.record_outbox_event(ctx, &event);
+            }
+        }
+        self.outboxes.set_backlogs(node, backlogs.to_vec());
+        Ok(Reply::Done)
+    }
+
+    fn record_outbox_event(&mut self, ctx: ApplyContext, event: &NewEvent) {
+        let level = self.level();
+        self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, event);
+    }
+}
+
+/// The topics of all flows and versions of an app. The worker has checked the writing task's own flow.
+fn declared_topics<'a>(flows: &'a Flows, app: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    let versions = flows.app(app).into_iter().flat_map(|app| app.versions.values());
+    versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).map(String::as_str)
+}
+
+fn outbox_event(flows: &Flows, node: NodeId, (app, topic): (&str, &str), kind: &str, predicate: &str) -> NewEvent {
+    let name = flows.node_name(node);
+    NewEvent::new(Category::Tasks, kind, format!("the outbox of {app} on {name} for topic {topic} {predicate}"))
+        .with_node(node, &name)
+        .with("app", app)
+        .with("topic", topic)
+}
+
+fn backlog_event(flows: &Flows, node: NodeId, backlog: &OutboxBacklog, kind: &str, predicate: &str) -> NewEvent {
+    outbox_event(flows, node, (&backlog.app, &backlog.topic), kind, predicate)
+        .with("records", backlog.records)
+        .with("bytes", backlog.bytes)
+}

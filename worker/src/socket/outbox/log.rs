@@ -1,0 +1,241 @@
+//! The files of one queue: numbers new records, and reads the oldest ones back as batches. All calls block.
+
+use super::recent::RecentIds;
+use longshore_wal::record::{HEADER_BYTES, Record};
+use longshore_wal::{Options, Store, is_disk_full};
+use longshore_wire::outbox::{BufferedAppend, OutboxBatch};
+use longshore_wire::{Code, Failure, RequestId, decode, encode};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+use ulid::Ulid;
+
+/// The request ids of at least one whole chunk must survive a restart, even if its records are delivered.
+const RETAINED_CHUNKS: usize = 2;
+
+pub(super) struct NewAppend {
+    pub(super) id: Option<RequestId>,
+    pub(super) append: BufferedAppend,
+}
+
+/// An amount of records, and their size on disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Size {
+    #[serde(rename = "r")]
+    pub(super) records: u64,
+    #[serde(rename = "b")]
+    pub(super) bytes: u64,
+}
+
+/// The stored form of one append.
+#[derive(Serialize, Deserialize)]
+struct Payload {
+    #[serde(rename = "s")]
+    stream: RequestId,
+    /// The number of the first record in its stream.
+    #[serde(rename = "n")]
+    number: u64,
+    /// The total of all earlier appends, so that the backlog's size is known without reading it.
+    #[serde(rename = "t")]
+    start: Size,
+    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
+    id: Option<RequestId>,
+    #[serde(rename = "a")]
+    append: BufferedAppend,
+}
+
+/// An append that was read from the store.
+struct Entry {
+    index: u64,
+    bytes: u64,
+    payload: Payload,
+}
+
+/// Identifies a batch for its acknowledgement.
+#[derive(Clone, Copy)]
+pub(super) struct Receipt {
+    /// The stream of the log that was read. An operator may delete that log while the batch is in flight.
+    log: RequestId,
+    end_index: u64,
+    pub(super) bytes: u64,
+    /// Whether more records were waiting.
+    pub(super) has_more: bool,
+}
+
+pub(super) struct Log {
+    store: Store,
+    /// Never taken from the disk: a cloned or reverted one would reuse numbers, and new records would count as repeats.
+    stream: RequestId,
+    next_number: u64,
+    /// The total of all appends.
+    end: Size,
+    /// The oldest undelivered appends.
+    front: VecDeque<Entry>,
+    recent: RecentIds,
+    /// Set after a write that may or may not be on disk. The log must then be opened again.
+    pub(super) is_poisoned: bool,
+}
+
+impl Log {
+    pub(super) fn open(dir: &Path, chunk_size: u64) -> io::Result<Self> {
+        let store = Store::open(dir, Options { chunk_size, retained_chunks: RETAINED_CHUNKS })?;
+        if store.torn_bytes > 0 {
+            tracing::warn!(dir = %dir.display(), bytes = store.torn_bytes, "truncated an incomplete write to the outbox");
+        }
+        let mut recent = RecentIds::default();
+        let mut end = Size::default();
+        for record in store.read_retained()? {
+            let Entry { bytes, payload, .. } = Entry::decode(&record)?;
+            end = payload.end(bytes);
+            if let Some(id) = payload.id {
+                recent.insert(id, &payload.append.records);
+            }
+        }
+        let stream = Ulid::generate().into();
+        Ok(Self { store, stream, next_number: 0, end, front: VecDeque::new(), recent, is_poisoned: false })
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.store.acknowledged >= self.store.end
+    }
+
+    /// The size of the undelivered records, and when the oldest was written.
+    pub(super) fn backlog(&mut self) -> io::Result<(Size, Option<u64>)> {
+        self.read_ahead(0)?;
+        let Some(Entry { payload, .. }) = self.front.front() else { return Ok(Default::default()) };
+        let records = self.end.records.saturating_sub(payload.start.records);
+        let bytes = self.end.bytes.saturating_sub(payload.start.bytes);
+        Ok((Size { records, bytes }, Some(payload.append.written_ms)))
+    }
+
+    /// Stores the appends with one sync, and returns the result of each. `reserve` may refuse an append by its size.
+    pub(super) fn append(
+        &mut self,
+        appends: Vec<NewAppend>,
+        mut reserve: impl FnMut(u64) -> Result<(), Failure>,
+    ) -> Vec<Result<(), Failure>> {
+        let mut end = self.end;
+        let mut number = self.next_number;
+        let mut new_ids = RecentIds::default();
+        let mut payloads = Vec::new();
+        // Returns `None` if the result is that of the write.
+        let stage = |NewAppend { id, append }| {
+            let matches = |ids: &RecentIds| ids.matches(id?, &append.records);
+            match (matches(&self.recent), matches(&new_ids)) {
+                (None, None) => (),
+                (Some(true), _) => return Some(Ok(())),
+                (_, Some(true)) => return None,
+                _ => {
+                    return Some(Err(Failure::new(Code::Conflict, "the request id was already used for other records")));
+                }
+            }
+            let payload = Payload { stream: self.stream, number, start: end, id, append };
+            let encoded = encode(&payload);
+            let bytes = (HEADER_BYTES + encoded.len()) as u64;
+            if let Err(failure) = reserve(bytes) {
+                return Some(Err(failure));
+            }
+            if let Some(id) = id {
+                new_ids.insert(id, &payload.append.records);
+            }
+            end = payload.end(bytes);
+            number += payload.append.records.len() as u64;
+            payloads.push(encoded);
+            None
+        };
+        let staged: Vec<_> = appends.into_iter().map(stage).collect();
+        let written = self.write(&payloads);
+        if written.is_ok() {
+            self.end = end;
+            self.next_number = number;
+            self.recent.extend(new_ids);
+        }
+        staged.into_iter().map(|result| result.unwrap_or_else(|| written.clone())).collect()
+    }
+
+    fn write(&mut self, payloads: &[Vec<u8>]) -> Result<(), Failure> {
+        if payloads.is_empty() {
+            return Ok(());
+        }
+        self.store.append(payloads).map_err(|error| {
+            self.is_poisoned = !is_disk_full(&error);
+            write_failure(&error)
+        })
+    }
+
+    /// Returns the oldest appends, without app and topic: up to `max_bytes`, but at least one if any is intact.
+    pub(super) fn peek(&mut self, max_bytes: u64) -> io::Result<Option<(OutboxBatch, Receipt)>> {
+        if self.is_empty() {
+            return Ok(None);
+        }
+        self.read_ahead(0)?;
+        let (mut end_index, stream, first) = match self.front.front() {
+            Some(Entry { index, payload, .. }) => (*index, payload.stream, payload.number),
+            None => (self.store.end, self.stream, 0),
+        };
+        let corrupt = end_index - self.store.acknowledged;
+        let mut appends = Vec::new();
+        let mut bytes = 0;
+        while let Some(entry) = self.front.get(appends.len())
+            && entry.index == end_index
+            && entry.payload.stream == stream
+            && (appends.is_empty() || bytes + entry.bytes <= max_bytes)
+        {
+            appends.push(entry.payload.append.clone());
+            bytes += entry.bytes;
+            end_index += 1;
+            self.read_ahead(appends.len())?;
+        }
+        let receipt = Receipt { log: self.stream, end_index, bytes, has_more: end_index < self.store.end };
+        Ok(Some((OutboxBatch { stream, first, appends, corrupt, ..OutboxBatch::default() }, receipt)))
+    }
+
+    /// Releases a batch that the cluster has committed.
+    pub(super) fn acknowledge(&mut self, receipt: Receipt) {
+        if receipt.log != self.stream {
+            return;
+        }
+        self.front.retain(|entry| entry.index >= receipt.end_index);
+        if let Err(error) = self.store.acknowledge(receipt.end_index) {
+            // After a restart the batch is sent again, and the topic drops it.
+            tracing::debug!(%error, "cannot store the position of the outbox");
+        }
+    }
+
+    /// Reads until `front` has an entry at `position`, or the store has no more.
+    fn read_ahead(&mut self, position: usize) -> io::Result<()> {
+        while self.front.len() <= position && !self.is_empty() {
+            let records = self.store.read()?;
+            if records.is_empty() {
+                break;
+            }
+            for record in records.iter().filter(|record| record.number >= self.store.acknowledged) {
+                self.front.push_back(Entry::decode(record)?);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Payload {
+    /// The total after this append, which takes `bytes` on disk.
+    const fn end(&self, bytes: u64) -> Size {
+        Size { records: self.start.records + self.append.records.len() as u64, bytes: self.start.bytes + bytes }
+    }
+}
+
+impl Entry {
+    /// The record's checksum is right, so one that cannot be decoded is from a later release, and must not be skipped.
+    fn decode(record: &Record) -> io::Result<Self> {
+        let payload = decode(&record.payload).map_err(io::Error::other)?;
+        Ok(Self { index: record.number, bytes: (HEADER_BYTES + record.payload.len()) as u64, payload })
+    }
+}
+
+pub(super) fn write_failure(error: &io::Error) -> Failure {
+    if is_disk_full(error) {
+        return Failure::new(Code::NoSpace, "cannot write to the outbox: the worker's disk is full; try again later");
+    }
+    Failure::unknown(Code::Internal, format!("cannot write to the outbox: {error}"))
+}

@@ -1,0 +1,195 @@
+//! The queue of one app and topic: shares its log between writer and sender, and accounts for its size.
+
+use super::log::{Log, NewAppend, Size, write_failure};
+use super::writer::Writer;
+use super::{blocking, unix_ms};
+use crate::data_dir::create_private_dir;
+use longshore_util::atomic_file::sync_parent;
+use longshore_wire::delivery::Blockage;
+use longshore_wire::outbox::OutboxBacklog;
+use longshore_wire::{Code, Failure};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::{fs, io};
+use tokio::sync::{Mutex, watch};
+
+/// The size of a queue's files, and so the step in which delivery frees disk space.
+const CHUNK_BYTES: u64 = 1024 * 1024;
+
+/// The limit that the queues of one app share.
+pub(super) struct Quota {
+    max_bytes: u64,
+    used_bytes: AtomicU64,
+}
+
+#[derive(Default)]
+pub(super) struct Status {
+    /// Whether there may be anything to send. Also set if the files cannot be read.
+    pub(super) is_pending: bool,
+    size: Size,
+    oldest_ms: Option<u64>,
+    pub(super) blocked: Option<Blockage>,
+}
+
+pub(super) struct Queue {
+    pub(super) app: String,
+    pub(super) topic: String,
+    pub(super) quota: Arc<Quota>,
+    pub(super) writer: Writer,
+    pub(super) status: watch::Sender<Status>,
+    dir: PathBuf,
+    /// `None` until it is needed, and after an error. The lock is fair, so a busy writer cannot starve the sender.
+    log: Mutex<Option<Log>>,
+    /// This queue's part of the quota's usage. It changes only while `log` is locked.
+    charged_bytes: AtomicU64,
+}
+
+impl Quota {
+    pub(super) const fn new(max_bytes: u64) -> Self {
+        Self { max_bytes, used_bytes: AtomicU64::new(0) }
+    }
+}
+
+impl Queue {
+    pub(super) fn new(outbox_dir: &Path, (app, topic): (String, String), quota: Arc<Quota>) -> Self {
+        Self {
+            dir: outbox_dir.join(&app).join(&topic),
+            app,
+            topic,
+            quota,
+            writer: Writer::default(),
+            status: watch::Sender::default(),
+            log: Mutex::default(),
+            charged_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns `None` if everything is delivered.
+    pub(super) fn backlog(&self) -> Option<OutboxBacklog> {
+        let status = self.status.borrow();
+        status.is_pending.then(|| OutboxBacklog {
+            app: self.app.clone(),
+            topic: self.topic.clone(),
+            records: status.size.records,
+            bytes: status.size.bytes,
+            oldest_ms: status.oldest_ms,
+            blocked: status.blocked.clone(),
+        })
+    }
+
+    pub(super) fn set_blocked(&self, cause: String) {
+        self.status.send_modify(|status| {
+            if status.blocked.is_none() {
+                tracing::warn!(
+                    app = self.app,
+                    topic = self.topic,
+                    cause,
+                    "the outbox is blocked, and keeps its records"
+                );
+            }
+            let since_ms = status.blocked.as_ref().map_or_else(unix_ms, |blockage| blockage.since_ms);
+            status.blocked = status.is_pending.then(|| Blockage { cause: cause.into(), since_ms, intermittent: false });
+        });
+    }
+
+    /// Stores the appends with one sync, and returns the result of each. Blocks.
+    pub(super) fn write(&self, appends: Vec<NewAppend>) -> Vec<Result<(), Failure>> {
+        let count = appends.len();
+        self.with_log_blocking(|log| Ok(log.append(appends, |bytes| self.reserve(bytes))))
+            .unwrap_or_else(|error| vec![Err(write_failure(&error)); count])
+    }
+
+    pub(super) async fn with_log<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut Log) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let queue = Arc::clone(self);
+        blocking(move || queue.with_log_blocking(work)).await
+    }
+
+    /// Deletes the files, and returns the backlog that was in them.
+    pub(super) async fn delete(self: &Arc<Self>) -> io::Result<Option<OutboxBacklog>> {
+        let queue = Arc::clone(self);
+        blocking(move || {
+            let mut log = queue.log.blocking_lock();
+            let backlog = queue.backlog();
+            queue.remove_files(&mut log).map(|()| backlog)
+        })
+        .await
+    }
+
+    pub(super) async fn delete_if_delivered(self: &Arc<Self>) -> io::Result<()> {
+        let queue = Arc::clone(self);
+        blocking(move || {
+            let mut log = queue.log.blocking_lock();
+            if log.as_ref().is_some_and(Log::is_empty) { queue.remove_files(&mut log) } else { Ok(()) }
+        })
+        .await
+    }
+
+    fn remove_files(&self, log: &mut Option<Log>) -> io::Result<()> {
+        *log = None;
+        if self.dir.try_exists()? {
+            fs::remove_dir_all(&self.dir)?;
+            sync_parent(&self.dir)?;
+        }
+        self.publish(Status::default());
+        Ok(())
+    }
+
+    /// Runs `work` on the open log, and publishes the resulting status. Any error closes the log.
+    fn with_log_blocking<T>(&self, work: impl FnOnce(&mut Log) -> io::Result<T>) -> io::Result<T> {
+        let mut slot = self.log.blocking_lock();
+        let wake_sender = || self.status.send_modify(|status| status.is_pending = true);
+        let mut log = match slot.take() {
+            Some(log) => log,
+            None => self.open().inspect_err(|_| wake_sender())?,
+        };
+        let result = work(&mut log)?;
+        match log.backlog() {
+            Ok((size, oldest_ms)) if !log.is_poisoned => {
+                self.publish(Status { is_pending: !log.is_empty(), size, oldest_ms, blocked: None });
+                *slot = Some(log);
+            }
+            _ => wake_sender(),
+        }
+        Ok(result)
+    }
+
+    fn open(&self) -> io::Result<Log> {
+        create_private_dir(&self.dir)?;
+        // The directories of the topic, the app and the outbox may all be new.
+        self.dir.ancestors().take(3).try_for_each(sync_parent)?;
+        Log::open(&self.dir, CHUNK_BYTES)
+    }
+
+    /// Replaces the status. A blockage stays for as long as records are pending.
+    fn publish(&self, mut new: Status) {
+        let charged = self.charged_bytes.swap(new.size.bytes, Relaxed);
+        self.quota.used_bytes.fetch_add(new.size.bytes.wrapping_sub(charged), Relaxed);
+        self.status.send_if_modified(|status| {
+            if new.is_pending {
+                new.blocked = status.blocked.take();
+            }
+            let has_toggled = status.is_pending != new.is_pending;
+            *status = new;
+            has_toggled
+        });
+    }
+
+    fn reserve(&self, bytes: u64) -> Result<(), Failure> {
+        let Quota { max_bytes, used_bytes } = &*self.quota;
+        let add = |used: u64| (used + bytes <= *max_bytes).then_some(used + bytes);
+        if let Err(used) = used_bytes.try_update(Relaxed, Relaxed, add) {
+            let message = format!(
+                "the outbox of '{}' is full: {used} of {max_bytes} bytes are used, and this append needs {bytes}; try again when records have been delivered, or raise worker.outbox",
+                self.app
+            );
+            return Err(Failure::new(Code::NoSpace, message));
+        }
+        self.charged_bytes.fetch_add(bytes, Relaxed);
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! Group commit: the concurrent appends to a queue share one sync. A blocking thread runs only while some are waiting.
+
+use super::log::NewAppend;
+use super::queue::Queue;
+use longshore_wire::topic::NewRecord;
+use longshore_wire::{Code, Failure};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
+
+/// Limit on the memory of waiting appends. The socket's budget does not cover those whose caller has left.
+const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;
+/// The longest time that a sync is delayed for further appends.
+const MAX_LINGER: Duration = Duration::from_millis(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Writer {
+    state: Mutex<State>,
+    /// Signaled when `expected` appends are waiting.
+    group_complete: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: Vec<(NewAppend, oneshot::Sender<Result<(), Failure>>)>,
+    waiting_bytes: usize,
+    /// The number of callers that were active during the last sync.
+    expected: usize,
+    is_running: bool,
+}
+
+impl Writer {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns once the append is synced.
+pub(super) async fn append(queue: &Arc<Queue>, new: NewAppend, tracker: &TaskTracker) -> Result<(), Failure> {
+    let (reply, result) = oneshot::channel();
+    let size =
+        |record: &NewRecord| size_of_val(record) + record.value.len() + record.key.as_ref().map_or(0, String::len);
+    let bytes: usize = new.append.records.iter().map(size).sum();
+    let is_complete = {
+        let mut state = queue.writer.lock();
+        if state.waiting_bytes > MAX_WAITING_BYTES {
+            return Err(Failure::new(
+                Code::Busy,
+                "too many appends are waiting for the worker's disk; try again later",
+            ));
+        }
+        state.waiting_bytes += bytes;
+        state.waiting.push((new, reply));
+        if !std::mem::replace(&mut state.is_running, true) {
+            let queue = Arc::clone(queue);
+            tracker.spawn_blocking(move || write_groups(&queue));
+        }
+        state.waiting.len() == state.expected
+    };
+    if is_complete {
+        queue.writer.group_complete.notify_one();
+    }
+    match timeout(SYNC_TIMEOUT, result).await {
+        Ok(Ok(result)) => result,
+        _ => Err(Failure::unknown(Code::Timeout, "timed out waiting for the worker's disk")),
+    }
+}
+
+fn write_groups(queue: &Queue) {
+    let writer = &queue.writer;
+    let mut linger = Duration::ZERO;
+    loop {
+        // Callers that have just got their response are about to append again. Without this wait they would settle into
+        // two groups that take turns, at half the rate. A single caller never waits.
+        let is_incomplete = |state: &mut State| state.waiting.len() < state.expected;
+        let waited = writer.group_complete.wait_timeout_while(writer.lock(), linger, is_incomplete);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if state.waiting.is_empty() {
+            state.is_running = false;
+            return;
+        }
+        let (appends, replies): (Vec<_>, Vec<_>) = state.waiting.drain(..).unzip();
+        state.waiting_bytes = 0;
+        drop(state);
+
+        let started_at = Instant::now();
+        let results = queue.write(appends);
+        linger = started_at.elapsed().min(MAX_LINGER);
+
+        let mut state = writer.lock();
+        state.expected = replies.len() + state.waiting.len();
+        drop(state);
+        for (reply, result) in replies.into_iter().zip(results) {
+            let _ = reply.send(result);
+        }
+    }
+}
