@@ -163,7 +163,7 @@ pub(crate) enum Command {
     /// Show the services that tasks serve and use, and the paths of their connections
     #[command(subcommand)]
     Service(service::Service),
-    /// List, delete and restore app data on workers
+    /// List, save, load, delete and restore app data on workers
     #[command(subcommand)]
     Data(data::Data),
     /// Run a command on workers

@@ -20,6 +20,7 @@ pub mod cluster;
 pub mod credentials;
 pub mod dashboard;
 pub mod data;
+pub mod data_transfer;
 pub mod events;
 pub mod files;
 pub mod health;
@@ -61,6 +62,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     credentials::ROUTES,
     dashboard::ROUTES,
     data::ROUTES,
+    data_transfer::ROUTES,
     events::ROUTES,
     files::ROUTES,
     health::ROUTES,

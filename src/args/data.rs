@@ -2,6 +2,7 @@
 
 use super::fleet::WorkerSelection;
 use clap::{Args, Subcommand};
+use std::path::PathBuf;
 
 /// The subcommands of `longshore data`.
 #[derive(Debug, Subcommand)]
@@ -16,6 +17,10 @@ pub(crate) enum Data {
     Remove(DataTarget),
     /// Restore an instance's data that `app remove` set aside
     Restore(DataTarget),
+    /// Download an instance's data from a worker as a tar
+    Save(SaveData),
+    /// Replace an instance's data on a worker with the content of a tar, and set the existing data aside
+    Load(LoadData),
 }
 
 /// The command-line arguments of `longshore data remove` and `longshore data restore`.
@@ -34,4 +39,40 @@ pub(crate) struct DataTarget {
     /// Apply only to the set-aside copy with this id
     #[arg(long, value_name = "ID")]
     pub(crate) copy: Option<u64>,
+}
+
+/// The arguments that `longshore data save` and `longshore data load` share.
+#[derive(Debug, Args)]
+pub(crate) struct TransferTarget {
+    /// Name of the instance, as shown by `longshore data list`
+    pub(crate) instance: String,
+    /// Name, node id or short id of the worker
+    pub(crate) node: String,
+    /// App of an instance that is not started, if it cannot be inferred
+    #[arg(long, value_name = "APP[/FLOW]")]
+    pub(crate) app: Option<String>,
+    /// Maximum bytes per second, for example 512KiB
+    #[arg(long, value_name = "SIZE", value_parser = super::bytes)]
+    pub(crate) limit_rate: Option<u64>,
+}
+
+/// The command-line arguments of `longshore data save`.
+#[derive(Debug, Args)]
+pub(crate) struct SaveData {
+    #[command(flatten)]
+    pub(crate) target: TransferTarget,
+    /// Uncompressed tar to write, or `-` for standard output
+    pub(crate) file: PathBuf,
+    /// Save the set-aside copy with this id instead of the current data
+    #[arg(long, value_name = "ID")]
+    pub(crate) copy: Option<u64>,
+}
+
+/// The command-line arguments of `longshore data load`.
+#[derive(Debug, Args)]
+pub(crate) struct LoadData {
+    #[command(flatten)]
+    pub(crate) target: TransferTarget,
+    /// Tar to read, plain or compressed with gzip, xz or zstd; `-` for standard input
+    pub(crate) file: PathBuf,
 }

@@ -4,7 +4,7 @@
 //! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>
 //! trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  ports.json  log/<position>  config/  data/<app>/  data-<app>.json
-//! aside/<instance>-<id>/data/<app>/  reserve/  known-keys/  outbox/<app>/<topic>/
+//! aside/<instance>-<id>/data/<app>/  staging/<id>/data/<app>/  exports/<id>  reserve/  known-keys/  outbox/<app>/<topic>/
 //! ```
 //!
 //! The worker writes nothing outside this directory. Names that come from the cluster are validated before they become
@@ -100,6 +100,16 @@ impl DataDir {
     /// The directory for task data that was preserved for an operator instead of being deleted.
     pub(crate) fn aside_dir(&self) -> PathBuf {
         self.root.join("aside")
+    }
+
+    /// Holds the data directories that `data load` is filling.
+    pub(crate) fn staging_dir(&self) -> PathBuf {
+        self.root.join("staging")
+    }
+
+    /// Holds the tars that `data save` has not downloaded yet.
+    pub(crate) fn exports_dir(&self) -> PathBuf {
+        self.root.join("exports")
     }
 
     /// Holds directories that await deletion.

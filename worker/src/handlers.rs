@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ask, more, stop ─▶ jobs ─▶ echo · node · app · exec · file · upgrade   a cancellable response, sent in parts
-//! streams ─────────────────▶ forward · files                             a TCP connection or a file
+//! streams ─────────────────▶ forward · files · exports                   a TCP connection or a file
 //! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
 //! ```
 //!
@@ -12,7 +12,9 @@
 
 mod allowed_dirs;
 mod app;
+mod data_transfer;
 mod exec;
+mod exports;
 mod files;
 mod forward;
 mod info;
@@ -31,7 +33,9 @@ use crate::tasks::archives::Archives;
 use allowed_dirs::AllowedDirs;
 use app::AppHandler;
 use bytes::Bytes;
+use data_transfer::DataTransferHandler;
 use exec::ExecHandler;
+use exports::Exports;
 use files::FileHandler;
 use forward::PortForwarder;
 use info::MachineMonitor;
@@ -75,6 +79,7 @@ struct Inner {
     apps: AppHandler,
     outbox: Arc<Outbox>,
     files: FileHandler,
+    data_transfer: DataTransferHandler,
     upgrade: UpgradeHandler,
     /// Handles the streams of `longshore forward`.
     ports: PortForwarder,
@@ -93,7 +98,10 @@ impl Handlers {
         let report_interval = if options.metered { info::METERED_REPORT_INTERVAL } else { info::REPORT_INTERVAL };
         background.spawn("machine report", Arc::clone(&machine).report_loop(session, report_interval));
         let allowed_dirs = AllowedDirs { worker_name: name.clone(), allowed: options.files.clone() };
+        let exports = Exports { dir: data_dir.exports_dir() };
+        background.spawn("export cleanup", exports.clone().sweep_loop());
         Self(Arc::new(Inner {
+            data_transfer: DataTransferHandler { tasks: tasks.clone(), downloader: downloader.clone(), exports },
             jobs: Arc::new(Jobs::new(boot_id, background.clone())),
             outcomes: Outcomes::new(boot_id),
             files: FileHandler::new(allowed_dirs, data_dir.incoming_dir(), downloader.clone()),
@@ -153,6 +161,12 @@ impl Handlers {
                 Ok(request) => {
                     self.spawn_stream(session, |handlers| async move { handlers.0.ports.serve(request, stream).await })
                 }
+                Err(error) => stream.reset(decode_failure(error)),
+            },
+            class::DATA_READ => match decode(body) {
+                Ok(request) => self.spawn_stream(session, |handlers| async move {
+                    handlers.0.data_transfer.exports.read(request, stream).await
+                }),
                 Err(error) => stream.reset(decode_failure(error)),
             },
             _ => match decode(body) {
@@ -216,6 +230,10 @@ impl Handlers {
                 let copies = self.handle_data_request(decode(&request.body).map_err(decode_failure)?).await?;
                 output.write(&encode(&copies)).await;
                 Ok(())
+            }
+            handler::DATA_TRANSFER => {
+                let transfer = decode(&request.body).map_err(decode_failure)?;
+                self.0.data_transfer.run(transfer, &request.caller, &output).await
             }
             handler::OUTCOME => {
                 output.write(&encode(&self.0.outcomes.find(decode(&request.body).map_err(decode_failure)?))).await;

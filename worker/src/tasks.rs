@@ -35,7 +35,7 @@ mod spawn;
 mod workload;
 
 pub(crate) use clock::boot_ms;
-pub(crate) use data::DataStore;
+pub(crate) use data::{DataStore, transfer_failure};
 pub use guard::run_guard;
 pub(crate) use guard::{ExecGuard, ExecPlan, TasksUnit};
 pub(crate) use process::Process;
@@ -149,6 +149,10 @@ impl Supervisor {
     pub(crate) async fn start(context: Context, background: &Background) -> io::Result<Self> {
         let (sender, messages) = mpsc::channel(MAILBOX_CAPACITY);
         let context = Arc::new(context);
+        let owned_context = Arc::clone(&context);
+        if let Err(error) = blocking(move || owned_context.data.discard_staging()).await {
+            tracing::warn!(%error, "cannot remove the files of an unfinished `data load`");
+        }
         let actor = actor::Actor::start(Arc::clone(&context)).await?;
         let statuses = actor.statuses.subscribe();
         let required_leases = actor.required_leases.subscribe();

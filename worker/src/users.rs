@@ -7,7 +7,8 @@
 
 use crate::data_dir::{DataDir, create_private_dir, create_traversable_dir};
 use longshore_wire::TaskId;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -46,6 +47,13 @@ impl UnixIdentity {
     /// The identity of an app's own user.
     pub(crate) const fn for_app(AppUser(id): AppUser) -> Self {
         Self { uid: id, gid: id, groups: Vec::new() }
+    }
+
+    /// Switches to this user and its groups. The calling process must be single-threaded.
+    pub(crate) fn switch_to(&self) -> io::Result<()> {
+        set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
+        set_thread_gid(Gid::from_raw(self.gid))?;
+        Ok(set_thread_uid(Uid::from_raw(self.uid))?)
     }
 
     /// Looks up an existing user of the machine, and adds the app's group, which grants access to the app's files, data
@@ -107,25 +115,28 @@ impl AppUsers {
         app: &str,
         run_as: Option<&str>,
     ) -> io::Result<Option<AppUser>> {
-        let data = self.data_dir.task_data_dir(task, app);
-        let Some(uid_range) = &self.uid_range else { return create_private_dir(&data).map(|()| None) };
+        self.create_data_dir(&self.data_dir.task_data_dir(task, app), app, run_as)
+    }
+
+    /// Like [`Self::create_task_data_dir`], for any path of the form `PARENT/data/APP`.
+    pub(crate) fn create_data_dir(&self, data: &Path, app: &str, run_as: Option<&str>) -> io::Result<Option<AppUser>> {
+        let Some(uid_range) = &self.uid_range else { return create_private_dir(data).map(|()| None) };
         // Hold the lock, so that an app's first request and its first task cannot allocate different users.
         let _lock = self.active_requests();
         let user = match self.find(app)? {
             Some(user) => user,
             None => self.pick_unused(uid_range)?,
         };
-        create_traversable_dir(&self.data_dir.task_dir(task))?;
-        if let Some(parent) = data.parent() {
+        for parent in data.ancestors().skip(1).take(2) {
             create_traversable_dir(parent)?;
         }
-        create_private_dir(&data)?;
+        create_private_dir(data)?;
         if run_as.is_none() {
-            chown_root_files(&data, user)?;
+            chown_root_files(data, user)?;
         }
-        lchown(&data, Some(user.0), Some(user.0))?;
+        lchown(data, Some(user.0), Some(user.0))?;
         if run_as.is_some() {
-            fs::set_permissions(&data, Permissions::from_mode(0o770))?;
+            fs::set_permissions(data, Permissions::from_mode(0o770))?;
         }
         Ok(Some(user))
     }
@@ -185,7 +196,8 @@ impl AppUsers {
         let mut allocated = Vec::new();
         let Some(uid_range) = &self.uid_range else { return Ok(allocated) };
         let aside = fs::read_dir(self.data_dir.aside_dir()).into_iter().flatten();
-        for task in fs::read_dir(self.data_dir.tasks_dir())?.chain(aside) {
+        let staging = fs::read_dir(self.data_dir.staging_dir()).into_iter().flatten();
+        for task in fs::read_dir(self.data_dir.tasks_dir())?.chain(aside).chain(staging) {
             // A task that has never run has no data.
             let Ok(apps) = fs::read_dir(task?.path().join("data")) else { continue };
             for app in apps {

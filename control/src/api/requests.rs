@@ -4,6 +4,7 @@
 //! Responses from many workers are streamed as JSON lines as they arrive. Forwarding a request needs no quorum.
 
 pub(super) mod data;
+mod data_transfer;
 mod exec;
 mod files;
 mod lines;
@@ -39,6 +40,7 @@ use ulid::Ulid;
 const DEFAULT_REQUEST_NAME: &str = "main";
 
 pub(super) fn routes(routes: Routes) -> Routes {
+    let routes = data_transfer::routes(routes);
     routes
         .add(requests::SEND_ONE, send_one)
         .add(requests::SEND, send)

@@ -118,6 +118,7 @@ fn parse_stream_request(head: Head<'_>, body: Bytes) -> Result<StreamRequest, Fa
     Ok(match (head.class, head.worker) {
         (class::FORWARD, Some(worker)) => StreamRequest::Worker(worker, class::FORWARD, body),
         (class::FILE_READ, Some(worker)) => StreamRequest::Worker(worker, class::FILE_READ, body),
+        (class::DATA_READ, Some(worker)) => StreamRequest::Worker(worker, class::DATA_READ, body),
         (class::SERVICE, Some(worker)) => StreamRequest::Worker(worker, class::SERVICE, body),
         (class::TUNNEL, None) => StreamRequest::Tunnel(decode(&body).map_err(decode_failure)?),
         (class::BLOB_PUT, None) => StreamRequest::PutBlob(decode(&body).map_err(decode_failure)?),

@@ -34,6 +34,11 @@ pub fn sniff(file: impl Read) -> Result<Vec<u8>, ArchiveError> {
     if is_tar || head.starts_with(MANIFEST_NAME.as_bytes()) {
         return Ok(head);
     }
+    Err(ArchiveError::NotAnArchive(describe_non_tar(&head)))
+}
+
+/// Completes the sentence "the file is …" for the first bytes of a file that is not a plain tar.
+pub(crate) fn describe_non_tar(head: &[u8]) -> &'static str {
     let known = FILE_SIGNATURES.iter().find(|(magic, _)| head.starts_with(magic));
-    Err(ArchiveError::NotAnArchive(known.map_or("not a tar file", |(_, file_type)| file_type)))
+    known.map_or("not a tar file", |(_, file_type)| file_type)
 }

@@ -121,6 +121,8 @@ pub const SERVICE_SUMMARIES: &str = "service.summaries";
 
 /// Reads a file on the worker's machine. [`FileRead`](crate::file::FileRead).
 pub const FILE_READ: &str = "file.read";
+/// Reads a packed data directory from a worker. [`ExportRead`](crate::data_transfer::ExportRead).
+pub const DATA_READ: &str = "data.read";
 /// Downloads a file, a binary or an archive. [`FileGet`](crate::file::FileGet).
 pub const FILE_GET: &str = "file.get";
 /// Like [`FILE_GET`], but the content is compressed as Zstandard frames.

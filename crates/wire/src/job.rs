@@ -41,6 +41,9 @@ pub mod handler {
     /// Manages apps' data directories: [`DataRequest`](crate::data::DataRequest) → `Vec` of
     /// [`DataCopy`](crate::data::DataCopy).
     pub const DATA: &str = "data";
+    /// Saves or loads a data directory: [`DataTransfer`](crate::data_transfer::DataTransfer) → many
+    /// [`TransferProgress`](crate::data_transfer::TransferProgress).
+    pub const DATA_TRANSFER: &str = "data_transfer";
 }
 
 /// Starts a job on a worker. The request id in the message head becomes the job's id.

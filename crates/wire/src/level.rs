@@ -23,6 +23,8 @@ pub const SHORT_LEASES: u32 = HEARTBEATS;
 pub const SITE_TOKENS: u32 = 8;
 /// The feature level that adds deployments, canaries, windows, `watch`, and secrets that move forward on their own.
 pub const SAFE_CHANGES: u32 = 9;
+/// The feature level that adds `data save` and `data load`.
+pub const DATA_TRANSFER: u32 = SAFE_CHANGES;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SAFE_CHANGES;
 

@@ -9,6 +9,7 @@ pub mod client;
 pub mod codec;
 pub mod credential;
 pub mod data;
+pub mod data_transfer;
 pub mod delivery;
 pub mod deployment;
 pub mod drain;

@@ -1,4 +1,9 @@
-//! `longshore data`: lists, removes and restores the data directories of apps on workers.
+//! `longshore data`: lists, saves, loads, removes and restores the data directories of apps on workers.
+
+mod job;
+mod load;
+mod partial;
+mod save;
 
 use super::{ResponseStream, Targets, node_label};
 use crate::args::data::{Data, DataTarget};
@@ -16,6 +21,8 @@ use serde::Serialize;
 pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     match args {
         Data::List { selector } => list(remote, selector).await,
+        Data::Save(args) => save::save(remote, &args).await,
+        Data::Load(args) => load::load(remote, &args).await,
         Data::Remove(args) => remove_or_restore(remote, &args, data::REMOVE, ["remove", "deleted"]).await,
         Data::Restore(args) => remove_or_restore(remote, &args, data::RESTORE, ["restore", "restored"]).await,
     }

@@ -11,8 +11,12 @@
 
 mod commands;
 mod entry;
+mod staging;
 #[cfg(test)]
 mod tests;
+mod transfer;
+
+pub(crate) use transfer::transfer_failure;
 
 use super::clock::millis;
 use super::workload::Workload;
@@ -216,8 +220,13 @@ impl DataStore {
         let id = (unix_ms() / 1000).max(last_id.map_or(0, |last_id| last_id.saturating_add(1)));
         let destination =
             DataEntry { parent: aside.join(format!("{}-{id}", entry.instance())), app: entry.app.clone() };
-        let record =
-            Record { removal, restored: false, short_id: entry.numeric_suffix().unwrap_or(0), ..entry.read_record()? };
+        let record = Record {
+            removal,
+            restored: false,
+            load: None,
+            short_id: entry.numeric_suffix().unwrap_or(0),
+            ..entry.read_record()?
+        };
         entry.move_to(&destination, record).inspect_err(|_| {
             if !destination.path().exists() {
                 destination.remove_record();

@@ -19,12 +19,14 @@ mod output;
 mod process;
 mod renderer;
 mod systemd;
+mod tar_job;
 
 pub(super) use cgroup::Cgroup;
 pub(crate) use exec::{ExecGuard, ExecPlan};
 pub(super) use launch::{LaunchSpec, RenderedEnv};
 pub(super) use renderer::RenderJob;
 pub(crate) use systemd::TasksUnit;
+pub(super) use tar_job::TarJob;
 
 use super::docker::{Container, remove_container};
 use super::process::Process;
@@ -54,6 +56,8 @@ const EXEC_SUBCOMMAND: &str = "guard-exec";
 const LAUNCH_SUBCOMMAND: &str = "guard-launch";
 /// The hidden subcommand that renders a task's templates.
 const RENDER_SUBCOMMAND: &str = "guard-render";
+/// The hidden subcommand that packs or unpacks a data directory.
+const TAR_SUBCOMMAND: &str = "guard-tar";
 pub(super) const REMOVE_CONTAINER_SUBCOMMAND: &str = "guard-remove-container";
 /// The file in the task's directory that holds the [`RunPlan`] of the latest run.
 const PLAN_FILE: &str = "run.json";
@@ -288,6 +292,7 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
         CHECK_SUBCOMMAND => check::serve(),
         EXEC_SUBCOMMAND => exec::process::run(),
         RENDER_SUBCOMMAND => renderer::serve(),
+        TAR_SUBCOMMAND => tar_job::serve(),
         LAUNCH_SUBCOMMAND => launch::run(path.as_ref()),
         REMOVE_CONTAINER_SUBCOMMAND => remove_container(path.to_str()?, arguments.next()?.to_str()?),
         _ => return None,

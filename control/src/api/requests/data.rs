@@ -79,7 +79,7 @@ async fn send_data_change(
 }
 
 /// Builds a fan-out request for the workers' data handler. The caller fills in the workers.
-fn fan_out_request(request: &DataRequest, caller: String, timeout: Duration) -> FanOutRequest {
+pub(super) fn fan_out_request(request: &DataRequest, caller: String, timeout: Duration) -> FanOutRequest {
     let service = handler::DATA;
     let body = encode(request);
     FanOutRequest {

@@ -7,6 +7,7 @@ use crate::consensus::Group;
 use crate::consensus::audit::mark_audited;
 use longshore_state::{Category, MAX_NODES_PER_COMMAND, NewEvent};
 use longshore_wire::data::{DataFilter, DataRequest};
+use longshore_wire::data_transfer::{DataLoad, DataTransfer};
 use longshore_wire::file::FileWrite;
 use longshore_wire::job::{AppRequest, ExecRequest, handler};
 use longshore_wire::{Failure, NodeId, Outcome, decode, shorten};
@@ -51,6 +52,7 @@ pub(super) fn record_start(group: &Group, request: &FanOutRequest) -> Option<Out
             DataRequest::Remove(filter) => data_event("remove", filter),
             DataRequest::Restore { filter, .. } => data_event("restore", filter),
         },
+        handler::DATA_TRANSFER => transfer_event(decode(body).ok()?)?,
         other => NewEvent::action("request", format!("sent a request to the worker handler {other}")),
     };
     let kind = event.kind().to_owned();
@@ -104,6 +106,18 @@ fn data_event(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> New
     let app = app.map(|app| shorten(app, MAX_TEXT_BYTES));
     let event = NewEvent::action(&format!("data.{verb}"), format!("sent a request to {verb} the data of {instance}"));
     event.with("instance", instance).with("app", app).with("copy", copy)
+}
+
+/// Builds the audit event for saving or loading data. Returns `None` for a mere check, and for the cleanup after a save.
+fn transfer_event(request: DataTransfer) -> Option<NewEvent> {
+    match request {
+        DataTransfer::Save(save) => Some(data_event("save", save.filter)),
+        DataTransfer::Load(DataLoad { instance, app, size, content, .. }) => {
+            let event = data_event("load", DataFilter { instance, app: Some(app), copy: None });
+            Some(event.with("size", size).with("sha256", content?.digest))
+        }
+        DataTransfer::DeleteExport(_) => None,
+    }
 }
 
 impl OutcomeRecorder {

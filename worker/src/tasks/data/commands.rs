@@ -95,7 +95,7 @@ impl DataStore {
     }
 
     /// Returns all copies of the filter's instance. Fails if they belong to more than one app.
-    fn find(&self, filter: &DataFilter) -> Result<Vec<DataEntry>, Failure> {
+    pub(super) fn find(&self, filter: &DataFilter) -> Result<Vec<DataEntry>, Failure> {
         let mut entries = self.scan(None).map_err(io_failure)?;
         entries.retain(|entry| !entry.is_redirect() && display_instance(entry) == filter.instance);
         entries.retain(|entry| filter.app.as_ref().is_none_or(|app| *app == entry.app));
@@ -138,7 +138,7 @@ fn display_instance(entry: &DataEntry) -> String {
     }
 }
 
-fn in_use_failure(filter: &DataFilter) -> Failure {
+pub(super) fn in_use_failure(filter: &DataFilter) -> Failure {
     let message = format!("the data of '{}' is in use; stop the instance or drain the worker first", filter.instance);
     Failure::new(Code::Conflict, message)
 }

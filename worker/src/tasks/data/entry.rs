@@ -6,6 +6,7 @@
 use crate::data_dir::{create_traversable_dir, replace_file};
 use crate::reserve;
 use crate::tasks::clock::millis;
+use longshore_wire::RequestId;
 use longshore_wire::data::DataPolicy;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -29,6 +30,17 @@ pub(super) struct Record {
     pub(super) restored: bool,
     /// When the data was last used before it was moved, in Unix milliseconds.
     pub(super) used_ms: Option<u64>,
+    /// Set if `data load` has created the directory and no task has used it since.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) load: Option<LoadReceipt>,
+}
+
+/// The result of a `data load`, for a retry whose first response was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LoadReceipt {
+    pub(super) id: RequestId,
+    /// The id of the copy that holds the previous data.
+    pub(super) set_aside: Option<u64>,
 }
 
 /// The location of one data directory.

@@ -9,10 +9,7 @@ use crate::tasks::account::Account;
 use crate::tasks::bind_mounts::BindMounts;
 use crate::tasks::foreign_binary;
 use crate::users::UnixIdentity;
-use rustix::process::{
-    Gid, Resource, Rlimit, Signal, Uid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
-};
-use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+use rustix::process::{Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -98,10 +95,7 @@ impl LaunchSpec {
 
     /// Switches to the task's user and groups. The calling process must be single-threaded.
     pub(super) fn switch_user(&self) -> io::Result<()> {
-        let Some(UnixIdentity { uid, gid, groups }) = &self.user else { return Ok(()) };
-        set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-        set_thread_gid(Gid::from_raw(*gid))?;
-        Ok(set_thread_uid(Uid::from_raw(*uid))?)
+        self.user.as_ref().map_or(Ok(()), UnixIdentity::switch_to)
     }
 
     /// Formats an exec error for users, with a hint at its likely cause.

@@ -1,0 +1,171 @@
+//! Packs a directory that its app may be changing. Each name is opened relative to its parent's descriptor, so
+//! replacing a directory with a link cannot redirect the walk.
+
+use super::extents::Extents;
+use super::{TarError, check_space};
+use crate::Hashing;
+use longshore_wire::data_transfer::PackedTar;
+use rustix::fs::{Dir, Mode, OFlags, openat, readlinkat};
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Read as _, Write};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Component, Path, PathBuf};
+use tar::{Builder, EntryType, Header};
+
+/// A longer path could not be unpacked again. This also bounds the recursion.
+const MAX_PATH_BYTES: usize = 4000;
+
+/// Writes `dir` to `out` as a GNU tar, compressed with Zstandard, and syncs it. Sockets and devices are omitted. An
+/// unchanged directory yields the same bytes, so that a later export can continue the download of an earlier one.
+///
+/// # Errors
+/// Fails if a file cannot be read, or the disk is nearly full.
+pub fn pack(dir: &Path, out: &File) -> Result<PackedTar, TarError> {
+    let root = Path::new(".");
+    let root_error = |error| TarError::io("pack", root, error);
+    let encoder = zstd::Encoder::new(Hashing::new(SpaceChecked(out)), 0).map_err(root_error)?;
+    let mut packer =
+        Packer { tar: Builder::new(encoder), first_paths: HashMap::new(), changed_files: 0, external_links: 0 };
+    packer.append_tree(&File::open(dir).map_err(root_error)?, root)?;
+    let Packer { tar, changed_files, external_links, .. } = packer;
+    let (digest, size) = tar.into_inner().and_then(zstd::Encoder::finish).map_err(root_error)?.finish();
+    out.sync_all().map_err(root_error)?;
+    Ok(PackedTar { size, digest, changed_files, external_links })
+}
+
+struct Packer<W: Write> {
+    tar: Builder<W>,
+    /// Where each file with several hard links was stored, by device, inode and modification time. The time tells a
+    /// reused inode apart.
+    first_paths: HashMap<(u64, u64, i64, i64), PathBuf>,
+    changed_files: u64,
+    external_links: u64,
+}
+
+impl<W: Write> Packer<W> {
+    fn append_tree(&mut self, dir: &File, path: &Path) -> Result<(), TarError> {
+        for name in self.append_dir(dir, path).map_err(|error| TarError::io("pack", path, error))? {
+            let path = path.join(&name);
+            match self.append_child(dir, &name, &path) {
+                Ok(Some(subdir)) => self.append_tree(&subdir, &path)?,
+                Ok(None) => {}
+                Err(error) => return Err(TarError::io("pack", &path, error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends a directory's own entry, and returns the sorted names in it.
+    fn append_dir(&mut self, dir: &File, path: &Path) -> io::Result<Vec<OsString>> {
+        self.tar.append_data(&mut new_header(&dir.metadata()?), path.join(""), io::empty())?;
+        let mut names = Vec::new();
+        for entry in Dir::new(dir.try_clone()?)? {
+            names.push(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned());
+        }
+        names.retain(|name| name != "." && name != "..");
+        names.sort();
+        Ok(names)
+    }
+
+    /// Appends one member of `parent`. A directory is returned instead.
+    fn append_child(&mut self, parent: &File, name: &OsStr, path: &Path) -> io::Result<Option<File>> {
+        if path.as_os_str().len() > MAX_PATH_BYTES {
+            return Err(rustix::io::Errno::NAMETOOLONG.into());
+        }
+        let file = match open_child(parent, name) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.changed_files += 1;
+                return Ok(None);
+            }
+            file => file?,
+        };
+        let metadata = file.metadata()?;
+        if metadata.is_dir() {
+            return Ok(Some(file));
+        }
+        if metadata.is_file() {
+            self.append_file(&file, &metadata, path)?;
+        } else if metadata.is_symlink() {
+            let target = readlinkat(&file, "", Vec::new())?;
+            let target = Path::new(OsStr::from_bytes(target.as_bytes()));
+            self.external_links += u64::from(is_external(path, target));
+            self.append_link(new_header(&metadata), path, target)?;
+        } else if metadata.file_type().is_fifo() {
+            self.tar.append_data(&mut new_header(&metadata), path, io::empty())?;
+        }
+        Ok(None)
+    }
+
+    fn append_file(&mut self, file: &File, metadata: &Metadata, path: &Path) -> io::Result<()> {
+        let mut header = new_header(metadata);
+        if metadata.nlink() > 1 {
+            let key = (metadata.dev(), metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
+            if let Some(first_path) = self.first_paths.get(&key).cloned() {
+                header.set_entry_type(EntryType::Link);
+                return self.append_link(header, path, &first_path);
+            }
+            self.first_paths.insert(key, path.strip_prefix(".").unwrap_or(path).to_owned());
+        }
+        let extents = Extents::of(file, metadata);
+        let sparse_map = extents.describe(&mut header);
+        self.tar.append_data(&mut header, path, sparse_map.chain(extents))?;
+        let after = file.metadata()?;
+        self.changed_files += u64::from(after.len() != metadata.len() || after.modified()? != metadata.modified()?);
+        Ok(())
+    }
+
+    fn append_link(&mut self, mut header: Header, path: &Path, target: &Path) -> io::Result<()> {
+        // `Builder::append_link` would normalize a short target.
+        match header.set_link_name_literal(target.as_os_str().as_bytes()) {
+            Ok(()) => self.tar.append_data(&mut header, path, io::empty()),
+            Err(_) => self.tar.append_link(&mut header, path, target),
+        }
+    }
+}
+
+/// Opens a file or directory for reading, and anything else only for its metadata.
+fn open_child(parent: &File, name: &OsStr) -> io::Result<File> {
+    let open = |flags| openat(parent, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).map(File::from);
+    let handle = open(OFlags::PATH)?;
+    let metadata = handle.metadata()?;
+    if !metadata.is_file() && !metadata.is_dir() {
+        return Ok(handle);
+    }
+    // If a FIFO has just replaced the file, a blocking open would wait for its writer.
+    Ok(open(OFlags::RDONLY | OFlags::NONBLOCK)?)
+}
+
+/// Returns a header without the file's owner, whose id means nothing on another machine.
+fn new_header(metadata: &Metadata) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_metadata(metadata);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(metadata.mtime().try_into().unwrap_or(0));
+    // Unpacked by root, a setuid file would otherwise run as root.
+    header.set_mode(metadata.mode() & if metadata.is_dir() { 0o3777 } else { 0o777 });
+    header
+}
+
+/// Whether the target of the link at `path` is absolute, or starts above the packed directory.
+fn is_external(path: &Path, target: &Path) -> bool {
+    let depth = path.components().filter(|part| matches!(part, Component::Normal(_))).count();
+    target.is_absolute() || target.components().take_while(|part| *part == Component::ParentDir).count() >= depth
+}
+
+/// A file whose writes fail before the disk is full.
+struct SpaceChecked<'a>(&'a File);
+
+impl Write for SpaceChecked<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        check_space(self.0, bytes.len() as u64)?;
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}

@@ -1,0 +1,207 @@
+//! Reads a tar entry by entry, and rejects one that is incomplete or could not be unpacked faithfully.
+
+use super::TarError;
+use crate::sniff::describe_non_tar;
+use std::cell::Cell;
+use std::io::{self, BufRead as _, BufReader, Cursor, ErrorKind, Read};
+use std::path::{Component, Path, PathBuf};
+use tar::{Archive, EntryType, Header};
+
+const BLOCK_BYTES: usize = 512;
+const BUFFER_BYTES: usize = 64 * 1024;
+/// Four times what `xz -9` needs.
+const XZ_MEMORY_KIB: u32 = 256 * 1024;
+
+pub(super) type Entry<'a, 'b> = tar::Entry<'a, Source<'b>>;
+
+/// What an entry creates.
+pub(super) enum Kind {
+    Dir,
+    /// A regular file that takes this many bytes, without its holes.
+    File(u64),
+    Symlink,
+    /// A hard link to this relative path.
+    HardLink(PathBuf),
+    Fifo,
+}
+
+/// Reads a whole tar without unpacking it. Returns the size of its files in bytes.
+///
+/// # Errors
+/// Fails if the input is not a complete tar, or has an entry that is invalid by itself.
+pub fn check(input: impl Read) -> Result<u64, TarError> {
+    let mut total_bytes = 0_u64;
+    for_each_entry(input, |_, kind, _| {
+        if let Kind::File(bytes) = kind {
+            total_bytes = total_bytes.saturating_add(bytes);
+        }
+        Ok(())
+    })?;
+    Ok(total_bytes)
+}
+
+/// Decompresses gzip, xz or Zstandard, as the first bytes indicate. Any other input is passed through.
+///
+/// # Errors
+/// Fails if the input cannot be read.
+pub fn decompress<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let head = read_block(&mut input)?;
+    let input = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(head.clone()).chain(input));
+    Ok(match head[..] {
+        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
+        [0xfd, b'7', b'z', b'X', b'Z', ..] => Box::new(lzma_rust2::XzReader::new_mem_limit(input, true, XZ_MEMORY_KIB)),
+        // `pzstd` starts with a skippable frame.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50, 0x2a, 0x4d, 0x18, ..] => Box::new(zstd::Decoder::with_buffer(input)?),
+        _ => Box::new(input),
+    })
+}
+
+/// Calls `visit` with each entry and its relative path, except for the root directory.
+pub(super) fn for_each_entry(
+    input: impl Read,
+    mut visit: impl FnMut(&Path, Kind, &mut Entry<'_, '_>) -> Result<(), TarError>,
+) -> Result<(), TarError> {
+    let failure = Cell::new(None);
+    let mut input = decompress(input).map_err(read_error)?;
+    let head = read_block(&mut input).map_err(read_error)?;
+    check_first_block(&head)?;
+    let mut input = Cursor::new(head).chain(input);
+    let mut archive = Archive::new(Source { input: &mut input, failure: &failure });
+    let result = archive.entries().map_err(read_error)?.try_for_each(|entry| {
+        let mut entry = entry.map_err(read_error)?;
+        if entry.header().entry_type().is_pax_global_extensions() {
+            return Ok(());
+        }
+        let path = relative_path(&entry.path().map_err(read_error)?)?;
+        check_pax_records(&mut entry, &path)?;
+        match classify(&entry, &path)? {
+            kind if !path.as_os_str().is_empty() => visit(&path, kind, &mut entry),
+            Kind::Dir => Ok(()),
+            _ => Err(TarError::invalid_entry(&path, "has no name")),
+        }
+    });
+    failure.take().map_or(result, Err)?;
+    check_padding(input)
+}
+
+/// The input of the `tar` crate, which accepts a tar without an end marker, and does not tell read errors from write
+/// errors. This records both.
+pub(super) struct Source<'a> {
+    input: &'a mut dyn Read,
+    failure: &'a Cell<Option<TarError>>,
+}
+
+impl Read for Source<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let failure = match self.input.read(buffer) {
+            Ok(0) if !buffer.is_empty() => TarError::Truncated,
+            Ok(count) => return Ok(count),
+            Err(error) => read_error(error),
+        };
+        self.failure.set(Some(failure));
+        Err(ErrorKind::InvalidData.into())
+    }
+}
+
+fn read_block(input: impl Read) -> io::Result<Vec<u8>> {
+    let mut block = Vec::new();
+    input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+    Ok(block)
+}
+
+fn check_first_block(block: &[u8]) -> Result<(), TarError> {
+    // A crash can leave a file of zeros, which must not pass for a tar without entries.
+    if block.iter().all(|byte| *byte == 0) {
+        return Err(TarError::NotATar("empty"));
+    }
+    let mut header = Header::new_old();
+    header.as_mut_bytes()[..block.len()].copy_from_slice(block);
+    let stored_checksum = header.cksum().ok();
+    header.set_cksum();
+    // The oldest format has no magic string.
+    if header.as_gnu().is_some() || header.as_ustar().is_some() || stored_checksum == header.cksum().ok() {
+        return Ok(());
+    }
+    Err(TarError::NotATar(describe_non_tar(block)))
+}
+
+/// Reads what follows the end marker, which also verifies the checksum of a compressed file.
+fn check_padding(rest: impl Read) -> Result<(), TarError> {
+    let mut rest = BufReader::new(rest);
+    loop {
+        let bytes = rest.fill_buf().map_err(read_error)?;
+        if bytes.iter().any(|byte| *byte != 0) {
+            return Err(TarError::Corrupt("data follows its end marker; to join tars, use `tar -A`".to_owned()));
+        }
+        match bytes.len() {
+            0 => return Ok(()),
+            count => rest.consume(count),
+        }
+    }
+}
+
+fn relative_path(path: &Path) -> Result<PathBuf, TarError> {
+    let mut relative = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => relative.push(name),
+            Component::CurDir => {}
+            _ => {
+                let reason = "is outside the directory; create the tar with `tar -C DIRECTORY -cf FILE .`";
+                return Err(TarError::invalid_entry(path, reason));
+            }
+        }
+    }
+    Ok(relative)
+}
+
+/// Rejects the pax records that the `tar` crate would misread without an error.
+fn check_pax_records(entry: &mut Entry<'_, '_>, path: &Path) -> Result<(), TarError> {
+    let mut has_path = false;
+    let mut has_line_break = false;
+    for record in entry.pax_extensions().map_err(read_error)?.into_iter().flatten() {
+        match record {
+            Ok(record) if record.key_bytes().starts_with(b"GNU.sparse.") => {
+                let reason = "is a sparse file in pax format; create the tar with `tar --format=gnu` or `bsdtar --format=gnutar`";
+                return Err(TarError::invalid_entry(path, reason));
+            }
+            Ok(record) => has_path |= record.key_bytes() == b"path",
+            Err(_) => has_line_break = true,
+        }
+    }
+    // A record with a line break is skipped. That is harmless for an extended attribute, but would shorten a name.
+    let name = &entry.header().as_old().name;
+    if has_line_break && !has_path && (name.contains(&b'\n') || name[name.len() - 4] != 0) {
+        let reason = "has a line break in its pax header; create the tar with `tar --format=gnu`";
+        return Err(TarError::invalid_entry(path, reason));
+    }
+    Ok(())
+}
+
+fn classify(entry: &Entry<'_, '_>, path: &Path) -> Result<Kind, TarError> {
+    let link_target = || match entry.link_name().map_err(read_error)? {
+        Some(target) => Ok(target),
+        None => Err(TarError::invalid_entry(path, "is a link without a target")),
+    };
+    Ok(match entry.header().entry_type() {
+        EntryType::Directory => Kind::Dir,
+        EntryType::Regular if entry.path_bytes().ends_with(b"/") => Kind::Dir,
+        EntryType::Regular | EntryType::Continuous => Kind::File(entry.size()),
+        EntryType::GNUSparse => Kind::File(entry.header().entry_size().map_err(read_error)?),
+        EntryType::Symlink => link_target().map(|_| Kind::Symlink)?,
+        EntryType::Link => Kind::HardLink(relative_path(&link_target()?)?),
+        EntryType::Fifo => Kind::Fifo,
+        EntryType::Char | EntryType::Block => return Err(TarError::invalid_entry(path, "is a device; exclude it")),
+        _ => {
+            let reason = "has an unsupported type; incremental, labelled and multi-volume tars cannot be loaded";
+            return Err(TarError::invalid_entry(path, reason));
+        }
+    })
+}
+
+pub(super) fn read_error(error: io::Error) -> TarError {
+    match error.kind() {
+        ErrorKind::UnexpectedEof => TarError::Truncated,
+        _ => TarError::Corrupt(error.to_string()),
+    }
+}

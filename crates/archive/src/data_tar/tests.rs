@@ -1,0 +1,166 @@
+//! Round trips with the system's tar, and tars that must be rejected.
+
+use super::*;
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
+use tar::EntryType::{self, Char, Directory, Link, Regular, Symlink};
+use tempfile::TempDir;
+
+/// Creates `src`, with everything that a data directory may hold. The sparse file needs two extension blocks.
+const SAMPLE: &str = r#"mkdir -p src/pg/empty src/read-only && cd src
+long=$(printf 'ü%.0s' $(seq 90))
+echo 15 >pg/version; echo x >read-only/file; echo long >"$long"; echo latin >"$(printf 'k\366ln')"; : >'a b'
+ln pg/version hard; ln "$long" "$long-2"; ln -s "$long" long-link; ln -s .//pg/ link; ln -s ../../outside pg/out
+mkfifo fifo; truncate -s 4M sparse hole
+for block in $(seq 1 30); do echo data | dd of=sparse bs=64k seek=$block conv=notrunc status=none; done
+chmod 700 pg; chmod 600 pg/version; chmod 555 read-only; chmod 755 'a b'; touch -d 2020-01-01 pg pg/version"#;
+
+fn shell(dir: &Path, script: &str) -> Vec<u8> {
+    let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+    output.stdout
+}
+
+/// Describes a tree: types, modes, links, times and content.
+fn listing(dir: &Path) -> String {
+    let script = r"find . -mindepth 1 -printf '%p %y %m %l\n' ! -type p -printf '%p %Ts\n' \
+        -type f -printf '%p %n\n' -exec cksum {} + | sort";
+    String::from_utf8_lossy(&shell(dir, script)).into_owned()
+}
+
+fn sample() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    shell(dir.path(), SAMPLE);
+    dir
+}
+
+/// Unpacks a tar into a new `out` in `dir`.
+fn unpack_in(dir: &TempDir, tar: &[u8]) -> Result<PathBuf, TarError> {
+    let out = dir.path().join("out");
+    crate::remove(&out).unwrap();
+    fs::create_dir(&out).unwrap();
+    unpack(tar, &out).map(|()| out)
+}
+
+/// Builds a tar from types, names and link targets, without validating them.
+fn raw_tar(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
+    let mut tar = tar::Builder::new(Vec::new());
+    for (kind, name, target) in entries {
+        let content = if *kind == Regular { &b"new"[..] } else { b"" };
+        let mut header = tar::Header::new_gnu();
+        header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+        header.set_link_name_literal(target).unwrap();
+        header.set_entry_type(*kind);
+        header.set_mode(0o6755);
+        header.set_size(content.len() as u64);
+        header.set_cksum();
+        tar.append(&header, content).unwrap();
+    }
+    tar.into_inner().unwrap()
+}
+
+#[test]
+fn packed_directory_is_reproducible_and_unpacks_unchanged_with_either_tar() {
+    let dir = sample();
+    let source = dir.path().join("src");
+    let export = dir.path().join("export");
+    std::os::unix::net::UnixListener::bind(source.join("socket")).unwrap();
+    let packed = pack(&source, &File::create(&export).unwrap()).unwrap();
+    assert_eq!(packed, pack(&source, &tempfile::tempfile().unwrap()).unwrap());
+    assert_eq!((packed.changed_files, packed.external_links), (0, 1));
+    fs::remove_file(source.join("socket")).unwrap();
+
+    let export = fs::read(export).unwrap();
+    let out = unpack_in(&dir, &export).unwrap();
+    assert_eq!(listing(&out), listing(&source));
+    let is_sparse = |dir: &Path| dir.join("hole").metadata().unwrap().blocks() < 1024;
+    assert_eq!(is_sparse(&out), is_sparse(&source));
+    io::copy(&mut decompress(&export[..]).unwrap(), &mut File::create(dir.path().join("a.tar")).unwrap()).unwrap();
+    shell(dir.path(), "mkdir gnu && tar -C gnu -xpf a.tar");
+    assert_eq!(listing(&dir.path().join("gnu")), listing(&source));
+    crate::remove(dir.path()).unwrap();
+}
+
+#[test]
+fn tars_of_the_system_tar_unpack_unchanged() {
+    let dir = sample();
+    let source = dir.path().join("src");
+    for options in [".", "-S *", "-Sz . hard", "--format=oldgnu -S .", "--format=pax --pax-option=comment=a ."] {
+        let tar = shell(&source, &format!("tar -cf - {options}"));
+        assert_eq!(listing(&unpack_in(&dir, &tar).unwrap()), listing(&source), "{options}");
+    }
+    for format in ["v7", "ustar"] {
+        let out = unpack_in(&dir, &shell(&source, &format!("tar --format={format} -cf - pg/version"))).unwrap();
+        assert_eq!(fs::read(out.join("pg/version")).unwrap(), b"15\n");
+        assert_eq!(out.join("pg").metadata().unwrap().mode() & 0o777, 0o700);
+    }
+    crate::remove(dir.path()).unwrap();
+}
+
+#[test]
+fn pax_records_that_would_be_misread_are_rejected() {
+    for (key, name) in [("GNU.sparse.major", "1"), ("path", "a\nb")] {
+        let mut tar = tar::Builder::new(Vec::new());
+        tar.append_pax_extensions([(key, name.as_bytes())]).unwrap();
+        let tar = [tar.get_ref().clone(), raw_tar(&[(Regular, name, "")])].concat();
+        assert!(matches!(check(&tar[..]), Err(TarError::InvalidEntry { .. })), "{key}");
+    }
+}
+
+#[test]
+fn truncation_is_detected_at_any_length() {
+    let tar = raw_tar(&[(Regular, "a", ""), (Regular, "b", "")]);
+    // One block of the end marker proves that no entry is missing.
+    for length in 512..tar.len() - 512 {
+        assert!(matches!(check(&tar[..length]), Err(TarError::Truncated)), "{length}");
+    }
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(&tar).unwrap();
+    let mut xz = lzma_rust2::XzWriter::new(Vec::new(), lzma_rust2::XzOptions::with_preset(0)).unwrap();
+    xz.write_all(&tar).unwrap();
+    for compressed in [gzip.finish().unwrap(), xz.finish().unwrap(), zstd::encode_all(&tar[..], 0).unwrap()] {
+        assert_eq!(check(&compressed[..]).unwrap(), 6);
+        for length in 0..compressed.len() {
+            assert!(check(&compressed[..length]).is_err(), "{length} of {compressed:?}");
+        }
+    }
+    assert!(matches!(check(&tar.repeat(2)[..]), Err(TarError::Corrupt(_))));
+}
+
+#[test]
+fn other_files_are_named() {
+    let cases: [(&[u8], &str); 4] =
+        [(b"", "empty"), (&[0; 2048], "empty"), (b"PK\x03\x04", "a zip file"), (&[b'7'; 2048], "not a tar file")];
+    for (file, expected) in cases {
+        assert!(matches!(check(file), Err(TarError::NotATar(actual)) if actual == expected), "{expected}");
+    }
+}
+
+#[test]
+fn nothing_is_written_outside_the_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    shell(dir.path(), "mkdir -p other/dir && echo old >other/file");
+    let other = dir.path().join("other");
+    let before = listing(&other);
+    let absolute = other.join("file");
+    let link = (Symlink, "link", "../other");
+    let cases: [&[_]; 9] = [
+        &[(Regular, "../other/file", "")],
+        &[(Regular, absolute.to_str().unwrap(), "")],
+        &[link, (Regular, "link/file", "")],
+        &[link, (Directory, "link/dir", "")],
+        &[link, (Link, "hard", "link/file")],
+        &[(Link, "hard", "../other/file")],
+        &[(Directory, "link", ""), link],
+        &[(Symlink, ".", "../other")],
+        &[(Char, "device", "")],
+    ];
+    for entries in cases {
+        assert!(matches!(unpack_in(&dir, &raw_tar(entries)), Err(TarError::InvalidEntry { .. })), "{entries:?}");
+    }
+    let out = unpack_in(&dir, &raw_tar(&[(Symlink, "a", "../other/file"), (Link, "b", "a"), (Regular, "a", "")]));
+    assert_eq!(out.unwrap().join("a").symlink_metadata().unwrap().mode(), 0o100_755, "a file without setuid");
+    assert_eq!(listing(&other), before);
+}

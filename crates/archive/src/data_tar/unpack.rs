@@ -1,0 +1,137 @@
+//! Unpacks a tar into a directory that nothing else writes to.
+//!
+//! Every ancestor of an entry must be a real directory, and a directory is never replaced. No path therefore leads
+//! through a link, even to a place inside the directory.
+
+use super::read::{Entry, Kind, for_each_entry, read_error};
+use super::{TarError, check_space};
+use rustix::fs::{CWD, Mode, mkfifoat};
+use std::collections::BTreeMap;
+use std::error::Error as _;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Unpacks a plain or compressed tar into the empty directory `root`, whose own mode stays. Files keep their mode,
+/// without setuid and setgid, and their modification time. Nothing is synced.
+///
+/// # Errors
+/// Fails if the tar is invalid or the disk is nearly full. The caller then removes `root`.
+pub fn unpack(input: impl Read, root: &Path) -> Result<(), TarError> {
+    let disk = File::open(root).map_err(|error| TarError::io("open", root, error))?;
+    let mut unpacker = Unpacker { root, disk, dirs: BTreeMap::new() };
+    for_each_entry(input, |path, kind, entry| unpacker.add(path, kind, entry))?;
+    // Children come first, because a parent's mode may deny access to them.
+    for (path, attributes) in unpacker.dirs.iter().rev() {
+        if let Some(attributes) = attributes {
+            attributes.apply(&root.join(path)).map_err(|error| TarError::io("unpack", path, error))?;
+        }
+    }
+    Ok(())
+}
+
+struct Unpacker<'a> {
+    root: &'a Path,
+    disk: File,
+    /// The directories created so far. One without an entry of its own has no attributes, and stays private.
+    dirs: BTreeMap<PathBuf, Option<DirAttributes>>,
+}
+
+struct DirAttributes {
+    mode: u32,
+    modified: SystemTime,
+}
+
+impl DirAttributes {
+    fn apply(&self, path: &Path) -> io::Result<()> {
+        let dir = File::open(path)?;
+        dir.set_modified(self.modified)?;
+        dir.set_permissions(Permissions::from_mode(self.mode & 0o3777))
+    }
+}
+
+impl Unpacker<'_> {
+    fn add(&mut self, path: &Path, kind: Kind, entry: &mut Entry<'_, '_>) -> Result<(), TarError> {
+        let mode = entry.header().mode().map_err(read_error)?;
+        let destination = self.root.join(path);
+        let result = match kind {
+            Kind::Dir => {
+                self.create_dirs(path)?;
+                let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.header().mtime().unwrap_or(0)));
+                let attributes = DirAttributes { mode, modified: modified.unwrap_or(UNIX_EPOCH) };
+                self.dirs.insert(path.to_owned(), Some(attributes));
+                Ok(())
+            }
+            Kind::File(bytes) => {
+                self.vacate(path)?;
+                check_space(&self.disk, bytes).and_then(|()| unpack_entry(entry, &destination))
+            }
+            Kind::Symlink => {
+                self.vacate(path)?;
+                unpack_entry(entry, &destination)
+            }
+            Kind::HardLink(target) if !self.has_file(&target) => {
+                return Err(TarError::invalid_entry(path, "is a hard link to a file that the tar does not contain"));
+            }
+            // GNU tar stores a file that it is given twice as a link to itself.
+            Kind::HardLink(target) if target == path => Ok(()),
+            Kind::HardLink(target) => {
+                self.vacate(path)?;
+                fs::hard_link(self.root.join(target), destination)
+            }
+            Kind::Fifo => {
+                self.vacate(path)?;
+                let created = mkfifoat(CWD, &destination, Mode::RUSR).map_err(io::Error::from);
+                created.and_then(|()| fs::set_permissions(destination, Permissions::from_mode(mode & 0o777)))
+            }
+        };
+        result.map_err(|error| TarError::io("unpack", path, error))
+    }
+
+    fn is_dir(&self, path: &Path) -> bool {
+        path.as_os_str().is_empty() || self.dirs.contains_key(path)
+    }
+
+    fn has_file(&self, path: &Path) -> bool {
+        path.parent().is_some_and(|parent| self.is_dir(parent))
+            && self.root.join(path).symlink_metadata().is_ok_and(|metadata| !metadata.is_dir())
+    }
+
+    fn create_dirs(&mut self, path: &Path) -> Result<(), TarError> {
+        let missing: Vec<&Path> = path.ancestors().take_while(|dir| !self.is_dir(dir)).collect();
+        for dir in missing.into_iter().rev() {
+            DirBuilder::new().mode(0o700).create(self.root.join(dir)).map_err(|error| match error.kind() {
+                ErrorKind::AlreadyExists => {
+                    TarError::invalid_entry(dir, "is a link or a file, but a later entry uses it as a directory")
+                }
+                _ => TarError::io("unpack", dir, error),
+            })?;
+            self.dirs.insert(dir.to_owned(), None);
+        }
+        Ok(())
+    }
+
+    /// Creates the parents of `path`, and removes an earlier entry of that name, as `tar -r` produces.
+    fn vacate(&mut self, path: &Path) -> Result<(), TarError> {
+        if self.is_dir(path) {
+            return Err(TarError::invalid_entry(path, "would replace a directory"));
+        }
+        if let Some(parent) = path.parent() {
+            self.create_dirs(parent)?;
+        }
+        match fs::remove_file(self.root.join(path)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(TarError::io("unpack", path, error)),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn unpack_entry(entry: &mut Entry<'_, '_>, destination: &Path) -> io::Result<()> {
+    // The `tar` crate's own message omits the cause.
+    entry.unpack(destination).map(drop).map_err(|error| match error.source() {
+        Some(cause) => io::Error::new(error.kind(), cause.to_string()),
+        None => error,
+    })
+}

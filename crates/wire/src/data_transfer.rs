@@ -1,0 +1,104 @@
+//! Copying a data directory from or to a worker as a tar: `data save` and `data load`.
+//!
+//! ```text
+//! save:  directory ── pack ──▶ export on the worker ── data.read, from any offset ──▶ caller
+//! load:  caller ──▶ control node ── file.get ──▶ worker ── unpack ──▶ staging ── rename ──▶ directory
+//! ```
+
+use crate::data::{DataFilter, DataPolicy};
+use crate::file::FileContent;
+use crate::{Digest, RequestId, ShortId};
+use serde::{Deserialize, Serialize};
+
+/// A request to a worker's `data_transfer` handler.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DataTransfer {
+    Save(DataSave),
+    Load(DataLoad),
+    /// Deletes an export, if it exists. The response is empty.
+    DeleteExport(RequestId),
+}
+
+/// Packs a data directory into an [`Export`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataSave {
+    /// Selects the current directory, unless it names a set-aside copy.
+    pub filter: DataFilter,
+    /// The Unix user that the flow runs as, if not the app's own.
+    pub user: Option<String>,
+}
+
+/// Makes the content of a tar an instance's data, and sets its existing data aside.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataLoad {
+    /// A retry with the same id does not load the tar again.
+    pub id: RequestId,
+    /// The instance, or `APP/requests`.
+    pub instance: String,
+    pub app: String,
+    /// The worker's short id, which is part of the directory's path.
+    pub short_id: ShortId,
+    /// The Unix user that the flow runs as, if not the app's own.
+    pub user: Option<String>,
+    pub policy: DataPolicy,
+    /// The cluster's newest revision. Earlier removals of the app do not apply to the loaded data.
+    pub revision: u64,
+    /// The size of the tar in bytes.
+    pub size: u64,
+    /// The size of the files in the tar, or 0 if it is unknown.
+    pub unpacked_size: u64,
+    /// The tar to download. If `None`, the worker only checks whether it would accept it, and the response is empty.
+    pub content: Option<FileContent>,
+}
+
+/// One item of the response to a [`DataTransfer`]. Each supersedes the earlier ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferProgress {
+    /// The number of bytes that the worker has packed or downloaded so far.
+    Bytes(u64),
+    Saved(Export),
+    Loaded(Loaded),
+}
+
+/// A Zstandard-compressed tar of a data directory, which the worker stores until it has been downloaded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Export {
+    pub id: RequestId,
+    pub app: String,
+    /// Whether the instance had a task on the worker.
+    pub in_use: bool,
+    pub tar: PackedTar,
+}
+
+/// The result of packing a data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackedTar {
+    /// The compressed size in bytes.
+    pub size: u64,
+    /// SHA-256 of the compressed bytes.
+    pub digest: Digest,
+    /// The number of files that changed or disappeared while they were read.
+    pub changed_files: u64,
+    /// The number of symbolic links whose target is absolute, or above the directory.
+    pub external_links: u64,
+}
+
+/// The result of a [`DataLoad`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loaded {
+    /// The data directory on the worker.
+    pub path: String,
+    /// The id of the copy that holds the previous data, if there was any.
+    pub set_aside: Option<u64>,
+}
+
+/// Opens a stream that carries an [`Export`] from `offset` on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportRead {
+    pub id: RequestId,
+    pub offset: u64,
+    /// The rate limit in bytes per second; `None` for no limit.
+    pub rate: Option<u64>,
+}

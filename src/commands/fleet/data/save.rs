@@ -1,0 +1,172 @@
+//! `longshore data save`: has a worker pack a data directory, downloads the export, and writes it as a plain tar.
+
+use super::job::{follow, require_success, until_interrupted};
+use super::partial::PartialExport;
+use crate::args::data::SaveData;
+use crate::commands::Remote;
+use crate::commands::fleet::{ResponseStream, node_label};
+use crate::commands::reconnect::Reconnect;
+use crate::error::{CliError, Exit};
+use crate::output::{self, OutputFile, Progress, format_count, format_size};
+use anyhow::Context as _;
+use longshore_api::data_transfer::{self, DataExport, ExportQuery, TransferLine};
+use longshore_api::requests::NodeResult;
+use longshore_archive::{Hashing, data_tar};
+use longshore_wire::Digest;
+use serde::Serialize;
+use std::io::{self, IsTerminal as _};
+use std::path::Path;
+use std::time::Duration;
+
+/// How long to try to delete the export. The worker eventually deletes it by itself.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The JSON output of `longshore data save`.
+#[derive(Serialize)]
+struct Saved<'a> {
+    #[serde(flatten)]
+    node: &'a NodeResult,
+    instance: &'a str,
+    app: &'a str,
+    path: &'a Path,
+    size: u64,
+    sha256: Digest,
+    in_use: bool,
+    warnings: Vec<String>,
+}
+
+pub(super) async fn save(remote: &Remote, args: &SaveData) -> anyhow::Result<()> {
+    let out = OutputFile::create(if args.file == Path::new("-") { Path::new("/dev/stdout") } else { &args.file })?;
+    let is_stdout = out.is_stdout();
+    if is_stdout && io::stdout().is_terminal() {
+        return Err(CliError::usage("a tar cannot be written to a terminal; redirect it, or name a file").into());
+    }
+    let TransferLine { result: node, export, .. } = until_interrupted(pack(remote, args)).await?;
+    let export = export.context("the worker did not report an export")?;
+    let instance = &args.target.instance;
+    let warnings = warnings(&export, instance, &node_label(&node));
+    for warning in &warnings {
+        super::warn(Some(warning));
+    }
+    let download = Download { remote, node: &node.node, export: &export, rate: args.target.limit_rate };
+    let written = until_interrupted(download.write_to(out)).await;
+    let _ = remote.api.call(data_transfer::DELETE_EXPORT, [&node.node, &export.id]).timeout(CLEANUP_TIMEOUT).await;
+    let (sha256, size) = written?;
+    if is_stdout {
+        return Ok(());
+    }
+    let path = &args.file;
+    let saved = Saved { node: &node, instance, app: &export.app, path, size, sha256, in_use: export.in_use, warnings };
+    remote.print(&saved, |_| {
+        output::line(&format!("{}: saved {instance} to {} ({})", node_label(&node), path.display(), format_size(size)))
+    })
+}
+
+/// Has the worker create an export. Starts again if the job is lost.
+async fn pack(remote: &Remote, args: &SaveData) -> anyhow::Result<TransferLine> {
+    let request = data_transfer::SaveData {
+        instance: args.target.instance.clone(),
+        node: args.target.node.clone(),
+        app: args.target.app.clone(),
+        copy: args.copy,
+        timeout: Some(remote.api.timeout().into()),
+    };
+    let mut progress = Progress::new(format!("packing {}", request.instance), 0);
+    let mut reconnect = Reconnect::default();
+    let mut max_bytes = None;
+    loop {
+        let on_progress = |bytes| {
+            progress.show(|| format_size(bytes));
+            if Some(bytes) > max_bytes {
+                max_bytes = Some(bytes);
+                reconnect = Reconnect::Connected;
+            }
+        };
+        let attempt = async {
+            let responses =
+                ResponseStream::open(remote, remote.api.call(data_transfer::SAVE, []).body(&request)).await?;
+            Ok(require_success(follow(responses, on_progress).await?)?)
+        };
+        match attempt.await {
+            Ok(line) => return Ok(line),
+            Err(error) => reconnect.wait_or_fail(remote, error).await?,
+        }
+    }
+}
+
+fn warnings(export: &DataExport, instance: &str, node: &str) -> Vec<String> {
+    let count = |number: u64, noun| format_count(usize::try_from(number).unwrap_or(usize::MAX), noun);
+    let mut warnings = Vec::new();
+    if export.in_use {
+        warnings.push(format!(
+            "'{instance}' is running on {node}, so the copy may be inconsistent; for a consistent one, stop the instance or drain the worker first"
+        ));
+    } else if export.changed_files > 0 {
+        let files = count(export.changed_files, "file");
+        warnings.push(format!("{files} changed during the save, so the copy may be inconsistent"));
+    }
+    if export.external_links > 0 {
+        let links = count(export.external_links, "symbolic link");
+        warnings.push(format!(
+            "the data has {links} to an absolute or outside path; links are not followed, and may dangle on another machine"
+        ));
+    }
+    warnings
+}
+
+/// A resumable download of an export.
+struct Download<'a> {
+    remote: &'a Remote,
+    /// The worker's id.
+    node: &'a str,
+    export: &'a DataExport,
+    /// The bandwidth limit in bytes per second.
+    rate: Option<u64>,
+}
+
+impl Download<'_> {
+    /// Writes the tar once the export is complete and verified. Returns the tar's digest and size.
+    async fn write_to(&self, mut out: OutputFile) -> anyhow::Result<(Digest, u64)> {
+        let digest = self.export.sha256.parse().map_err(anyhow::Error::msg)?;
+        let mut partial = PartialExport::open(out.regular_path(), digest).context("cannot store the download")?;
+        if partial.received > 0 {
+            output::message(&format!("resuming after {}", format_size(partial.received)));
+        }
+        let mut progress = Progress::new("downloading", self.export.size);
+        let mut reconnect = Reconnect::Connected;
+        while partial.received < self.export.size {
+            let offset = partial.received;
+            let Err(error) = self.attempt(&mut partial, &mut progress).await else { break };
+            if partial.received > offset {
+                reconnect = Reconnect::Connected;
+            }
+            let waited = reconnect.wait_or_fail(self.remote, error).await;
+            waited.context("the download is incomplete (repeat the command; --timeout waits longer for the worker)")?;
+        }
+        drop(progress);
+        let finish = move || {
+            let mut tar = Hashing::new(data_tar::decompress(partial.verify()?)?);
+            io::copy(&mut tar, out.file()).context("cannot write the tar")?;
+            let mode = out.existing_mode().unwrap_or(0o600);
+            out.commit(mode)?;
+            partial.remove()?;
+            Ok(tar.finish())
+        };
+        tokio::task::spawn_blocking(finish).await?
+    }
+
+    /// Downloads the rest over one connection.
+    async fn attempt(&self, partial: &mut PartialExport, progress: &mut Progress) -> anyhow::Result<()> {
+        let api = &self.remote.api;
+        let query = ExportQuery { offset: Some(partial.received), rate: self.rate };
+        let call = api.call(data_transfer::READ_EXPORT, [self.node, &self.export.id]);
+        let mut response = call.query(&query).send().await?.idle_timeout(api.timeout());
+        while partial.received < self.export.size {
+            let ended_early = || CliError::new(Exit::Unreachable, "the response ended early");
+            let chunk = response.chunk().await?.ok_or_else(ended_early)?;
+            partial.append(&chunk).context("cannot store the download")?;
+            progress.set(partial.received);
+        }
+        Ok(())
+    }
+}

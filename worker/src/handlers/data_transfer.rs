@@ -1,0 +1,66 @@
+//! Handles `longshore data save` and `longshore data load`: moves the tar, and leaves the directory to the supervisor.
+
+use super::exports::Exports;
+use super::jobs::JobOutput;
+use super::progress::with_reports;
+use crate::download::{Downloader, disk_failure};
+use crate::tasks::Supervisor;
+use longshore_wire::data_transfer::{DataLoad, DataSave, DataTransfer, Export, Loaded, TransferProgress};
+use longshore_wire::file::FileContent;
+use longshore_wire::{Code, Failure, encode};
+
+pub(super) struct DataTransferHandler {
+    pub(super) tasks: Supervisor,
+    pub(super) downloader: Downloader,
+    pub(super) exports: Exports,
+}
+
+impl DataTransferHandler {
+    pub(super) async fn run(&self, request: DataTransfer, who: &str, output: &JobOutput) -> Result<(), Failure> {
+        let result = match request {
+            DataTransfer::DeleteExport(id) => return self.exports.delete(id).await,
+            DataTransfer::Save(request) => {
+                tracing::info!(target: "longshore::audit", who, instance = request.filter.instance, "audit: data save");
+                TransferProgress::Saved(self.save(request, output).await?)
+            }
+            DataTransfer::Load(request) => {
+                let Some(content) = request.content else {
+                    // Only a lower bound: an earlier attempt may have downloaded any part of the tar.
+                    let needed_bytes = request.unpacked_size;
+                    return self.tasks.check_load(request, needed_bytes).await.map(drop);
+                };
+                tracing::info!(target: "longshore::audit", who, instance = request.instance, "audit: data load");
+                let received = || TransferProgress::Bytes(self.downloader.spool.received_bytes(content.digest));
+                TransferProgress::Loaded(with_reports(self.load(request, content), received, output).await?)
+            }
+        };
+        output.write_chunk(encode(&result)).await;
+        Ok(())
+    }
+
+    async fn save(&self, request: DataSave, output: &JobOutput) -> Result<Export, Failure> {
+        let mut path = self.exports.create(output.job_id).await?;
+        let packed = || TransferProgress::Bytes(path.metadata().map_or(0, |metadata| metadata.len()));
+        let saving = self.tasks.save_data(request, output.job_id, path.to_path_buf());
+        let export = with_reports(saving, packed, output).await?;
+        path.disable_cleanup(true);
+        Ok(export)
+    }
+
+    async fn load(&self, request: DataLoad, content: FileContent) -> Result<Loaded, Failure> {
+        // A retry waits here for the job of the previous attempt, which may still complete the load.
+        let partial = self.downloader.spool.claim(content.digest).await;
+        let missing_bytes = request.size.saturating_sub(self.downloader.spool.received_bytes(content.digest));
+        let needed_bytes = missing_bytes.saturating_add(request.unpacked_size);
+        if let Some(loaded) = self.tasks.check_load(request.clone(), needed_bytes).await? {
+            return Ok(loaded);
+        }
+        self.downloader.download_and_verify(content, request.size, &partial.open()?).await?;
+        let result = self.tasks.load_data(request, partial.path().map_err(disk_failure)?.to_owned()).await;
+        // After other failures the operator can remove the cause, and repeat the command without another download.
+        if matches!(result, Ok(_) | Err(Failure { code: Code::Invalid, .. })) {
+            partial.discard();
+        }
+        result
+    }
+}

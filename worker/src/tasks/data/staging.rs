@@ -1,0 +1,139 @@
+//! Replaces an instance's data with a loaded directory. All functions block.
+//!
+//! ```text
+//! staging/ID/data/APP ── 2 ──▶ tasks/db-7/data/APP ── 1 ──▶ aside/db-ID/data/APP
+//! ```
+
+use super::DataStore;
+use super::commands::in_use_failure;
+use super::entry::{DataEntry, LoadReceipt, Record, list_dir};
+use super::transfer::transfer_failure;
+use crate::data_dir::{DataDir, create_private_dir};
+use crate::tasks::request;
+use crate::users::AppUser;
+use longshore_archive::data_tar::check_space;
+use longshore_wire::app::check_name;
+use longshore_wire::data::{DataFilter, DataPolicy};
+use longshore_wire::data_transfer::{DataLoad, Loaded};
+use longshore_wire::{Code, Failure};
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+use ulid::Ulid;
+
+/// A directory that is being filled. It belongs to the app, which cannot reach it yet. It is discarded on drop.
+pub(super) struct Staging {
+    data_dir: DataDir,
+    entry: DataEntry,
+    /// The app's user, or `None` if that is the worker's.
+    pub(super) user: Option<AppUser>,
+}
+
+impl Staging {
+    pub(super) fn create(store: &DataStore, app: &str, run_as: Option<&str>) -> io::Result<Self> {
+        let _lock = store.lock();
+        create_private_dir(&store.data_dir.staging_dir())?;
+        let parent = store.data_dir.staging_dir().join(Ulid::generate().to_string());
+        let entry = DataEntry { parent, app: app.to_owned() };
+        let mut staging = Self { data_dir: store.data_dir.clone(), entry, user: None };
+        staging.user = store.users.create_data_dir(&staging.path(), app, run_as)?;
+        Ok(staging)
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.entry.path()
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        // If this fails, the worker's next start discards the directory.
+        let _ = self.data_dir.move_to_trash(&self.entry.parent);
+    }
+}
+
+impl DataStore {
+    /// Discards the unfinished loads of an earlier worker process.
+    pub(in crate::tasks) fn discard_staging(&self) -> io::Result<()> {
+        list_dir(&self.data_dir.staging_dir())?.iter().try_for_each(|path| self.data_dir.move_to_trash(path))
+    }
+
+    /// Returns the result of a load that has been done. Otherwise checks that the data is unused, and the new data fits.
+    pub(super) fn check_load(&self, request: &DataLoad, needed_bytes: u64) -> Result<Option<Loaded>, Failure> {
+        let _lock = self.lock();
+        for entry in self.current_entries(request)? {
+            if let Some(LoadReceipt { id, set_aside }) = entry.read_record().map_err(transfer_failure)?.load
+                && id == request.id
+            {
+                return Ok(Some(Loaded { path: entry.path().display().to_string(), set_aside }));
+            }
+        }
+        self.unused_destination(request)?;
+        File::open(self.data_dir.root()).and_then(|disk| check_space(&disk, needed_bytes)).map_err(transfer_failure)?;
+        Ok(None)
+    }
+
+    /// Sets the instance's data aside, and moves the staged directory into its place.
+    pub(super) fn install(&self, staging: &Staging, request: &DataLoad) -> Result<Loaded, Failure> {
+        // A task that arrives after the check waits for this lock before it uses the directory.
+        let _lock = self.lock();
+        let destination = self.unused_destination(request)?;
+        let current = self.current_entries(request)?;
+        let replace = || {
+            let mut set_aside = None;
+            for entry in &current {
+                set_aside = self.displace(entry)?.or(set_aside);
+            }
+            let load = Some(LoadReceipt { id: request.id, set_aside });
+            let record =
+                Record { policy: retained(request.policy), revision: request.revision, load, ..Record::default() };
+            staging.entry.move_to(&destination, record)?;
+            Ok(Loaded { path: destination.path().display().to_string(), set_aside })
+        };
+        replace().map_err(|error: io::Error| {
+            let message = format!("{error}; the previous data may have been set aside, see `longshore data list`");
+            Failure::unknown(Code::Internal, message)
+        })
+    }
+
+    /// Sets a directory aside, even a `scratch` one. Returns the id of the copy, unless the directory was empty.
+    fn displace(&self, entry: &DataEntry) -> io::Result<Option<u64>> {
+        if entry.is_empty() {
+            return self.delete(entry).map(|()| None);
+        }
+        let record = entry.read_record()?;
+        entry.write_record(Record { policy: retained(record.policy), used_ms: Some(entry.last_used()), ..record })?;
+        self.set_aside(entry, None)?;
+        Ok(self.scan(Some(entry.instance()))?.iter().filter_map(DataEntry::copy_id).max())
+    }
+
+    fn current_entries(&self, request: &DataLoad) -> Result<Vec<DataEntry>, Failure> {
+        let mut entries = self.find(&filter_of(request))?;
+        entries.retain(|entry| entry.copy_id().is_none());
+        Ok(entries)
+    }
+
+    /// Returns the directory that the instance's next task will use. Fails if it has a task now.
+    fn unused_destination(&self, request: &DataLoad) -> Result<DataEntry, Failure> {
+        let DataLoad { instance, app, short_id, .. } = request;
+        let invalid = |reason| Failure::new(Code::Invalid, reason);
+        check_name("app", app).map_err(invalid)?;
+        let parent = if instance.split_once('/') == Some((app, request::DIR_NAME)) {
+            request::DIR_NAME.to_owned()
+        } else {
+            check_name("instance", instance).map_err(invalid)?;
+            format!("{instance}-{short_id}")
+        };
+        let destination = DataEntry { parent: self.data_dir.tasks_dir().join(parent), app: app.clone() };
+        if self.has_workload(&destination) { Err(in_use_failure(&filter_of(request))) } else { Ok(destination) }
+    }
+}
+
+fn filter_of(request: &DataLoad) -> DataFilter {
+    DataFilter { instance: request.instance.clone(), app: Some(request.app.clone()), copy: None }
+}
+
+/// Exempts data from garbage collection until a task has used it.
+fn retained(policy: DataPolicy) -> DataPolicy {
+    if policy == DataPolicy::Scratch { DataPolicy::Keep } else { policy }
+}
