@@ -23,6 +23,7 @@ mod task_log;
 mod upstream;
 mod usage;
 
+pub(crate) use ports::reserve as reserve_port;
 pub(crate) use table::{LocalProvider, LocalProviders};
 pub(crate) use task::{RunEndpoints, TaskServices};
 

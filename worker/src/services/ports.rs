@@ -1,6 +1,8 @@
 //! Chooses and stores the loopback ports at which a task reaches the services that it uses.
 
+use super::socket_owner;
 use crate::data_dir::{create_private_dir, replace_file};
+use rustix::net::sockopt::set_socket_reuseport;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
@@ -42,7 +44,9 @@ pub(super) async fn store(task_dir: &Path, ports: &Ports) -> io::Result<()> {
 pub(super) async fn listen(stored: Option<u16>) -> io::Result<TcpListener> {
     if let Some(port) = stored {
         for _ in 0..REBIND_ATTEMPTS {
-            match bind(port) {
+            // Another listener of this user would share the port, and get half of the connections.
+            let is_taken = socket_owner::of_listeners(port).next().is_some();
+            match bind(port, if is_taken { Sharing::Exclusive } else { Sharing::WithReservation }) {
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => sleep(REBIND_DELAY).await,
                 result => return result,
             }
@@ -52,7 +56,7 @@ pub(super) async fn listen(stored: Option<u16>) -> io::Result<TcpListener> {
     for _ in 0..MAX_ATTEMPTS {
         // Random, so that workers that share a machine rarely choose a port that another one has stored.
         let offset = Ulid::generate().random() % u128::from(range.end - range.start);
-        match bind(range.start + offset as u16) {
+        match bind(range.start + offset as u16, Sharing::Exclusive) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
         }
@@ -68,16 +72,49 @@ fn choose_range(ephemeral_range: &str) -> Range<u16> {
     PORT_RANGES.into_iter().find(|range| range.start > last || range.end <= first).unwrap_or(preferred)
 }
 
-fn bind(port: u16) -> io::Result<TcpListener> {
+/// Keeps other users from binding a task's port, and receiving its data, while the worker is down. The socket does not
+/// listen, so connections are refused until the worker is back.
+pub(crate) fn reserve(port: u16) -> io::Result<TcpSocket> {
+    let socket = bound_socket(port, Sharing::WithReservation)?;
+    // This option would let any user bind the port, whereas `SO_REUSEPORT` admits only this one.
+    socket.set_reuseaddr(false)?;
+    Ok(socket)
+}
+
+/// Whether a port may already be bound.
+#[derive(PartialEq, Eq)]
+enum Sharing {
+    Exclusive,
+    /// A listener and a reservation of the same user may share it.
+    WithReservation,
+}
+
+fn bind(port: u16, sharing: Sharing) -> io::Result<TcpListener> {
+    let listener = bound_socket(port, sharing)?.listen(LISTEN_BACKLOG)?;
+    // Admits the guard's reservation.
+    set_socket_reuseport(&listener, true)?;
+    Ok(listener)
+}
+
+fn bound_socket(port: u16, sharing: Sharing) -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
+    socket.set_reuseport(sharing == Sharing::WithReservation)?;
     socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
-    socket.listen(LISTEN_BACKLOG)
+    Ok(socket)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn two_listeners_never_share_a_port() {
+        let first = listen(None).await.unwrap();
+        let port = first.local_addr().unwrap().port();
+        let _reservation = reserve(port).unwrap();
+        assert_ne!(listen(Some(port)).await.unwrap().local_addr().unwrap().port(), port);
+    }
 
     #[test]
     fn ports_are_outside_the_ephemeral_range_if_possible() {

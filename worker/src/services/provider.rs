@@ -7,13 +7,14 @@ mod rotation;
 pub(super) use rotation::Rotation;
 
 use super::directory::Directory;
-use super::{LocalProvider, LocalProviders};
+use super::{LocalProvider, LocalProviders, socket_owner};
 use crate::background::Background;
 use crate::descriptors::ConnectionDescriptor;
 use bytes::Bytes;
 use longshore_transport::{Session, Stream, splice_local};
 use longshore_wire::service::{CONNECTED, Connect, ServiceCaller, ServiceDirectory};
 use longshore_wire::{Code, Failure, TaskId};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -47,6 +48,8 @@ pub(crate) struct Grant {
     caller: ServiceCaller,
     table: LocalProviders,
     directory: watch::Receiver<Arc<ServiceDirectory>>,
+    /// The worker's and the provider's address, if the kernel can describe their sockets.
+    addresses: Option<(SocketAddr, SocketAddr)>,
     _reservation: Reservation,
 }
 
@@ -79,6 +82,7 @@ impl Providers {
                         caller: request.caller.clone(),
                         table: self.0.table.clone(),
                         directory: self.0.directory.subscribe(),
+                        addresses: observable_addresses(&tcp),
                         _reservation: reservation,
                     };
                     return Ok(ProviderConnection { tcp, grant });
@@ -190,11 +194,14 @@ impl Providers {
 
 impl Grant {
     /// Resolves with the reason when the caller has lost its right, or the task no longer serves the service. A task
-    /// that only stops taking new connections keeps this one. Cancel safe.
+    /// that only stops taking new connections keeps this one, and what an exited task has written is still delivered.
+    /// Cancel safe.
     pub(crate) async fn withdrawn(&mut self) -> Failure {
         loop {
-            if let Err(failure) = self.check() {
-                return failure;
+            match self.check() {
+                Ok(()) => {}
+                Err(failure) if failure.code == Code::NotFound && self.is_closed_by_provider() => {}
+                Err(failure) => return failure,
             }
             let changed = tokio::select! {
                 changed = self.table.changed() => changed,
@@ -204,6 +211,11 @@ impl Grant {
                 return Failure::new(Code::Unavailable, "the provider's worker has stopped");
             }
         }
+    }
+
+    /// The task's exit does not imply this, because the port may belong to a daemon of the machine.
+    fn is_closed_by_provider(&self) -> bool {
+        self.addresses.is_some_and(|(worker, provider)| socket_owner::is_closed_by_server(worker, provider))
     }
 
     fn check(&mut self) -> Result<(), Failure> {
@@ -216,6 +228,13 @@ impl Grant {
             }
         }
     }
+}
+
+/// Returns a connection's local and remote address, unless the kernel lacks `tcp_diag`: every socket then seems closed.
+fn observable_addresses(tcp: &TcpStream) -> Option<(SocketAddr, SocketAddr)> {
+    let local = tcp.local_addr().ok()?;
+    let remote = tcp.peer_addr().ok()?;
+    socket_owner::of_client(local, remote).ok()?.map(|_| (local, remote))
 }
 
 /// Checks that both the provider's running version and the newest deployed version allow the caller.

@@ -13,6 +13,8 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
 const TCP_LISTEN: u8 = 10;
+/// The states of a connection that may be waiting for `accept`: established, SYN received and close wait.
+const ACCEPTABLE_STATES: [u8; 3] = [1, 3, 8];
 const ANY_STATE: [u8; 4] = [0xff; 4];
 const ANY_INTERFACE: [u8; 4] = [0; 4];
 const NO_COOKIE: [u8; 8] = [0xff; 8];
@@ -26,16 +28,27 @@ const OVERFLOW_UID: u32 = 65_534;
 /// Opened at the first lookup.
 static NETLINK_SOCKET: Mutex<Option<OwnedFd>> = Mutex::new(None);
 
-/// A socket whose owner is known.
-struct OwnedSocket {
-    uid: u32,
-    is_listener: bool,
+/// The kernel's description of a socket.
+struct SocketInfo {
+    /// `None` if the owner is no longer known.
+    uid: Option<u32>,
+    state: u8,
+    /// Whether a process has a descriptor for it.
+    has_inode: bool,
 }
 
 /// Returns the owner of the socket at `client` that is connected to `server`, or `None` if it is no longer known.
 pub(super) fn of_client(client: SocketAddr, server: SocketAddr) -> Result<Option<u32>> {
     // If the connection is gone, the kernel describes any listener on the client's port instead.
-    Ok(find(client, server)?.filter(|socket| !socket.is_listener).map(|socket| socket.uid))
+    Ok(find(client, server)?.filter(|socket| socket.state != TCP_LISTEN).and_then(|socket| socket.uid))
+}
+
+/// Whether the server has closed its end of a connection, so that no process can read or write it any more.
+pub(super) fn is_closed_by_server(client: SocketAddr, server: SocketAddr) -> bool {
+    let is_closed = |socket: SocketInfo| {
+        socket.state == TCP_LISTEN || !(socket.has_inode || ACCEPTABLE_STATES.contains(&socket.state))
+    };
+    find(server, client).is_ok_and(|socket| socket.is_none_or(is_closed))
 }
 
 /// Returns the owners of the sockets that would accept a connection to a port at 127.0.0.1 or ::1.
@@ -45,10 +58,10 @@ pub(super) fn of_listeners(port: u16) -> impl Iterator<Item = u32> {
         (Ipv6Addr::LOCALHOST.into(), Ipv6Addr::UNSPECIFIED.into()),
     ];
     let listeners = addresses.into_iter().filter_map(move |(ip, any)| find((ip, port).into(), (any, 0).into()).ok()?);
-    listeners.map(|socket| socket.uid)
+    listeners.filter_map(|socket| socket.uid)
 }
 
-fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<OwnedSocket>> {
+fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<SocketInfo>> {
     let reply = exchange(&encode_request(local, remote))?;
     let read_u32 = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
     if u16::from_ne_bytes([reply[4], reply[5]]) != SOCK_DIAG_BY_FAMILY {
@@ -59,8 +72,9 @@ fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<OwnedSocket>> {
     // A closed socket lingers without an inode. Recent kernels report its owner until its FIN is acknowledged, which
     // serves a client that writes and closes at once. Otherwise its uid reads as root's.
     let uid = read_u32(UID_OFFSET);
-    let is_known = read_u32(INODE_OFFSET) != 0 || (uid != 0 && uid != OVERFLOW_UID);
-    Ok(is_known.then(|| OwnedSocket { uid, is_listener: reply[STATE_OFFSET] == TCP_LISTEN }))
+    let has_inode = read_u32(INODE_OFFSET) != 0;
+    let is_known = has_inode || (uid != 0 && uid != OVERFLOW_UID);
+    Ok(Some(SocketInfo { uid: is_known.then_some(uid), state: reply[STATE_OFFSET], has_inode }))
 }
 
 /// Encodes an `inet_diag_req_v2` for one socket.
@@ -104,6 +118,7 @@ mod tests {
         assert_eq!(of_listeners(server.port()).next(), Some(uid));
 
         let client = TcpStream::connect(server).unwrap();
+        assert!(!is_closed_by_server(client.local_addr().unwrap(), server), "it may still be accepted");
         let (_accepted, address) = listener.accept().unwrap();
         assert_eq!(of_client(address, server), Ok(Some(uid)));
         assert_eq!(of_client(server, "127.0.0.1:1".parse().unwrap()), Ok(None), "a listener is not a client");

@@ -210,3 +210,40 @@ async fn a_port_in_use_is_named() {
     assert_eq!(second.check_ports(&spec, own_uid(), &endpoints), Ok(()));
     assert!(second.warning().unwrap().contains("already in use"));
 }
+
+#[tokio::test]
+async fn a_response_outlasts_the_task_of_its_provider() {
+    let pair = Pair::start(Reach::Machine, own_uid()).await;
+    let (mut caller, mut provider) = pair.connect().await;
+    let (caller_of_daemon, _daemon) = pair.connect().await;
+    let worker = provider.peer_addr().unwrap();
+    let port = provider.local_addr().unwrap();
+    provider.write_all(b"response").await.unwrap();
+    drop(provider);
+    block_until(|| socket_owner::is_closed_by_server(worker, port));
+    drop(pair.provider);
+    pair.services.directory.set(ServiceDirectory::default());
+
+    let mut response = String::new();
+    caller.read_to_string(&mut response).await.unwrap();
+    assert_eq!(response, "response");
+    assert_reset(caller_of_daemon).await;
+}
+
+#[tokio::test]
+async fn a_connection_whose_user_is_unknown_is_reported_as_failed() {
+    let mut pair = Pair::start(Reach::Machine, own_uid()).await;
+    let closed = std::net::TcpStream::connect(pair.address).unwrap().local_addr().unwrap();
+    block_until(|| socket_owner::of_client(closed, pair.address) == Ok(None));
+    assert!(pair.log.recv().await.unwrap().contains("closed before its user could be checked"));
+    assert_eq!((pair.usage().connections, pair.usage().failures), (0, 1));
+}
+
+/// Waits without letting the worker run, which shares the test's thread.
+fn block_until(condition: impl Fn() -> bool) {
+    let deadline = std::time::Instant::now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(std::time::Instant::now() < deadline, "timed out");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}

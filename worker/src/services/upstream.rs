@@ -95,12 +95,15 @@ impl Call {
 
     /// Checks that the connecting socket belongs to the task's user.
     fn check_user(&self, client: SocketAddr) -> Result<(), String> {
-        match socket_owner::of_client(client, self.meter.address) {
-            Ok(Some(uid)) if uid == self.caller.uid => Ok(()),
-            Ok(Some(uid)) => Err(format!("it is from uid {uid}, and the task runs as uid {}", self.caller.uid)),
-            Ok(None) => Err("it was closed before its user could be checked, or the kernel lacks tcp_diag".to_owned()),
-            Err(error) => Err(format!("cannot check its user with sock_diag(7): {error}")),
-        }
+        let reason = match socket_owner::of_client(client, self.meter.address) {
+            Ok(Some(uid)) if uid == self.caller.uid => return Ok(()),
+            Ok(Some(uid)) => return Err(format!("it is from uid {uid}, and the task runs as uid {}", self.caller.uid)),
+            Ok(None) => "it was closed before its user could be checked, or the kernel lacks tcp_diag".to_owned(),
+            Err(error) => format!("cannot check its user with sock_diag(7): {error}"),
+        };
+        // This was probably the task, which sees no error if it has closed its socket.
+        self.meter.record_failure(&Failure::new(Code::Unauthenticated, format!("refused a connection: {reason}")));
+        Err(reason)
     }
 
     /// Serves a connection from the listener. Unless both directions finish, it is reset.

@@ -9,6 +9,7 @@ use super::{
 };
 use super::{cleaner, output, read_json, self_command, send_json};
 use crate::data_dir::replace_file;
+use crate::services::reserve_port;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::{BootTimer, boot_ms, millis};
 use crate::tasks::log::LogWriter;
@@ -25,7 +26,7 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::{TcpSocket, UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
@@ -94,6 +95,7 @@ struct Guard<'a> {
 impl Guard<'_> {
     /// Starts and supervises the task, cleans up after it, and saves the outcome of the run.
     async fn run(mut self) -> io::Result<()> {
+        let _reserved_ports = self.reserve_ports();
         let outcome = match self.start() {
             Ok((task, launcher)) => {
                 // On an error the guard exits, and the cleaner then kills the task.
@@ -125,6 +127,20 @@ impl Guard<'_> {
         self.send_status();
         // A full disk has no space for a temporary file, so fall back to overwriting in place.
         self.save_status().or_else(|_| std::fs::write(self.dir.join(STATUS_FILE), serde_json::to_vec(&self.status)?))
+    }
+
+    /// Reserves the loopback ports at which the task reaches services, because the task may outlive the worker.
+    fn reserve_ports(&self) -> Vec<TcpSocket> {
+        let mut reserved = Vec::new();
+        for (name, port) in &self.plan.endpoints.uses {
+            match reserve_port(*port) {
+                Ok(socket) => reserved.push(socket),
+                Err(error) => self.log_event(&format!(
+                    "uses.{name}: cannot reserve port {port}, so another user could take it while the worker is down: {error}"
+                )),
+            }
+        }
+        reserved
     }
 
     /// Spawns the launcher and the cleaner. Returns the task's pid, and the socket on which the launcher reports

@@ -2,6 +2,7 @@
 
 use super::*;
 use longshore_wire::service::{Reach, ServiceDirectory, Upstream};
+use std::net::{TcpListener, TcpStream};
 
 /// Connects to its upstream ten times a second.
 const CALLING_SCRIPT: &str = r#"echo "address=$LONGSHORE_SERVICE_MY_DB"
@@ -13,12 +14,17 @@ fn calling_spec(fixture: &Fixture, reach: Reach) -> TaskSpec {
 }
 
 #[tokio::test]
-async fn failed_connections_are_logged_also_after_a_restart_of_the_worker() {
+async fn a_task_keeps_its_address_and_its_failure_log_across_a_restart_of_the_worker() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::start(dir.path(), CALLING_SCRIPT).await;
     fixture.start_task(&calling_spec(&fixture, Reach::Machine)).await.unwrap();
     fixture.wait_for_output("uses.my-db: cannot connect to 'shop/sql' (no provider)").await;
+    let addresses = fixture.supervisor.context.services.addresses(&calling_spec(&fixture, Reach::Machine));
+    let address = addresses.unwrap()["my-db"];
     fixture.crash().await;
+
+    eventually("connections are refused", || TcpStream::connect(address).err()).await;
+    assert_eq!(TcpListener::bind(address).unwrap_err().kind(), std::io::ErrorKind::AddrInUse);
 
     let fixture = Fixture::start(dir.path(), CALLING_SCRIPT).await;
     let rights = [("shop/sql".into(), ["shop".into()].into())].into();
