@@ -331,4 +331,4 @@ fn no_session_failure(node: NodeId) -> Failure {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

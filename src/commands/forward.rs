@@ -108,12 +108,14 @@ async fn accept_loop(
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+        // Until the copy has finished, closing the socket resets the connection, even if this process is killed. The
+        // client then cannot mistake truncated data for a clean EOF.
+        let _ = connection.set_zero_linger();
         if session.is_closed() {
             match open_session(client, target).await {
                 Ok(next) => session = next,
                 Err(error) => {
                     output::message(&error.to_string());
-                    reset_on_close(&connection);
                     continue;
                 }
             }
@@ -129,15 +131,10 @@ async fn forward_connection(session: Session, request: StreamRequest, mut connec
         Ok(stream) => splice_local(stream, &mut connection).await.map_err(|failure| stream_error(&session, &failure)),
         Err(error) => Err(error),
     };
-    if let Err(error) = result {
-        output::message(&error.to_string());
-        reset_on_close(&connection);
+    match result {
+        Ok(()) => drop(rustix::net::sockopt::set_socket_linger(&connection, None)),
+        Err(error) => output::message(&error.to_string()),
     }
-}
-
-/// Makes the connection close with a TCP reset, so that the client cannot mistake truncated data for a clean EOF.
-fn reset_on_close(connection: &TcpStream) {
-    let _ = connection.set_zero_linger();
 }
 
 /// Returns the request that opens one connection to the target.

@@ -36,12 +36,12 @@ impl SessionHandler for DelayedHandler {
 }
 
 /// Returns the control secret that all test nodes share.
-fn secret() -> Secret {
+pub(crate) fn secret() -> Secret {
     Secret::from_bytes(b"a secret of the control nodes").unwrap()
 }
 
 /// Starts the peer connection manager of a test node with this id.
-fn start_peers(id: u64) -> Peers {
+pub(crate) fn start_peers(id: u64) -> Peers {
     let node = NodeId::from(id);
     Peers::start(PeersOptions {
         me: Identity::new(node, Role::Control, "test", "0"),
@@ -54,7 +54,7 @@ fn start_peers(id: u64) -> Peers {
 }
 
 /// Opens a new in-memory session between two nodes, even if they already have one.
-async fn connect(dialer: &Peers, acceptor: &Peers, verifier: &Verifier) {
+pub(crate) async fn connect(dialer: &Peers, acceptor: &Peers, verifier: &Verifier) {
     let (client_link, server_link) = memory_pair();
     let find = |_: &str| Some(verifier.clone());
     let options = &dialer.0.options;

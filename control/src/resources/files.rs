@@ -171,8 +171,7 @@ impl Files {
             tracing::warn!(path = %kept.display(), removed = ?fs::remove_file(&kept), "a kept binary is corrupt");
         }
         if content.holder == self.0.me {
-            let message = "the uploaded file is no longer in this control node's cache; send it again";
-            return Err(Failure::new(Code::NotFound, message));
+            return Err(not_cached());
         }
         let request = FileGet { content: FileContent { rate: None, ..content }, offset: 0, xz: false };
         let stream = self.0.peers.open(content.holder, class::FILE_GET, encode(&request)).await?;
@@ -200,6 +199,11 @@ impl Files {
 
     /// Sends a file to another control node.
     pub(crate) async fn serve(&self, FileGet { content, offset, .. }: FileGet, stream: Stream) {
+        // A fetch in progress is not awaited: two nodes that ask each other for a missing base would wait for each other.
+        let is_cached = self.entries().get(&content.digest).is_some_and(|cached| cached.path().is_some());
+        if !is_cached && self.0.binaries.find(content.digest).is_none() {
+            return stream.reset(not_cached());
+        }
         self.send(content, SendOptions { offset, rate: content.rate, ..SendOptions::default() }, stream).await;
     }
 
@@ -256,6 +260,10 @@ impl Files {
         drop(entries);
         drop(evicted);
     }
+}
+
+fn not_cached() -> Failure {
+    Failure::new(Code::NotFound, "the uploaded file is no longer in this control node's cache; send it again")
 }
 
 fn recreate_dir(dir: &Path) -> io::Result<()> {

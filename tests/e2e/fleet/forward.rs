@@ -60,6 +60,28 @@ pub(super) fn start_forward(cli: &Cli, arguments: &[&str]) -> (ChildGuard, Strin
 }
 
 #[test]
+fn killing_the_command_or_the_worker_resets_both_ends() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let (single, mut workers) = start_with_two_workers((ALLOWED_PORTS_VAR, &port.to_string()));
+    let connect = || {
+        let (command, address) = forward(&single.cli(), port);
+        let mut client = TcpStream::connect(address).unwrap();
+        let mut server = listener.accept().unwrap().0;
+        server.write_all(b"x").unwrap();
+        client.read_exact(&mut [0]).unwrap();
+        (command, [client, server])
+    };
+    let (command, mut ends) = connect();
+    drop(command);
+    ends.iter_mut().for_each(assert_reset);
+
+    let (_command, mut ends) = connect();
+    workers[0].kill();
+    ends.iter_mut().for_each(assert_reset);
+}
+
+#[test]
 fn forwarded_connections_propagate_half_close_and_reset() {
     let counting = counting_server();
     let closed = free_port();

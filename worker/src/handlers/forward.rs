@@ -54,10 +54,12 @@ impl PortForwarder {
             Ok(connection) => connection,
             Err(failure) => return stream.reset(failure),
         };
-        if let Err(failure) = splice_local(stream, &mut connection).await {
-            tracing::debug!(port, %failure, "a forwarded connection was interrupted");
-            // Reset the connection, so that the local server does not mistake truncated data for complete data.
-            let _ = connection.set_zero_linger();
+        // Until the copy has finished, closing the socket resets the connection, even if this process is killed. The
+        // local server then cannot mistake truncated data for complete data.
+        let _ = connection.set_zero_linger();
+        match splice_local(stream, &mut connection).await {
+            Ok(()) => drop(rustix::net::sockopt::set_socket_linger(&connection, None)),
+            Err(failure) => tracing::debug!(port, %failure, "a forwarded connection was interrupted"),
         }
     }
 

@@ -65,3 +65,49 @@ async fn sketch(file: &CachedFile) -> Option<&Sketch> {
     let build = async || spawn_blocking(move || binaries::sketch(&path)).await?;
     file.sketch.get_or_try_init(build).await.ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::tests::{connect, secret, start_peers};
+    use bytes::Bytes;
+    use longshore_storage::DiskSpace;
+    use longshore_transport::{Head, Session, SessionHandler, make_verifier};
+    use longshore_wire::credential::MIN_ITERATIONS;
+    use longshore_wire::{Role, decode};
+    use tokio_util::sync::CancellationToken;
+    use tokio_util::task::TaskTracker;
+
+    struct FileServer(Files, TaskTracker);
+
+    impl SessionHandler for FileServer {
+        fn open(&self, _: &Session, _: Head<'_>, body: Bytes, stream: Stream) {
+            let files = self.0.clone();
+            self.1.spawn(async move { files.serve(decode(&body).unwrap(), stream).await });
+        }
+    }
+
+    #[tokio::test]
+    async fn two_nodes_that_ask_each_other_for_a_base_get_an_answer() {
+        let dir = tempfile::tempdir().unwrap();
+        let [first, second] = [1, 2].map(|id| {
+            let peers = start_peers(id);
+            let disk = DiskSpace::new(dir.path(), 0, CancellationToken::new());
+            let files = Files::new(id.into(), peers.clone(), &dir.path().join(id.to_string()), disk);
+            peers.set_default_handler(Arc::new(FileServer(files.clone(), TaskTracker::new())));
+            files
+        });
+        let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
+        connect(&first.0.peers, &second.0.peers, &verifier).await;
+
+        let missing_at = |holder: &Files| FileContent { digest: Digest([1; 32]), holder: holder.0.me, rate: None };
+        let (from_second, from_first) = tokio::join!(first.get(missing_at(&second)), second.get(missing_at(&first)));
+        assert_eq!([from_second, from_first].map(|result| result.unwrap_err().code), [Code::NotFound; 2]);
+
+        let binary = dir.path().join("binary");
+        std::fs::write(&binary, b"\x7fELF").unwrap();
+        second.keep_binary(binary, None).await;
+        let digest = Digest(<sha2::Sha256 as sha2::Digest>::digest(b"\x7fELF").into());
+        assert!(first.find_base(digest).await.is_some());
+    }
+}
