@@ -1,22 +1,22 @@
 //! Seed inputs for the fuzzer, built from real messages.
 
-use longshore_wire::frame::{Goodbye, Head, Header, Kind};
+use longshore_wire::frame::{Goodbye, Head, Header, Kind, MIN_WINDOW_BYTES, StreamLimits};
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, Reject, RejectCode, VERSION};
 use longshore_wire::job::ResponsePart;
 use longshore_wire::kv::{KvRequest, WriteId};
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Attach, AttachReply, OwnerCommand, Report, TaskKv, WorkerCommand};
-use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, RequestId, Role, TaskId, encode};
+use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, RequestId, Role, TaskId, class, encode};
 
 /// Returns a sample hello handshake message for the seed corpus.
-fn hello() -> Message {
+fn hello(credential: &str) -> Message {
     Message::Hello(Hello {
         version: VERSION,
         node: NodeId::from_u128(2),
         role: Role::Worker,
         cluster: "prod".to_owned(),
         cluster_id: None,
-        credential: "worker".to_owned(),
+        credential: credential.to_owned(),
         binding: Binding::None,
         nonce: [7; 32],
         release: "1.2.3".to_owned(),
@@ -91,6 +91,20 @@ fn session_traffic(first_id: u32) -> Vec<u8> {
     .concat()
 }
 
+/// Returns the seeds of the `session` target: a byte that selects the side, then traffic without or with negotiated limits.
+fn sessions() -> Vec<Vec<u8>> {
+    let mut limits = Vec::new();
+    Head::from(class::STREAM_LIMITS).encode(&mut limits);
+    limits.extend(encode(&StreamLimits { window: MIN_WINDOW_BYTES, max_connections: 2 }));
+    let mut seeds = Vec::new();
+    for first_frame in [Vec::new(), frame(Kind::Notify, 0, &limits)] {
+        for (side, first_id) in [(0, 2), (1, 1)] {
+            seeds.push([&[side][..], &first_frame, &session_traffic(first_id)].concat());
+        }
+    }
+    seeds
+}
+
 /// Returns the seeds of the `messages` target: a byte that selects the type, then an encoded message.
 fn messages() -> Vec<Vec<u8>> {
     let report = Report { state: NodeState::Ready, tasks: Vec::new(), archives: Vec::new() };
@@ -120,7 +134,7 @@ fn messages() -> Vec<Vec<u8>> {
         secrets: Vec::new(),
     };
     let kinds: [(u8, Vec<u8>); 13] = [
-        (0, encode(&hello())),
+        (0, encode(&hello("worker"))),
         (0, encode(&Message::Proof(Proof { proof: [1; 32] }))),
         (1, encode(&challenge())),
         (1, encode(&Message::Welcome(Proof { proof: [1; 32] }))),
@@ -157,7 +171,8 @@ fn websockets() -> Vec<Vec<u8>> {
 /// Returns the seed inputs of each target.
 pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let proof = framed(&encode(&Message::Proof(Proof { proof: [1; 32] })));
-    let hello = framed(&encode(&hello()));
+    let pair_hello = framed(&encode(&hello("site:pair")));
+    let hello = framed(&encode(&hello("worker")));
     let challenge = framed(&encode(&challenge()));
     let welcome = framed(&encode(&Message::Welcome(Proof { proof: [1; 32] })));
     let selectors = [
@@ -172,6 +187,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         "longshore://10.0.0.1:1;transport=tcp",
     ];
     vec![
+        ("pair", vec![[&pair_hello[..], &proof].concat(), [&challenge[..], &welcome].concat()]),
         ("server", vec![hello.clone(), [&hello[..], &proof].concat(), [&hello[..], &hello].concat(), proof]),
         ("client", vec![challenge.clone(), [&challenge[..], &welcome].concat(), welcome, framed(&encode(&reject()))]),
         ("delta", pieces()),
@@ -181,7 +197,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("migration", vec![vec![0, 0, 0, 1, 0xc0]]),
         ("proxy", proxies()),
         ("selector", selectors.map(|text| text.as_bytes().to_vec()).to_vec()),
-        ("session", vec![[&[0][..], &session_traffic(2)].concat(), [&[1][..], &session_traffic(1)].concat()]),
+        ("session", sessions()),
         ("uri", uris.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("websocket", websockets()),
     ]

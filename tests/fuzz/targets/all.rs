@@ -8,6 +8,7 @@ pub(crate) mod dns;
 pub(crate) mod messages;
 pub(crate) mod middle;
 pub(crate) mod migration;
+pub(crate) mod pair;
 pub(crate) mod proxy;
 pub(crate) mod selector;
 pub(crate) mod server;
@@ -26,6 +27,7 @@ pub(crate) const ALL: &[Target] = &[
     ("messages", messages::run),
     ("middle", middle::run),
     ("migration", migration::run),
+    ("pair", pair::run),
     ("proxy", proxy::run),
     ("selector", selector::run),
     ("server", server::run),
