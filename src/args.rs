@@ -15,6 +15,7 @@ pub(crate) mod kv;
 pub(crate) mod local;
 pub(crate) mod node;
 pub(crate) mod outcome;
+pub(crate) mod queue;
 pub(crate) mod rollout;
 pub(crate) mod secret;
 pub(crate) mod service;
@@ -53,7 +54,11 @@ impl Args {
         let mut command = Self::command();
         let matches = command.try_get_matches_from_mut(words)?;
         empty::check(&command, &matches)?;
-        Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+        let mut args = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        if matches.value_source("timeout") == Some(clap::parser::ValueSource::CommandLine) {
+            args.globals.explicit_timeout = Some(args.globals.timeout);
+        }
+        Ok(args)
     }
 }
 
@@ -79,6 +84,9 @@ pub(crate) struct Globals {
     #[arg(long, global = true, value_parser = parse_duration, default_value = "30s", value_name = "DURATION")]
     #[arg(help_heading = "Global options")]
     pub(crate) timeout: Duration,
+    /// `--timeout` unless it is the default, for waits that otherwise have no limit.
+    #[arg(skip)]
+    pub(crate) explicit_timeout: Option<Duration>,
 }
 
 impl Globals {
@@ -168,6 +176,9 @@ pub(crate) enum Command {
     Data(data::Data),
     /// Run a command on workers
     Exec(fleet::Exec),
+    /// Show and cancel the commands and files that wait for workers
+    #[command(subcommand)]
+    Queue(queue::Queue),
     /// Send a request to an app on workers and print the replies
     Request(fleet::Request),
     /// Look up the outcome of a request whose reply was lost

@@ -28,7 +28,7 @@ pub(crate) use cluster::cluster;
 pub(crate) use credential::credential;
 pub(crate) use dashboard::dashboard;
 pub(crate) use file::file;
-pub(crate) use fleet::{data, exec, request};
+pub(crate) use fleet::{data, exec, queue, request};
 pub(crate) use flow::flow;
 pub(crate) use forward::forward;
 pub(crate) use kv::kv;

@@ -32,6 +32,7 @@ pub mod legacy;
 pub mod logs;
 pub mod nodes;
 pub mod openapi;
+pub mod queue;
 pub mod requests;
 pub mod secrets;
 pub mod services;
@@ -72,6 +73,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     logs::ROUTES,
     nodes::ROUTES,
     openapi::ROUTES,
+    queue::ROUTES,
     requests::ROUTES,
     secrets::ROUTES,
     services::ROUTES,

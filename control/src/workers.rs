@@ -4,6 +4,7 @@
 //! attach ─▶ determines a connecting worker's owner ─▶ proxy: its session, commands and reports (one actor per worker)
 //! fanout ─▶ requests ─▶ route ─▶ the worker's session, on this node or on its owner
 //! redirect, drain, successors: direct workers to other control nodes
+//! queue: sends queued commands and files to the workers that have attached
 //! logs: merges the output of tasks
 //! service_catalog: the index of services, from which proxies compute the directories of their workers
 //! machines: collects the machine summaries that workers report
@@ -18,6 +19,7 @@ mod logs;
 mod machines;
 mod ownership;
 mod proxy;
+mod queue;
 pub(crate) mod redirect;
 mod requests;
 mod route;
@@ -31,6 +33,7 @@ pub(crate) use logs::{Follow, LogContent, LogItem, LogReader, LogSelection, Logs
 pub(crate) use machines::collect_machines;
 pub(crate) use ownership::wake_proxies_on_change;
 pub(crate) use proxy::{AttachedSession, Proxies, ProxyOptions, WorkerConnection};
+pub(crate) use queue::QueueDispatcher;
 pub(crate) use requests::WorkerRequests;
 pub(crate) use route::{Hop, Route, WorkerRouter};
 pub(crate) use service_catalog::{CatalogSnapshot, ServiceCatalog};

@@ -2,6 +2,7 @@
 
 use super::bytes;
 use super::fleet::WorkerSelection;
+use super::queue::QueueOptions;
 use super::service::{ServiceName, parse_service_name};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -38,6 +39,8 @@ pub(crate) struct SendFile {
     pub(crate) owner: Option<String>,
     #[command(flatten)]
     pub(crate) selection: WorkerSelection,
+    #[command(flatten)]
+    pub(crate) queueing: QueueOptions,
     /// Maximum bytes per second for each worker, for example 512KiB
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     pub(crate) limit_rate: Option<u64>,

@@ -1,5 +1,6 @@
 //! Arguments of `longshore exec` and `longshore request`.
 
+use super::queue::QueueOptions;
 use clap::Args;
 
 /// Options that select the target workers of a command.
@@ -37,6 +38,8 @@ pub(crate) struct Exec {
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
     pub(crate) selection: WorkerSelection,
+    #[command(flatten)]
+    pub(crate) queueing: QueueOptions,
     /// Read standard input until EOF and pass it to the command on each worker
     #[arg(short = 'i', long)]
     pub(crate) stdin: bool,

@@ -7,6 +7,7 @@
 pub(super) mod data;
 mod exec;
 mod info;
+mod queue;
 mod request;
 mod send;
 mod summary;
@@ -15,6 +16,7 @@ mod upgrade;
 pub(crate) use data::data;
 pub(crate) use exec::exec;
 pub(crate) use info::info;
+pub(crate) use queue::queue;
 pub(crate) use request::request;
 pub(crate) use send::send;
 pub(crate) use summary::abbreviate_names;
@@ -71,6 +73,8 @@ struct ResponseStream<'a, T> {
     /// The number of workers that the request targets.
     total: usize,
     idle_timeout: Duration,
+    /// Whether the command has the option `--queue`.
+    can_queue: bool,
 }
 
 impl<'a, T: DeserializeOwned> ResponseStream<'a, T> {
@@ -78,7 +82,13 @@ impl<'a, T: DeserializeOwned> ResponseStream<'a, T> {
     async fn open<Q, B>(remote: &'a Remote, call: Call<Q, B, Lines<T>>) -> anyhow::Result<Self> {
         let response = call.send().await?;
         let total = response.header(WORKERS).and_then(|total| total.parse().ok()).unwrap_or_default();
-        Ok(Self { remote, response, total, idle_timeout: remote.api.timeout() + RESPONSE_TIMEOUT_MARGIN })
+        Ok(Self {
+            remote,
+            response,
+            total,
+            idle_timeout: remote.api.timeout() + RESPONSE_TIMEOUT_MARGIN,
+            can_queue: false,
+        })
     }
 
     /// Returns the next line, or `None` at the end of the stream.
@@ -106,6 +116,7 @@ impl<'a, T: DeserializeOwned> ResponseStream<'a, T> {
         // A failed write to standard output must not cancel the request halfway.
         let mut print_result = Ok(());
         let mut summary = Summary::new(self.total);
+        summary.can_queue = self.can_queue;
         let mut interrupted = std::pin::pin!(ctrl_c());
         let stop_reason = loop {
             tokio::select! {

@@ -105,7 +105,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ("src", "main local commands run client running args output logging legacy error"),
     (
         "crates/state/src",
-        "lib proposals snapshot services reconcile plan placement deadlines machine events command webhooks responses dedup outboxes topics kv flows secrets auth nodes outcome event history",
+        "lib proposals snapshot services reconcile plan placement deadlines machine events command queue webhooks responses dedup outboxes topics kv flows secrets auth nodes outcome event history",
     ),
     (
         "transport/src",

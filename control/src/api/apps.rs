@@ -30,7 +30,7 @@ async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem
     let body = input.body;
     connection.reserve(UPLOAD_MEMORY_BYTES)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-    let inspection = api.blobs.store(std::pin::pin!(reader), None).await?;
+    let inspection = api.blobs.store(std::pin::pin!(reader)).await?;
     let digest = inspection.digest;
     let size = inspection.size;
     let mut manifest = inspection.manifest;

@@ -9,6 +9,7 @@ mod exec;
 mod files;
 mod lines;
 mod outcome;
+mod queue;
 mod targets;
 mod upgrade;
 
@@ -52,6 +53,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(longshore_api::files::UPLOAD, files::upload)
         .add(longshore_api::files::SEND, files::send)
         .add(longshore_api::upgrades::UPGRADE, upgrade::upgrade)
+        .with(queue::routes)
 }
 
 /// Sends a request to one worker, and returns its reply.

@@ -1,7 +1,8 @@
-//! Enforces age-based topic retention. The state machine has no clock, so the leader proposes each expiry.
+//! Expires topic records and queue entries. The state machine has no clock, so the leader proposes each expiry.
 
 use super::LeaderContext;
 use crate::clock::now_ms;
+use longshore_state::queue::QueueCommand;
 use longshore_state::{Command, Topic, TopicCommand};
 use std::time::Duration;
 
@@ -9,19 +10,22 @@ use std::time::Duration;
 /// otherwise cause a log entry in every pass.
 const MIN_EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs the leader loop that drops expired topic records.
+/// Runs the leader loop that proposes the expiries that are due.
 pub(super) async fn run(mut leader: LeaderContext) {
     loop {
         let tenure = leader.next_pass().await;
         let expire = |topic: &Topic| Command::Topic(TopicCommand::Expire { topic: topic.name().to_owned() });
         let now = now_ms();
-        let commands: Vec<_> =
+        let mut commands: Vec<_> =
             leader.group.state().topics().iter().filter(|topic| topic.has_expired(now)).map(expire).collect();
+        if leader.group.state().queue().has_expired(now) {
+            commands.push(Command::Queue(QueueCommand::Expire));
+        }
         if commands.is_empty() {
             continue;
         }
         if let Err(failure) = tenure.propose(&leader.group, commands).await {
-            tracing::debug!(%failure, "failed to drop expired topic records; retrying");
+            tracing::debug!(%failure, "failed to expire topic records or queue entries; retrying");
         }
         tokio::time::sleep(MIN_EXPIRY_INTERVAL).await;
     }

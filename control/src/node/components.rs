@@ -398,6 +398,10 @@ impl CoreComponents {
         lifecycle.spawn("Raft group", watch_group(self.group.clone(), lifecycle.clone()));
         lifecycle
             .spawn("ownership loop", workers::wake_proxies_on_change(self.group.clone(), dependents.proxies.clone()));
+        let proxies = dependents.proxies.clone();
+        let queue =
+            workers::QueueDispatcher::new(self.registration.node, self.group.clone(), proxies, self.blobs.clone());
+        lifecycle.spawn("queue loop", queue.run());
         let registration_loop = consensus::maintain_registration(self.group.clone(), self.registration.clone());
         lifecycle.spawn("registration loop", registration_loop);
         LeaderContext::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(

@@ -1,11 +1,12 @@
-//! The store of archives on this node's disk, addressed by digest.
+//! The store of archives and queued files on this node's disk, addressed by digest.
 //!
 //! ```text
 //! blobs/<sha256>        complete and verified; created by an atomic rename, and immutable
 //! blobs/incoming/N      an upload in progress; removed on any error, and at the next start
 //! ```
 //!
-//! Every archive is inspected, regardless of its sender. The replicated state determines which archives are needed.
+//! An uploaded archive is inspected, and every copy is checked against its digest. The replicated state determines which
+//! blobs are needed.
 
 mod file_list;
 mod replication;
@@ -17,8 +18,10 @@ pub(crate) use send::{COMPRESSION_PERMITS, SendOptions, push_file, send_file, se
 
 use super::upload::{CHUNK_BYTES, TempFile, Upload, disk_failure};
 use longshore_archive::{ArchiveError, Inspection, Limits, inspect};
+use longshore_state::queue::MAX_FILE_BYTES;
 use longshore_storage::{DiskSpace, durable};
 use longshore_wire::{Code, Digest, Failure};
+use sha2::{Digest as _, Sha256};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -98,48 +101,60 @@ impl Blobs {
         self.inner.arrivals.subscribe()
     }
 
-    /// Receives an archive into a temporary file, syncs and inspects it, and compares its digest with `expected`. Only
-    /// then is the file renamed to its digest.
+    /// Receives an archive into a temporary file, and syncs and inspects it. Only then is it renamed to its digest.
     ///
     /// # Errors
     /// [`Code::TooLarge`], [`Code::Corrupt`] or [`Code::Invalid`] for a bad archive, [`Code::NoSpace`] if the disk is
     /// too full, and [`Code::Internal`] for a disk error.
-    pub(crate) async fn store(
-        &self,
-        reader: impl AsyncRead + Unpin,
-        expected: Option<Digest>,
-    ) -> Result<Inspection, Failure> {
-        let upload_id = self.inner.next_upload_id.fetch_add(1, Ordering::Relaxed);
+    pub(crate) async fn store(&self, reader: impl AsyncRead + Unpin) -> Result<Inspection, Failure> {
         let upload = Upload { kind: "archive", max_bytes: self.inner.limits.max_bytes, disk: &self.inner.disk };
-        let path = self.inner.incoming_dir.join(upload_id.to_string());
-        let (incoming, _) = upload.receive(reader, path, |_| ()).await?;
+        let (incoming, _) = upload.receive(reader, self.incoming_path(), |_| ()).await?;
         let blobs = self.clone();
-        let verify_task = tokio::task::spawn_blocking(move || blobs.verify_and_rename(incoming, expected));
-        let inspection =
-            verify_task.await.map_err(|_| Failure::new(Code::Internal, "archive inspection panicked"))??;
-        self.inner.arrivals.send_modify(|count| *count += 1);
-        Ok(inspection)
+        let verify_task = tokio::task::spawn_blocking(move || {
+            let path = incoming.path();
+            let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
+            let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, file), &blobs.inner.limits)
+                .map_err(|error| rejection_failure(&error))?;
+            blobs.commit(&incoming, inspection.digest)?;
+            Ok(inspection)
+        });
+        verify_task.await.map_err(|_| Failure::new(Code::Internal, "archive inspection panicked"))?
     }
 
-    /// Inspects an uploaded file and moves it into the store. Blocks.
-    fn verify_and_rename(&self, incoming: TempFile, expected: Option<Digest>) -> Result<Inspection, Failure> {
-        let path = incoming.path();
-        let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
-        let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, file), &self.inner.limits)
-            .map_err(|error| rejection_failure(&error))?;
-        if let Some(expected) = expected
-            && expected != inspection.digest
-        {
-            return Err(rejection_failure(&ArchiveError::DigestMismatch { expected, actual: inspection.digest }));
+    /// Stores a queued file, or an archive that another control node has inspected.
+    ///
+    /// # Errors
+    /// As [`Self::store`]; [`Code::Corrupt`] if the content does not have this digest.
+    pub(crate) async fn store_copy(&self, reader: impl AsyncRead + Unpin, digest: Digest) -> Result<(), Failure> {
+        let max_bytes = self.inner.limits.max_bytes.max(MAX_FILE_BYTES);
+        let upload = Upload { kind: "file", max_bytes, disk: &self.inner.disk };
+        let mut hasher = Sha256::new();
+        let (incoming, _) = upload.receive(reader, self.incoming_path(), |bytes| hasher.update(bytes)).await?;
+        let actual = Digest(hasher.finalize().into());
+        if actual != digest {
+            return Err(Failure::new(Code::Corrupt, format!("a copy of {digest} is corrupt: its SHA-256 is {actual}")));
         }
+        let blobs = self.clone();
+        let commit_task = tokio::task::spawn_blocking(move || blobs.commit(&incoming, digest));
+        commit_task.await.map_err(|_| Failure::new(Code::Internal, "storing a file panicked"))?
+    }
+
+    fn incoming_path(&self) -> PathBuf {
+        self.inner.incoming_dir.join(self.inner.next_upload_id.fetch_add(1, Ordering::Relaxed).to_string())
+    }
+
+    /// Moves a verified file into the store. Blocks.
+    fn commit(&self, incoming: &TempFile, digest: Digest) -> Result<(), Failure> {
+        let path = incoming.path();
         touch(path).map_err(|error| disk_failure(path, &error))?;
         let rename_result = {
             let _guard = self.lock_dir();
-            fs::rename(path, self.path(&inspection.digest))
+            fs::rename(path, self.path(&digest))
         };
         rename_result.map_err(|error| disk_failure(path, &error))?;
         durable::sync(&self.inner.dir).map_err(|error| disk_failure(&self.inner.dir, &error))?;
-        Ok(inspection)
+        self.inner.arrivals.send_modify(|count| *count += 1);
+        Ok(())
     }
 
     /// Resets an archive's age, which postpones its removal.
@@ -225,7 +240,8 @@ mod tests {
     async fn invalid_archive_is_rejected_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = open(dir.path(), 0);
-        assert!(blobs.store(&b"no tar at all"[..], None).await.is_err());
+        assert!(blobs.store(&b"no tar at all"[..]).await.is_err());
+        assert_eq!(blobs.store_copy(&b"other content"[..], Digest([7; 32])).await.unwrap_err().code, Code::Corrupt);
         assert_eq!(fs::read_dir(dir.path().join("blobs/incoming")).unwrap().count(), 0);
         assert_eq!(fs::read_dir(dir.path().join("blobs")).unwrap().count(), 1);
     }
@@ -234,7 +250,7 @@ mod tests {
     async fn upload_is_rejected_when_disk_space_is_low() {
         let dir = tempfile::tempdir().unwrap();
         // No disk has this much free space.
-        let failure = open(dir.path(), u64::MAX).store(&[0; 1024][..], None).await.unwrap_err();
+        let failure = open(dir.path(), u64::MAX).store(&[0; 1024][..]).await.unwrap_err();
         assert_eq!(failure.code, Code::NoSpace);
         assert_eq!(fs::read_dir(dir.path().join("blobs/incoming")).unwrap().count(), 0);
     }

@@ -103,9 +103,13 @@ impl WorkerContext {
         }
     }
 
-    /// Sends a worker the requested content: a cached file, or else an app's archive with that digest.
+    /// Sends a worker the requested content: a queued or cached file, or else an app's archive with that digest.
     async fn serve_download(&self, content: FileContent, options: SendOptions, stream: Stream) {
-        if self.files.can_serve(content) || !self.attacher.group.state().blobs().contains_key(&content.digest) {
+        let state = self.attacher.group.state();
+        let is_blob = state.queue().has_file(content.digest)
+            || (!self.files.can_serve(content) && state.blobs().contains_key(&content.digest));
+        drop(state);
+        if !is_blob {
             return self.files.serve_worker(content, options, stream).await;
         }
         self.attacher.proxies.send_archive(content.digest, options, stream).await;

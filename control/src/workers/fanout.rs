@@ -13,6 +13,8 @@
 mod audit;
 mod job_poller;
 
+pub(super) use job_poller::map_unknown_handler;
+
 use super::requests::WorkerRequests;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;

@@ -18,6 +18,7 @@ use crate::flows::record::DesiredInstanceState;
 use crate::flows::rollout::{Update, WaveResult};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::outboxes::OutboxCommand;
+use crate::queue::QueueCommand;
 use crate::responses::ResponseCommand;
 use crate::secrets::SecretCommand;
 use crate::secrets::reseal::KeyRotationCommand;
@@ -383,6 +384,8 @@ pub enum Command {
     CreateToken(Token),
     /// Revokes a token immediately.
     RevokeToken { name: String },
+    /// Changes the queue of commands and files.
+    Queue(QueueCommand),
 }
 
 #[cfg(test)]

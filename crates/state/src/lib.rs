@@ -30,6 +30,7 @@ mod outcome;
 pub mod placement;
 mod plan;
 mod proposals;
+pub mod queue;
 pub mod reconcile;
 mod responses;
 mod secrets;

@@ -12,6 +12,7 @@ mod membership;
 mod outbox;
 
 mod platform;
+mod queue;
 mod replacement;
 mod reports;
 mod restore;
@@ -30,6 +31,7 @@ use crate::kv::Store;
 use crate::nodes::record::ConnectionInfo;
 use crate::outboxes::Outboxes;
 use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
+use crate::queue::Queue;
 use crate::responses::{Responses, StoredResponse};
 use crate::topics::Topics;
 use crate::webhooks::Webhooks;
@@ -51,6 +53,7 @@ pub struct State {
     pub(crate) topics: Topics,
     pub(crate) outboxes: Outboxes,
     pub(crate) webhooks: Webhooks,
+    pub(crate) queue: Queue,
     /// The stored responses to API writes, for retries.
     pub(crate) responses: Responses,
     /// The recent outcomes of proposals, by request id.
@@ -221,7 +224,10 @@ impl State {
             Command::Secret(command) => self.apply_secret_command(ctx, command),
             Command::Webhook(command) => self.webhooks.apply(ctx, command, self.topics.last_event_id()),
             Command::CreateToken(token) => self.create_token(ctx, token),
-            Command::RevokeToken { name } => self.revoke_token(name),
+            Command::RevokeToken { name } => {
+                self.revoke_token(name).inspect(|_| self.update_queue(ctx).cancel_revoked())
+            }
+            Command::Queue(command) => self.update_queue(ctx).apply(command),
         }
     }
 }

@@ -2,10 +2,11 @@
 
 mod input;
 
-use super::{ResponseStream, Targets, node_label, prefix_lines};
+use super::{ResponseStream, Targets, node_label, prefix_lines, queue};
 use crate::args::fleet::Exec;
 use crate::commands::Remote;
 use crate::output::{self, Format, PartialLines};
+use longshore_api::queue::NewQueueEntry;
 use longshore_api::requests::{self, ExecLine};
 use serde::Serialize;
 use std::collections::HashMap;
@@ -24,7 +25,13 @@ pub(crate) async fn exec(remote: &Remote, args: &Exec) -> anyhow::Result<()> {
     } else {
         input::warn_if_ignored();
     }
-    let responses = ResponseStream::open(remote, remote.api.call(requests::EXEC, []).body(&request)).await?;
+    if args.queueing.queue {
+        let uploaded_bytes = request.stdin_file.as_ref().map_or(0, |file| file.size);
+        let entry = NewQueueEntry { exec: Some(request), ..queue::new_entry(&args.queueing) };
+        return queue::add(remote, &entry, uploaded_bytes).await;
+    }
+    let mut responses = ResponseStream::open(remote, remote.api.call(requests::EXEC, []).body(&request)).await?;
+    responses.can_queue = true;
     if remote.format == Format::Json {
         print_json(responses, &targets).await
     } else {
@@ -56,7 +63,7 @@ async fn print_lines(responses: ResponseStream<'_, ExecLine>, targets: &Targets)
 }
 
 /// Prints a worker's output lines, sanitized and prefixed with its name, to the local stream of the same name.
-fn write_lines(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
+pub(super) fn write_lines(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
     let mut out = Vec::new();
     for line in lines.split_inclusive(|byte| *byte == b'\n') {
         if let Ok(text) = str::from_utf8(line) {

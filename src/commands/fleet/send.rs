@@ -1,7 +1,9 @@
 //! `longshore file send`: uploads a file once, and has the workers download and write it.
 
 use super::summary::Summary;
-use super::{RESPONSE_TIMEOUT_MARGIN, ResponseStream, Targets, TransferProgress, node_label, prefix_lines, upload};
+use super::{
+    RESPONSE_TIMEOUT_MARGIN, ResponseStream, Targets, TransferProgress, node_label, prefix_lines, queue, upload,
+};
 use crate::args::file::SendFile;
 use crate::commands::Remote;
 use crate::error::CliError;
@@ -9,6 +11,7 @@ use crate::legacy;
 use crate::output::{self, Format, Progress};
 use anyhow::Context as _;
 use longshore_api::files::{self, FileLine};
+use longshore_api::queue::NewQueueEntry;
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -40,7 +43,10 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
         owner: args.owner.clone(),
         ..files::SendFile::default()
     };
-    if !any_worker_accepts(remote, &mut request).await? {
+    if args.queueing.queue {
+        let check = NewQueueEntry { file: Some(request.clone()), dry_run: true, ..queue::new_entry(&args.queueing) };
+        remote.api.call(longshore_api::queue::ADD, []).body(&check).await?;
+    } else if !any_worker_accepts(remote, &mut request).await? {
         return Ok(());
     }
     let uploaded = upload(remote, local, size, &display_path).await?;
@@ -48,6 +54,10 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
     request.holder = Some(uploaded.holder);
     request.rate = args.limit_rate;
     request.total_rate = args.limit_total;
+    if args.queueing.queue {
+        return queue::add(remote, &NewQueueEntry { file: Some(request), ..queue::new_entry(&args.queueing) }, size)
+            .await;
+    }
     deliver(remote, &request, &targets, format!("sending {display_path}")).await
 }
 
@@ -74,6 +84,7 @@ async fn any_worker_accepts(remote: &Remote, request: &mut files::SendFile) -> a
         responses => responses?,
     };
     let mut summary = Summary::new(responses.total);
+    summary.can_queue = true;
     let mut rejections = Vec::new();
     while let Some(line) = responses.next().await? {
         if line.result.error.is_none() {
@@ -96,6 +107,7 @@ async fn deliver(
     progress_label: String,
 ) -> anyhow::Result<()> {
     let mut responses = send_request(remote, request).await?;
+    responses.can_queue = true;
     let size = request.size;
     // A disconnected worker has the full timeout to reconnect, and no lines arrive in the meantime.
     responses.idle_timeout = responses.idle_timeout * 2 + RESPONSE_TIMEOUT_MARGIN;

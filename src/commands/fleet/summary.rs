@@ -3,8 +3,8 @@
 use super::node_label;
 use crate::error::{CliError, Exit};
 use crate::output;
-use longshore_api::Outcome;
 use longshore_api::requests::NodeResult;
+use longshore_api::{Code, Outcome};
 use std::collections::{BTreeMap, HashSet};
 
 /// The maximum number of names in one list.
@@ -26,6 +26,8 @@ pub(super) struct Summary {
     names_by_exit_code: BTreeMap<u8, Vec<String>>,
     /// The highest exit code so far, which becomes the CLI's exit code.
     exit_code: u8,
+    /// Whether to suggest `--queue` if workers were not connected.
+    pub(super) can_queue: bool,
 }
 
 impl Summary {
@@ -43,6 +45,7 @@ impl Summary {
             failures: BTreeMap::new(),
             names_by_exit_code: BTreeMap::new(),
             exit_code: 0,
+            can_queue: false,
         }
     }
 
@@ -119,6 +122,9 @@ impl Summary {
             let example = if names.len() > 1 { "for example: " } else { "" };
             lines.push(format!("{outcome}: {}: {example}{}", abbreviate_names(names), output::sanitize(reason)));
         }
+        if self.can_queue && self.failures.contains_key(&("not done", output::cell(&Code::NotConnected))) {
+            lines.push("to reach workers when they return, repeat this for them with --queue".to_owned());
+        }
         if let Some(stop_reason) = stop_reason {
             let names = if pending.is_empty() { String::new() } else { format!(": {}", abbreviate_names(pending)) };
             let count = self.total.saturating_sub(responded);
@@ -140,7 +146,6 @@ pub(crate) fn abbreviate_names(names: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_api::Code;
     use longshore_api::requests::NodeError;
 
     /// Builds the result of the node `name` for a test.

@@ -27,8 +27,7 @@ use tokio_util::sync::CancellationToken;
 const MAX_JOBS: usize = 512;
 /// How many ids of finished jobs are retained.
 const MAX_FINISHED_JOBS: usize = 16 * 1024;
-/// How long the id of a finished job is retained. No caller polls later than that, because callers give up on an
-/// unreachable worker sooner.
+/// How long the id of a finished job is retained.
 const FINISHED_JOB_RETENTION: Duration = Duration::from_secs(600);
 /// Chunks that a handler can write before it blocks.
 const CHUNK_QUEUE_CAPACITY: usize = 16;
@@ -66,8 +65,9 @@ struct JobTable {
     finished: HashSet<RequestId>,
     /// The ids in `finished`, each with the time at which its job finished, oldest first.
     finished_order: VecDeque<(Instant, RequestId)>,
-    /// When an id was last evicted from `finished` before its retention had expired.
-    evicted_early_at: Option<Instant>,
+    /// The highest id that was evicted from `finished`. An unknown job up to it may have run. Ids are ULIDs, so a new
+    /// job's is normally higher.
+    highest_evicted: Option<RequestId>,
 }
 
 /// The sink to which a handler writes its response.
@@ -199,9 +199,7 @@ impl Jobs {
             drop(table);
             return self.adopt(id, guard).ok_or(ResponsePart::Forgotten);
         }
-        let is_history_complete =
-            table.evicted_early_at.is_none_or(|evicted_at| evicted_at.elapsed() > FINISHED_JOB_RETENTION);
-        if table.finished.contains(&id) || boot_id != Some(self.boot_id) || !is_history_complete {
+        if table.finished.contains(&id) || boot_id != Some(self.boot_id) || Some(id) <= table.highest_evicted {
             return Err(ResponsePart::Forgotten);
         }
         table.record_finished(id);
@@ -262,9 +260,7 @@ impl JobTable {
             if !is_expired && self.finished.len() <= MAX_FINISHED_JOBS {
                 return;
             }
-            if !is_expired {
-                self.evicted_early_at = Some(Instant::now());
-            }
+            self.highest_evicted = self.highest_evicted.max(Some(oldest));
             self.finished.remove(&oldest);
             self.finished_order.pop_front();
         }
@@ -345,12 +341,11 @@ impl Job {
         let part =
             self.stop.run_until_cancelled(async { self.response.lock().await.part(number, max_bytes).await }).await;
         let part = part.unwrap_or_else(|| ResponsePart::Failed(stopped_failure()));
-        poll.next_poll_timeout = if matches!(part, ResponsePart::More(_)) {
-            poll.next_poll_timeout.max(NEXT_PART_TIMEOUT)
-        } else {
-            DEFAULT_RECONNECT_TIMEOUT
-        };
         poll.is_finished = !matches!(part, ResponsePart::More(_));
+        // The last part is retained for the whole reconnect timeout, because it may have been sent over a dead link.
+        if !poll.is_finished {
+            poll.next_poll_timeout = poll.next_poll_timeout.max(NEXT_PART_TIMEOUT);
+        }
         part
     }
 }

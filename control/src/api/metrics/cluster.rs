@@ -6,6 +6,7 @@ use crate::api::tasks::health as health_of;
 use crate::metrics::{write_family, write_gauges};
 use longshore_api::instances::RolloutState;
 use longshore_api::tasks::TaskHealth;
+use longshore_state::queue::{Queue, TargetState};
 use longshore_state::{Instance, State, Task};
 use longshore_wire::schedule::ScheduleStatus;
 use longshore_wire::task::{NodeState, TaskState};
@@ -38,6 +39,7 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
     write_health(encoder, state, now_ms)?;
     write_schedules(encoder, state)?;
     write_changes(encoder, state)?;
+    write_queue(encoder, state.queue(), now_ms)?;
     write_delivery(encoder, state, now_ms)?;
     super::outbox::write(encoder, state, now_ms)?;
     let failing =
@@ -58,6 +60,27 @@ fn write_workers(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Res
         ([worker.name.clone(), worker.short_id.to_string()], u64::from(is_up))
     });
     write_family(encoder, ("longshore_worker_up", "Whether the worker is connected."), ["worker", "short_id"], up)
+}
+
+fn write_queue(encoder: &mut DescriptorEncoder<'_>, queue: &Queue, now_ms: u64) -> fmt::Result {
+    let count = |state| queue.entries().map(|entry| entry.counts[state] as u64).sum::<u64>();
+    let targets = TargetState::ALL.into_iter().map(|state| ([state.to_string()], count(state)));
+    write_family(
+        encoder,
+        ("longshore_queue_targets", "Targets of the queue's entries, by state."),
+        ["state"],
+        targets,
+    )?;
+    let pending = || queue.entries().filter(|entry| entry.finished_ms.is_none());
+    let oldest_ms = pending().next().map_or(0, |entry| now_ms.saturating_sub(entry.created_ms));
+    let usage = queue.usage();
+    let gauges = [
+        ("longshore_queue_pending", "Number of unfinished entries in the queue.", Some(pending().count() as u64)),
+        ("longshore_queue_oldest_seconds", "Age of the oldest unfinished entry.", Some(oldest_ms / 1000)),
+        ("longshore_queue_record_bytes", "Size of the queue's records and output.", Some(usage.record_bytes)),
+        ("longshore_queue_file_bytes", "Size of the files of unfinished entries.", Some(usage.file_bytes)),
+    ];
+    write_gauges(encoder, gauges)
 }
 
 fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {

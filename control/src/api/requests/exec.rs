@@ -28,31 +28,17 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> LinesResponse<E
     let site = input.extension::<Site>();
     let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = input.body;
     let timeout = targets::parse_timeout(timeout)?;
-    if command.is_empty() {
-        return Err(Problem::invalid("command: expected an executable and its arguments, for example [\"uptime\"]"));
-    }
+    check_command(&command)?;
     let command_line = shorten(command.join(" "), MAX_LOGGED_BYTES);
     let to = shorten(selector.clone().unwrap_or_else(|| nodes.join(" ")), MAX_LOGGED_BYTES);
     let state = site.view(api.read_best_effort().await);
     let targets = Targets { selector, nodes, task: None }.resolve(&state)?;
-    let (input, cached_file) = match (stdin_base64, stdin_file) {
-        (None, None) => (None, None),
-        (Some(text), None) => {
-            let bytes =
-                BASE64_STANDARD.decode(text).map_err(|error| Problem::invalid(format!("stdin_base64: {error}")))?;
-            (Some(ExecInput::Inline(bytes)), None)
-        }
-        (None, Some(UploadedFile { sha256, size, holder })) => {
-            let content = FileContent {
-                digest: parse_field("sha256", &sha256)?,
-                holder: parse_field("holder", &holder)?,
-                rate: None,
-            };
-            let cached_file = api.files.get(content).await?;
-            (Some(ExecInput::File { content: FileContent { holder: api.node_id, ..content }, size }), Some(cached_file))
-        }
-        (Some(_), Some(_)) => return Err(Problem::invalid("send either stdin_base64 or stdin_file, not both")),
-    };
+    let mut input = parse_input(stdin_base64, stdin_file)?;
+    let mut cached_file = None;
+    if let Some(ExecInput::File { content, .. }) = &mut input {
+        cached_file = Some(api.files.get(*content).await?);
+        content.holder = api.node_id;
+    }
     tracing::info!(
         target: "longshore::audit",
         who = caller, command = command_line, to, workers = targets.len(),
@@ -77,6 +63,31 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> LinesResponse<E
         output_lines(&part, names.get(&part.worker).map(String::as_str), &mut finished)
     });
     Ok(stream_lines(&api, count, lines))
+}
+
+pub(super) fn check_command(command: &[String]) -> Result<(), Problem> {
+    if command.is_empty() {
+        return Err(Problem::invalid("command: expected an executable and its arguments, for example [\"uptime\"]"));
+    }
+    Ok(())
+}
+
+/// Parses the fields `stdin_base64` and `stdin_file`.
+pub(super) fn parse_input(base64: Option<String>, file: Option<UploadedFile>) -> Result<Option<ExecInput>, Problem> {
+    match (base64, file) {
+        (None, None) => Ok(None),
+        (Some(text), None) => {
+            let bytes =
+                BASE64_STANDARD.decode(text).map_err(|error| Problem::invalid(format!("stdin_base64: {error}")))?;
+            Ok(Some(ExecInput::Inline(bytes)))
+        }
+        (None, Some(UploadedFile { sha256, size, holder })) => {
+            let digest = parse_field("sha256", &sha256)?;
+            let holder = parse_field("holder", &holder)?;
+            Ok(Some(ExecInput::File { content: FileContent { digest, holder, rate: None }, size }))
+        }
+        (Some(_), Some(_)) => Err(Problem::invalid("send either stdin_base64 or stdin_file, not both")),
+    }
 }
 
 /// Converts a part of a worker's response to output lines. `finished` holds the workers whose final line was sent.

@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio_util::io::StreamReader;
 
 /// Number of workers that receive a file concurrently, unless the client sets `batch`.
-const DEFAULT_BATCH: usize = 128;
+pub(super) const DEFAULT_BATCH: usize = 128;
 /// Timeout for the transfer to one worker.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Upper bound for how long a worker may be disconnected during a transfer.
@@ -105,7 +105,7 @@ pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> LinesRespon
 }
 
 /// Returns the rate limit for one worker, in bytes per second, when `concurrency` workers share the `total` limit.
-fn worker_rate(per_worker: Option<u64>, total: Option<u64>, concurrency: usize) -> Option<u64> {
+pub(super) fn worker_rate(per_worker: Option<u64>, total: Option<u64>, concurrency: usize) -> Option<u64> {
     let share = total.map(|total| total / u64::try_from(concurrency).unwrap_or(u64::MAX).max(1));
     per_worker.into_iter().chain(share).min().map(|rate| rate.max(1))
 }

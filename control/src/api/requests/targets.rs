@@ -34,8 +34,7 @@ pub(super) struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    /// Resolves the targets to a non-empty list of distinct workers with their display names. A name that several
-    /// workers share is followed by the short id.
+    /// Resolves the targets to a non-empty list of distinct workers with their display names.
     pub(super) fn resolve(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
         let selected: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {
@@ -60,11 +59,15 @@ impl Targets<'_> {
         };
         let mut seen = HashSet::new();
         let workers = selected.into_iter().filter(|worker| seen.insert(worker.id));
-        let name = |worker: &Node| match state.workers_with_same_name(worker).next() {
-            Some(_) => format!("{} ({})", worker.name, worker.short_id),
-            None => worker.name.clone(),
-        };
-        Ok(workers.map(|worker| (worker.id, name(worker))).collect())
+        Ok(workers.map(|worker| (worker.id, display_name(state, worker))).collect())
+    }
+}
+
+/// A worker's name, followed by its short id if several workers share the name.
+pub(super) fn display_name(state: &State, worker: &Node) -> String {
+    match state.workers_with_same_name(worker).next() {
+        Some(_) => format!("{} ({})", worker.name, worker.short_id),
+        None => worker.name.clone(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Replicates archives between control nodes. A new archive is pushed to a majority, and each node fetches the
 //! archives that the state references and that it lacks. Archives that are no longer referenced are removed.
+//! Queued files are treated like archives.
 
 use super::{Blobs, push_file, send_file};
 use crate::consensus::Group;
@@ -77,8 +78,8 @@ impl Replication {
     /// # Errors
     /// [`Code::Unavailable`] if no other voter holds one of the archives afterwards.
     pub(crate) async fn hand_over(&self) -> Result<(), Failure> {
-        let referenced = self.group.state().blobs();
-        for digest in referenced.keys().copied() {
+        let referenced = self.group.state().replicated_blobs();
+        for digest in referenced {
             if self.blobs.verify(digest).await.is_none() {
                 continue;
             }
@@ -136,7 +137,7 @@ impl Replication {
 
     /// Stores an archive that another control node sends, and confirms it by closing the stream.
     pub(crate) async fn serve_put(&self, mut stream: Stream, digest: Digest) {
-        if let Err(failure) = self.blobs.store(&mut stream, Some(digest)).await {
+        if let Err(failure) = self.blobs.store_copy(&mut stream, digest).await {
             return stream.reset(failure);
         }
         if let Err(error) = stream.shutdown().await {
@@ -165,8 +166,8 @@ impl Replication {
     async fn fetch_loop(&self) {
         loop {
             let _ = timeout(CHECK_INTERVAL, self.fetch_requested.notified()).await;
-            let referenced = self.group.state().blobs();
-            for digest in referenced.keys().filter(|digest| !self.blobs.contains(digest)) {
+            let referenced = self.group.state().replicated_blobs();
+            for digest in referenced.iter().filter(|digest| !self.blobs.contains(digest)) {
                 self.fetch(*digest).await;
             }
         }
@@ -183,8 +184,8 @@ impl Replication {
 
     async fn remove_unreferenced(&self) -> io::Result<()> {
         let filter_unreferenced = |mut digests: Vec<Digest>| {
-            let referenced = self.group.state().blobs();
-            digests.retain(|digest| !referenced.contains_key(digest));
+            let referenced = self.group.state().replicated_blobs();
+            digests.retain(|digest| !referenced.contains(digest));
             digests
         };
         let blobs = self.blobs.clone();
@@ -210,7 +211,7 @@ impl Replication {
 
     async fn fetch_from(&self, peer: NodeId, digest: Digest) -> Result<(), Failure> {
         let stream = self.peers.open(peer, class::BLOB_GET, encode(&digest)).await?;
-        self.blobs.store(stream, Some(digest)).await.map(|_| ())
+        self.blobs.store_copy(stream, digest).await
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) fn is_costly_to_retry(failure: &Failure) -> bool {
 }
 
 impl Proxies {
-    /// Serves a worker's download of an archive.
+    /// Serves a worker's download of an archive or a queued file.
     pub(crate) async fn send_archive(&self, digest: Digest, options: SendOptions, mut stream: Stream) {
         let transfer = async {
             let (path, _) = self.local_archive(digest).await?;
@@ -115,7 +115,7 @@ impl Proxies {
             if let Some(size) = blobs.verify(digest).await {
                 return Ok((blobs.path(&digest), size));
             }
-            if group.read_index().await.is_ok() && !group.state().blobs().contains_key(&digest) {
+            if group.read_index().await.is_ok() && !group.state().replicated_blobs().contains(&digest) {
                 return Err(Failure::new(Code::NotFound, format!("no app has the archive {digest}")));
             }
             replication.fetch_now();

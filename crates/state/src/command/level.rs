@@ -28,6 +28,7 @@ impl Command {
                 SAFE_CHANGES
             }
             Self::Outbox(_) => SAFE_CHANGES,
+            Self::Queue(_) => SAFE_CHANGES,
             Self::Secret(_) => TASK_CONFIG,
             Self::KeyRotation(_) => longshore_wire::level::SAFE_CHANGES,
             Self::Webhook(command) if command.is_stop() => SAFE_CHANGES,

@@ -3,6 +3,7 @@
 use crate::command::Command;
 use crate::flows::record::DesiredInstanceState;
 use crate::outboxes::OutboxCommand;
+use crate::queue::QueueCommand;
 use crate::secrets::SecretCommand;
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
@@ -30,7 +31,10 @@ impl Command {
                 SpacePriority::Automatic
             }
             Self::Topic(TopicCommand::Create { .. }) => SpacePriority::None,
+            Self::Queue(QueueCommand::Add { .. } | QueueCommand::Start { .. }) => SpacePriority::None,
             Self::Topic(_)
+            // A queued file is freed when its last target ends.
+            | Self::Queue(_)
             | Self::Kv(KvRequest::Delete { .. })
             // Not the expiry of a lease, whose renewals are being rejected.
             | Self::RevokeLease { renewals: None, .. }

@@ -11,6 +11,7 @@ use crate::flows::Flows;
 use crate::flows::options::UpgradeTarget;
 use crate::flows::record::DesiredInstanceState;
 use crate::outcome::Reply;
+use crate::queue::QueueCommand;
 use crate::secrets::reseal::KeyRotationCommand;
 use crate::secrets::{SecretCommand, SecretName};
 use crate::topics::TopicCommand;
@@ -166,6 +167,12 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         Command::Topic(TopicCommand::DeleteGroup { topic, group }) => {
             object_event("topic.group_deleted", &format!("deleted group {group} of"), "topic", topic).with("group", group)
         }
+
+        Command::Queue(QueueCommand::Cancel { id, force }) => {
+            object_event("queue.cancelled", "cancelled queue", "entry", &id.to_string()).with("force", force)
+        }
+        // The queue records `queue.added` itself, because a long list of workers takes several events.
+        Command::Queue(_) => return None,
 
         // Not audited: lease renewals, and the bookkeeping for `data.remove` and `data.restore`.
         Command::RenewLease { .. }

@@ -19,6 +19,7 @@ pub const EVENT_KINDS: &str = "\
     node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.replaced \
     node.restarted node.returned node.standby node.state node.upgrade request \
     outbox.blocked outbox.gap outbox.stranded outbox.unblocked \
+    queue.added queue.cancelled queue.expired queue.failed queue.finished \
     rollout.failed rollout.finished rollout.held rollout.promoted rollout.started rollout.task_failed snapshot.download \
     secret.key_created secret.key_loaded secret.key_rotated secret.key_saved secret.put secret.removed \
     task.blocked task.dropped task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop \

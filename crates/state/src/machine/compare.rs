@@ -21,6 +21,7 @@ impl State {
             && self.nodes.ptr_eq(&other.nodes)
             && self.ring.ptr_eq(&other.ring)
             && self.secrets.is_same(&other.secrets)
+            && self.queue.is_same(&other.queue)
             && self.apps.ptr_eq(&other.apps)
             && self.instances.ptr_eq(&other.instances)
             && self.tasks.ptr_eq(&other.tasks)

@@ -28,6 +28,7 @@ impl State {
         self.leave_ring(&node)?;
         self.save_own_secret(ctx, id);
         self.remove_tasks_on(id);
+        self.update_queue(ctx).remove_worker(&node);
         self.unregister(ctx.index, &node);
         Ok(Reply::Done)
     }

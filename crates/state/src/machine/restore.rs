@@ -4,6 +4,7 @@ use crate::auth::credentials::{Credential, Holder};
 use crate::event::{CLUSTER_ACTOR, NewEvent};
 use crate::flows::tasks::Task;
 use crate::machine::State;
+use crate::outcome::ApplyContext;
 use crate::responses::Responses;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::level::TOPICS;
@@ -44,6 +45,7 @@ impl State {
     /// - Every slot's next owner gets an epoch above `epoch`. Workers reject epochs below the highest that they have
     ///   seen, and this state may be older than that.
     /// - All cached outcomes are evicted, because the old group may have applied requests that this state lacks.
+    /// - Nothing that is queued is sent any more, for the same reason.
     pub fn restore(&mut self, index: u64, old_node: Option<NodeId>, new_node: NodeId, epoch: u64) {
         self.applied = index;
         self.dedup = Arc::new(self.dedup.evicted_up_to(index));
@@ -81,6 +83,8 @@ impl State {
         let snapshot_revision = self.last_revision;
         self.advance_counters(epoch);
         self.start_lost_history(snapshot_revision);
+        self.update_queue(ApplyContext { index, now_ms: epoch.saturating_mul(1000), reply_budget: 0 })
+            .end_after_restore();
     }
 
     /// Advances all counters past any value that the old group can have issued, assuming fewer than a million revisions

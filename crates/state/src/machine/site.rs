@@ -12,7 +12,8 @@ impl State {
     /// their tasks, the instances and apps of those tasks, and apps without flows. No lookup or error can reveal
     /// anything else.
     ///
-    /// Keys, topics and credentials are not filtered, because they do not belong to a node.
+    /// Keys, topics and credentials are not filtered, because they do not belong to a node. Readers of the queue must
+    /// skip the targets whose node is missing.
     #[must_use]
     pub fn filter_for_site(&self, selector: &Selector) -> Self {
         let mut site = self.clone();

@@ -17,6 +17,7 @@ use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
 use crate::nodes::ring::{Ring, SlotState};
 use crate::outboxes::WorkerOutbox;
+use crate::queue::QueueRecord;
 use crate::responses::ResponseRecord;
 use crate::secrets::SecretVersion;
 use crate::topics::TopicRecord;
@@ -86,6 +87,8 @@ pub(super) enum Record<'a> {
     Task(Cow<'a, Task>),
     /// The record of which worker stores an instance's data.
     DataLocation(Cow<'a, Location>),
+    /// A queued request, or one of its targets.
+    Queue(QueueRecord),
     /// A group of cached outcomes. Groups are stored oldest first.
     Outcomes {
         outcomes: Cow<'a, [(RequestId, CachedReply)]>,
@@ -119,6 +122,7 @@ impl Record<'_> {
             Self::SecretKey(_) | Self::Secret(_) => level::TASK_CONFIG,
             Self::ReplacedWorker(_) => level::SAFE_CHANGES,
             Self::Outbox(..) => level::SAFE_CHANGES,
+            Self::Queue(_) => level::SAFE_CHANGES,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -128,7 +132,7 @@ impl Record<'_> {
 /// Passes every record of the state except the trailer to `push`, in a fixed order.
 pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is listed, so that a new one does not compile until it is written below or marked as derived.
-    let State { inner: below, kv: _, topics: _, outboxes: _, webhooks: _, responses: _, dedup: _ } = state;
+    let State { inner: below, kv: _, topics: _, outboxes: _, webhooks: _, queue: _, responses: _, dedup: _ } = state;
     let Flows { inner: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
         below;
     let Auth { inner: below, credentials: _, tokens: _, ticket_key: _, admissions: _, replaced_workers: _ } = below;
@@ -185,6 +189,7 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
         .chain(tasks)
         .chain(state.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
         .chain(state.outboxes.by_node.iter().map(|(node, outbox)| Record::Outbox(*node, Cow::Borrowed(outbox))))
+        .chain(state.queue.snapshot().map(Record::Queue))
         .chain(outcomes)
         .chain(state.responses.snapshot().map(Record::Responses))
         .chain(kv)
@@ -229,6 +234,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         Record::Outbox(node, outbox) => drop(state.outboxes.by_node.insert(node, Arc::new(outbox.into_owned()))),
         Record::Topics(record) => state.topics.restore(record),
         Record::Responses(record) => state.responses.restore(record),
+        Record::Queue(record) => state.queue.restore(record),
         Record::Kv(entry) => state.kv.restore(entry),
         Record::AppVersion(version) => {
             let name = version.manifest.name.clone();

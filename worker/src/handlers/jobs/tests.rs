@@ -94,3 +94,17 @@ async fn full_table_evicts_only_jobs_whose_response_was_fetched() {
     assert_eq!(first.part(0, PART_BYTES).await, ResponsePart::Last(vec![]));
     assert!(jobs.start(id(0x1_0000), LONG_TIMEOUT, |_| async { Ok(()) }).is_ok());
 }
+
+#[tokio::test(start_paused = true)]
+async fn finished_job_is_never_reported_as_not_received() {
+    let jobs = new_jobs();
+    let job = jobs.start(id(1), LONG_TIMEOUT, |_| async { Ok(()) }).unwrap();
+    job.set_reconnect_timeout(MAX_RECONNECT_TIMEOUT);
+    assert_eq!(job.part(0, PART_BYTES).await, ResponsePart::Last(vec![]));
+    sleep(MAX_RECONNECT_TIMEOUT / 2).await;
+    assert!(jobs.find(id(1), Some(BOOT)).is_ok(), "the reply may have been lost");
+    sleep(2 * FINISHED_JOB_RETENTION).await;
+    assert_eq!(jobs.find(id(2), Some(BOOT)).err(), Some(ResponsePart::NeverReceived));
+    assert!(!jobs.table().finished.contains(&id(1)));
+    assert_eq!(jobs.find(id(1), Some(BOOT)).err(), Some(ResponsePart::Forgotten));
+}

@@ -1,0 +1,176 @@
+//! The queue: commands and files that wait for their workers, and the stored outcomes.
+
+use crate::files::SendFile;
+use crate::requests::{Exec, ExecLine};
+use crate::{Consistency, ReadQuery};
+
+routes! {
+    /// Queues a command or a file. Each selected worker gets it at most once, when it is connected.
+    ADD: POST "/v1/queue", Admin, ((), Json<NewQueueEntry>) -> Json<QueueEntry>, site();
+    /// Lists the queue's entries, oldest first.
+    LIST: GET "/v1/queue", Read, (ReadQuery, ()) -> Json<Vec<QueueEntry>>, site();
+    /// Describes an entry, and its outcome on each worker. Only admins see arguments and output.
+    SHOW: GET "/v1/queue/{id}", Read, (QueueQuery, ()) -> Json<QueueDetails>, site();
+    /// Cancels an entry on the workers where it has not started.
+    CANCEL: POST "/v1/queue/{id}/cancel", Admin, (CancelQueueQuery, ()) -> Json<QueueEntry>, site();
+}
+
+requests! {
+    /// A request to queue either a command or a file.
+    pub struct NewQueueEntry {
+        /// The command and its workers.
+        pub exec: Option<Exec>,
+        /// The uploaded file and its workers. Its `timeout` is not used.
+        pub file: Option<SendFile>,
+        /// How long the entry waits for its workers, such as `12h`: 7 days by default, 365 at most.
+        pub expires: Option<String>,
+        /// Whether to check only the workers and the quota. The file need not be uploaded, and the response has no id.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
+    }
+
+    /// Selects a page of an entry's targets.
+    pub struct QueueQuery {
+        /// Only the targets in this state.
+        pub state: Option<QueueTargetState>,
+        /// Only the targets that have ended since the response with this `index`; 0 for all that have ended.
+        pub ended_after: Option<u64>,
+        /// The `next` of the previous page.
+        pub after: Option<String>,
+        /// The maximum number of targets, from 1 to the default of 500.
+        pub limit: Option<usize>,
+        /// The consistency level of the read.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub consistency: Consistency,
+    }
+
+    /// The options of a cancellation.
+    pub struct CancelQueueQuery {
+        /// Whether to stop it also where it has started. Its outcome there is then unknown.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub force: bool,
+    }
+}
+
+enums! {
+    /// What an entry of the queue does.
+    pub enum QueueKind {
+        /// It runs a command.
+        Exec,
+        /// It writes a file.
+        File,
+    }
+
+    /// The state of an entry of the queue.
+    pub enum QueueState {
+        /// Some targets have not ended.
+        Pending,
+        /// It has succeeded on every worker.
+        Done,
+        /// All targets have ended, and not all are known to have succeeded.
+        Failed,
+        /// It expired before all targets had started.
+        Expired,
+        /// It was cancelled, or its token was revoked.
+        Cancelled,
+    }
+
+    /// The state of an entry on one worker.
+    pub enum QueueTargetState {
+        /// It waits for the worker to connect, for an earlier entry, or for a place in the batch.
+        Waiting,
+        /// It was sent to the worker, which has not reported an outcome.
+        Started,
+        /// The command exited with 0, or the file was written.
+        Done,
+        /// The command exited with another code.
+        Failed,
+        /// It has had no effect, and never will.
+        NotDone,
+        /// It may have had an effect, and is not sent again.
+        Unknown,
+    }
+}
+
+responses! {
+    /// A queued command or file.
+    pub struct QueueEntry {
+        /// The entry's id, a ULID.
+        pub id: String,
+        /// Whether it is a command or a file.
+        pub kind: QueueKind,
+        /// The executable, or the file's name.
+        pub name: String,
+        /// The executable and its arguments. Only admins see them, and a list has only their first 256 bytes.
+        pub command: Option<Vec<String>>,
+        /// The file's destination; empty for the worker's first allowed directory.
+        pub to: Option<String>,
+        /// The size of the file or of the command's input, in bytes.
+        pub size: Option<u64>,
+        /// The name of the caller that queued it.
+        pub who: String,
+        /// The state of the whole entry.
+        pub state: QueueState,
+        /// The maximum number of workers that run it at a time.
+        pub batch: Option<usize>,
+        /// When it was queued, in Unix milliseconds.
+        pub created_ms: u64,
+        /// When it stops waiting for workers, in Unix milliseconds.
+        pub expires_ms: u64,
+        /// When its last target ended, in Unix milliseconds.
+        pub finished_ms: Option<u64>,
+        /// The number of targets.
+        pub workers: usize,
+        /// The number of targets in each state.
+        pub counts: QueueCounts,
+    }
+
+    /// The number of an entry's targets in each state.
+    pub struct QueueCounts {
+        /// Targets that have not started.
+        pub waiting: usize,
+        /// Targets that have started and have no outcome yet.
+        pub started: usize,
+        /// Targets that have succeeded.
+        pub done: usize,
+        /// Targets whose command exited with a code other than 0.
+        pub failed: usize,
+        /// Targets that have ended without any effect.
+        pub not_done: usize,
+        /// Targets that may have had an effect.
+        pub unknown: usize,
+    }
+
+    /// An entry with a page of its targets.
+    pub struct QueueDetails {
+        /// The entry, whose counts cover all pages.
+        #[serde(flatten)]
+        pub entry: QueueEntry,
+        /// The targets, ordered by node id.
+        pub targets: Vec<QueueTarget>,
+        /// The `after` parameter for the next page, if there is one.
+        pub next: Option<String>,
+        /// The log index that this response reflects.
+        pub index: u64,
+    }
+
+    /// An entry's progress or outcome on one worker.
+    pub struct QueueTarget {
+        /// The worker and its outcome. For admins, also the last 4 KiB of a command's output.
+        #[serde(flatten)]
+        pub line: ExecLine,
+        /// The state on this worker.
+        pub state: QueueTargetState,
+        /// What an unfinished target is waiting for.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub note: Option<String>,
+        /// When the target ended, or else when it started, in Unix milliseconds.
+        pub since_ms: Option<u64>,
+        /// The path at which the file was written.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub path: Option<String>,
+        /// Whether earlier output is missing.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub truncated: bool,
+    }
+}

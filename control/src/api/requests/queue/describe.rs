@@ -1,0 +1,167 @@
+//! Converts the queue's records to the API's types, without what the caller may not see.
+
+use crate::api::access::CallerToken;
+use crate::api::requests::lines::{done, failed, pending};
+use crate::api::requests::targets::display_name;
+use crate::api::site::Site;
+use longshore_api::queue::{QueueCounts, QueueEntry, QueueKind, QueueState, QueueTarget, QueueTargetState};
+use longshore_api::requests::ExecLine;
+use longshore_state::queue::{self, Action, Counts, End, Entry, Phase, Request, Target, TargetState};
+use longshore_state::{Scope, State};
+use longshore_wire::{Failure, NodeId, shorten};
+use std::sync::Arc;
+
+const MAX_NAME_BYTES: usize = 256;
+
+/// The queue as one caller sees it. A site token sees only the targets on its nodes.
+pub(super) struct Viewer {
+    /// The caller's view of the state. Its queue is not filtered.
+    state: Arc<State>,
+    is_site: bool,
+    /// Whether the caller may read arguments and output.
+    is_admin: bool,
+}
+
+impl Viewer {
+    pub(super) fn new(state: Arc<State>, site: &Site, token: CallerToken) -> Self {
+        let has_admin_scope =
+            |digest| state.tokens().any(|token| token.digest == digest && token.scope == Scope::Admin);
+        let is_admin =
+            token.digest.is_none_or(has_admin_scope) && token.session.is_none_or(|session| !session.read_only);
+        Self { state: site.view(state), is_site: site.selector().is_some(), is_admin }
+    }
+
+    pub(super) fn sees(&self, worker: NodeId) -> bool {
+        !self.is_site || self.state.node(worker).is_some()
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.state.queue().entries().filter(|entry| self.counts(entry).total() > 0)
+    }
+
+    pub(super) fn find(&self, id: &str) -> Result<&Entry, Failure> {
+        let entry = id.parse().ok().and_then(|id| self.state.queue().find(id));
+        entry.filter(|entry| self.counts(entry).total() > 0).ok_or_else(|| queue::not_found(id))
+    }
+
+    fn counts(&self, entry: &Entry) -> Counts {
+        if !self.is_site {
+            return entry.counts;
+        }
+        let mut counts = Counts::default();
+        for target in self.state.workers().filter_map(|worker| entry.target(worker.id)) {
+            counts[target.state()] += 1;
+        }
+        counts
+    }
+
+    pub(super) fn entry(&self, entry: &Entry, max_command_bytes: usize) -> QueueEntry {
+        let counts = self.counts(entry);
+        let state = match entry.closed {
+            _ if counts.unfinished() > 0 => QueueState::Pending,
+            _ if counts[TargetState::Done] == counts.total() => QueueState::Done,
+            None => QueueState::Failed,
+            Some(End::Expired) => QueueState::Expired,
+            Some(_) => QueueState::Cancelled,
+        };
+        let described = request(&entry.request, entry.created_ms, counts, self.is_admin.then_some(max_command_bytes));
+        QueueEntry { state, finished_ms: entry.finished_ms, ..described }
+    }
+
+    pub(super) fn target(&self, entry: &Entry, worker: NodeId, target: &Target) -> QueueTarget {
+        let name = self.state.node(worker).map(|node| display_name(&self.state, node));
+        let mut line =
+            ExecLine { result: pending(worker, name.as_deref().or(target.name.as_deref())), ..ExecLine::default() };
+        if self.is_admin && matches!(entry.request.action, Action::Exec { .. }) {
+            line.set_stdout(&target.output.stdout);
+            line.set_stderr(&target.output.stderr);
+        }
+        let mut path = None;
+        if let Some(end) = target.end() {
+            line.result = match end.failure() {
+                Some(failure) => failed(line.result, &failure),
+                None => done(line.result),
+            };
+            match end {
+                End::Exited(code) => line.exit_code = Some(*code),
+                End::Written(written) => path = Some(written.clone()),
+                _ => {}
+            }
+        }
+        let since_ms = match target.phase {
+            Phase::Waiting => None,
+            Phase::Started(attempt) => Some(attempt.time_ms),
+            Phase::Ended { time_ms, .. } => Some(time_ms),
+        };
+        let note = self.note(entry, worker, target);
+        QueueTarget { line, state: target_state(target), note, since_ms, path, truncated: target.output.truncated }
+    }
+
+    /// Says what an unfinished target is waiting for.
+    fn note(&self, entry: &Entry, worker: NodeId, target: &Target) -> Option<String> {
+        let head = self.state.queue().head(worker)?;
+        match target.phase {
+            Phase::Ended { .. } => None,
+            _ if self.state.node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
+            Phase::Started(_) => entry.must_stop.then(|| "being stopped".to_owned()),
+            Phase::Waiting if head.seq != entry.seq => Some(format!("behind {}", head.request.id)),
+            Phase::Waiting => (entry.free_slots() == 0).then(|| "the batch is full".to_owned()),
+        }
+    }
+}
+
+/// Describes a pending entry. Without `max_command_bytes` the arguments are omitted.
+pub(super) fn request(
+    request: &Request,
+    created_ms: u64,
+    counts: Counts,
+    max_command_bytes: Option<usize>,
+) -> QueueEntry {
+    let (kind, command, to) = match &request.action {
+        Action::Exec { command, .. } => (QueueKind::Exec, max_command_bytes.map(|max| abbreviate(command, max)), None),
+        Action::File { write, .. } => (QueueKind::File, None, Some(write.path.clone())),
+    };
+    let [waiting, started, done, failed, not_done, unknown] = TargetState::ALL.map(|state| counts[state]);
+    QueueEntry {
+        id: request.id.to_string(),
+        kind,
+        name: shorten(request.action.name().to_owned(), MAX_NAME_BYTES),
+        command,
+        to,
+        size: request.blob.map(|blob| blob.size),
+        who: request.who.clone(),
+        state: QueueState::Pending,
+        // A larger batch would tell a site how many workers the other sites have.
+        batch: request.batch.map(|batch| batch.min(counts.total())),
+        created_ms,
+        expires_ms: created_ms.saturating_add(request.ttl_ms),
+        finished_ms: None,
+        workers: counts.total(),
+        counts: QueueCounts { waiting, started, done, failed, not_done, unknown },
+    }
+}
+
+pub(super) const fn target_state(target: &Target) -> QueueTargetState {
+    match target.state() {
+        TargetState::Waiting => QueueTargetState::Waiting,
+        TargetState::Started => QueueTargetState::Started,
+        TargetState::Done => QueueTargetState::Done,
+        TargetState::Failed => QueueTargetState::Failed,
+        TargetState::NotDone => QueueTargetState::NotDone,
+        TargetState::Unknown => QueueTargetState::Unknown,
+    }
+}
+
+/// Returns the start of a command. If something is omitted, the last argument ends with an ellipsis.
+fn abbreviate(command: &[String], mut max_bytes: usize) -> Vec<String> {
+    let mut arguments = Vec::new();
+    for argument in command {
+        if argument.len() >= max_bytes {
+            arguments.push(format!("{}…", &argument[..argument.floor_char_boundary(max_bytes)]));
+            break;
+        }
+        max_bytes -= argument.len() + 1;
+        arguments.push(argument.clone());
+    }
+    arguments
+}

@@ -1,0 +1,120 @@
+//! Runs queued commands and files on the workers that this node owns (docs/decisions/0039-queued-commands.md).
+//!
+//! ```text
+//! state ─▶ Dispatcher ─▶ one Delivery for each worker: ping ─▶ commit Start ─▶ `ask`, `more` … ─▶ commit Finish
+//! ```
+//!
+//! Apply enforces the order, the batch size and the single start. The dispatcher only avoids futile proposals.
+
+mod delivery;
+mod messages;
+
+use super::Proxies;
+use crate::clock::now_ms;
+use crate::consensus::Group;
+use crate::resources::blobs::Blobs;
+use delivery::Delivery;
+use longshore_state::State;
+use longshore_state::queue::{Entry, Phase};
+use longshore_wire::NodeId;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::task::{self, JoinSet};
+use tokio::time::{Instant, sleep};
+
+/// The queue is scanned at least this often, because a session or a file can arrive without a change of the state.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a scan, as a multiple of its duration. It bounds the CPU time that a long queue takes.
+const SCAN_PAUSE_FACTOR: u32 = 10;
+/// The limit of proposals in flight. Thousands of returning workers must leave room for other writes.
+const MAX_PROPOSALS: usize = 256;
+
+/// What all deliveries of this node share.
+struct Context {
+    me: NodeId,
+    group: Group,
+    proxies: Proxies,
+    blobs: Blobs,
+    proposal_permits: Semaphore,
+}
+
+/// Spawns a delivery for each of this node's workers whose turn has come.
+pub(crate) struct QueueDispatcher {
+    context: Arc<Context>,
+    deliveries: JoinSet<()>,
+    workers_by_task: HashMap<task::Id, NodeId>,
+    /// The number of the entry that is being delivered to each worker.
+    active: HashMap<NodeId, u64>,
+}
+
+impl QueueDispatcher {
+    pub(crate) fn new(me: NodeId, group: Group, proxies: Proxies, blobs: Blobs) -> Self {
+        let context = Arc::new(Context { me, group, proxies, blobs, proposal_permits: Semaphore::new(MAX_PROPOSALS) });
+        Self { context, deliveries: JoinSet::new(), workers_by_task: HashMap::new(), active: HashMap::new() }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let mut changed = self.context.group.changed();
+        loop {
+            tokio::select! {
+                Some(joined) = self.deliveries.join_next_with_id() => self.release(joined),
+                Ok(()) = changed.changed() => (),
+                () = sleep(SCAN_INTERVAL) => (),
+            }
+            while let Some(joined) = self.deliveries.try_join_next_with_id() {
+                self.release(joined);
+            }
+            let started_at = Instant::now();
+            if self.context.group.is_fresh() {
+                self.scan(&self.context.group.state());
+            }
+            sleep((started_at.elapsed() * SCAN_PAUSE_FACTOR).min(SCAN_INTERVAL)).await;
+        }
+    }
+
+    /// Frees the worker of a delivery that has ended. After a panic, the next delivery adopts its job.
+    fn release(&mut self, joined: Result<(task::Id, ()), task::JoinError>) {
+        let task = joined.map_or_else(|error| error.id(), |(task, ())| task);
+        if let Some(worker) = self.workers_by_task.remove(&task) {
+            self.active.remove(&worker);
+        }
+    }
+
+    fn scan(&mut self, state: &State) {
+        let mut free_slots = HashMap::new();
+        for (worker, entry) in state.queue().heads() {
+            let Some((owner, epoch)) = state.owner_of(worker) else { continue };
+            if owner != self.context.me || self.active.contains_key(&worker) {
+                continue;
+            }
+            let Some(target) = entry.target(worker) else { continue };
+            let delivery = || Delivery::new(Arc::clone(&self.context), entry, worker);
+            let task = if let Phase::Started(attempt) = target.phase {
+                self.deliveries.spawn(delivery().adopt(attempt, target.output.clone()))
+            } else {
+                let Some(attached) = self.context.proxies.attached(worker) else { continue };
+                let free = free_slots.entry(entry.seq).or_insert_with(|| self.free_slots(entry));
+                if *free == 0 {
+                    continue;
+                }
+                *free -= 1;
+                self.deliveries.spawn(delivery().start(attached, epoch))
+            };
+            self.workers_by_task.insert(task.id(), worker);
+            self.active.insert(worker, entry.seq);
+        }
+    }
+
+    /// How many targets of an entry this node may start, besides those that it is starting already.
+    fn free_slots(&self, entry: &Entry) -> usize {
+        let lacks_file = entry.request.blob.is_some_and(|blob| !self.context.blobs.contains(&blob.digest));
+        if lacks_file || entry.expires_ms() <= now_ms() {
+            return 0;
+        }
+        let is_waiting = |worker| entry.target(worker).is_some_and(|target| target.phase == Phase::Waiting);
+        let starting = self.active.iter().filter(|(worker, seq)| **seq == entry.seq && is_waiting(**worker)).count();
+        entry.free_slots().saturating_sub(starting)
+    }
+}

@@ -1,0 +1,182 @@
+//! Commands and files that wait for their workers (docs/decisions/0039-queued-commands.md).
+//!
+//! ```text
+//! Waiting ── Start ──▶ Started ── Finish, removal, restore ──▶ Ended
+//!    │ ▲                  │                                      ▲
+//!    │ └──── Requeue ─────┘ only with proof that nothing ran     │
+//!    └── expiry, cancellation, removal, restore ─────────────────┘
+//! ```
+//!
+//! **Invariant:** a worker has at most one started target, and it is the oldest one that has not ended.
+
+mod apply;
+mod events;
+mod quota;
+mod record;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use apply::QueueUpdate;
+pub use quota::{MAX_FILE_BYTES, Usage};
+pub use record::{Action, Attempt, Blob, Counts, End, Entry, OutputTail, Phase, Request, Target, TargetState};
+
+use imbl::{OrdMap, OrdSet};
+use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, RequestId};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// How long a finished entry is retained, unless newer ones need its space.
+const RETENTION_MS: u64 = 30 * 24 * 3600 * 1000;
+
+/// A change to the queue. This type is stored in the Raft log.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueCommand {
+    /// Queues a request whose file, if it has one, is already stored.
+    Add { request: Arc<Request>, workers: Vec<NodeId> },
+    /// Ends the targets that have not started. With `force`, the owners also stop those that have.
+    Cancel { id: RequestId, force: bool },
+    /// Permits the worker's owner to send the request, once, to the worker process `boot`.
+    Start { job: Job, boot: RequestId, owner: NodeId, epoch: Epoch },
+    /// Stores how far the response has been read, so that another owner can continue.
+    Checkpoint { job: Job, next_part: u32, output: OutputTail },
+    /// Returns a target to the queue because its job has certainly had no effect.
+    Requeue { job: Job },
+    /// Stores the outcome of a job.
+    Finish { job: Job, end: End, output: OutputTail },
+    /// Ends the waiting targets of expired entries, and removes the entries whose retention is over.
+    Expire,
+}
+
+/// One attempt to run an entry on a worker. Reports about a job that is no longer current are ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// The entry's [`Entry::seq`].
+    pub seq: u64,
+    pub worker: NodeId,
+    /// The job's id on the worker.
+    pub id: RequestId,
+}
+
+/// A snapshot record of the queue. An entry precedes its targets.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum QueueRecord {
+    Entry(Arc<Entry>),
+    Target(u64, NodeId, Arc<Target>),
+}
+
+/// All queued requests and their outcomes.
+#[derive(Clone, Default)]
+pub struct Queue {
+    entries: OrdMap<u64, Arc<Entry>>,
+    /// An index of the targets that have not ended, in each worker's order.
+    unfinished: OrdSet<(NodeId, u64)>,
+}
+
+impl Queue {
+    /// Iterates over the entries, oldest first.
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.values().map(Arc::as_ref)
+    }
+
+    /// Looks up an entry by the id that users know.
+    pub fn find(&self, id: RequestId) -> Option<&Entry> {
+        self.entries().find(|entry| entry.request.id == id)
+    }
+
+    /// The entry that a worker is running, or runs next.
+    pub fn head(&self, worker: NodeId) -> Option<&Entry> {
+        let (found, seq) = self.unfinished.get_next(&(worker, 0))?;
+        if *found == worker { self.entries.get(seq).map(Arc::as_ref) } else { None }
+    }
+
+    /// Iterates over the workers that have unfinished targets, each with its [`Self::head`].
+    pub fn heads(&self) -> impl Iterator<Item = (NodeId, &Entry)> {
+        let next_worker = |(worker, _): &&(NodeId, u64)| self.unfinished.get_next(&(*worker, u64::MAX));
+        let heads = std::iter::successors(self.unfinished.get_min(), next_worker);
+        heads.filter_map(|(worker, seq)| Some((*worker, self.entries.get(seq)?.as_ref())))
+    }
+
+    /// Returns the entry and the attempt of a job, unless the job has ended or was requeued.
+    pub fn current(&self, job: Job) -> Option<(&Entry, &Attempt)> {
+        let entry = self.entries.get(&job.seq)?;
+        match &entry.target(job.worker)?.phase {
+            Phase::Started(attempt) if attempt.job == job.id => Some((entry, attempt)),
+            _ => None,
+        }
+    }
+
+    /// The files that unfinished entries need.
+    pub fn files(&self) -> impl Iterator<Item = Digest> {
+        self.entries().filter_map(Entry::needed_blob).map(|blob| blob.digest)
+    }
+
+    /// Whether an unfinished entry needs this file.
+    pub fn has_file(&self, digest: Digest) -> bool {
+        self.files().any(|file| file == digest)
+    }
+
+    /// Whether [`QueueCommand::Expire`] would change anything.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.entries().any(|entry| must_expire(entry, now_ms) || is_past_retention(entry, now_ms))
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.entries.ptr_eq(&other.entries)
+    }
+
+    pub(crate) fn snapshot(&self) -> impl Iterator<Item = QueueRecord> {
+        self.entries.values().flat_map(|entry| {
+            let targets = entry.targets.iter();
+            let targets = targets.map(|(worker, target)| QueueRecord::Target(entry.seq, *worker, Arc::clone(target)));
+            std::iter::once(QueueRecord::Entry(Arc::clone(entry))).chain(targets)
+        })
+    }
+
+    pub(crate) fn restore(&mut self, record: QueueRecord) {
+        match record {
+            QueueRecord::Entry(entry) => drop(self.entries.insert(entry.seq, entry)),
+            QueueRecord::Target(seq, worker, target) => self.set_target(seq, worker, target),
+        }
+    }
+
+    fn entry_mut(&mut self, seq: u64) -> Option<&mut Entry> {
+        self.entries.get_mut(&seq).map(Arc::make_mut)
+    }
+
+    /// Inserts or replaces a target, and updates everything that is derived from targets.
+    fn set_target(&mut self, seq: u64, worker: NodeId, target: Arc<Target>) {
+        let has_ended = target.end().is_some();
+        let Some(entry) = self.entry_mut(seq) else { return };
+        entry.counts[target.state()] += 1;
+        entry.target_bytes += quota::target_bytes(&target);
+        if let Some(old) = entry.targets.insert(worker, target) {
+            entry.counts[old.state()] -= 1;
+            entry.target_bytes -= quota::target_bytes(&old);
+        }
+        if has_ended {
+            self.unfinished.remove(&(worker, seq));
+        } else {
+            self.unfinished.insert((worker, seq));
+        }
+    }
+
+    /// Returns the numbers of the entries that match.
+    fn select(&self, matches: impl Fn(&Entry) -> bool) -> Vec<u64> {
+        self.entries().filter(|entry| matches(entry)).map(|entry| entry.seq).collect()
+    }
+}
+
+/// The error for an id that no entry has.
+pub fn not_found(id: &str) -> Failure {
+    Failure::new(Code::NotFound, format!("the queue has no entry '{id:.80}'; see `longshore queue list`"))
+}
+
+fn must_expire(entry: &Entry, now_ms: u64) -> bool {
+    entry.counts[TargetState::Waiting] > 0 && entry.expires_ms() <= now_ms
+}
+
+fn is_past_retention(entry: &Entry, now_ms: u64) -> bool {
+    entry.finished_ms.is_some_and(|finished_ms| finished_ms.saturating_add(RETENTION_MS) <= now_ms)
+}

@@ -1,0 +1,241 @@
+//! The rules by which the queue changes.
+
+use super::record::{Attempt, Counts, End, Entry, OutputTail, Phase, Request, Target, TargetState};
+use super::{Job, Queue, QueueCommand, Usage, events, is_past_retention, must_expire, not_found};
+use crate::auth::Auth;
+use crate::event::{CLUSTER_ACTOR, NewEvent};
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use crate::nodes::settings::MAX_NODES_PER_COMMAND;
+use crate::outcome::{ApplyContext, Outcome, Reply};
+use crate::topics::Topics;
+use imbl::OrdMap;
+use longshore_wire::{Code, Failure, NodeId, RequestId, shorten};
+use std::sync::Arc;
+
+/// The limit of a path or an error message that a worker reports.
+const MAX_TEXT_BYTES: usize = 512;
+
+/// The queue, with what one log entry needs to change it and to record the events.
+pub(crate) struct QueueUpdate<'a> {
+    pub(crate) queue: &'a mut Queue,
+    pub(crate) auth: &'a mut Auth,
+    pub(crate) topics: &'a mut Topics,
+    pub(crate) ctx: ApplyContext,
+}
+
+impl QueueUpdate<'_> {
+    pub(crate) fn apply(&mut self, command: &QueueCommand) -> Outcome {
+        match command {
+            QueueCommand::Add { request, workers } => self.add(request, workers)?,
+            QueueCommand::Cancel { id, force } => {
+                let seq = self.queue.find(*id).ok_or_else(|| not_found(&id.to_string()))?.seq;
+                self.close(seq, &End::Cancelled);
+                if *force {
+                    self.request_stop(seq);
+                }
+            }
+            QueueCommand::Start { job, boot, owner, epoch } => {
+                self.auth.check_owner(job.worker, *owner, *epoch)?;
+                self.start(*job, *boot)?;
+            }
+            QueueCommand::Checkpoint { job, next_part, output } => self.checkpoint(*job, *next_part, output),
+            QueueCommand::Requeue { job } => self.requeue(*job),
+            QueueCommand::Finish { job, end, output } => self.finish(*job, end, output),
+            QueueCommand::Expire => self.expire(),
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Ends the targets of a worker that is being removed, and keeps its name in all of them.
+    pub(crate) fn remove_worker(&mut self, worker: &Node) {
+        for seq in self.queue.select(|entry| entry.target(worker.id).is_some()) {
+            let mut target = self.target(seq, worker.id);
+            target.name = Some(worker.name.as_str().into());
+            match target.phase {
+                Phase::Waiting => target.phase = self.ended(End::Removed),
+                Phase::Started(_) => target.phase = self.ended(End::RemovedAfterStart),
+                Phase::Ended { .. } => {}
+            }
+            self.store(seq, worker.id, target);
+        }
+    }
+
+    /// Cancels the entries whose token no longer exists.
+    pub(crate) fn cancel_revoked(&mut self) {
+        let is_active = |entry: &Entry| entry.finished_ms.is_none() && !entry.must_stop;
+        for seq in self.queue.select(|entry| is_active(entry) && self.is_revoked(&entry.request)) {
+            self.record(&events::revoked(&self.queue.entries[&seq].request));
+            self.close(seq, &End::TokenRevoked);
+            self.request_stop(seq);
+        }
+    }
+
+    /// Ends every unfinished target as unknown: the old Raft group may have run it after this state was saved.
+    pub(crate) fn end_after_restore(&mut self) {
+        for (worker, seq) in self.queue.unfinished.clone() {
+            self.set_phase(seq, worker, self.ended(End::Restored));
+        }
+    }
+
+    fn add(&mut self, request: &Arc<Request>, workers: &[NodeId]) -> Result<(), Failure> {
+        if self.is_revoked(request) {
+            return Err(Failure::new(Code::Unauthenticated, "the token was revoked"));
+        }
+        if workers.is_empty() || workers.iter().any(|worker| self.auth.node(*worker).is_none()) {
+            return Err(Failure::new(Code::Conflict, "a selected worker has just been removed; try again"));
+        }
+        let request_bytes = self.queue.admit(request, workers.len())?;
+        let seq = self.auth.next_revision(self.ctx);
+        let entry = Entry {
+            seq,
+            request: Arc::clone(request),
+            created_ms: self.ctx.now_ms,
+            finished_ms: None,
+            closed: None,
+            must_stop: false,
+            request_bytes,
+            counts: Counts::default(),
+            targets: OrdMap::new(),
+            target_bytes: 0,
+        };
+        self.queue.entries.insert(seq, Arc::new(entry));
+        let waiting = Arc::default();
+        for worker in workers {
+            self.queue.set_target(seq, *worker, Arc::clone(&waiting));
+        }
+        for workers in workers.chunks(MAX_NODES_PER_COMMAND) {
+            let event = events::added(request, workers, self.auth);
+            self.topics.record_event(self.auth.level(), &request.who, self.ctx.now_ms, &event);
+        }
+        Ok(())
+    }
+
+    /// Starts a target, or ends it if its worker has left the caller's site.
+    fn start(&mut self, job: Job, boot: RequestId) -> Result<(), Failure> {
+        let is_due = |entry: &&Entry| {
+            entry.seq == job.seq
+                && entry.target(job.worker).is_some_and(|target| target.phase == Phase::Waiting)
+                && entry.free_slots() > 0
+                && self.ctx.now_ms < entry.expires_ms()
+        };
+        let Some(entry) = self.queue.head(job.worker).filter(is_due) else {
+            return Err(Failure::new(Code::Conflict, "the queued request cannot start on this worker now"));
+        };
+        let is_covered = entry.request.site.as_ref().is_none_or(|site| {
+            let selector = Selector::parse_trusted(site).unwrap_or_default();
+            self.auth.node(job.worker).is_some_and(|node| node.matches_trusted(&selector))
+        });
+        let phase = if is_covered {
+            Phase::Started(Attempt { job: job.id, boot, time_ms: self.ctx.now_ms, next_part: 0 })
+        } else {
+            self.ended(End::LeftSite)
+        };
+        self.set_phase(job.seq, job.worker, phase);
+        Ok(())
+    }
+
+    fn checkpoint(&mut self, job: Job, next_part: u32, output: &OutputTail) {
+        if let Some((_, attempt)) = self.queue.current(job)
+            && attempt.next_part < next_part
+        {
+            self.store_with_output(job, Phase::Started(Attempt { next_part, ..*attempt }), output);
+        }
+    }
+
+    fn requeue(&mut self, job: Job) {
+        if let Some((entry, _)) = self.queue.current(job) {
+            let phase = entry.closed.clone().map_or(Phase::Waiting, |end| self.ended(end));
+            self.store(job.seq, job.worker, Target { phase, ..Target::default() });
+        }
+    }
+
+    fn finish(&mut self, job: Job, end: &End, output: &OutputTail) {
+        let Some((entry, _)) = self.queue.current(job) else { return };
+        let mut end = end.clone();
+        if let End::Written(text) | End::Failed(Failure { message: text, .. }) = &mut end {
+            *text = shorten(std::mem::take(text), MAX_TEXT_BYTES);
+        }
+        if let Some(event) = events::failed(&entry.request, job.worker, &end, self.auth) {
+            self.record(&event);
+        }
+        self.store_with_output(job, self.ended(end), output);
+    }
+
+    fn expire(&mut self) {
+        let now_ms = self.ctx.now_ms;
+        for seq in self.queue.select(|entry| must_expire(entry, now_ms)) {
+            self.record(&events::expired(&self.queue.entries[&seq]));
+            self.close(seq, &End::Expired);
+        }
+        for seq in self.queue.select(|entry| is_past_retention(entry, now_ms)) {
+            self.queue.entries.remove(&seq);
+        }
+    }
+
+    /// Ends an entry's waiting targets, and those that are requeued later.
+    fn close(&mut self, seq: u64, end: &End) {
+        let Some(entry) = self.queue.entry_mut(seq) else { return };
+        if entry.finished_ms.is_some() || entry.closed.is_some() {
+            return;
+        }
+        entry.closed = Some(end.clone());
+        for (worker, target) in entry.targets.clone() {
+            if target.state() == TargetState::Waiting {
+                self.set_phase(seq, worker, self.ended(end.clone()));
+            }
+        }
+    }
+
+    fn request_stop(&mut self, seq: u64) {
+        if let Some(entry) = self.queue.entry_mut(seq) {
+            entry.must_stop = true;
+        }
+    }
+
+    /// Stores a job's phase, and its output if the quota has room for it.
+    fn store_with_output(&mut self, job: Job, phase: Phase, output: &OutputTail) {
+        let mut output = output.clone();
+        output.trim();
+        let growth = output.bytes().saturating_sub(self.target(job.seq, job.worker).output.bytes());
+        let request = Arc::clone(&self.queue.entries[&job.seq].request);
+        let needed = Usage { record_bytes: growth as u64, ..Usage::default() };
+        if growth > 0 && self.queue.make_room(&request, needed).is_err() {
+            output = OutputTail::DROPPED;
+        }
+        self.store(job.seq, job.worker, Target { phase, output, name: None });
+    }
+
+    fn set_phase(&mut self, seq: u64, worker: NodeId, phase: Phase) {
+        self.store(seq, worker, Target { phase, ..self.target(seq, worker) });
+    }
+
+    /// Stores a target, and finishes its entry if it is the last to end.
+    fn store(&mut self, seq: u64, worker: NodeId, target: Target) {
+        self.queue.set_target(seq, worker, Arc::new(target));
+        if let Some(entry) = self.queue.entry_mut(seq)
+            && entry.finished_ms.is_none()
+            && entry.counts.unfinished() == 0
+        {
+            entry.finished_ms = Some(self.ctx.now_ms);
+            let event = events::finished(entry);
+            self.record(&event);
+        }
+    }
+
+    fn target(&self, seq: u64, worker: NodeId) -> Target {
+        self.queue.entries.get(&seq).and_then(|entry| entry.target(worker)).cloned().unwrap_or_default()
+    }
+
+    const fn ended(&self, end: End) -> Phase {
+        Phase::Ended { end, time_ms: self.ctx.now_ms, index: self.ctx.index }
+    }
+
+    fn is_revoked(&self, request: &Request) -> bool {
+        request.token.is_some() && request.token != self.auth.tokens.get(&request.who).map(|token| token.digest)
+    }
+
+    fn record(&mut self, event: &NewEvent) {
+        self.topics.record_event(self.auth.level(), CLUSTER_ACTOR, self.ctx.now_ms, event);
+    }
+}

@@ -1,0 +1,315 @@
+//! The records of the queue. The log and snapshots store these types.
+
+use imbl::OrdMap;
+use longshore_wire::data::is_default;
+use longshore_wire::file::FileWrite;
+use longshore_wire::{Code, Digest, Failure, NodeId, Outcome, RequestId};
+use serde::{Deserialize, Serialize};
+use std::ops::{Bound, Index, IndexMut};
+use std::sync::Arc;
+
+/// How much of a command's output is stored for each worker, both streams together.
+const MAX_OUTPUT_BYTES: usize = 4096;
+
+/// What a caller has queued. It never changes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Request {
+    pub id: RequestId,
+    /// The caller's name.
+    pub who: String,
+    /// The digest of the caller's token; `None` on the Unix socket.
+    pub token: Option<Digest>,
+    /// The selector of a site token. A worker must still match it when its turn comes.
+    pub site: Option<String>,
+    pub action: Action,
+    /// The file to write, or the command's standard input.
+    pub blob: Option<Blob>,
+    /// The maximum number of started targets.
+    pub batch: Option<usize>,
+    /// How long the request waits for its workers.
+    pub ttl_ms: u64,
+}
+
+/// What each worker does.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    Exec {
+        command: Vec<String>,
+        timeout_ms: u64,
+    },
+    File {
+        /// Without `content`, which names the control node that sends the request.
+        write: FileWrite,
+        /// Bytes per second for each worker.
+        rate: Option<u64>,
+    },
+}
+
+impl Action {
+    /// The executable or the file's name. Unlike the arguments, every reader may see it.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Exec { command, .. } => command.first().map_or("", String::as_str),
+            Self::File { write, .. } => &write.name,
+        }
+    }
+}
+
+/// A file that the control nodes replicate outside the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blob {
+    pub digest: Digest,
+    pub size: u64,
+}
+
+/// A queued request with its targets. Snapshots store each target in a record of its own.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Entry {
+    /// Orders the entries.
+    pub seq: u64,
+    pub request: Arc<Request>,
+    pub created_ms: u64,
+    /// When the last target ended.
+    pub finished_ms: Option<u64>,
+    /// Why no further target may start.
+    pub closed: Option<End>,
+    /// Whether the owners must stop the jobs that have started.
+    pub must_stop: bool,
+    /// What the request counts towards the quota.
+    pub(super) request_bytes: u64,
+    #[serde(skip)]
+    pub counts: Counts,
+    #[serde(skip)]
+    pub(super) targets: OrdMap<NodeId, Arc<Target>>,
+    #[serde(skip)]
+    pub(super) target_bytes: u64,
+}
+
+impl Entry {
+    pub fn expires_ms(&self) -> u64 {
+        self.created_ms.saturating_add(self.request.ttl_ms)
+    }
+
+    pub fn target(&self, worker: NodeId) -> Option<&Target> {
+        self.targets.get(&worker).map(Arc::as_ref)
+    }
+
+    /// Iterates over the targets in the order of their ids, optionally from after a worker.
+    pub fn targets(&self, after: Option<NodeId>) -> impl Iterator<Item = (NodeId, &Target)> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.targets.range((start, Bound::Unbounded)).map(|(worker, target)| (*worker, target.as_ref()))
+    }
+
+    /// How many more targets may start now.
+    pub fn free_slots(&self) -> usize {
+        self.request.batch.unwrap_or(usize::MAX).saturating_sub(self.counts[TargetState::Started])
+    }
+
+    pub(super) fn needed_blob(&self) -> Option<Blob> {
+        if self.finished_ms.is_none() { self.request.blob } else { None }
+    }
+}
+
+/// An entry's record for one worker.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Target {
+    pub phase: Phase,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub output: OutputTail,
+    /// The worker's last name, once it has been removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Box<str>>,
+}
+
+impl Target {
+    pub const fn end(&self) -> Option<&End> {
+        match &self.phase {
+            Phase::Ended { end, .. } => Some(end),
+            Phase::Waiting | Phase::Started(_) => None,
+        }
+    }
+
+    pub const fn state(&self) -> TargetState {
+        match &self.phase {
+            Phase::Waiting => TargetState::Waiting,
+            Phase::Started(_) => TargetState::Started,
+            Phase::Ended { end, .. } => end.state(),
+        }
+    }
+}
+
+/// How far a target has come.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    #[default]
+    Waiting,
+    Started(Attempt),
+    Ended {
+        end: End,
+        time_ms: u64,
+        /// The log index, with which a client requests only the outcomes that are new.
+        index: u64,
+    },
+}
+
+/// A job that may have reached its worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    pub job: RequestId,
+    /// The boot id of the only worker process to which the job may be sent.
+    pub boot: RequestId,
+    pub time_ms: u64,
+    /// The first part of the response that the stored output does not include.
+    pub next_part: u32,
+}
+
+/// How a target has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum End {
+    Exited(i32),
+    /// The file was written to this path.
+    Written(String),
+    Failed(Failure),
+    Expired,
+    Cancelled,
+    TokenRevoked,
+    LeftSite,
+    Removed,
+    RemovedAfterStart,
+    Restored,
+}
+
+impl End {
+    pub const fn state(&self) -> TargetState {
+        match self {
+            Self::Exited(0) | Self::Written(_) => TargetState::Done,
+            Self::Exited(_) => TargetState::Failed,
+            Self::Failed(failure) => match failure.outcome {
+                Outcome::Done => TargetState::Failed,
+                Outcome::NotDone => TargetState::NotDone,
+                Outcome::Unknown => TargetState::Unknown,
+            },
+            Self::Expired | Self::Cancelled | Self::TokenRevoked | Self::LeftSite | Self::Removed => {
+                TargetState::NotDone
+            }
+            Self::RemovedAfterStart | Self::Restored => TargetState::Unknown,
+        }
+    }
+
+    /// The error to report, unless the command has exited or the file was written.
+    pub fn failure(&self) -> Option<Failure> {
+        Some(match self {
+            Self::Exited(_) | Self::Written(_) => return None,
+            Self::Failed(failure) => failure.clone(),
+            Self::Expired => Failure::new(Code::Timeout, "expired before it started"),
+            Self::Cancelled => Failure::new(Code::Conflict, "cancelled before it started"),
+            Self::TokenRevoked => {
+                Failure::new(Code::Unauthenticated, "cancelled: the token that queued it was revoked")
+            }
+            Self::LeftSite => Failure::new(Code::Forbidden, "the token that queued it no longer covers this worker"),
+            Self::Removed => Failure::new(Code::NotFound, "the worker was removed or replaced"),
+            Self::RemovedAfterStart => {
+                Failure::unknown(Code::NotFound, "the worker was removed or replaced before it reported an outcome")
+            }
+            Self::Restored => Failure::unknown(
+                Code::Forgotten,
+                "the cluster was restored or recovered, and cannot tell whether this ran; it will not be sent again",
+            ),
+        })
+    }
+}
+
+/// The category in which a target is counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TargetState {
+    Waiting,
+    Started,
+    Done,
+    /// The command ran, and its exit code is not 0.
+    Failed,
+    NotDone,
+    Unknown,
+}
+
+impl TargetState {
+    pub const ALL: [Self; 6] = [Self::Waiting, Self::Started, Self::Done, Self::Failed, Self::NotDone, Self::Unknown];
+}
+
+impl std::fmt::Display for TargetState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The number of targets in each state.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts([usize; TargetState::ALL.len()]);
+
+impl Counts {
+    pub fn total(&self) -> usize {
+        self.0.iter().sum()
+    }
+
+    pub fn unfinished(&self) -> usize {
+        self[TargetState::Waiting] + self[TargetState::Started]
+    }
+}
+
+impl Index<TargetState> for Counts {
+    type Output = usize;
+
+    fn index(&self, state: TargetState) -> &usize {
+        &self.0[state as usize]
+    }
+}
+
+impl IndexMut<TargetState> for Counts {
+    fn index_mut(&mut self, state: TargetState) -> &mut usize {
+        &mut self.0[state as usize]
+    }
+}
+
+/// The end of a command's output.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutputTail {
+    #[serde(with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
+    pub stdout: Vec<u8>,
+    #[serde(with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
+    pub stderr: Vec<u8>,
+    /// Whether earlier output is missing.
+    #[serde(skip_serializing_if = "is_default")]
+    pub truncated: bool,
+}
+
+impl OutputTail {
+    /// No output, although there was some.
+    pub const DROPPED: Self = Self { stdout: Vec::new(), stderr: Vec::new(), truncated: true };
+
+    /// Drops the oldest output beyond the limit. Each stream may keep half, so that a verbose command does not
+    /// displace its own error message.
+    pub fn trim(&mut self) {
+        if self.bytes() > MAX_OUTPUT_BYTES {
+            self.truncated = true;
+            keep_last(&mut self.stdout, MAX_OUTPUT_BYTES - self.stderr.len().min(MAX_OUTPUT_BYTES / 2));
+            keep_last(&mut self.stderr, MAX_OUTPUT_BYTES - self.stdout.len());
+        }
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.stdout.len() + self.stderr.len()
+    }
+}
+
+/// Keeps at most the last `max` bytes, without splitting a UTF-8 character.
+fn keep_last(bytes: &mut Vec<u8>, max: usize) {
+    if bytes.len() > max {
+        let start = bytes.len() - max;
+        let continuation_bytes = bytes[start..].iter().take(3).take_while(|byte| **byte & 0xc0 == 0x80).count();
+        bytes.drain(..start + continuation_bytes);
+    }
+}

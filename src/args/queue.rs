@@ -1,0 +1,41 @@
+//! Arguments of `longshore queue`, and of the commands that add to the queue.
+
+use super::{ReadOptions, parse_duration};
+use clap::{Args, Subcommand};
+use std::time::Duration;
+
+/// The options with which `exec` and `file send` wait for workers that are not connected.
+#[derive(Debug, Args)]
+pub(crate) struct QueueOptions {
+    /// Store it in the cluster until each worker is connected, and print its id for `longshore queue show`
+    #[arg(long)]
+    pub(crate) queue: bool,
+    /// How long it waits in the queue, at most 365d [default: 7d]
+    #[arg(long, requires = "queue", value_parser = parse_duration, value_name = "DURATION")]
+    pub(crate) expires: Option<Duration>,
+}
+
+/// The subcommands of `longshore queue`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Queue {
+    /// List queued commands and files, including finished ones
+    List(ReadOptions),
+    /// Show an entry's state and output on each worker
+    Show {
+        /// Id of the entry
+        id: String,
+        /// Wait for all workers, and print and exit as `exec` does. There is no time limit unless --timeout is given
+        #[arg(long, conflicts_with = "local")]
+        wait: bool,
+        #[command(flatten)]
+        reading: ReadOptions,
+    },
+    /// Cancel an entry on the workers where it has not started
+    Cancel {
+        /// Id of the entry
+        id: String,
+        /// Also stop it where it has started
+        #[arg(long)]
+        force: bool,
+    },
+}
