@@ -6,14 +6,18 @@ import { Panel, definitionList, detail } from "../parts.js";
 import { withQuery } from "../route.js";
 import { State } from "../states.js";
 
-/** @import { InstanceDelivery } from "api" */
+/** @import { InstanceDelivery, OutboxBacklog } from "api" */
 
 /** Dropped events need attention for this long. The count itself never returns to zero. */
 const RECENT_LOSS_MS = 24 * 3600 * 1000;
 
-/** @param {{backlog_bytes?: number | null, lag?: number | null}} taskOrInstance */
-export const describeBacklog = ({ backlog_bytes: bytes, lag }) =>
-  [bytes && formatSize(bytes), lag && formatCount(lag, "record")].filter(Boolean).join(", ");
+/** @param {OutboxBacklog} outbox */
+const describeOutbox = ({ topic, records, bytes, oldest }) =>
+  `${formatCount(records, "record")} in the outbox for ${topic} (${formatSize(bytes)}${oldest ? `, the oldest ${formatAgo(oldest)}` : ""})`;
+
+/** @param {{backlog_bytes?: number | null, lag?: number | null, outbox?: OutboxBacklog[]}} taskOrInstance */
+export const describeBacklog = ({ backlog_bytes: bytes, lag, outbox }) =>
+  [bytes && formatSize(bytes), lag && formatCount(lag, "record"), ...(outbox ?? []).map(describeOutbox)].filter(Boolean).join(", ");
 
 /** @param {InstanceDelivery | null | undefined} delivery */
 export const hasRecentLoss = (delivery) => Date.now() - (delivery?.last_dropped ?? 0) < RECENT_LOSS_MS;

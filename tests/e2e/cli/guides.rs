@@ -179,7 +179,7 @@ fn the_guides_for_ci_alerts_offline_sites_and_migration_work_as_written() {
     for guide in ["ci.md", "../alerts.md", "offline.md", "from-nomad-or-salt.md"] {
         machine.follow_guide(guide);
     }
-    machine.retry("longshore task logs till | grep 4.20");
+    machine.retry("longshore topic read sales | grep 4.20");
     machine.retry("longshore flow list | grep web");
 }
 
