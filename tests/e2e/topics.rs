@@ -6,3 +6,4 @@ mod chat_page;
 mod faults;
 mod full_disk;
 mod operator;
+mod outbox;

@@ -115,6 +115,15 @@ pub(crate) enum Command {
     Kv(Kv),
     /// Topic appends and delivery to followers, compared with NATS JetStream
     Topic(Topic),
+    /// Buffered appends compared with the raw disk, and the delivery of a backlog compared with a tenth of it
+    Outbox {
+        /// Number of records in the smaller backlog
+        #[arg(long, default_value_t = 40_000, value_parser = clap::value_parser!(u64).range(1..=250_000))]
+        backlog: u64,
+        /// Directory for the nodes' data [default: the system's temporary directory]
+        #[arg(long, value_name = "DIR")]
+        data: Option<PathBuf>,
+    },
     /// Throughput of a Troy flow with and without a topic. Needs longshore-flow in the same directory as longshore
     Troy,
     /// `longshore apply` of an unchanged file, compared with `flow list`

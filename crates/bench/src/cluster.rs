@@ -288,6 +288,21 @@ impl Cluster {
         Ok(())
     }
 
+    /// Waits until an instance's task has printed `<TEXT>`, and returns the text.
+    pub(crate) async fn task_output(&self, instance: &str) -> anyhow::Result<String> {
+        let start = Instant::now();
+        loop {
+            let log = String::from_utf8(self.command(0, &["task", "logs", instance]).output().await?.stdout)?;
+            if let Some((_, rest)) = log.split_once('<')
+                && let Some((text, _)) = rest.split_once('>')
+            {
+                return Ok(text.to_owned());
+            }
+            anyhow::ensure!(start.elapsed() < WAIT_TIMEOUT, "task {instance} did not print its settings: {log}");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns the index of the leader.
     pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
         let leader = self.api(0)?.call(cluster::STATUS, []).await?.leader_name.context("the cluster has no leader")?;

@@ -18,6 +18,7 @@ mod files;
 mod http;
 mod kv;
 mod node;
+mod outbox;
 mod push;
 mod rpc;
 mod service;
@@ -69,6 +70,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Dashboard(args) => dashboard::dashboard(args, timing, &builds[0]).await?,
         Command::Kv(args) => kv::kv(args, timing, &builds).await?,
         Command::Topic(args) => topic::topic(args, timing, &builds).await?,
+        Command::Outbox { backlog, data } => outbox::outbox(*backlog, data.as_deref(), timing, &builds).await?,
         Command::Apply { instances } => apply::apply(*instances, timing, &builds).await?,
         Command::Files { counts } => files::files(counts, timing, &builds).await?,
         Command::Edge(args) => edge::edge(args, timing, &builds).await?,

@@ -182,18 +182,9 @@ async fn start_tasks(cluster: &mut Cluster, path: ServicePath, server_port: u16)
 
 /// Returns what a task has printed: the address of the service that it uses, if any, and its user id.
 async fn read_task_output(cluster: &Cluster, instance: &str) -> anyhow::Result<(String, u32)> {
-    let start = Instant::now();
-    loop {
-        let log = String::from_utf8(cluster.command(0, &["task", "logs", instance]).output().await?.stdout)?;
-        if let Some((_, rest)) = log.split_once('<')
-            && let Some((line, _)) = rest.split_once('>')
-        {
-            let (address, uid) = line.split_once(' ').context("the task printed no user id")?;
-            return Ok((address.to_owned(), uid.parse()?));
-        }
-        anyhow::ensure!(start.elapsed() < STARTUP_TIMEOUT, "task {instance} did not print its user id: {log}");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let line = cluster.task_output(instance).await?;
+    let (address, uid) = line.split_once(' ').context("the task printed no user id")?;
+    Ok((address.to_owned(), uid.parse()?))
 }
 
 /// Waits until a connection bypasses the control node. The relay serves until the workers know each other.

@@ -46,6 +46,12 @@ fn forwarded_connections_are_compared_with_ssh() {
 }
 
 #[test]
+fn outbox_is_compared_with_the_bare_disk() {
+    let cases = cases(&["outbox"]);
+    assert_eq!((cases.len(), &cases[0]["floor"]["name"]), (4, &"batched fdatasync".into()));
+}
+
+#[test]
 fn push_is_compared_with_a_bare_copy() {
     let cases = cases(&["push", "--transports", "wss"]);
     assert_eq!((cases.len(), &cases[0]["floor"]["name"]), (1, &"bare copy".into()));

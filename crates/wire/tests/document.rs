@@ -1,6 +1,8 @@
 //! Checks that docs/protocol.md matches the code: numbers, names, limits, and every field of every message.
 #![allow(clippy::unwrap_used)]
 
+#[path = "document/outbox.rs"]
+mod outbox;
 #[path = "document/peers.rs"]
 mod peers;
 #[path = "document/services.rs"]

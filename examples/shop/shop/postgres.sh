@@ -18,9 +18,13 @@ fi
 # No process from an earlier run remains, but after a reboot an unrelated process may have the recorded pid.
 rm -f db/postmaster.pid
 
-# Set the tills' password at each start, so that `secret put` changes it. Base64 needs no quoting in SQL.
+# At each start, add the columns that send.py needs, and set the tills' password so that `secret put` changes it.
+# Base64 needs no quoting in SQL.
 postgres --single -j -c exit_on_error=on -c log_min_error_statement=panic -D db postgres >/dev/null <<SQL
 DO \$\$ BEGIN
+    ALTER TABLE sales ADD IF NOT EXISTS id uuid NOT NULL DEFAULT gen_random_uuid(),
+        ADD IF NOT EXISTS sent boolean NOT NULL DEFAULT false;
+    CREATE INDEX IF NOT EXISTS unsent ON sales (id) WHERE NOT sent;
     IF to_regrole('till') IS NULL THEN CREATE ROLE till LOGIN; END IF;
     GRANT SELECT, INSERT ON sales TO till;
     EXECUTE format('ALTER ROLE till PASSWORD %L', convert_from(decode('$TILL_PASSWORD_BASE64', 'base64'), 'UTF8'));

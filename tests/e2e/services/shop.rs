@@ -63,5 +63,12 @@ fn a_till_reaches_head_office_and_sells_after_an_offline_boot() {
     assert_eq!(unreachable.unwrap(), "head office is unreachable");
 
     fleet.heal();
+    wait_for("both sales in the topic", || {
+        let sales = cli.text(&["topic", "read", "sales", "-o", "json"]);
+        match sales.lines().collect::<Vec<_>>()[..] {
+            [first, second] if first.contains("tea") && second.contains("milk") => Ok(()),
+            _ => Err(sales),
+        }
+    });
     assert_eq!(curl(&fleet, &till, &[&offer]), OFFER);
 }

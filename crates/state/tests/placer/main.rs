@@ -4,6 +4,7 @@
 
 mod data;
 mod delivery;
+mod outbox;
 mod scale;
 mod schedules;
 mod topics;

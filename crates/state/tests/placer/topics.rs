@@ -18,7 +18,7 @@ fn deploy(topic: &str) -> Command {
 }
 
 /// Commits a command, and then the placer's resulting plan.
-fn run(state: &mut State, command: Command) {
+pub(super) fn run(state: &mut State, command: Command) {
     commit(state, command).unwrap();
     for command in Placer::default().plan(state) {
         commit(state, command).unwrap();
@@ -26,7 +26,7 @@ fn run(state: &mut State, command: Command) {
 }
 
 /// A cluster in which worker 0 supports topics and worker 1 does not. The newest app version declares topic `a`.
-fn mixed_cluster() -> State {
+pub(super) fn mixed_cluster() -> State {
     let mut state = cluster(2);
     let node = NodeId::from_u128(1);
     let boot = RequestId::default();
