@@ -2,10 +2,15 @@
 //!
 //! Each round injects every fault once, in random order, and then heals the cluster. After each round, every appended
 //! line must still be on some worker, every worker must respond, and no command reported as not done may have run.
+//! Every record that an outbox has acknowledged must have arrived once and in order.
 //!
-//! One round runs by default. `LONGSHORE_CHAOS_MINUTES` sets a duration, and `LONGSHORE_CHAOS_SEED` changes the order.
+//! Rounds run until 100,000 records are acknowledged. `LONGSHORE_CHAOS_MINUTES` sets a minimum duration, and
+//! `LONGSHORE_CHAOS_SEED` changes the order.
 
+mod controls;
+mod disk;
 mod faults;
+mod outbox;
 mod site;
 
 use crate::harness::process::Cli;
@@ -54,7 +59,9 @@ fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
             "round {round}: {lines} lines retained; {} commands, {done} done, {not_done} not done",
             outcomes.len()
         );
-        if Instant::now() >= deadline {
+        let records = fleet.tills.check();
+        println!("round {round}: {records} acknowledged records arrived once, in order");
+        if Instant::now() >= deadline && records >= outbox::MIN_RECORDS {
             break;
         }
     }
@@ -91,6 +98,7 @@ fn assert_no_line_is_lost(fleet: &ChaosCluster) -> usize {
     let mut stored = BTreeSet::new();
     for site in &fleet.sites {
         collect_lines(&fleet.dir().join(&site.worker.name), &mut stored);
+        stored.extend(site.destroyed_lines.iter().cloned());
     }
     let lost: Vec<_> = appended.iter().filter(|line| !stored.contains(*line)).collect();
     assert!(lost.is_empty(), "{} of {} lines are lost, first {}", lost.len(), appended.len(), lost[0]);

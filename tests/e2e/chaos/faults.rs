@@ -1,10 +1,11 @@
 //! Fault injection, and the recovery at the end of a round. Recovery uses only what an operator can do remotely.
 
+use super::controls::Controls;
+use super::outbox::Tills;
 use super::site::Site;
 use crate::harness::binaries::{EXEC_REAL_BINARY, fake_release, script};
 use crate::harness::process::{Cli, stderr, wait_for};
 use crate::harness::rng::SeededRng;
-use crate::harness::single::SingleNode;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -28,17 +29,22 @@ pub(super) enum Fault {
     KillWorker,
     /// Stops a worker with SIGTERM and restarts it.
     StopWorker,
-    /// Kills the control node and restarts it.
+    /// Kills all control nodes and restarts them.
     KillControl,
+    ChangeLeader,
+    /// Kills a worker and its tasks, and drops what they have not synced.
+    PowerCut,
+    /// Puts a worker's disk back to a copy, after the records in that copy have been delivered.
+    RevertDisk,
     /// Fills a worker's data disk completely.
     FillDisk,
     /// Starts a rotation of the worker credential.
     Rotate,
-    /// Restores the control node from one of the last two backups.
+    /// Restores the cluster from one of the last two backups.
     Restore,
 }
 
-pub(super) const FAULTS: [Fault; 13] = [
+pub(super) const FAULTS: [Fault; 16] = [
     Fault::Drain,
     Fault::StopFlow,
     Fault::UpgradeApp,
@@ -49,6 +55,9 @@ pub(super) const FAULTS: [Fault; 13] = [
     Fault::KillWorker,
     Fault::StopWorker,
     Fault::KillControl,
+    Fault::ChangeLeader,
+    Fault::PowerCut,
+    Fault::RevertDisk,
     Fault::FillDisk,
     Fault::Rotate,
     Fault::Restore,
@@ -66,12 +75,13 @@ const APPEND_SCRIPT: &str = r#"while :; do
   sleep 0.2
 done"#;
 
-/// The cluster under test: one control node, and three workers that run the apps in `APPS`.
+/// The cluster under test: three control nodes, and three workers that run the apps in `APPS`.
 pub(super) struct ChaosCluster {
     /// The workers, each with its own relay and disk.
     pub(super) sites: Vec<Site>,
     pub(super) cli: Cli,
-    control: SingleNode,
+    pub(super) tills: Tills,
+    controls: Controls,
     /// A counter that makes each app version, binary and backup unique.
     serial: usize,
     /// The paths of the saved snapshots, oldest first.
@@ -80,11 +90,13 @@ pub(super) struct ChaosCluster {
 
 impl ChaosCluster {
     pub(super) fn start() -> Self {
-        let control = SingleNode::start();
-        let sites = (0..3).map(|number| Site::start(&control, number)).collect();
-        let mut fleet = Self { sites, cli: control.cli(), control, serial: 0, backups: Vec::new() };
+        let controls = Controls::start();
+        let cli = controls.first.cli();
+        let sites = (0..3).map(|number| Site::start(&controls.first, number)).collect();
         // Each app runs as its own user, which must be able to reach the witness file.
-        fs::set_permissions(fleet.dir(), Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(controls.first.dir.path(), Permissions::from_mode(0o755)).unwrap();
+        let tills = Tills::start(&cli, controls.first.dir.path(), 3);
+        let mut fleet = Self { sites, cli, tills, controls, serial: 0, backups: Vec::new() };
         fs::File::create(fleet.path("witness")).unwrap().set_permissions(Permissions::from_mode(0o666)).unwrap();
         for (app, _, data) in APPS {
             let manifest =
@@ -98,7 +110,7 @@ impl ChaosCluster {
     }
 
     pub(super) fn dir(&self) -> &Path {
-        self.control.dir.path()
+        self.controls.first.dir.path()
     }
 
     /// Returns the path of `name` in the test's temporary directory.
@@ -164,17 +176,48 @@ impl ChaosCluster {
                 self.sites[site].worker.terminate();
                 self.sites[site].worker.start(&[]);
             }
-            Fault::KillControl => self.control.restart_on(&self.dir().join("data")),
+            Fault::KillControl => self.controls.restart(),
+            Fault::ChangeLeader => self.controls.change_leader(),
+            Fault::PowerCut => {
+                let site = &mut self.sites[site];
+                site.power_off();
+                site.boot_from(site.copy_disk());
+            }
+            Fault::RevertDisk => self.revert_disk(site),
             Fault::FillDisk => self.sites[site].fill_disk(),
             Fault::Rotate => self.attempt(&["credential", "rotate", "worker"]),
             Fault::Restore => {
                 let backup = &self.backups[self.backups.len() - 1 - rng.below(self.backups.len().min(2))];
-                self.control.control.kill();
-                fs::remove_dir_all(self.path("data")).unwrap();
-                self.cli.text(&["snapshot", "restore", backup, "--data", &self.path("data")]);
-                self.control.restart_on(&self.dir().join("data"));
+                let connected = Vec::from_iter(self.sites.iter().filter(|site| !site.is_cut()));
+                self.sites.iter().for_each(Site::cut);
+                self.tills.prepare_restore();
+                self.controls.restore(backup);
+                connected.into_iter().for_each(Site::reconnect);
             }
         }
+    }
+
+    fn revert_disk(&mut self, index: usize) {
+        let site = &self.sites[index];
+        site.cut();
+        // Lets a backlog grow, so that the copy has records to repeat.
+        std::thread::sleep(Duration::from_millis(500));
+        let copy = site.copy_disk();
+        site.reconnect();
+        self.wait_response(&site.worker.name);
+        // Records that exist only on the discarded disk cannot arrive.
+        let mut till = self.tills.flush(index);
+        till.skip_batch();
+        self.sites[index].power_off();
+        self.sites[index].boot_from(copy);
+    }
+
+    fn wait_response(&self, name: &str) {
+        wait_for(&format!("a response from {name}"), || {
+            self.cli.run(&["node", "admit", "--all"]);
+            let output = self.cli.run(&["exec", name, "--timeout", "5s", "--", "true"]);
+            if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
+        });
     }
 
     /// Waits until every worker responds and every app appends again, and then takes a backup.
@@ -182,14 +225,10 @@ impl ChaosCluster {
         self.sites.iter().for_each(Site::reconnect);
         // Workers must respond even while their disks are still full.
         for name in self.sites.iter().map(|site| site.worker.name.as_str()) {
-            wait_for(&format!("a response from {name}"), || {
-                self.cli.run(&["node", "admit", "--all"]);
-                let output = self.cli.run(&["exec", name, "--timeout", "5s", "--", "true"]);
-                if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
-            });
+            self.wait_response(name);
             self.cli.text(&["node", "ready", name]);
         }
-        self.sites.iter_mut().for_each(Site::free_disk);
+        self.sites.iter().for_each(Site::free_disk);
         let before = self.appended_lines().len();
         for (app, on, _) in APPS {
             let copies = if on == "all" { self.sites.len() } else { 1 };

@@ -1,11 +1,15 @@
-//! A worker whose link can be cut and whose disk can be filled.
+//! A worker whose link, disk and power can fail.
 
-use crate::harness::cluster::WSS_PORT;
-use crate::harness::process::Process;
+use super::collect_lines;
+use super::disk::Disk;
+use crate::harness::loop_disk::LoopDisk;
+use crate::harness::process::{Process, TaskReaper};
 use crate::harness::single::{PeerIdentity, SingleNode};
-use crate::harness::small_disk::SmallDisk;
 use longshore_testkit::or_skip;
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::{io, thread};
 
@@ -15,9 +19,10 @@ pub(super) struct Site {
     /// The relayed connections, or `None` while the link is down.
     link: Arc<Mutex<Option<Vec<TcpStream>>>>,
     /// The worker's data disk, or `None` if this machine cannot mount one.
-    disk: Option<SmallDisk>,
-    /// Whether the test has filled the worker's disk.
-    is_full: bool,
+    disk: Option<Disk>,
+    dir: PathBuf,
+    /// The apps' lines that a power cut or a revert took from the disk. The apps do not sync.
+    pub(super) destroyed_lines: BTreeSet<String>,
 }
 
 impl Site {
@@ -25,20 +30,19 @@ impl Site {
     pub(super) fn start(control: &SingleNode, number: u8) -> Self {
         let name = format!("w{number}");
         let dir = control.dir.path();
-        let disk = or_skip(SmallDisk::mount(&dir.join(&name), "96m"));
-        let listener = TcpListener::bind((control.subnet.host(20 + number), WSS_PORT)).unwrap();
-        let uri = format!("longshore://{};transport=wss", listener.local_addr().unwrap());
+        let disk = or_skip(LoopDisk::new()).map(|device| Disk::mount(device, &dir.join(&name)));
+        let listener = TcpListener::bind((control.subnet.host(20 + number), 0)).unwrap();
+        let proxy = format!("http://{}", listener.local_addr().unwrap());
         let link = Arc::new(Mutex::new(Some(Vec::new())));
         let shared = Arc::clone(&link);
-        let to = SocketAddr::new(control.subnet.host(1), WSS_PORT);
-        thread::spawn(move || relay(&listener, to, &shared));
+        thread::spawn(move || relay(&listener, &shared));
         let secret = dir.join("made/worker.secret");
         let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-        let worker = control.peer(&name, identity, &uri);
+        let worker = control.peer(&name, identity, &control.wss_uri()).with_env("LONGSHORE_PROXY__URL", &proxy);
         let mut worker =
             worker.with_env("LONGSHORE_WORKER__EXEC", "any").with_env("LONGSHORE_WORKER__RUNTIMES", "exec");
         worker.start(&[]);
-        Self { worker, link, disk, is_full: false }
+        Self { worker, link, disk, dir: dir.join(name), destroyed_lines: BTreeSet::new() }
     }
 
     /// Closes the relayed connections, and drops new ones until `reconnect` is called.
@@ -53,27 +57,70 @@ impl Site {
         self.link.lock().unwrap().get_or_insert_default();
     }
 
-    pub(super) fn fill_disk(&mut self) {
-        if let Some(disk) = &self.disk {
-            disk.fill_leaving(0);
-        }
-        self.is_full = true;
+    pub(super) fn is_cut(&self) -> bool {
+        self.link.lock().unwrap().is_none()
     }
 
-    pub(super) fn free_disk(&mut self) {
-        if std::mem::take(&mut self.is_full)
-            && let Some(disk) = &self.disk
-        {
-            disk.remove_ballast();
+    pub(super) fn fill_disk(&self) {
+        if let Some(disk) = &self.disk {
+            disk.fill();
         }
+    }
+
+    pub(super) fn free_disk(&self) {
+        if let Some(disk) = &self.disk {
+            disk.free();
+        }
+    }
+
+    /// Copies the disk, without what has not been synced.
+    pub(super) fn copy_disk(&self) -> Option<LoopDisk> {
+        self.disk.as_ref().map(|disk| disk.device.power_cut_copy())
+    }
+
+    /// Kills the worker and its tasks.
+    pub(super) fn power_off(&mut self) {
+        self.worker.kill();
+        drop(TaskReaper(self.dir.clone()));
+    }
+
+    /// Starts the worker on a copy of its disk.
+    pub(super) fn boot_from(&mut self, copy: Option<LoopDisk>) {
+        if let Some(copy) = copy {
+            let mut before = BTreeSet::new();
+            let mut after = BTreeSet::new();
+            collect_lines(&self.dir, &mut before);
+            collect_lines(copy.path(), &mut after);
+            self.destroyed_lines.extend(&before - &after);
+            self.disk = None;
+            self.disk = Some(Disk::mount(copy, &self.dir));
+        }
+        self.worker.start(&[]);
     }
 }
 
-/// Forwards each accepted connection to `to` while the link is up, and records it in `link`.
-fn relay(listener: &TcpListener, to: SocketAddr, link: &Mutex<Option<Vec<TcpStream>>>) {
+impl Drop for Site {
+    /// Running tasks would keep the disk busy.
+    fn drop(&mut self) {
+        self.power_off();
+    }
+}
+
+/// Serves an HTTP `CONNECT` request, and returns the connection to the control node.
+fn accept_tunnel(mut worker: &TcpStream) -> io::Result<TcpStream> {
+    let head: String =
+        BufReader::new(worker).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let target: SocketAddr = head.split(' ').nth(1).unwrap_or_default().parse().map_err(io::Error::other)?;
+    let control = TcpStream::connect(target)?;
+    worker.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+    Ok(control)
+}
+
+/// Acts as the worker's proxy to all control nodes while the link is up, and records each connection in `link`.
+fn relay(listener: &TcpListener, link: &Mutex<Option<Vec<TcpStream>>>) {
     for worker in listener.incoming().flatten() {
         if let Some(connections) = link.lock().unwrap().as_mut()
-            && let Ok(control) = TcpStream::connect(to)
+            && let Ok(control) = accept_tunnel(&worker)
         {
             for (from, to) in [(&worker, &control), (&control, &worker)] {
                 let mut from = from.try_clone().unwrap();
