@@ -8,8 +8,8 @@ use crate::run::descriptors::raise_soft_limit;
 use longshore_api::services::{self, ServiceStreamsQuery};
 use longshore_api::{Client, nodes};
 use longshore_transport::{
-    AuthenticatedLink, Io, RejectAll, Session, SessionOptions, Stream, StreamBudget, set_tcp_options, splice_local,
-    stream_failure,
+    AuthenticatedLink, Io, ProbedTcp, RejectAll, Session, SessionOptions, Stream, StreamBudget, set_tcp_options,
+    splice_connection, splice_local, stream_failure,
 };
 use longshore_wire::client::UPGRADE_PROTOCOL;
 use longshore_wire::{Failure, NodeId, Role, class, encode, worker};
@@ -128,7 +128,10 @@ async fn forward_connection(session: Session, request: StreamRequest, mut connec
     // Interactive input is not delayed, and the kernel buffers little for a client that does not read.
     let _ = set_tcp_options(&connection);
     let result = match open_stream(&session, request).await {
-        Ok(stream) => splice_local(stream, &mut connection).await.map_err(|failure| stream_error(&session, &failure)),
+        Ok(stream) => {
+            let probed = ProbedTcp::new(&mut connection);
+            splice_connection(stream, &probed, Some(&probed)).await.map_err(|failure| stream_error(&session, &failure))
+        }
         Err(error) => Err(error),
     };
     match result {

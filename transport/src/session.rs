@@ -30,6 +30,7 @@ mod keep_alive;
 mod memory;
 mod negotiation;
 mod pacer;
+mod probe;
 mod reader;
 mod request;
 mod shared;
@@ -44,8 +45,9 @@ mod writer;
 
 pub use close_info::CloseInfo;
 pub use longshore_wire::frame::Head;
+pub use probe::{PROBE_INTERVAL, ProbedTcp};
 pub use request::Request;
-pub use splice::{splice, splice_local};
+pub use splice::{splice, splice_connection, splice_local};
 pub use stream::{Stream, stream_failure};
 pub use stream_budget::StreamBudget;
 pub use traffic::Traffic;

@@ -1,6 +1,9 @@
 //! Copies data between a stream and another stream or a local connection.
+//!
+//! A direction that has finished or stalled does not notice that its source is gone, so the ends are also probed. An end
+//! that has closed is passed on as a reset after its data and its finish, and every hop still delivers that data.
 
-use super::{Stream, stream_failure};
+use super::{PROBE_INTERVAL, ProbedTcp, Stream, stream_failure};
 use bytes::{Bytes, BytesMut};
 use longshore_wire::{Code, Failure};
 use std::future::poll_fn;
@@ -27,7 +30,12 @@ const RESET_DELAY: Duration = Duration::from_millis(100);
 pub async fn splice(mut first: Stream, mut second: Stream) {
     let to_first = first.sender();
     let to_second = second.sender();
-    let result = tokio::try_join!(relay(&mut first, to_second), relay(&mut second, to_first));
+    let probing = probe_streams(first.sender(), second.sender());
+    let result = tokio::select! {
+        biased;
+        result = async { tokio::try_join!(relay(&mut first, to_second), relay(&mut second, to_first)) } => result.map(drop),
+        result = probing => result,
+    };
     if let Err(error) = result {
         let failure = to_failure(&error, "the relayed stream failed");
         first.reset(failure.clone());
@@ -43,21 +51,92 @@ pub async fn splice_local(
     mut stream: Stream,
     local: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<(), Failure> {
+    let result = copy_both(&mut stream, local, &AtomicBool::new(false)).await;
+    result.map_err(|error| reset_with(stream, &error))
+}
+
+/// Like [`splice_local`], but also ends once one end has closed and its data is passed on, even if the other end never
+/// reacts. `tcp` is the socket behind `local`; without it only the stream is probed.
+///
+/// # Errors
+/// See [`splice_local`].
+pub async fn splice_connection(
+    mut stream: Stream,
+    local: impl AsyncRead + AsyncWrite,
+    tcp: Option<&ProbedTcp<'_>>,
+) -> Result<(), Failure> {
+    let is_delivered = AtomicBool::new(false);
+    let probing = probe_connection(stream.sender(), tcp, &is_delivered);
+    let result = tokio::select! {
+        biased;
+        result = copy_both(&mut stream, local, &is_delivered) => result,
+        result = probing => result,
+    };
+    if let Err(error) = result {
+        return Err(reset_with(stream, &error));
+    }
+    // This sends nothing if both directions have finished.
+    stream.reset(closed_failure());
+    Ok(())
+}
+
+/// Fails once a stream has broken, or has closed and its data is passed on.
+async fn probe_streams(first: Stream, second: Stream) -> io::Result<()> {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        for (from, to) in [(&first, &second), (&second, &first)] {
+            if from.is_peer_closed()? && to.is_finish_sent() {
+                return Err(io::Error::other(closed_failure()));
+            }
+        }
+    }
+}
+
+/// Returns once an end has closed and its data is passed on. Fails if an end has broken.
+async fn probe_connection(stream: Stream, tcp: Option<&ProbedTcp<'_>>, is_delivered: &AtomicBool) -> io::Result<()> {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        if stream.is_peer_closed()? && is_delivered.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if let Some(tcp) = tcp
+            && tcp.is_closed()?
+            && stream.is_finish_sent()
+        {
+            return Ok(());
+        }
+    }
+}
+
+/// Copies until both directions have finished. Sets `is_delivered` once `local` has all the stream's data and its end.
+async fn copy_both(
+    stream: &mut Stream,
+    local: impl AsyncRead + AsyncWrite,
+    is_delivered: &AtomicBool,
+) -> io::Result<()> {
     let (from_local, to_local) = tokio::io::split(local);
     let sender = stream.sender();
     let is_broken = AtomicBool::new(false);
-    let result = tokio::try_join!(
-        async { delay_local_error(copy_to_local(&mut stream, to_local).await, &is_broken).await },
+    tokio::try_join!(
+        async {
+            let result = copy_to_local(stream, to_local).await;
+            is_delivered.store(result.is_ok(), Ordering::Relaxed);
+            delay_local_error(result, &is_broken).await
+        },
         async { delay_local_error(copy_from_local(from_local, sender, &is_broken).await, &is_broken).await },
-    );
-    match result {
-        Ok(_) => Ok(()),
-        Err(error) => {
-            let failure = to_failure(&error, "the connection failed");
-            stream.reset(failure.clone());
-            Err(failure)
-        }
-    }
+    )?;
+    Ok(())
+}
+
+/// Resets a stream because its copy has failed, and returns the reason.
+fn reset_with(stream: Stream, error: &io::Error) -> Failure {
+    let failure = to_failure(error, "the connection failed");
+    stream.reset(failure.clone());
+    failure
+}
+
+fn closed_failure() -> Failure {
+    Failure::unknown(Code::Unavailable, "the other end has closed the connection")
 }
 
 /// Returns `result`, but an error of the local connection only after [`RESET_DELAY`].

@@ -109,6 +109,16 @@ impl Stream {
         self.shared.with_state(|state| state.stream(self.id).has_ample_credit())
     }
 
+    /// Whether the stream has finished sending, so that a reset would discard none of its data.
+    pub(super) fn is_finish_sent(&self) -> bool {
+        self.shared.with_state(|state| state.stream(self.id).is_finish_sent())
+    }
+
+    /// Whether the peer has sent all its data and reads no more. Fails if the stream broke before the end of that data.
+    pub(super) fn is_peer_closed(&self) -> io::Result<bool> {
+        self.shared.with_state(|state| state.stream(self.id).is_peer_closed())
+    }
+
     /// Returns a second handle for the sending direction, so that both directions can be used at once.
     pub(super) fn sender(&self) -> Self {
         let mut sender = Self::new(&self.shared, self.id);

@@ -91,6 +91,19 @@ impl StreamState {
         self.send_window > MIN_WINDOW_BYTES
     }
 
+    /// Whether the finish frame has left the queue, so that a reset can no longer overtake any data.
+    pub(super) fn is_finish_sent(&self) -> bool {
+        self.send_state == SendState::FinishSent
+    }
+
+    /// Whether the peer has finished, and then reset the stream or lost the session. Fails if it had not finished.
+    pub(super) fn is_peer_closed(&self) -> io::Result<bool> {
+        if !self.peer_finished {
+            self.check_open()?;
+        }
+        Ok(self.error.is_some())
+    }
+
     /// Fails if the stream was reset or its session has closed.
     pub(super) fn check_open(&self) -> io::Result<()> {
         match &self.error {

@@ -41,6 +41,7 @@ mod session;
 mod slow_links;
 mod slow_readers;
 mod sockets;
+mod splice;
 mod streams;
 mod tls12;
 mod tls_versions;

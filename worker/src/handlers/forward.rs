@@ -3,7 +3,7 @@
 
 use crate::descriptors::ConnectionDescriptor;
 use crate::services::provider::loopback;
-use longshore_transport::{Stream, splice_local};
+use longshore_transport::{Stream, splice_connection};
 use longshore_wire::worker::Forward;
 use longshore_wire::{Code, Failure};
 use tokio::io::AsyncWriteExt;
@@ -57,7 +57,8 @@ impl PortForwarder {
         // Until the copy has finished, closing the socket resets the connection, even if this process is killed. The
         // local server then cannot mistake truncated data for complete data.
         let _ = connection.set_zero_linger();
-        match splice_local(stream, &mut connection).await {
+        // The server is not probed: `forward --stdio` and released clients would report its close as a failure.
+        match splice_connection(stream, &mut connection, None).await {
             Ok(()) => drop(rustix::net::sockopt::set_socket_linger(&connection, None)),
             Err(failure) => tracing::debug!(port, %failure, "a forwarded connection was interrupted"),
         }

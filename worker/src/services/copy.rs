@@ -1,6 +1,7 @@
 //! Copies data between a task's connection and its provider, and counts it.
 
 use super::usage::Meter;
+use longshore_transport::{PROBE_INTERVAL, ProbedTcp};
 use rustix::net::sockopt::set_socket_linger;
 use std::future::poll_fn;
 use std::io;
@@ -25,10 +26,21 @@ pub(super) fn close_cleanly(connection: TcpStream) {
 }
 
 /// Copies in both directions until both have finished or one fails.
-pub(super) async fn copy_both(caller: impl AsyncRead + AsyncWrite, provider: &mut TcpStream) -> io::Result<()> {
+pub(super) async fn copy_both(caller: impl AsyncRead + AsyncWrite, provider: &ProbedTcp<'_>) -> io::Result<()> {
     let (from_caller, to_caller) = tokio::io::split(caller);
-    let (from_provider, to_provider) = provider.split();
+    let (from_provider, to_provider) = tokio::io::split(provider);
     tokio::try_join!(copy(from_caller, to_provider), copy(from_provider, to_caller)).map(drop)
+}
+
+/// Returns once an end has closed and all its data is copied, or fails if one has broken. [`copy_both`] notices neither
+/// while the other end hangs.
+pub(super) async fn either_closed(caller: Option<&ProbedTcp<'_>>, provider: &ProbedTcp<'_>) -> io::Result<()> {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        if provider.is_closed()? || caller.map_or(Ok(false), ProbedTcp::is_closed)? {
+            return Ok(());
+        }
+    }
 }
 
 /// Copies until EOF, then shuts down the writer. Holds no buffer while it waits for data.

@@ -11,7 +11,7 @@ use super::{LocalProvider, LocalProviders, socket_owner};
 use crate::background::Background;
 use crate::descriptors::ConnectionDescriptor;
 use bytes::Bytes;
-use longshore_transport::{Session, Stream, splice_local};
+use longshore_transport::{ProbedTcp, Session, Stream, splice_connection};
 use longshore_wire::service::{CONNECTED, Connect, ServiceCaller, ServiceDirectory};
 use longshore_wire::{Code, Failure, TaskId};
 use std::net::SocketAddr;
@@ -180,10 +180,11 @@ impl Providers {
         if stream.send(Bytes::from_static(&[CONNECTED])).await.is_err() {
             return;
         }
+        let probed = ProbedTcp::new(&mut tcp);
         let result = tokio::select! {
             biased;
             failure = grant.withdrawn() => Err(failure),
-            result = splice_local(stream, &mut tcp) => result,
+            result = splice_connection(stream, &probed, Some(&probed)) => result,
         };
         match result {
             Ok(()) => drop(rustix::net::sockopt::set_socket_linger(&tcp, None)),

@@ -122,7 +122,7 @@ async fn connect(
         // The connection counts against the socket's limit until it closes.
         let _connection = connection;
         if let Ok(mut upgraded) = upgrading.await {
-            let _ = call.copy(established, &mut upgraded).await;
+            let _ = call.copy(established, &mut upgraded, None).await;
         }
     });
     Ok(Reply::stream(response))

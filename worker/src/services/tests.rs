@@ -247,3 +247,22 @@ fn block_until(condition: impl Fn() -> bool) {
         std::thread::sleep(Duration::from_millis(5));
     }
 }
+
+#[tokio::test]
+async fn a_connection_is_released_when_one_end_is_gone_and_the_other_hangs() {
+    let pair = Pair::start(Reach::Machine, own_uid()).await;
+    let (caller, hung_provider) = pair.connect().await;
+    let (hung_caller, provider) = pair.connect().await;
+    for mut leaving in [caller, provider] {
+        leaving.write_all(b"bye").await.unwrap();
+        leaving.shutdown().await.unwrap();
+        // Stands in for the reset that answers a keepalive a minute after a close.
+        leaving.set_zero_linger().unwrap();
+    }
+    eventually("both connections are released", || (pair.usage().open == 0).then_some(())).await;
+    for mut hung in [hung_provider, hung_caller] {
+        let mut received = String::new();
+        hung.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "bye");
+    }
+}

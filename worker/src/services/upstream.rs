@@ -1,12 +1,12 @@
 //! The caller's side of a connection to a service: accepts it from the task, checks its user, and copies its data.
 
-use super::copy::{Metered, close_cleanly, copy_both, reset_on_close};
+use super::copy::{Metered, close_cleanly, copy_both, either_closed, reset_on_close};
 use super::dial::Dialed;
 use super::provider::ProviderConnection;
 use super::usage::{Meter, OpenConnection, lock};
 use super::{Services, socket_owner};
 use crate::descriptors::ConnectionDescriptor;
-use longshore_transport::{set_tcp_options, splice_local};
+use longshore_transport::{ProbedTcp, set_tcp_options, splice_connection};
 use longshore_wire::service::{Connect, ServiceCaller, Upstream};
 use longshore_wire::{Code, Failure, TaskId};
 use std::collections::BTreeMap;
@@ -111,7 +111,8 @@ impl Call {
         let _ = set_tcp_options(&connection);
         // The box frees the large future once the connection is established.
         let Ok(established) = Box::pin(self.establish()).await else { return };
-        if self.copy(established, &mut connection).await.is_ok() {
+        let probed = ProbedTcp::new(&mut connection);
+        if self.copy(established, &mut &probed, Some(&probed)).await.is_ok() {
             close_cleanly(connection);
         }
     }
@@ -152,7 +153,7 @@ impl Call {
         Ok((permit, descriptor))
     }
 
-    /// Copies data until both directions have finished.
+    /// Copies data until both directions have finished, or one end is gone. `probed` is the socket behind `connection`.
     ///
     /// # Errors
     /// Fails if the connection breaks, the right is withdrawn or the task exits. The provider then gets a reset.
@@ -160,6 +161,7 @@ impl Call {
         &self,
         established: Established,
         connection: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        probed: Option<&ProbedTcp<'_>>,
     ) -> Result<(), Failure> {
         let Established { dialed, _open, _reservation } = established;
         let drained = async {
@@ -169,7 +171,7 @@ impl Call {
         let result = tokio::select! {
             biased;
             failure = self.services.right_withdrawn(&self.request) => Err(failure),
-            result = copy_dialed(dialed, Metered { connection, meter: &self.meter }) => result,
+            result = copy_dialed(dialed, Metered { connection, meter: &self.meter }, probed) => result,
             () = drained => Err(Failure::new(Code::Unavailable, "the calling task has exited")),
         };
         // Programs reset connections routinely, so only a withdrawn right is worth a line.
@@ -185,21 +187,27 @@ impl Call {
 }
 
 /// Copies data on any path. Dropping the future resets the provider's end.
-async fn copy_dialed(dialed: Dialed, mut connection: impl AsyncRead + AsyncWrite + Unpin) -> Result<(), Failure> {
+async fn copy_dialed(
+    dialed: Dialed,
+    connection: impl AsyncRead + AsyncWrite,
+    probed: Option<&ProbedTcp<'_>>,
+) -> Result<(), Failure> {
     match dialed {
         Dialed::Local(provider) => {
             let ProviderConnection { mut tcp, mut grant } = *provider;
             reset_on_close(&tcp);
+            let provider = ProbedTcp::new(&mut tcp);
             let copied = tokio::select! {
                 biased;
                 failure = grant.withdrawn() => return Err(failure),
-                copied = copy_both(connection, &mut tcp) => copied,
+                copied = copy_both(connection, &provider) => copied,
+                closed = either_closed(probed, &provider) => closed,
             };
             copied.map_err(|error| Failure::unknown(Code::Unavailable, format!("the connection failed: {error}")))?;
             close_cleanly(tcp);
             Ok(())
         }
-        Dialed::Direct(stream) => splice_local(stream, &mut connection).await,
-        Dialed::Relayed { stream, session: _session, .. } => splice_local(stream, &mut connection).await,
+        Dialed::Direct(stream) => splice_connection(stream, connection, probed).await,
+        Dialed::Relayed { stream, session: _session, .. } => splice_connection(stream, connection, probed).await,
     }
 }
