@@ -189,3 +189,17 @@ fn corruption_is_detected_and_repaired_in_place() {
     verify(&out, &limits, None).unwrap();
     assert_eq!(out.join("app.toml").metadata().unwrap().ino(), inode, "an intact file was replaced");
 }
+
+#[test]
+fn python_bytecode_produces_one_warning_unless_it_is_validated_by_hash() {
+    for (count, flags, expected_warnings) in [(100, 0, 1), (100, 3, 0), (5, 0, 0)] {
+        let project = Project::new();
+        for number in 0..count {
+            let header = [0xa7, 0x0d, b'\r', b'\n', flags, 0, 0, 0];
+            project.write(&format!("lib/__pycache__/m{number}.cpython-311.pyc"), header, 0o644);
+        }
+        let warnings = project.pack().unwrap().0.warnings;
+        assert_eq!(warnings.len(), expected_warnings, "{warnings:?}");
+        assert!(warnings.iter().all(|warning| warning.contains("checked-hash")));
+    }
+}

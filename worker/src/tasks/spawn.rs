@@ -337,6 +337,10 @@ fn base_env(workload: &Workload, context: &Context, user: Option<AppUser>) -> Ve
         let user_name = workload.user.as_ref().unwrap_or(&workload.app);
         variables.extend(["USER", "LOGNAME"].map(|name| (name.to_owned(), OsString::from(user_name))));
     }
+    if runs_as_root(workload.user.as_deref(), user, rustix::process::geteuid().as_raw()) {
+        // Python would replace the packed bytecode, and the app would be useless as the base of a difference.
+        variables.push(("PYTHONDONTWRITEBYTECODE".to_owned(), "1".into()));
+    }
     let short_id = context.fence.state().short_id;
     let longshore_vars: [(&str, OsString); 5] = [
         ("APP", (&workload.app).into()),
@@ -349,9 +353,24 @@ fn base_env(workload: &Workload, context: &Context, user: Option<AppUser>) -> Ve
     variables
 }
 
+/// Whether a process runs as root, and can therefore write to its read-only app.
+fn runs_as_root(flow_user: Option<&str>, app_user: Option<AppUser>, worker_uid: u32) -> bool {
+    flow_user.map_or(app_user.is_none() && worker_uid == 0, |name| name == "root")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_is_root_by_its_flow_or_on_a_root_worker_without_isolation() {
+        let app_user = Some(AppUser(2_001_000_000));
+        assert!(runs_as_root(Some("root"), app_user, 0));
+        assert!(runs_as_root(None, None, 0));
+        assert!(!runs_as_root(Some("printer"), app_user, 0));
+        assert!(!runs_as_root(None, app_user, 0));
+        assert!(!runs_as_root(None, None, 1000));
+    }
 
     #[test]
     fn entries_stay_inside_the_archive() {

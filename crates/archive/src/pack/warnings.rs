@@ -15,6 +15,8 @@ use std::path::{Component, Path};
 const MAX_WARNINGS_PER_KIND: usize = 10;
 /// The number of bytes of a `#!` line that Linux reads.
 const MAX_SHEBANG_BYTES: u64 = 256;
+/// Fewer Python modules than this compile too quickly to deserve a warning.
+const MIN_STALE_BYTECODE_FILES: usize = 100;
 /// File names that commonly hold credentials. Packing such a file produces a warning.
 const SECRET_FILE_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "id_ecdsa", "id_ed25519"];
 /// File name suffixes that mark a `.env` file as a sample without real secrets.
@@ -30,6 +32,7 @@ pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
         private_file_warnings(selection, &files),
         shebang_warnings(&selection.root, &files),
         dangling_link_warnings(&files),
+        bytecode_warnings(&selection.root, &files),
     ];
     kinds.into_iter().flat_map(truncate_warnings).collect()
 }
@@ -116,6 +119,21 @@ fn dangling_link_warnings(files: &[&FileEntry]) -> Vec<String> {
         .filter(|(path, _)| link::resolve(&by_path, path).is_none_or(|resolved| !present.contains(resolved.as_str())))
         .map(|(path, target)| format!("the link '{path}' points to '{target}', which is not in the archive"))
         .collect()
+}
+
+/// Warns about Python bytecode that is validated by the mtime of its source, which archives do not store.
+fn bytecode_warnings(root: &Path, files: &[&FileEntry]) -> Vec<String> {
+    // The magic number is followed by flags, which are 0 unless the file is validated by a hash (PEP 552).
+    let has_timestamp = |path: &str| matches!(read_head(&root.join(path), 8)[..], [_, _, b'\r', b'\n', 0, 0, 0, 0]);
+    let stale = files.iter().filter(|file| file.path.contains("__pycache__/") && has_timestamp(&file.path));
+    if stale.take(MIN_STALE_BYTECODE_FILES).count() < MIN_STALE_BYTECODE_FILES {
+        return Vec::new();
+    }
+    vec![
+        "the bytecode in '__pycache__' depends on file times, which are not packed, so Python will compile its modules at every start; \
+         run `python3 -m compileall -q -f --invalidation-mode checked-hash .` in the app's directory"
+            .to_owned(),
+    ]
 }
 
 /// Reads the start of a file. On an I/O error, returns the bytes read so far.

@@ -20,10 +20,13 @@ use std::time::Duration;
 const MAX_OFFERED_BASES: usize = 256;
 
 impl Archives {
-    /// Lists the archives from which another might be rebuilt, those in use first. Those count even if they are corrupt,
-    /// because most of their files are probably intact. Such an archive is also the base of its own repair.
-    pub(super) fn bases(&self) -> Vec<LocalBase> {
-        let cached = self.cached.borrow().clone();
+    /// Lists the archives from which `target` might be rebuilt, those in use first. Those count even if they are corrupt,
+    /// because most of their files are probably intact. So does a corrupt copy of `target` itself.
+    pub(super) fn bases(&self, target: Digest) -> Vec<LocalBase> {
+        let mut cached = self.cached.borrow().clone();
+        if self.path(target).is_dir() {
+            cached.insert(target);
+        }
         let state = self.state();
         let mut digests = Vec::from_iter(cached.union(&state.running).copied());
         digests.sort_by_key(|digest| Reverse((state.running.contains(digest), state.last_used.get(digest))));

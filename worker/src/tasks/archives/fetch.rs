@@ -77,7 +77,8 @@ impl Archives {
     ) -> Result<(), Failure> {
         let busy = || Failure::new(Code::Busy, format!("archive {digest} is already being received"));
         let partial = self.downloader.spool.try_claim(digest).ok_or_else(busy)?;
-        let Some(file) = self.prepare_download(digest, &partial).await? else { return Ok(()) };
+        let Some(file) = self.open_download(digest, &partial)? else { return Ok(()) };
+        self.remove_corrupt_copy(digest).await?;
         self.downloader.receive_pushed(stream, size, &file).await?;
         self.install(digest, partial).await
     }
@@ -108,29 +109,32 @@ impl Archives {
 
     async fn download(self: &Arc<Self>, digest: Digest, size: Option<u64>) -> Result<(), Failure> {
         let partial = self.downloader.spool.claim(digest).await;
-        let Some(file) = self.prepare_download(digest, &partial).await? else { return Ok(()) };
+        let Some(file) = self.open_download(digest, &partial)? else { return Ok(()) };
         let source = DownloadSource::Archive(digest, size);
-        if !self.downloader.try_difference(source, self.bases(), &file).await? {
+        let mut is_rebuilt = self.downloader.try_difference(source, self.bases(digest), &file).await;
+        self.remove_corrupt_copy(digest).await?;
+        if is_rebuilt.as_ref().is_err_and(|failure| failure.code == Code::NoSpace) {
+            // The download may fit now that the corrupt copy is gone.
+            is_rebuilt = self.downloader.try_difference(source, self.bases(digest), &file).await;
+        }
+        if !is_rebuilt? {
             self.downloader.download_remaining(source, &file).await?;
         }
         self.install(digest, partial).await
     }
 
-    /// Opens the file to download into, or returns `None` if the archive has arrived in the meantime. Removes a corrupt
-    /// copy to free space, unless a running task uses it.
-    async fn prepare_download(
-        self: &Arc<Self>,
-        digest: Digest,
-        partial: &PartialDownload,
-    ) -> Result<Option<File>, Failure> {
-        if self.find(digest).is_some() {
-            return Ok(None);
-        }
+    /// Opens the file to download into, or returns `None` if the archive has arrived in the meantime.
+    fn open_download(&self, digest: Digest, partial: &PartialDownload) -> Result<Option<File>, Failure> {
+        if self.find(digest).is_some() { Ok(None) } else { partial.open().map(Some) }
+    }
+
+    /// Removes any corrupt copy of an archive to free space, unless a running task uses it.
+    async fn remove_corrupt_copy(self: &Arc<Self>, digest: Digest) -> Result<(), Failure> {
         if !self.state().running.contains(&digest) {
             let archives = Arc::clone(self);
             run_blocking(move || archives.remove(digest).map_err(disk_failure)).await?;
         }
-        partial.open().map(Some)
+        Ok(())
     }
 
     /// Unpacks a completed download into the cache, and deletes the downloaded file.

@@ -249,7 +249,7 @@ async fn unpacked_archive_reads_as_its_tar_file() {
     let fixture = Fixture::new();
     let archives = fixture.start().await;
     archives.fetch(fixture.digest, None).await.unwrap();
-    let offered = archives.bases().remove(0);
+    let offered = archives.bases(fixture.digest).remove(0);
     let base = (offered.open)(offered.path).unwrap();
     for offset in [0, 1, 511, 700, fixture.size - 1030, fixture.size - 1] {
         let mut bytes = vec![1; (fixture.size - offset) as usize];
@@ -303,4 +303,21 @@ async fn last_used_archive_of_an_app_does_not_expire() {
     archives.find(fixture.digest);
     let idle_times = archives.idle_times_sparing_bases(Duration::ZERO);
     assert!(idle_times[0] == (Duration::ZERO, fixture.digest) && idle_times[1].0 > Duration::ZERO, "{idle_times:?}");
+}
+
+#[tokio::test]
+async fn corrupt_archive_of_a_stopped_task_is_the_base_of_its_repair() {
+    let fixture = Fixture::new();
+    let archives = fixture.start().await;
+    let bytes = fixture.owner.bytes.to_vec();
+    archives.receive(fixture.digest, fixture.size, &bytes[..]).await.unwrap();
+    let script = archives.find(fixture.digest).unwrap().join("run.sh");
+    fs::set_permissions(script, fs::Permissions::from_mode(0o444)).unwrap();
+    assert!(!archives.check(fixture.digest).await);
+
+    let index = Index::build(&bytes, bytes.len() as u32).unwrap();
+    *fixture.owner.differences.lock().unwrap() = vec![encode_piece(&bytes, &index, 0, &bytes).unwrap()];
+    archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
+    assert!(archives.check(fixture.digest).await);
+    assert_eq!(fixture.offsets(), [0_u64; 0]);
 }
