@@ -3,6 +3,7 @@
 
 mod apply;
 mod data;
+mod data_transfer;
 mod health;
 mod leases;
 mod lists;

@@ -44,6 +44,10 @@ post /v1/exec {"nodes":["$NODE"],"command":["true"]}
 post /v1/files {"nodes":["$NODE"],"to":"$FILES/","name":"a","size":0,"mode":420}
 post /v1/data/remove {"nodes":["$NODE"],"instance":"none"}
 post /v1/data/restore {"nodes":["$NODE"],"instance":"none"}
+post /v1/data/save {"node":"$NODE","instance":"web"}
+post /v1/data/load {"node":"$NODE","instance":"web"}
+get /v1/nodes/{node}/exports/{id}
+delete /v1/nodes/{node}/exports/{id}
 post /v1/tasks/{task}/stop
 post /v1/tasks/{task}/restart"#;
 
@@ -156,6 +160,10 @@ impl Fixture {
                 assert_eq!(status, 404, "{context}");
                 continue;
             }
+            if method == "get" && path.contains("/exports/") {
+                assert!(status == 404 && body.contains("no such export"), "{context}");
+                continue;
+            }
             // curl does not request the protocol upgrade that `/streams` needs.
             assert_eq!(status, if path.ends_with("/streams") { 400 } else { 200 }, "{context}");
             assert!(["theirs", HIDDEN_ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{context}");
@@ -264,12 +272,14 @@ fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
     let send = format!("file send note --all --to {}/files/", dir.display());
     let fetch = format!("file fetch ours {}/files/note copy", dir.display());
     let lines = "node list -o wide, node info --all, flow list, flow show web, task list, task logs web, data list, events, \
-                 exec --all -- true, node standby --where site, node ready ours";
+                 data save web ours web.tar, exec --all -- true, node standby --where site, node ready ours";
     for line in lines.split(", ").chain([send.as_str(), &fetch]) {
         let output = fixture.command(&site, line).output().unwrap();
         assert!(output.status.success() && !format!("{output:?}").contains("theirs"), "{line}: {output:?}");
     }
     assert_eq!(fs::read_to_string(dir.join("copy")).unwrap(), "hello\n");
+    let output = fixture.command(&site, "data load theirs-only ours web.tar").output().unwrap();
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
     let output = fixture.command(&site, "flow stop web").output().unwrap();
     assert!(output.status.code() == Some(7) && stderr(&output).contains("site=north"), "{output:?}");
 

@@ -3,8 +3,10 @@
 use super::*;
 use crate::testing;
 use RemovalAction::{Expire, Purge, SetAside};
-use longshore_wire::Code;
 use longshore_wire::data::{DataFilter, DataPolicy, DataSpec};
+use longshore_wire::data_transfer::DataLoad;
+use longshore_wire::{Code, RequestId, ShortId};
+use staging::Staging;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
@@ -171,4 +173,52 @@ fn restore_sets_current_data_aside_and_is_idempotent() {
         store.remove(&DataFilter { copy: store.list().unwrap()[0].copy, ..db_filter() }).unwrap();
         assert_eq!(contents(&store), ["old"]);
     }
+}
+
+/// Stages scratch data for `db`, and returns it with its request.
+fn stage(store: &DataStore, text: &str) -> (Staging, DataLoad) {
+    let staging = Staging::create(store, "app", None).unwrap();
+    fs::write(staging.path().join("file"), text).unwrap();
+    let request = DataLoad {
+        id: RequestId::from_u128(1),
+        instance: "db".into(),
+        app: "app".into(),
+        short_id: ShortId(1),
+        user: None,
+        policy: DataPolicy::Scratch,
+        revision: 10,
+        size: 0,
+        unpacked_size: 0,
+        content: None,
+    };
+    (staging, request)
+}
+
+#[test]
+fn loaded_data_outlasts_collection_and_earlier_removals() {
+    let (dir, store) = new_store();
+    let scratch = DataSpec { policy: DataPolicy::Scratch, app_removed: 5 };
+    append(&store, &TaskSpec { data: scratch, ..spec("db-1", 6, 5) }, "old");
+    let (staging, request) = stage(&store, "new");
+    let loaded = store.install(&staging, &request).unwrap();
+    assert_eq!(loaded.set_aside, store.list().unwrap()[0].copy);
+    assert_eq!(store.check_load(&request, 0).unwrap(), Some(loaded), "a retry gets the first result");
+    store.trash_disposable(&dir.path().join("tasks/db-1")).unwrap();
+    apply_removal(&store, 5, Purge);
+    assert_eq!(contents(&store), ["(old)", "new"]);
+    assert_eq!(append(&store, &spec("db-2", 11, 5), "!"), "new!");
+}
+
+#[test]
+fn task_that_starts_during_a_load_keeps_its_data() {
+    let (dir, store) = new_store();
+    let (staging, request) = stage(&store, "loaded");
+    let task = spec("db-1", 11, 0);
+    store.in_use.send_replace([data_key(&task)].into());
+    assert_eq!(store.prepare(&(&task).into()).unwrap(), staging.user, "an app has only one user");
+    append(&store, &task, "live");
+    assert_eq!(store.install(&staging, &request).unwrap_err().code, Code::Conflict);
+    drop(staging);
+    assert_eq!(contents(&store), ["live"]);
+    assert_eq!(fs::read_dir(dir.path().join("staging")).unwrap().count(), 0);
 }
