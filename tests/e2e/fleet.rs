@@ -3,6 +3,7 @@
 mod cloned_nodes;
 mod drain;
 mod exec;
+mod failed_jobs;
 mod files;
 mod forward;
 mod metrics;
@@ -10,5 +11,6 @@ mod node_lists;
 mod node_states;
 mod oversized_reports;
 mod prometheus;
+mod replacement;
 mod requests;
 mod services;

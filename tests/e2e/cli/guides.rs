@@ -198,6 +198,26 @@ fn the_database_guide_works_as_written() {
 }
 
 #[test]
+fn the_guide_to_replacing_a_machine_works_as_written() {
+    if !has_executables(&["psql", "pg_isready", "pg_ctlcluster"]) {
+        return;
+    }
+    let Some(mut machine) = Machine::with_cluster() else { return };
+    let guide = "replacing-a-machine.md";
+    let blocks = code_blocks(guide);
+    let replacement = blocks.iter().position(|(_, lines)| lines[0].contains("--replaces")).unwrap();
+    machine.follow_blocks(&blocks[..replacement]);
+    machine.kill(machine.started.len() - 1);
+    machine.follow_blocks(&blocks[replacement..=replacement]);
+    machine.retry("longshore node list --where 'site=ulm && state=standby' | grep shop-1");
+    assert_eq!(machine.retry("longshore task list -o json"), "[]");
+    machine.follow_blocks(&blocks[replacement + 1..]);
+    let query = blocks[replacement + 1].1.last().unwrap();
+    assert!(machine.retry(query).contains("coffee"));
+    machine.retry("longshore flow stop db --wait");
+}
+
+#[test]
 fn the_guide_to_connecting_services_works_as_written() {
     if !has_executables(&["redis-server", "redis-cli"]) {
         return;

@@ -54,7 +54,7 @@ fn failed_job_runs_again_after_a_put_or_a_drain_but_not_after_a_relabel() {
     assert!(warning.contains("will run again") && warning.contains("job-"), "{warning}");
     cli.text(&["node", "ready", "shop"]);
     wait_failed(&cli, "acc");
-    let socket = cluster.dir.path().join("shop/data/worker.sock");
+    let socket = cluster.dir.path().join("shop/data/s/worker.sock");
     let warning = stderr(&Command::new(BINARY).args(["drain", "--socket"]).arg(socket).output().unwrap());
     assert!(warning.contains("will run again") && warning.contains("job-"), "{warning}");
 }

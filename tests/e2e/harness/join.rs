@@ -5,11 +5,22 @@ use crate::harness::process::{BINARY, Process, stderr, wait_for};
 use std::path::Path;
 use std::process::{Command, Output};
 
+/// Creates a join token as soon as the cluster accepts it, and returns the printed join command.
+pub(crate) fn create_token(cluster: &Cluster, arguments: &[&str]) -> String {
+    let command = [&["token", "create", "--scope", "join"], arguments].concat();
+    let created = wait_for("a join token", || cluster.cli(0).try_json(&command));
+    created["command"].as_str().unwrap().to_owned()
+}
+
 /// Runs a printed join command as if on another machine: with its own directory and the cluster's DNS server.
 pub(crate) fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
+    join_unnamed(cluster, &format!("{line} --name {name}"), name)
+}
+
+/// Like [`join`], but names only the machine's directory.
+pub(crate) fn join_unnamed(cluster: &Cluster, line: &str, dir: &str) -> Output {
     let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
-    let line =
-        format!("{line} --name {name} --exec any --forward 22 --dir {}", cluster.dir.path().join(name).display());
+    let line = format!("{line} --exec any --forward 22 --dir {}", cluster.dir.path().join(dir).display());
     let mut command = Command::new("sh");
     command.args(["-c", &line]).env("PATH", path).env("LONGSHORE_DNS__NAMESERVERS", cluster.nameserver());
     command.output().unwrap()

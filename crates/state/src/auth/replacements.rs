@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// How many earlier machines a credential names. A restored snapshot may be several replacements old.
-const MAX_PREDECESSORS: usize = 4;
+pub(super) const MAX_PREDECESSORS: usize = 4;
 
 /// A worker whose place another machine has taken, or is about to take.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

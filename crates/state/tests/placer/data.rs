@@ -1,104 +1,15 @@
 //! Tests that tasks are placed with their data, and that removals delete data only when it is due.
 
-use super::{EPOCH, cluster, commit, connected, id, register, start};
+use super::fixture::Fixture;
+use super::{commit, connected, id, register, start};
 use longshore_state::placement::Placer;
-use longshore_state::{
-    Command, ControlNode, DesiredInstanceState, LEVEL, State, UpgradeOptions, UpgradeTarget, snapshot,
-};
+use longshore_state::{Command, ControlNode, LEVEL, State, UpgradeOptions, UpgradeTarget};
 use longshore_wire::data::RemovalAction::{Expire, Purge, SetAside};
-use longshore_wire::task::{DesiredNodeState, NodeState, TaskStatus};
-use longshore_wire::{Code, Digest, NodeId, RequestId};
+use longshore_wire::task::{NodeState, TaskStatus};
+use longshore_wire::{Code, NodeId, RequestId};
 use serde_json::json;
 
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-
-/// A cluster with three workers that execute commands immediately.
-struct Fixture {
-    state: State,
-    placer: Placer,
-}
-
-impl Fixture {
-    /// Creates the cluster at the current feature level, and deploys `app` with this data policy.
-    fn new(policy: &str) -> Self {
-        let mut fixture = Self { state: cluster(3), placer: Placer::default() };
-        let node = NodeId::from_u128(1);
-        let boot = RequestId::default();
-        let level = LEVEL;
-        let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
-        fixture.run(Command::RegisterControl(control));
-        fixture.run(Command::SetLevel { level });
-        for worker in 0..3 {
-            fixture.run(Command::SetWorkerLevel { node: id(worker), boot, level });
-        }
-        fixture.deploy(policy);
-        fixture
-    }
-
-    /// Installs a version of `app` whose flow has this data policy.
-    fn deploy(&mut self, policy: &str) {
-        let digest = Digest([policy.as_bytes()[0]; 32]);
-        let flows = json!({"main": {"args": {}, "data": policy}});
-        let manifest =
-            json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
-        self.run(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
-    }
-
-    /// Commits a command, and lets the placer and the workers react.
-    fn run(&mut self, command: Command) {
-        commit(&mut self.state, command).unwrap();
-        self.settle();
-    }
-
-    /// Runs three rounds in which the placer plans and connected workers report their assigned tasks as running.
-    fn settle(&mut self) {
-        for _ in 0..3 {
-            for command in self.placer.plan(&self.state) {
-                commit(&mut self.state, command).unwrap();
-            }
-            let state = self.state.clone();
-            for node in state.workers().filter(|node| !node.is_disconnected()).map(|node| node.id) {
-                let running = state.tasks_on(node).filter(|task| task.assigned).map(|task| {
-                    json!({"task": task.id, "revision": task.revision, "state": "running", "restarts": 0, "since_ms": 0})
-                });
-                let tasks: Vec<TaskStatus> = serde_json::from_value(running.collect()).unwrap();
-                let ended = state.ended_tasks(node, &tasks);
-                commit(&mut self.state, Command::ReportTasks { node, epoch: EPOCH, tasks, ended }).unwrap();
-            }
-        }
-    }
-
-    fn stop(&mut self, instance: &str) {
-        self.run(Command::SetInstance { instance: instance.into(), desired: DesiredInstanceState::Stopped });
-    }
-
-    /// Drains the worker with this 0-based index, and reports it as stopped.
-    fn drain(&mut self, worker: usize) {
-        self.run(Command::SetDesiredState {
-            nodes: vec![id(worker)],
-            desired: DesiredNodeState::Drained,
-            grace_ms: None,
-        });
-        self.run(connected(worker, NodeState::Stopped));
-    }
-
-    /// Round-trips the state through a snapshot.
-    fn reload(&mut self) {
-        let mut bytes = Vec::new();
-        snapshot::write(&self.state, &[], &mut bytes).unwrap();
-        self.state = snapshot::read(&mut &bytes[..]).unwrap().0;
-    }
-
-    /// Formats each task as `INSTANCE@WORKER`, followed by its data note.
-    fn tasks(&self) -> Vec<String> {
-        let lines = self.state.tasks().map(|task| {
-            let node = &self.state.node(task.node).unwrap().name;
-            let note = task.data_note.as_deref().unwrap_or("");
-            format!("{}@{node} {note}", task.instance).trim().to_owned()
-        });
-        lines.collect()
-    }
-}
 
 #[test]
 fn restarted_instance_is_placed_with_its_data_unless_policy_is_scratch() {

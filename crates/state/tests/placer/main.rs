@@ -4,7 +4,10 @@
 
 mod data;
 mod delivery;
+mod failed_jobs;
+mod fixture;
 mod outbox;
+mod replacement;
 mod scale;
 mod schedules;
 mod topics;

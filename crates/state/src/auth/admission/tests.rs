@@ -1,6 +1,7 @@
 //! Tests of which workers are readmitted after a restore or removal.
 
 use super::*;
+use crate::auth::replacements::MAX_PREDECESSORS;
 use crate::{Command, ControlNode, Holder, State, WorkerNode, snapshot};
 use longshore_wire::credential::Verifier;
 use longshore_wire::level::SAFE_CHANGES;
@@ -279,8 +280,8 @@ fn largest_ticket_fits_into_a_handshake() {
     let verifier = Verifier { salt: vec![255; 64], iterations: u32::MAX, ..verifier(&name, 255, 255) };
     let secret = StoredSecret { number: u32::MAX, verifier: verifier.clone(), created_ms: u64::MAX, retired_ms: None };
     let labels = Some(format!("a={}", "x".repeat(longshore_wire::labels::MAX_LABELS_BYTES - 2)).parse().unwrap());
-    let ticket =
-        Ticket { node: Some(worker()), name, secret, own: Some(verifier), bound: true, labels, succession: None };
+    let succession = Some(crate::Succession { predecessors: vec![worker(); MAX_PREDECESSORS], standby: true });
+    let ticket = Ticket { node: Some(worker()), name, secret, own: Some(verifier), bound: true, labels, succession };
     let size = longshore_wire::encode(&ticket).len() + SEAL_BYTES;
     assert!(size <= longshore_wire::handshake::MAX_TICKET_BYTES, "{size}");
 }
