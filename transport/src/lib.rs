@@ -63,7 +63,7 @@ pub use proxy::{Proxy, ProxyError};
 pub use race::{DialAttempt, DialRace};
 pub use session::{
     CloseInfo, Head, PROBE_INTERVAL, ProbedTcp, RejectAll, Request, Session, SessionHandler, SessionOptions, Stream,
-    StreamBudget, Traffic, splice, splice_connection, splice_local, stream_failure,
+    StreamBudget, Traffic, delay_local_error, splice, splice_connection, splice_local, stream_failure,
 };
 pub use tcp::set_options as set_tcp_options;
 pub use tls::{ClientTls, ClientTlsOptions, ServerTls, TlsError};

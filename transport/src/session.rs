@@ -47,7 +47,7 @@ pub use close_info::CloseInfo;
 pub use longshore_wire::frame::Head;
 pub use probe::{PROBE_INTERVAL, ProbedTcp};
 pub use request::Request;
-pub use splice::{splice, splice_connection, splice_local};
+pub use splice::{delay_local_error, splice, splice_connection, splice_local};
 pub use stream::{Stream, stream_failure};
 pub use stream_budget::StreamBudget;
 pub use traffic::Traffic;

@@ -139,8 +139,12 @@ fn closed_failure() -> Failure {
     Failure::unknown(Code::Unavailable, "the other end has closed the connection")
 }
 
-/// Returns `result`, but an error of the local connection only after [`RESET_DELAY`].
-async fn delay_local_error(result: io::Result<()>, is_broken: &AtomicBool) -> io::Result<()> {
+/// Returns `result`, but an error of the local connection only after setting `is_broken` and a short delay, in which the
+/// other direction delivers a last reply.
+///
+/// # Errors
+/// That of `result`.
+pub async fn delay_local_error(result: io::Result<()>, is_broken: &AtomicBool) -> io::Result<()> {
     if result.as_ref().is_err_and(|error| stream_failure(error).is_none()) {
         is_broken.store(true, Ordering::Relaxed);
         tokio::time::sleep(RESET_DELAY).await;

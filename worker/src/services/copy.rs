@@ -1,11 +1,12 @@
 //! Copies data between a task's connection and its provider, and counts it.
 
 use super::usage::Meter;
-use longshore_transport::{PROBE_INTERVAL, ProbedTcp};
+use longshore_transport::{PROBE_INTERVAL, ProbedTcp, delay_local_error};
 use rustix::net::sockopt::set_socket_linger;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
@@ -29,7 +30,12 @@ pub(super) fn close_cleanly(connection: TcpStream) {
 pub(super) async fn copy_both(caller: impl AsyncRead + AsyncWrite, provider: &ProbedTcp<'_>) -> io::Result<()> {
     let (from_caller, to_caller) = tokio::io::split(caller);
     let (from_provider, to_provider) = tokio::io::split(provider);
-    tokio::try_join!(copy(from_caller, to_provider), copy(from_provider, to_caller)).map(drop)
+    let is_broken = AtomicBool::new(false);
+    tokio::try_join!(
+        async { delay_local_error(copy(from_caller, to_provider, &is_broken).await, &is_broken).await },
+        async { delay_local_error(copy(from_provider, to_caller, &is_broken).await, &is_broken).await },
+    )?;
+    Ok(())
 }
 
 /// Returns once an end has closed and all its data is copied, or fails if one has broken. [`copy_both`] notices neither
@@ -44,7 +50,11 @@ pub(super) async fn either_closed(caller: Option<&ProbedTcp<'_>>, provider: &Pro
 }
 
 /// Copies until EOF, then shuts down the writer. Holds no buffer while it waits for data.
-async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    is_broken: &AtomicBool,
+) -> io::Result<()> {
     loop {
         let read = poll_fn(|cx| {
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
@@ -52,7 +62,8 @@ async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin)
         });
         let chunk = read.await?;
         if chunk.is_empty() {
-            return to.shutdown().await;
+            // A socket reports a reset only once. If a write has received it, this EOF is not the end of the data.
+            return if is_broken.load(Ordering::Relaxed) { Ok(()) } else { to.shutdown().await };
         }
         to.write_all(&chunk).await?;
         to.flush().await?;

@@ -126,6 +126,25 @@ async fn a_reset_or_a_withdrawn_right_is_an_error_at_both_ends() {
 }
 
 #[tokio::test]
+async fn a_reply_before_a_reset_reaches_a_caller_that_is_still_writing() {
+    let pair = Pair::start(Reach::Machine, own_uid()).await;
+    // The worker alternates between the directions, so either may notice the reset first.
+    for earlier_bytes in 0..4 {
+        let (mut caller, mut provider) = pair.connect().await;
+        for _ in 0..earlier_bytes {
+            caller.write_u8(1).await.unwrap();
+            provider.read_u8().await.unwrap();
+        }
+        provider.write_u8(9).await.unwrap();
+        provider.set_zero_linger().unwrap();
+        drop(provider);
+        caller.write_u8(1).await.unwrap();
+        assert_eq!(caller.read_u8().await.unwrap(), 9);
+        assert_reset(caller).await;
+    }
+}
+
+#[tokio::test]
 async fn another_user_is_refused() {
     let mut pair = Pair::start(Reach::Machine, own_uid() + 1).await;
     assert!(pair.refusal().await.contains(&format!("it is from uid {}", own_uid())));
