@@ -73,6 +73,9 @@ responses! {
         /// For a join token: the URIs at which machines reach the cluster.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub uris: Option<Vec<String>>,
+        /// Set if the worker that the token replaces may have undelivered records in its outbox.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub outbox_warning: Option<String>,
     }
 
     /// The result of revoking a token.

@@ -84,6 +84,7 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     let created = remote.api.call(tokens::CREATE, []).body(&request).await?;
     if let Some(old) = &args.replaces {
         explain_replacement(remote, old).await;
+        super::flow::warn(created.outbox_warning.as_deref());
     }
     let command = (args.scope == Scope::Join).then(|| join_command(&created));
     if remote.format == Format::Json {

@@ -53,7 +53,7 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
             if let Some(old) = &replaced {
                 token = token.replacing(&old.name);
             }
-            let replaces = replaced.map(|old| old.id);
+            let replaces = replaced.as_ref().map(|old| old.id);
             let grant =
                 JoinGrant { verifier: join_verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels, replaces };
             (token.to_string(), Some(grant))
@@ -70,7 +70,9 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     let token = Token { name, scope, digest, created_ms, expires_ms, join, selector };
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
     let uris = (scope == Scope::Join).then(|| join_uris(&api).iter().map(ToString::to_string).collect());
-    Ok(TokenCreated { info: describe(&api.group.state(), &token), token: secret, uris })
+    let state = api.group.state();
+    let outbox_warning = replaced.and_then(|old| super::outbox::node_warning(&state, &old));
+    Ok(TokenCreated { info: describe(&state, &token), token: secret, uris, outbox_warning })
 }
 
 /// Derives the verifier of a join token. The secret is random, so the minimum number of iterations is enough; they take

@@ -52,12 +52,14 @@ fn replaced_machine_stops_its_tasks_and_keeps_its_data_even_after_a_restore() {
     let snapshot = cluster.dir.path().join("before.snap");
     cli.text(&["snapshot", "save", snapshot.to_str().unwrap()]);
 
+    let queued = cli.text(&["exec", "--queue", "shop", "--", "true"]);
     // The token alone must name the machine.
     let line = create_token(&cluster, &["spare", "--replaces", "shop"]).replace(" --name shop", "");
     assert_eq!(join(&cluster, &line, "other").status.code(), Some(2));
     assert!(stderr(&join(&cluster, &line, "shop")).contains("already a worker"));
     let mut new = start(&cluster, &join_unnamed(&cluster, &line, "spare"), "spare");
     wait_state(&cluster, "shop", "standby");
+    assert_eq!(cli.json(&["queue", "show", queued.trim()])["counts"]["not_done"], 1);
     assert!(stderr(&join_unnamed(&cluster, &line, "spare")).contains("has already joined"));
 
     new.kill();
