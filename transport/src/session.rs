@@ -16,7 +16,7 @@
 //! | queue | limit |
 //! |---|---|
 //! | outgoing control frames | callers wait above 1 MiB; `busy` above 32 MiB; the session closes above 36 MiB |
-//! | outgoing stream data | 256 KiB, then writers wait in FIFO order |
+//! | outgoing stream data | 256 KiB, then writers wait in FIFO order; 128 KiB more for streams with little queued |
 //! | unread stream data | a window of 64 KiB per stream, which grows up to 16 MiB, within [`SessionOptions::streams`] |
 //! | inbound requests in progress | 1,024, with 64 MiB of bodies |
 //! | all but reserved windows, across sessions that share their options | [`SessionOptions::memory`] |
@@ -25,6 +25,7 @@
 
 mod call;
 mod close_info;
+mod data_queue;
 mod driver;
 mod keep_alive;
 mod memory;

@@ -3,6 +3,7 @@
 use super::SessionOptions;
 use super::call::Call;
 use super::close_info::CloseInfo;
+use super::data_queue::DataQueue;
 use super::state::{Output, State, is_after};
 use crate::handshake::Peer;
 use longshore_wire::{Code, Failure, Outcome};
@@ -164,7 +165,7 @@ impl Shared {
             }
             // Calls that are still queued were certainly not sent, unless a graceful close flushes the queue.
             let first_unsent_batch = if mode == CloseMode::Graceful { u64::MAX } else { state.write_batch_number };
-            state.data.clear();
+            state.data = DataQueue::default();
             if mode != CloseMode::Graceful {
                 state.drop_queued();
                 state.is_aborted = true;

@@ -2,18 +2,18 @@
 
 use super::call::Call;
 use super::close_info::CloseInfo;
+use super::data_queue::{DataFrame, DataQueue};
 use super::memory::{ACCOUNTING_STEP_BYTES, MemoryCharge};
 use super::negotiation::Negotiation;
 use super::pacer::{PROBE_PAYLOAD, Pacer};
 use super::request::InboundRequest;
 use super::stream_state::StreamState;
 use bytes::Bytes;
-use longshore_wire::frame::{Head, Header, Kind, MIN_FRAME_COST_BYTES, MIN_WINDOW_BYTES, StreamLimits};
+use longshore_wire::frame::{Head, Header, Kind, MIN_WINDOW_BYTES, StreamLimits};
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 use std::task::Waker;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 /// Above this control queue size, senders of large messages wait if they can. Short messages wait above twice the size.
@@ -47,7 +47,7 @@ pub(super) struct State {
     /// queued.
     pub(super) write_batch_number: u64,
     /// The queue of outgoing stream data.
-    pub(super) data: VecDeque<DataFrame>,
+    pub(super) data: DataQueue,
     /// Created with the first stream data. `None` if the peer does not negotiate.
     pub(super) pacer: Option<Box<Pacer>>,
     /// Whether the writer task is asleep and must be notified of new output.
@@ -101,16 +101,6 @@ pub(super) struct State {
     pub(super) is_finalized: bool,
 }
 
-/// A queued chunk of stream data.
-pub(super) struct DataFrame {
-    /// The id of the stream that the data belongs to.
-    pub(super) stream: u32,
-    /// The payload, or `None` to mark the end of the stream.
-    pub(super) bytes: Option<Bytes>,
-    /// The frame's share of the queue capacity, released on drop.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
-}
-
 /// The writer's next action.
 pub(super) enum Output {
     /// Write the dequeued frames, followed by the payload of the last data frame.
@@ -134,7 +124,7 @@ impl State {
             deferred_bytes: 0,
             writing_bytes: 0,
             write_batch_number: 0,
-            data: VecDeque::new(),
+            data: DataQueue::default(),
             pacer: None,
             writer_parked: false,
             wakers: Vec::new(),
@@ -223,7 +213,7 @@ impl State {
             self.last_write_progress = None;
             self.control = Vec::new();
             if self.data.is_empty() {
-                self.data = VecDeque::new();
+                self.data = DataQueue::default();
             }
         }
         self.writer_parked
@@ -340,19 +330,15 @@ impl State {
         if !self.can_send_data() {
             return None;
         }
-        let mut data = self.data.pop_front()?;
-        if self.negotiation == Negotiation::Agreed
-            && let Some(bytes) = &mut data.bytes
+        if self.negotiation != Negotiation::Agreed {
+            return self.data.pop(usize::MAX);
+        }
+        let pacer = self.pacer.get_or_insert_with(|| Box::new(Pacer::new(self.last_dequeued, self.rtt)));
+        let data = self.data.pop(pacer.max_frame_bytes())?;
+        if let Some(bytes) = &data.bytes
+            && pacer.on_sent(bytes.len(), self.last_dequeued)
         {
-            let pacer = self.pacer.get_or_insert_with(|| Box::new(Pacer::new(self.last_dequeued, self.rtt)));
-            // A remainder below the minimum cost of a frame would need more credit than was deducted.
-            if bytes.len() >= pacer.max_frame_bytes() + MIN_FRAME_COST_BYTES as usize {
-                let rest = bytes.split_off(pacer.max_frame_bytes());
-                self.data.push_front(DataFrame { stream: data.stream, bytes: Some(rest), permit: data.permit.take() });
-            }
-            if pacer.on_sent(bytes.len(), self.last_dequeued) {
-                self.push(Kind::Ping, 0, &PROBE_PAYLOAD);
-            }
+            self.push(Kind::Ping, 0, &PROBE_PAYLOAD);
         }
         Some(data)
     }

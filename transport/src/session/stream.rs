@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Credit limits the data that one stream has in flight, so that a slow reader does not block other streams. Permits
-//! limit the data that all streams of a session have in the data queue, and are granted in FIFO order.
+//! limit the data that all streams of a session have in the data queue, and are granted in FIFO order. A stream that
+//! has little queued needs none.
 
 use super::Head;
 use super::call::check_size;
@@ -164,14 +165,24 @@ impl Stream {
         chunk
     }
 
-    /// Waits for credit, then for a permit for the data queue. Returns how many of `length` bytes may be queued.
-    fn poll_reserve(&mut self, cx: &mut Context<'_>, length: usize) -> Poll<io::Result<(usize, OwnedSemaphorePermit)>> {
+    /// Waits for credit, then for a permit if one is needed. Returns how many of `length` bytes may be queued.
+    fn poll_reserve(
+        &mut self,
+        cx: &mut Context<'_>,
+        length: usize,
+    ) -> Poll<io::Result<(usize, Option<OwnedSemaphorePermit>)>> {
         let requested_bytes = match self.requested_bytes {
             Some(requested_bytes) => requested_bytes,
             None => {
-                let window = ready!(self.shared.with_state(|state| state.poll_window(self.id, cx)))?;
                 let length = u32::try_from(length.min(MAX_DATA_BYTES)).expect("a data frame is at most 64 KiB");
-                *self.requested_bytes.insert(length.min(window))
+                let (count, fits_reserve) = ready!(self.shared.with_state(|state| {
+                    let count = state.poll_window(self.id, cx).map_ok(|window| length.min(window));
+                    count.map_ok(|count| (count, state.data.fits_reserve(self.id, count as usize)))
+                }))?;
+                if fits_reserve {
+                    return Poll::Ready(Ok((count as usize, None)));
+                }
+                *self.requested_bytes.insert(count)
             }
         };
         let Some(permit) = ready!(self.permits.poll_acquire_many(cx, credit_cost(requested_bytes as usize))) else {
@@ -179,7 +190,7 @@ impl Stream {
             return Poll::Ready(Err(status.err().unwrap_or_else(|| io::ErrorKind::ConnectionAborted.into())));
         };
         self.requested_bytes = None;
-        Poll::Ready(Ok((length.min(requested_bytes as usize), permit)))
+        Poll::Ready(Ok((length.min(requested_bytes as usize), Some(permit))))
     }
 }
 

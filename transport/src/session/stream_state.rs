@@ -4,9 +4,10 @@
 //! much credit the peer gets.
 
 use super::close_info::truncate_failure;
+use super::data_queue::DataFrame;
 use super::negotiation::Negotiation;
 use super::reader::ZERO_COPY_THRESHOLD;
-use super::state::{DataFrame, State};
+use super::state::State;
 use super::window::ReceiveWindow;
 use bytes::Bytes;
 use longshore_wire::frame::{Kind, MIN_FRAME_COST_BYTES, MIN_WINDOW_BYTES};
@@ -266,11 +267,11 @@ impl State {
     }
 
     /// Queues a data frame and deducts its cost from the stream's send window.
-    pub(super) fn send(&mut self, id: u32, bytes: Bytes, permit: OwnedSemaphorePermit) -> io::Result<()> {
+    pub(super) fn send(&mut self, id: u32, bytes: Bytes, permit: Option<OwnedSemaphorePermit>) -> io::Result<()> {
         let stream = self.stream(id);
         stream.check_open()?;
         stream.send_window -= credit_cost(bytes.len());
-        self.data.push_back(DataFrame { stream: id, bytes: Some(bytes), permit: Some(permit) });
+        self.data.push(DataFrame { stream: id, bytes: Some(bytes), permit });
         Ok(())
     }
 
@@ -284,7 +285,7 @@ impl State {
         stream.write_waker = Some(cx.waker().clone());
         if stream.send_state == SendState::Open {
             stream.send_state = SendState::FinishQueued;
-            self.data.push_back(DataFrame { stream: id, bytes: None, permit: None });
+            self.data.push(DataFrame { stream: id, bytes: None, permit: None });
         }
         Poll::Pending
     }

@@ -89,3 +89,26 @@ async fn requests_stay_fast_while_one_connection_fills_the_link_and_a_thousand_a
     let rate = f64::from(sender.link_bytes() - bytes_before) / began.elapsed().as_secs_f64();
     assert!(rate > 55_000.0, "{rate} bytes per second");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_interactive_connection_stays_fast_while_others_fill_the_link() {
+    let (near, far, mut tasks) = slow_link(4_000_000, 32_000);
+    let (mut inbox, handler) = Inbox::new();
+    let sender = start(fake_authenticated(near, true), Arc::new(RejectAll));
+    let _receiver = start(fake_authenticated(far, false), handler);
+    for _ in 0..2 {
+        let mut bulk = sender.open(class::FORWARD, "").await.unwrap();
+        let mut sink = inbox.stream().await;
+        tasks.spawn(async move { bulk.send(Bytes::from(vec![1; 10_000_000])).await });
+        tasks.spawn(async move { tokio::io::copy(&mut sink, &mut tokio::io::sink()).await.map(drop) });
+    }
+    sleep(Duration::from_secs(5)).await;
+    let mut client = sender.open(class::FORWARD, "").await.unwrap();
+    let mut server = inbox.stream().await;
+    for _ in 0..10 {
+        let began = Instant::now();
+        client.write_all(&[1; 2000]).await.unwrap();
+        server.read_exact(&mut [0; 2000]).await.unwrap();
+        assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    }
+}
