@@ -74,6 +74,8 @@ responses! {
         pub user_count: usize,
         /// The number of users whose latest connection failed.
         pub failing_count: usize,
+        /// The number of users whose worker is not connected. Their paths and counters are unknown.
+        pub offline_count: usize,
         /// The number of users on each path that has any: `local`, `direct` or `relay`.
         pub paths: BTreeMap<String, usize>,
         /// The sums of the users' counters.
@@ -156,6 +158,8 @@ responses! {
         pub site: Option<String>,
         /// How far from the task a provider may be.
         pub reach: Reach,
+        /// Whether the worker is not connected. The task may still reach the providers of its own site.
+        pub offline: bool,
         /// The path of the latest connection. Before the first one, the path that it is expected to take.
         pub path: Option<ServicePath>,
         /// Why the path is `relay`, which works only while both workers reach the control nodes.

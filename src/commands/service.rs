@@ -75,6 +75,9 @@ fn notes(service: &Service) -> Vec<String> {
     if service.usage.failing_count > 0 {
         notes.push(format!("the latest connection of {} failed", format_count(service.usage.failing_count, "task")));
     }
+    if service.usage.offline_count > 0 {
+        notes.push(format!("no report from {}", format_count(service.usage.offline_count, "offline task")));
+    }
     if let Some(&count) = service.usage.paths.get(&ServicePath::Relay.to_string()) {
         let verb = if count == 1 { "needs" } else { "need" };
         notes.push(format!("{} {verb} the line to the control nodes", format_count(count, "task")));

@@ -1,6 +1,7 @@
 //! What a change will do to an instance, and which tasks it has not reached.
 
 use super::Specification;
+use std::collections::BTreeMap;
 
 responses! {
     /// What a change does to the tasks of one instance, once its rollout has finished.
@@ -24,6 +25,9 @@ responses! {
         pub unchanged: usize,
         /// The secrets whose value changes for some tasks.
         pub secrets: Vec<SecretPlan>,
+        /// For each service, the workers whose task no longer shares a site with any of its current providers, sorted.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub separated: BTreeMap<String, Vec<String>>,
     }
 
     /// A secret whose value a change replaces.

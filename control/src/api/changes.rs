@@ -49,6 +49,7 @@ pub(super) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId
 /// Converts the predicted effect of a change on one instance's tasks to the API's type.
 fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
     let secrets = plan.secrets.into_iter();
+    let separated = plan.separated.into_iter();
     api::InstancePlan {
         instance: plan.instance,
         from_version: plan.from_version,
@@ -58,6 +59,7 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         end: sorted_names(state, plan.end),
         start: sorted_names(state, plan.start),
         unchanged: plan.unchanged,
+        separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect(),
         secrets: secrets
             .map(|plan| api::SecretPlan { secret: plan.secret, tasks: plan.tasks, older: plan.is_older })
             .collect(),

@@ -39,8 +39,9 @@ function instanceUsage({ declared, allow }, user) {
   const isDenied = declared && !allow.includes(user.app);
   const failing = isDenied ? "no right" : user.failing_count > 0 && `${formatNumber(user.failing_count)} failing`;
   const paths = formatPaths(user);
-  const text = [paths, failing].filter(Boolean).join(", ") || "no path";
-  return html`<div key=${user.instance}><${State} tone=${failing ? "bad" : paths ? "ok" : "warn"}>${user.instance}: ${text}<//></div>`;
+  const offline = user.offline_count > 0 && `${formatNumber(user.offline_count)} offline`;
+  const text = [paths, offline, failing].filter(Boolean).join(", ") || "no path";
+  return html`<div key=${user.instance}><${State} tone=${failing ? "bad" : paths && !offline ? "ok" : "warn"}>${user.instance}: ${text}<//></div>`;
 }
 
 /** @param {Service} service */
@@ -81,9 +82,9 @@ const taskLink = ({ instance, task }) => html`<a href=${link("instances", instan
 const workerLink = ({ node, node_name: name, site }) => html`<a href=${link("nodes", node)}>${name}</a>${detail(site && `site ${site}`)}`;
 
 /** @param {UserTask} user */
-function userPath({ failure, problem, path, path_reason: pathReason }) {
+function userPath({ failure, offline, problem, path, path_reason: pathReason }) {
   if (failure) return html`<${State} tone="bad">failing<//>${detail(failure.detail)}`;
-  if (problem) return html`<${State} tone="warn">no path<//>${detail(problem)}`;
+  if (problem) return html`<${State} tone="warn">${offline ? "offline" : "no path"}<//>${detail(problem)}`;
   return html`<${State} tone=${path === "relay" ? "busy" : "ok"}>${path}<//>${detail(pathReason && `Needs the control nodes: ${pathReason}`)}`;
 }
 

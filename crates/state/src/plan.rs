@@ -34,6 +34,8 @@ pub struct InstancePlan {
     pub unchanged: usize,
     /// The secrets whose values change for at least one task.
     pub secrets: Vec<SecretPlan>,
+    /// For each service, the workers whose tasks no longer share a site with any of their current providers.
+    pub separated: BTreeMap<String, BTreeSet<NodeId>>,
 }
 
 /// The effect of a change on one secret of an instance.
@@ -61,6 +63,8 @@ impl State {
             Command::Update(update) => Some(&update.instance),
             _ => None,
         };
+        let is_relabelling = matches!(command, Command::SetLabels { .. });
+        let separated = if is_relabelling { self.separated_users(&after) } else { Vec::new() };
         let mut plans = Vec::new();
         for instance in after.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped) {
             if named.is_some_and(|name| *name != instance.name) {
@@ -72,12 +76,17 @@ impl State {
                 plan.from_version = instance.version;
                 plan.to_version = instance.version;
             }
-            if matches!(command, Command::SetLabels { .. }) {
+            if is_relabelling {
                 after.plan_placement(instance.clone(), &mut plan);
             }
             self.plan_secret_changes(&after, instance, &mut plan);
             if let Command::SetLabels { nodes, .. } = command {
                 self.plan_rendering(&after, nodes, &mut plan);
+            }
+            for user in separated.iter().filter(|user| user.task.instance == instance.name) {
+                if !plan.end.contains(&user.node.id) {
+                    plan.separated.entry(user.upstream.service.clone()).or_default().insert(user.node.id);
+                }
             }
             let staying = self.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());
@@ -85,6 +94,7 @@ impl State {
                 || !(plan.end.is_empty()
                     && plan.start.is_empty()
                     && plan.secrets.is_empty()
+                    && plan.separated.is_empty()
                     && plan.may_restart.is_empty())
             {
                 plans.push(plan);

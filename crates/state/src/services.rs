@@ -17,10 +17,10 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 
-use longshore_wire::service::{SITE_LABEL, ServedPort, Upstream, full_name, split_name};
+use longshore_wire::service::{Reach, SITE_LABEL, ServedPort, Upstream, full_name, split_name};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskState};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// A task whose running version serves a service.
@@ -71,6 +71,20 @@ impl fmt::Display for NotReady {
             Self::Unhealthy => f.write_str("it is unhealthy"),
             Self::State(state) => write!(f, "its state is {state}"),
         }
+    }
+}
+
+impl ServiceProvider<'_> {
+    /// Tells an operator why the task is not ready, with the cause that its worker reports. Other apps' tasks must get
+    /// only [`NotReady`], because the cause may quote the output of a health check.
+    pub fn not_ready_reason(&self) -> Option<String> {
+        let not_ready = self.not_ready?;
+        let cause = self.task.status.as_ref().and_then(|status| match not_ready {
+            NotReady::Unhealthy => status.health.as_ref()?.reason.as_ref(),
+            NotReady::State(state) if state == status.state => status.message.as_ref(),
+            _ => None,
+        });
+        Some(cause.map_or_else(|| not_ready.to_string(), |cause| format!("{not_ready}: {cause}")))
     }
 }
 
@@ -143,6 +157,30 @@ impl State {
         let site = node.set_labels.get(SITE_LABEL)??;
         let credential = self.credential(&node.credential)?;
         (credential.holder == Some(Holder::Node(node.id)) && credential.revoked_ms.is_none()).then_some(site)
+    }
+
+    /// The users with `reach = "site"` that share a site with some providers, but with none of those in `after`.
+    pub(crate) fn separated_users(&self, after: &Self) -> Vec<ServiceUser<'_>> {
+        let new_site = |node: &Node| after.site_of(after.node(node.id)?);
+        let mut separated = Vec::new();
+        for service in self.service_names() {
+            // Where the providers of each site and instance end up. `None` stands for any instance.
+            let mut destinations = BTreeMap::<_, BTreeSet<_>>::new();
+            for provider in self.service_providers(&service).iter().filter(|provider| provider.site.is_some()) {
+                for instance in [None, Some(provider.task.instance.as_str())] {
+                    destinations.entry((provider.site, instance)).or_default().extend(new_site(provider.node));
+                }
+            }
+            for user in self.service_users(&service) {
+                if user.upstream.reach == Reach::Site
+                    && let Some(sites) = destinations.get(&(user.site, user.upstream.instance.as_deref()))
+                    && !new_site(user.node).is_some_and(|site| sites.contains(site))
+                {
+                    separated.push(user);
+                }
+            }
+        }
+        separated
     }
 
     /// The declarations of a service in its app's newest version. Several flows may serve the same name.

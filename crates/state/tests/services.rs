@@ -424,3 +424,35 @@ fn huge_site_is_listed_in_pages_and_has_no_peers() {
     let listed = first.providers.iter().chain(&second.providers).map(|provider| provider.node);
     assert!(listed.eq(workers.into_iter().map(id)));
 }
+
+#[test]
+fn a_label_plan_names_the_users_that_lose_their_providers() {
+    let mut cluster = Cluster::new(&["ulm", "ulm", "bonn"]);
+    cluster.start("db", "shop", &[1, 2]);
+    cluster.start("till", "till", &[0, 2]);
+    cluster.start("other", "other", &[0]);
+    let separated = |workers: &[usize], set: &str| {
+        let nodes = workers.iter().copied().map(id).collect();
+        let removed = if set.is_empty() { vec!["site".into()] } else { vec![] };
+        let command = Command::SetLabels { nodes, set: set.parse().unwrap(), removed };
+        let mut plans = cluster.0.plan_change(&command, 0).unwrap().1;
+        plans.retain(|plan| !plan.separated.is_empty());
+        Vec::from_iter(plans.into_iter().map(|plan| (plan.instance, plan.separated["shop/sql"].clone())))
+    };
+    for (worker, set) in [(0, ""), (0, "site=bonn"), (1, ""), (1, "site=bonn")] {
+        assert_eq!(separated(&[worker], set), [("till".to_owned(), [id(0)].into())], "w{worker} {set}");
+    }
+    assert_eq!(separated(&[0, 1], "site=renamed"), []);
+    assert_eq!(separated(&[0], "rack=7"), []);
+}
+
+#[test]
+fn only_operators_learn_why_a_provider_is_unhealthy() {
+    let mut cluster = Cluster::new(&["ulm"]);
+    cluster.start("db", "shop", &[0]);
+    cluster.start("till", "till", &[0]);
+    cluster.report("db", 0, "running", Some("disk full"));
+    assert_eq!(cluster.0.service_providers("shop/sql")[0].not_ready_reason().unwrap(), "it is unhealthy: disk full");
+    let failure = cluster.till(Reach::Site).no_provider_failure(&cluster.0, &ServiceIndex::new(&cluster.0));
+    assert!(!failure.message.contains("disk full"), "{failure}");
+}

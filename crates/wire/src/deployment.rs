@@ -189,10 +189,14 @@ impl From<Phase> for Change {
 }
 
 impl fmt::Display for Download {
-    /// Formats the progress as `1.5 of 16.0 MiB at 64 KiB/s`.
+    /// Formats the progress as `1.5 of 16.0 MiB at 64 KiB/s`. Omits a rate of 0, which every first report has.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         let rate = self.bytes_per_second.div_ceil(1024);
-        write!(f, "{:.1} of {:.1} MiB at {rate} KiB/s", mebibytes(self.bytes), mebibytes(self.size))
+        write!(f, "{:.1} of {:.1} MiB", mebibytes(self.bytes), mebibytes(self.size))?;
+        if rate > 0 {
+            write!(f, " at {rate} KiB/s")?;
+        }
+        Ok(())
     }
 }

@@ -47,8 +47,14 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
         let workers = format_names(&plan.may_restart);
         effects.push(format!("renders the templates of {tasks} again, and restarts those that change: {workers}"));
     }
+    for (service, workers) in &plan.separated {
+        let tasks = format_count(workers.len(), "task");
+        let service = display_text(service);
+        effects.push(format!("separates {tasks} from the current providers of {service}: {}", format_names(workers)));
+    }
     if plan.unchanged > 0 {
-        effects.push(format!("leaves {} untouched", format_count(plan.unchanged, "task")));
+        let condition = if plan.separated.is_empty() { "untouched" } else { "running" };
+        effects.push(format!("leaves {} {condition}", format_count(plan.unchanged, "task")));
     }
     for secret in &plan.secrets {
         let value = if secret.older { "an OLDER value" } else { "another value" };

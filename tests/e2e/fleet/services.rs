@@ -85,7 +85,7 @@ fn ping(address: &str) -> TcpStream {
 #[test]
 fn operators_see_and_reach_a_service() {
     let counting = counting_server();
-    let (single, _workers) = start_with_two_workers(("LONGSHORE_WORKER__FORWARD", &counting.to_string()));
+    let (single, mut workers) = start_with_two_workers(("LONGSHORE_WORKER__FORWARD", &counting.to_string()));
     let cli = single.cli();
     // Creating this token also waits for the feature level that services need.
     let token = wait_for("a token", || cli.try_json(&["token", "create", "tunnel", "--scope", "forward"]));
@@ -122,6 +122,14 @@ fn operators_see_and_reach_a_service() {
     check_site_token(&single);
     let warnings = messages(&cli, &["app", "deploy", &write_provider(&single, port, "other")]);
     assert_contains(&warnings, &["withdraws the right of the app 'till'", "the instance 'till' (1 task"]);
+
+    workers[1].kill();
+    wait_for("the users to be offline", || {
+        let shown = cli.try_json(&["service", "show", "shop/sql", "--where", "name=w2"])?;
+        let is_offline = shown["users"][0]["offline"] == true && shown["offline_count"] == shown["user_count"];
+        if is_offline { Ok(()) } else { Err(shown.to_string()) }
+    });
+    assert_contains(&cli.text(&["service", "list"]), &["offline task"]);
 }
 
 /// Starts the provider on `w1`, and on `w2` the apps `till`, which has the right to use it, and `other`, which has not.

@@ -93,7 +93,7 @@ fn describe_provider(provider: &ServiceProvider<'_>) -> ProviderTask {
         site: provider.site.map(str::to_owned),
         version: provider.task.running_version(),
         ready: provider.not_ready.is_none(),
-        reason: provider.not_ready.as_ref().map(ToString::to_string),
+        reason: provider.not_ready_reason(),
     }
 }
 
@@ -119,6 +119,7 @@ fn describe_user<'a>(user: &ServiceUser<'a>, usage: Option<&UpstreamUsage>, outl
         node_name: user.node.name.clone(),
         site: user.site.map(str::to_owned),
         reach: describe_reach(user.upstream.reach),
+        offline: user.node.is_disconnected(),
         path: path.map(describe_path),
         path_reason: (path == Some(ServicePath::Relay)).then(|| outlook.explain_relay(user, direct_error)),
         problem: prediction.err(),
@@ -148,6 +149,7 @@ fn describe_traffic(usage: &UpstreamUsage) -> ServiceTraffic {
 fn add_user(totals: &mut ServiceUsage, user: &UserTask) {
     totals.user_count += 1;
     totals.failing_count += usize::from(user.failure.is_some());
+    totals.offline_count += usize::from(user.offline);
     if let Some(path) = user.path {
         *totals.paths.entry(path.to_string()).or_default() += 1;
     }
