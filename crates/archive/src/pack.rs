@@ -156,7 +156,7 @@ pub fn pack_with_progress(
             &limits,
         ));
     }
-    warnings.extend(warnings::find(&selection, &manifest.files));
+    warnings.extend(warnings::find(&selection, &manifest));
     Ok(PackReport { manifest, digest, size, warnings, notes })
 }
 

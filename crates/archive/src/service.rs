@@ -20,14 +20,22 @@ pub(crate) fn check(TaskSettings { serves, uses, .. }: &TaskSettings) -> Result<
     for (name, served) in serves {
         check_served_port(name, served)?;
     }
-    let mut by_variable = BTreeMap::new();
     for (name, upstream) in uses {
         check_upstream(name, upstream)?;
+    }
+    check_variables_differ(uses)?;
+    check_ports_differ(serves)
+}
+
+/// Checks that each entry of `uses` gets its own `LONGSHORE_SERVICE_` variable.
+pub(crate) fn check_variables_differ(uses: &BTreeMap<String, Upstream>) -> Result<(), String> {
+    let mut by_variable = BTreeMap::new();
+    for name in uses.keys() {
         if let Some(other) = by_variable.insert(name.replace(['-', '.'], "_"), name) {
-            return Err(format!("in `uses`, '{other}' and '{name}' would set the same variable; rename one of them"));
+            return Err(format!("the services '{other}' and '{name}' would set the same variable; rename one of them"));
         }
     }
-    check_ports_differ(serves)
+    Ok(())
 }
 
 /// Validates one entry of `serves`.

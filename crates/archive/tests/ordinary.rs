@@ -142,6 +142,15 @@ fn suspicious_files_produce_warnings() {
 }
 
 #[test]
+fn a_saved_image_does_not_look_private() {
+    let project = Project::new();
+    project.write("app.toml", "runtime = 'docker'\n[flows.main]\nimage = './image.tar'", 0o644);
+    project.write("image.tar", "layers", 0o600);
+    let warnings = project.pack().unwrap().0.warnings;
+    assert!(warnings.is_empty(), "{warnings:?}");
+}
+
+#[test]
 fn app_toml_with_bom_crlf_or_utf16_parses_the_same() {
     let project = Project::new();
     let clean = format!("{APP}args.text = \"\"\"\none\ntwo\"\"\" \t\n\n");

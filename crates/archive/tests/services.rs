@@ -82,7 +82,10 @@ fn invalid_services_are_rejected_at_packing() {
         ("uses.db = 'bank/sql'", "flows.main.uses.db: expected a table"),
         ("serves.sql = { port = 1 }\nuses.db = { service = 'shop/sq', reach = 'site' }", "did you mean 'sql'?"),
         ("serves.sql = { port = 1, allow = ['till'] }\nuses.db = { service = 'shop/sql', reach = 'site' }", "own app"),
-        ("uses.a-b = { service = 'x/y', reach = 'site' }\nuses.a_b = { service = 'x/y', reach = 'site' }", "variable"),
+        (
+            "uses.a-b = { service = 'x/y', reach = 'site' }\nuses.a_b = { service = 'x/y', reach = 'site' }",
+            ":4: flows.main.uses: the services 'a-b' and 'a_b' would set the same variable",
+        ),
         ("serves.sql = { allow = ['till'] }", "port is missing"),
         ("serves.sql = { port = 0 }", "not a port"),
         ("serves.sql = { port = 65536 }", "not a port"),

@@ -89,6 +89,8 @@ impl AppToml {
                 .map_err(|reason| self.file.error_in_flow(name, "serves", &reason))?;
         }
         for (name, flow) in &self.flows {
+            service::check_variables_differ(&flow.settings.uses)
+                .map_err(|reason| self.file.error_in_flow(name, "uses", &reason))?;
             for upstream in flow.settings.uses.values() {
                 self.check_own_service(app, upstream)
                     .map_err(|reason| self.file.error_in_flow(name, "uses", &reason))?;

@@ -4,7 +4,7 @@ use super::collect::Selection;
 use crate::app_toml::APP_TOML;
 use crate::troy::MAIN_TROY;
 use crate::{Limits, link, manifest, path};
-use longshore_wire::app::{FileEntry, MANIFEST_NAME};
+use longshore_wire::app::{FileEntry, MANIFEST_NAME, Manifest};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::Read as _;
@@ -23,13 +23,13 @@ const SECRET_FILE_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "
 const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
 
 /// Returns all warnings about the files that are being packed.
-pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
+pub(super) fn find(selection: &Selection, manifest: &Manifest) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
-    let mut files: Vec<&FileEntry> = files.iter().collect();
+    let mut files: Vec<&FileEntry> = manifest.files.iter().collect();
     files.sort_by_cached_key(|file| path::parents(&file.path).count());
     let kinds = [
         excluded_file_warnings(selection),
-        private_file_warnings(selection, &files),
+        private_file_warnings(selection, manifest, &files),
         shebang_warnings(&selection.root, &files),
         dangling_link_warnings(&files),
         bytecode_warnings(&selection.root, &files),
@@ -74,12 +74,15 @@ fn excluded_file_warnings(selection: &Selection) -> Vec<String> {
 }
 
 /// Warns about packed files whose name or permissions suggest that they contain secrets.
-fn private_file_warnings(selection: &Selection, files: &[&FileEntry]) -> Vec<String> {
+fn private_file_warnings(selection: &Selection, manifest: &Manifest, files: &[&FileEntry]) -> Vec<String> {
     let is_private =
         |path: &str| selection.root.join(path).metadata().is_ok_and(|file| file.permissions().mode() & 0o177 == 0);
     // Under umask 077 every file is private, so the mode is no signal.
     let is_mode_significant = !is_private(APP_TOML) && !is_private(MAIN_TROY);
-    let paths = files.iter().map(|file| file.path.as_str());
+    // `docker save` writes its file with mode 600.
+    let images: HashSet<&str> =
+        manifest.flows.values().filter_map(|flow| flow.settings.image.as_ref()?.strip_prefix("./")).collect();
+    let paths = files.iter().map(|file| file.path.as_str()).filter(|path| !images.contains(path));
     paths
         .filter(|path| !selection.include.iter().any(|included| included == Path::new(path)))
         .filter(|path| has_secret_name(path) || (is_mode_significant && is_private(path)))
