@@ -18,6 +18,7 @@ import { Keys } from "./views/keys.js";
 import { NodeView } from "./views/node.js";
 import { Nodes } from "./views/nodes.js";
 import { Overview } from "./views/overview.js";
+import { Queue, QueueView } from "./views/queue.js";
 import { ServiceView, Services } from "./views/services.js";
 import { Tasks } from "./views/tasks.js";
 import { TopicView, Topics } from "./views/topics.js";
@@ -37,6 +38,7 @@ const SECTIONS = [
   { path: "instances", title: "Instances", list: Instances, item: InstanceView, byNode: true },
   { path: "tasks", title: "Tasks", list: Tasks, byNode: true },
   { path: "services", title: "Services", list: Services, item: ServiceView, byNode: true },
+  { path: "queue", title: "Queue", list: Queue, item: QueueView, byNode: true },
   { path: "events", title: "Events", list: Events, byNode: true },
   { path: "topics", title: "Topics", list: Topics, item: TopicView },
   { path: "keys", title: "Keys", list: Keys },

@@ -9,10 +9,10 @@ import { html } from "./html.js";
 
 /** @type {Record<Tone, string[]>} In the order in which they appear in bars. */
 const TONES = {
-  ok: ["ready", "running", "complete", "scheduled", "connected"],
-  busy: ["connecting", "fetching", "starting", "stopping"],
-  idle: ["standby", "stopped", "paused"],
-  warn: ["pending", "launching", "unknown"],
+  ok: ["ready", "running", "complete", "scheduled", "connected", "done"],
+  busy: ["connecting", "fetching", "starting", "stopping", "started"],
+  idle: ["standby", "stopped", "paused", "waiting", "cancelled"],
+  warn: ["pending", "launching", "unknown", "not_done", "expired"],
   bad: ["not_connected", "lost", "failed", "blocked"],
 };
 

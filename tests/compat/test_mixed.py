@@ -136,6 +136,21 @@ class Interfaces(unittest.TestCase):
     def test_old_worker_with_new_control_node(self):
         self.tour(NEW, NEW, OLD)
 
+    def test_old_worker_runs_its_queue(self) -> None:
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [OLD])
+            wait_new_level(cluster)
+            cluster.nodes["w1"].stop()
+            runs = cluster.dir / "runs"
+            (cluster.dir / "fix.sh").write_text(f"echo ran >> {runs}; echo fixed")
+            cluster.text("file send --queue fix.sh w1")
+            entry = cluster.json(f"exec --queue w1 -- sh {cluster.dir}/inbox/fix.sh")["id"]
+            cluster.nodes["c1"].restart()
+            for _ in range(2):
+                cluster.nodes["w1"].restart()
+                self.assertEqual(cluster.text(f"queue show {entry} --wait").strip(), "w1 | fixed")
+            self.assertEqual(runs.read_text(), "ran\n")
+
     def test_new_worker_with_old_control_node(self):
         self.tour(OLD, OLD, NEW)
 

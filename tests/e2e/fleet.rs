@@ -11,6 +11,7 @@ mod node_lists;
 mod node_states;
 mod oversized_reports;
 mod prometheus;
+mod queue;
 mod replacement;
 mod requests;
 mod services;

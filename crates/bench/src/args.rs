@@ -107,6 +107,8 @@ pub(crate) enum Command {
     Service(Service),
     /// Idle workers on one control node: memory, CPU time, and time to reconnect after the node is killed
     Workers(Workers),
+    /// A command queued for absent workers: time to run it after their return, and the size of its records
+    Queue(Queue),
     /// Requests to many workers while a control node is killed, or real workers compared with Salt minions
     Fanout(Fanout),
     /// Load time and transfer size of the dashboard's first screen. Needs chromium and chromedriver
@@ -258,6 +260,17 @@ pub(crate) struct Workers {
     /// Delay before memory is measured; the default lets every worker send a heartbeat and a report
     #[arg(long, default_value = "15s", value_parser = longshore_input::parse_duration)]
     pub(crate) settle: Duration,
+}
+
+/// Arguments of `longshore-bench queue`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Queue {
+    /// Number of workers
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    pub(crate) count: u32,
+    /// Number of control nodes
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub(crate) nodes: u8,
 }
 
 /// Arguments of `longshore-bench dashboard`

@@ -20,6 +20,7 @@ mod kv;
 mod node;
 mod outbox;
 mod push;
+mod queue;
 mod rpc;
 mod service;
 mod session;
@@ -67,6 +68,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Push(args) => push::push(args, timing, &builds).await?,
         Command::Workers(args) => workers::workers(args, timing, &builds).await?,
         Command::Fanout(args) => fanout::fanout(args, timing, &builds).await?,
+        Command::Queue(args) => queue::queue(args, timing, &builds[0]).await?,
         Command::Dashboard(args) => dashboard::dashboard(args, timing, &builds[0]).await?,
         Command::Kv(args) => kv::kv(args, timing, &builds).await?,
         Command::Topic(args) => topic::topic(args, timing, &builds).await?,

@@ -8,6 +8,7 @@ use crate::figures::{Case, PrimaryMetric, Sample};
 use crate::simulated::Fleet;
 use crate::workers::wait_until_attached;
 use anyhow::{Context as _, ensure};
+use longshore_api::nodes::{self, Node, NodeState};
 use longshore_api::queue::{self, QueueState};
 use longshore_api::{Client, snapshots};
 use longshore_wire::{Role, Transport};
@@ -32,8 +33,8 @@ pub(crate) async fn queue(args: &Queue, timing: Timing, build: &Build) -> anyhow
     let api = cluster.api(0)?;
 
     fleet.switch_off();
-    let is_absent = |node: &longshore_api::nodes::Node| !node.is_worker() || node.state == STATE_NOT_CONNECTED;
-    cluster.wait(WAIT_ARGS).await?;
+    let is_absent = |node: &Node| !node.is_worker() || node.state == NodeState::NotConnected;
+    cluster.wait(nodes::LIST, |nodes| nodes.iter().all(is_absent)).await?;
     run_queue_command(&cluster).await?;
     let returned_at = Instant::now();
     fleet.switch_on();

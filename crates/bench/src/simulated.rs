@@ -14,13 +14,16 @@ use longshore_transport::{Backoff, DialOptions, Identity, Keyring, Session, Sess
 use longshore_wire::heartbeat::{HEARTBEAT_INTERVAL, Heartbeat, HeartbeatReply};
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Attach, AttachReply, Report};
-use longshore_wire::{ClusterUri, Endpoint, Epoch, Labels, NodeId, RequestId, Role, Transport, class, decode, encode};
+use longshore_wire::{
+    ClusterUri, Code, Endpoint, Epoch, Failure, Labels, NodeId, RequestId, Role, Transport, class, decode, encode,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use ulid::Ulid;
 
@@ -58,6 +61,8 @@ struct Shared {
     last_error: Mutex<String>,
     /// How many requests each worker has executed.
     executions: Mutex<HashMap<NodeId, u32>>,
+    /// Whether the workers stay disconnected.
+    is_off: watch::Sender<bool>,
 }
 
 impl Fleet {
@@ -75,6 +80,7 @@ impl Fleet {
             connections: AtomicU32::new(0),
             last_error: Mutex::default(),
             executions: Mutex::default(),
+            is_off: watch::Sender::default(),
         };
         Ok(Self { shared: Arc::new(shared), workers: JoinSet::new() })
     }
@@ -100,6 +106,16 @@ impl Fleet {
         };
         self.workers.spawn(worker.run());
         Ok(())
+    }
+
+    /// Closes all sessions until [`Self::switch_on`].
+    pub(crate) fn switch_off(&self) {
+        self.shared.is_off.send_replace(true);
+    }
+
+    /// Lets all workers connect again at once.
+    pub(crate) fn switch_on(&self) {
+        self.shared.is_off.send_replace(false);
     }
 
     /// Returns the number of attached workers.
@@ -174,7 +190,8 @@ impl Worker {
         let mut backoff = Backoff::default();
         let mut last = None;
         let mut successor = None;
-        loop {
+        let mut is_off = self.shared.is_off.subscribe();
+        while is_off.wait_for(|is_off| !is_off).await.is_ok() {
             // The retry delay that a busy control node has requested.
             let mut retry_after = Duration::ZERO;
             if let Some((owner, session)) = self.find_owner(last.take(), successor.take(), &mut retry_after).await {
@@ -184,6 +201,7 @@ impl Worker {
                 attached.fetch_add(1, Relaxed);
                 tokio::select! {
                     _ = session.closed() => (),
+                    _ = is_off.wait_for(|is_off| *is_off) => session.close(Failure::new(Code::Unavailable, "switched off")),
                     () = self.jobs.moved() => {
                         last = None;
                         successor = None;

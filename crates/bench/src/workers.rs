@@ -88,7 +88,7 @@ async fn measure(args: &Workers, timing: Timing, build: &Build) -> anyhow::Resul
 }
 
 /// Waits until `count` workers are attached and at least the given number of sessions have closed.
-async fn wait_until_attached(fleet: &Fleet, count: u32, min_lost_sessions: u32) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_attached(fleet: &Fleet, count: u32, min_lost_sessions: u32) -> anyhow::Result<()> {
     let start = Instant::now();
     while fleet.attached() < count || fleet.lost_sessions() < min_lost_sessions {
         let attached = fleet.attached();

@@ -65,6 +65,11 @@ fn workers_lose_no_idle_sessions_and_reattach_after_a_restart() {
 }
 
 #[test]
+fn queued_command_runs_once_on_each_returning_worker() {
+    assert_eq!(cases(&["queue"]).len(), 4);
+}
+
+#[test]
 fn kv_is_compared_with_a_baseline_or_another_build() {
     let alone = cases(&["kv", "--clients", "1,4"]);
     assert_eq!(alone.len(), 6);

@@ -7,13 +7,14 @@ use crate::harness::http;
 use serde_json::json;
 
 /// Each view's URL fragment, and the selector of the element in which the markup must appear as text.
-const VIEWS: [(&str, Option<&str>); 12] = [
+const VIEWS: [(&str, Option<&str>); 13] = [
     ("#/?by=note", Some("#fleet")),
     ("#/nodes", Some(".chips")),
     ("#/nodes/worker-1", Some("#logs")),
     ("#/instances", None),
     ("#/instances/shop", Some("#logs")),
     ("#/tasks", None),
+    ("#/queue", Some("#queue")),
     ("#/events?kind=exec", Some("#events")),
     ("#/topics", None),
     ("#/topics/orders", Some("#records")),
@@ -28,6 +29,7 @@ fn start_cluster_with_markup() -> Cluster {
     let cli = cluster.cli(0);
     cli.text(&["node", "label", "worker-1", &format!("note={MARKUP}")]);
     cli.text(&["exec", "--all", "--", "echo", MARKUP]);
+    cli.text(&["exec", "--queue", "--all", "--", MARKUP]);
     cli.text(&["kv", "put", MARKUP, "value"]);
     cli.text(&["kv", "put", "plain", MARKUP]);
     cli.text(&["topic", "create", "orders"]);
@@ -79,11 +81,11 @@ fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
 
     let page = browser.open(&link_with_token(&cluster, &["shop", "--scope", "admin", "--where", "note"]));
     page.wait_texts("#contact, .figure", &["Live", "1 of 1 ready", "1 of 1 running"]);
-    page.wait_texts("nav a", &["Overview", "Nodes", "Instances", "Tasks", "Services", "Events"]);
+    page.wait_texts("nav a", &["Overview", "Nodes", "Instances", "Tasks", "Services", "Queue", "Events"]);
     earlier_tab.wait_texts(".banner strong", &["This tab is now signed in as shop (admin)."]);
     page.navigate("#/keys");
     page.wait_texts("main :is(h1, button)", &["Not available"]);
-    for view in &VIEWS[..7] {
+    for view in &VIEWS[..8] {
         open_view(&page, *view);
         assert_eq!(page.run("return document.querySelector('main').textContent.includes('worker-2')"), false);
     }
@@ -131,6 +133,13 @@ fn every_view_passes_axe_and_fits_the_screen() {
         open_view(&page, view);
         audit_page(&page, &format!("view-{number:02}"));
     }
+    let entry = cluster.cli(0).text(&["exec", "--queue", "--all", "--", "echo", MARKUP]);
+    open_view(&page, (&format!("#/queue/{}", entry.trim()), Some("#targets pre")));
+    page.wait_texts("#entry .state", &["1 done", "1 waiting"]);
+    audit_page(&page, "queue-entry");
+    page.click(".heading button", "Cancel entry");
+    page.click("dialog[open] button", "Cancel entry");
+    page.wait_texts("dialog, .heading .state", &["cancelled"]);
     page.navigate("#/nodes/worker-1");
     page.click(".heading button", "Drain");
     audit_page(&page, "dialog");

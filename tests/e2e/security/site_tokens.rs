@@ -41,6 +41,10 @@ post /v1/nodes/{node}/request {"class":"echo"}
 post /v1/nodes/{node}/streams
 post /v1/requests {"nodes":["$NODE"],"app":"echo"}
 post /v1/exec {"nodes":["$NODE"],"command":["true"]}
+post /v1/queue {"exec":{"nodes":["$NODE"],"command":["true"]}}
+get /v1/queue
+get /v1/queue/{id}
+post /v1/queue/{id}/cancel
 post /v1/files {"nodes":["$NODE"],"to":"$FILES/","name":"a","size":0,"mode":420}
 post /v1/data/remove {"nodes":["$NODE"],"instance":"none"}
 post /v1/data/restore {"nodes":["$NODE"],"instance":"none"}
@@ -95,6 +99,9 @@ impl Fixture {
             wait_logs(&cli, &[app], "tick");
         }
         cli.text(&["exec", "--all", "--", "true"]);
+        for name in ["ours", "theirs"] {
+            cli.text(&["exec", "--queue", name, "--", "echo", name]);
+        }
         Self { _workers: workers, single, port }
     }
 
@@ -142,6 +149,31 @@ impl Fixture {
         command
     }
 
+    /// Queues a command for a worker, with `token` if that covers the worker. Returns the entry's id.
+    fn queue_for(&self, token: &str, node: &str) -> String {
+        let id = match node {
+            "ours" => self.command(token, "exec --queue ours -- true").output().unwrap().stdout,
+            _ => self.single.cli().run(&["exec", "--queue", node, "--", "true"]).stdout,
+        };
+        String::from_utf8(id).unwrap().trim().to_owned()
+    }
+
+    /// Checks what a site's admin and reader can do with an entry that an unrestricted admin has queued for all workers.
+    fn check_fleet_wide_entry(&self, admin: &str, reader: &str) {
+        let cli = self.single.cli();
+        let id = cli.text(&["exec", "--queue", "--all", "--", "echo", "for-admins"]);
+        cli.text(&["queue", "show", id.trim(), "--wait", "--timeout", "2m"]);
+        let path = format!("/v1/queue/{}", id.trim());
+        let (_, entry) = self.call(admin, ("get", &path), "");
+        assert!(entry.contains(r#""stdout":"for-admins"#) && entry.contains(r#""workers":1"#), "{entry}");
+        assert!(!entry.contains("theirs"), "{entry}");
+        for path in [&path, "/v1/queue", "/v1/events/history?kind=queue"] {
+            let (_, body) = self.call(reader, ("get", path), "");
+            assert!(body.contains(id.trim()) && !body.contains("for-admins") && !body.contains("theirs"), "{body}");
+        }
+        assert_eq!(self.call(admin, ("post", &format!("{path}/cancel")), "").0, 403);
+    }
+
     /// Sends one request of `CASES` for each of the two workers, and checks that `token` can see only the worker
     /// `ours`. In `words`, one that starts with `?` is the query, and one that starts with `{` is the body.
     fn check_case(&self, token: &str, (method, path): (&str, &str), words: &[&str]) {
@@ -153,7 +185,9 @@ impl Fixture {
             let fill = |text: &str| text.replace("$NODE", node).replace("$FILES", files.to_str().unwrap());
             let target = path.replace("{node}", node).replace("{task}", &task);
             let target = target.replace("{app}", &format!("{node}-only")).replace("{service}", "http");
-            let target = target.replace("{instance}", &format!("{node}-only")).replace("{id}", &"1".repeat(26));
+            let target = target.replace("{instance}", &format!("{node}-only"));
+            let id = if path.starts_with("/v1/queue/") { self.queue_for(token, node) } else { "1".repeat(26) };
+            let target = target.replace("{id}", &id);
             let (status, body) = self.call(token, (method, &(target + &fill(word('?')))), &fill(word('{')));
             let context = format!("{method} {path} for {node}: {status} {body:.2000}");
             if targets_node && node == "theirs" {
@@ -211,6 +245,7 @@ fn every_route_enforces_token_restrictions() {
     for case in &cases {
         fixture.check_case(&site, (case[0], case[1]), &case[2..]);
     }
+    fixture.check_fleet_wide_entry(&site, &reader);
 
     for path in ["/v1/nodes/ours", "/v1/nodes?where=site"] {
         assert_eq!(fixture.call(&site, ("patch", path), r#"{"labels":{"gpu":true}}"#).0, 403, "{path}");

@@ -22,7 +22,7 @@ const FILES: &[(&str, &str)] = embed! {
     "vendor/hooks.mjs" "vendor/htm.mjs" "vendor/preact.mjs" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
     "views/control.js" "views/delivery.js" "views/events.js" "views/exec.js" "views/instance.js" "views/instances.js"
     "views/keys.js" "views/logs.js" "views/node.js" "views/nodes.js" "views/overview.js" "views/plans.js"
-    "views/problems.js" "views/rollout.js" "views/services.js" "views/tasks.js" "views/topics.js"
+    "views/problems.js" "views/queue.js" "views/rollout.js" "views/services.js" "views/tasks.js" "views/topics.js"
 };
 
 /// Builds the router that serves the dashboard's static files.

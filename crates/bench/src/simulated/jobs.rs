@@ -2,11 +2,12 @@
 //!
 //! The response echoes the request. If the request is a number, the response is delayed by that many milliseconds. The
 //! worker stores its responses, so that a control node can fetch one again over a new session.
+//! An `exec` command succeeds at once, without output.
 
 use super::Shared;
 use bytes::Bytes;
 use longshore_transport::{Head, Request, Session, SessionHandler};
-use longshore_wire::job::{JobRequest, PartRequest, ResponsePart};
+use longshore_wire::job::{ExecOutput, JobRequest, PartRequest, ResponsePart, handler};
 use longshore_wire::{Code, Failure, NodeId, RequestId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
@@ -43,6 +44,9 @@ impl Jobs {
         let mut table = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
         let response = table.entry(job).or_insert_with(|| {
             *self.shared.executions.lock().unwrap_or_else(PoisonError::into_inner).entry(self.node).or_default() += 1;
+            if request.service == handler::EXEC {
+                return Some((Instant::now(), ResponsePart::Last(encode(&ExecOutput::Exit(0)))));
+            }
             let millis = std::str::from_utf8(&request.body).ok().and_then(|text| text.parse().ok()).unwrap_or_default();
             Some((Instant::now() + Duration::from_millis(millis), ResponsePart::Last(request.body)))
         });
