@@ -3,6 +3,7 @@
 //! Each round injects every fault once, in random order, and then heals the cluster. After each round, every appended
 //! line must still be on some worker, every worker must respond, and no command reported as not done may have run.
 //! Every record that an outbox has acknowledged must have arrived once and in order.
+//! No queued command may have run twice or out of order, or have a false outcome.
 //!
 //! Rounds run until 100,000 records are acknowledged. `LONGSHORE_CHAOS_MINUTES` sets a minimum duration, and
 //! `LONGSHORE_CHAOS_SEED` changes the order.
@@ -11,6 +12,7 @@ mod controls;
 mod disk;
 mod faults;
 mod outbox;
+mod queued;
 mod site;
 
 use crate::harness::process::Cli;
@@ -32,12 +34,14 @@ fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
     let mut rng = SeededRng(seed);
     let mut fleet = ChaosCluster::start();
     let mut outcomes = Vec::new();
+    let mut queued = queued::QueuedCommands::new(fleet.dir());
     for round in 1.. {
         let mut faults = FAULTS.to_vec();
         let mut probes = Vec::new();
         while !faults.is_empty() {
             let fault = faults.remove(rng.below(faults.len()));
             let site = rng.below(fleet.sites.len());
+            queued.add(&fleet.cli, &fleet.sites[site].worker.name);
             let probe =
                 |marker_name| Probe::start(&fleet.cli, &fleet.sites[site].worker.name, fleet.dir().join(marker_name));
             probes.push(probe(format!("ran-{round}-{fault:?}")));
@@ -52,6 +56,7 @@ fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
             assert!(outcome != "not_done" || !marker.exists(), "{marker:?} ran, and was reported as not done");
             assert!(outcome != "done" || marker.exists(), "{marker:?} never ran, and was reported as done");
         }
+        queued.verify(&fleet.cli);
         let lines = assert_no_line_is_lost(&fleet);
         let [done, not_done] =
             ["done", "not_done"].map(|kind| outcomes.iter().filter(|(_, outcome)| outcome == kind).count());
