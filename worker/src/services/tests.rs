@@ -135,6 +135,7 @@ async fn a_reply_before_a_reset_reaches_a_caller_that_is_still_writing() {
             caller.write_u8(1).await.unwrap();
             provider.read_u8().await.unwrap();
         }
+        provider.set_nodelay(true).unwrap();
         provider.write_u8(9).await.unwrap();
         provider.set_zero_linger().unwrap();
         drop(provider);
