@@ -1,8 +1,8 @@
 //! A connector's interface to its flow.
 
 use super::health::Work;
-use super::{BusyGuard, Hub, Link, Phase, Queue, WiredConnector};
-use crate::event::{Pressure, StreamId, VnodeId};
+use super::{BusyGuard, Delivery, Hub, Link, Phase, Queue, WiredConnector};
+use crate::event::{Event, Pressure, StreamId, VnodeId};
 use crate::log::log_line;
 
 /// A connector's handle to its flow: its ports, the flow's phase, and error reporting.
@@ -91,6 +91,14 @@ impl<'a> Context<'a> {
     pub(crate) fn count_dropped(self, events: u64, error: &anyhow::Error) {
         self.connector().record_loss(events, &format!("{error:#}"));
         self.log_error(&anyhow::anyhow!("{events} events dropped: {error:#}"));
+    }
+
+    /// Retries an event that the peer has refused after its ticket was acknowledged. Its source no longer has it.
+    pub(crate) fn refuse_acknowledged(self, event: Event, error: &anyhow::Error) {
+        let busy = self.hub.busy_guard(self.index, Work::Event);
+        let mut delivery = Delivery::new(Box::new(event), self.index, 0, busy);
+        delivery.ticket.start_attempt();
+        delivery.refuse(error);
     }
 
     /// Logs a non-fatal error.

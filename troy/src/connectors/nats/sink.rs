@@ -52,11 +52,15 @@ impl Nats {
         }
     }
 
+    fn subject_of<'a>(&'a self, event: &'a Event) -> Option<&'a str> {
+        meta_field(event, "nats", "subject").map_or(self.config.subject.as_deref(), Value::as_str)
+    }
+
     /// Builds the message for an event. `max_payload` is the server's limit on headers and payload, in bytes.
     fn outgoing(&self, event: &Event, payload: Vec<u8>, max_payload: usize) -> Result<Outgoing> {
-        let subject = meta_field(event, "nats", "subject").map_or(self.config.subject.as_deref(), Value::as_str);
-        let subject =
-            subject.context("no subject for the event; set `$nats.subject` to a string, or configure `subject`")?;
+        let subject = self
+            .subject_of(event)
+            .context("no subject for the event; set `$nats.subject` to a string, or configure `subject`")?;
         ensure!(is_valid_subject(subject) && !has_wildcard(subject), "cannot publish to invalid subject {subject:?}");
         let mut headers = HeaderMap::new();
         for (name, values) in meta_field(event, "nats", "headers").and_then(Value::as_object).into_iter().flatten() {

@@ -2,7 +2,7 @@
 
 mod publishes;
 
-pub(crate) use publishes::{Publishes, SEND_QUEUE_POLL_INTERVAL, SendQueue};
+pub(crate) use publishes::{Published, Publishes, SEND_QUEUE_POLL_INTERVAL, SendQueue};
 
 use super::net::parse_url;
 use super::tls::{ClientTls, TlsSetting};

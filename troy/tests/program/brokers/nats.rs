@@ -8,8 +8,10 @@ use crate::network::unique_address;
 use crate::sockets::json_connector;
 use async_nats::jetstream::{self, consumer::pull, stream};
 use longshore_testkit::has_executables;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::fs;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +25,7 @@ const USERS: &str = r#"no_auth_user: admin
 struct Fixture {
     address: SocketAddr,
     api: jetstream::Context,
-    _server: Server,
+    server: Server,
 }
 
 impl Fixture {
@@ -41,7 +43,7 @@ impl Fixture {
         api.create_stream(stream::Config { name: "LOGS".into(), subjects: vec!["logs.*".into()], ..logs })
             .await
             .unwrap();
-        Some(Self { address, api, _server: server })
+        Some(Self { address, api, server })
     }
 
     /// Waits until a stream has at least `count` messages, and returns the numbers in them.
@@ -56,6 +58,17 @@ impl Fixture {
             numbers.push(serde_json::from_slice(&stream.get_raw_message(sequence).await.unwrap().payload).unwrap());
         }
         numbers
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.server.child), signal).unwrap();
+    }
+
+    /// Replaces text in the server's configuration, and has the server reload it.
+    fn reconfigure(&self, from: &str, to: &str) {
+        let path = self.server.dir.path().join("config");
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace(from, to)).unwrap();
+        self.signal(Signal::HUP);
     }
 
     async fn publish(&self, numbers: std::ops::Range<u64>) {
@@ -103,6 +116,28 @@ async fn jetstream_drops_only_the_event_with_a_forbidden_subject() {
 #[tokio::test]
 async fn core_nats_drops_only_the_event_with_a_forbidden_subject() {
     check_forbidden_subject(Value::Null).await;
+}
+
+#[tokio::test]
+async fn core_nats_retries_events_that_a_slow_server_denies_late() {
+    let Some(nats) = Fixture::start(stream::Config::default()).await else { return };
+    let config = json!({"url": nats.address, "subject": "logs.allowed", "username": "site", "password": "s"});
+    let mut flow = sink("nats", &config);
+    flow.send("0");
+    nats.wait_numbers("LOGS", 1).await;
+    nats.reconfigure("logs.allowed", "logs.other");
+    nats.server.wait_log(&mut flow, "Reloaded server configuration", 1);
+
+    // The kernel receives the messages for the stopped server, for longer than the sink waits for a denial.
+    nats.signal(Signal::STOP);
+    flow.send(lines(1..20).trim_end());
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    nats.signal(Signal::CONT);
+    wait_log(&mut flow, "no permission to publish");
+    nats.reconfigure("logs.other", "logs.allowed");
+
+    let expected = BTreeSet::from_iter(0..20);
+    poll(async || (BTreeSet::from_iter(nats.wait_numbers("LOGS", 20).await) == expected).then_some(())).await;
 }
 
 #[tokio::test]

@@ -6,13 +6,15 @@
 use super::mark_connected;
 use crate::connectors::nats::Nats;
 use crate::connectors::nats::connection::{Connection, MAX_DENIALS_PER_BURST, denial_error};
-use crate::connectors::shared::broker::{Publishes, SEND_QUEUE_POLL_INTERVAL, SendQueue};
+use crate::connectors::shared::broker::{Published, Publishes, SEND_QUEUE_POLL_INTERVAL, SendQueue};
+use crate::event::{Event, Watchers};
 use crate::hub::{Context, Retry};
 use anyhow::Result;
 use async_nats::Subject;
 use std::cell::RefCell;
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::convert::Infallible;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -21,6 +23,8 @@ const MAX_IN_FLIGHT: usize = 4096;
 const DENIAL_WAIT: Duration = Duration::from_secs(1);
 /// Limits the memory for subjects that are known to be allowed.
 const MAX_ALLOWED_SUBJECTS: usize = 4096;
+/// Limits the memory for acknowledged events that the server may still deny.
+const MAX_HISTORY_BYTES: usize = 1 << 20;
 
 /// Publishes on one connection.
 pub(super) struct Sink<'a> {
@@ -30,6 +34,7 @@ pub(super) struct Sink<'a> {
     publishes: Publishes<'a, Destination>,
     /// The subjects to which a message was published without a denial.
     allowed: RefCell<HashSet<String>>,
+    history: RefCell<History>,
 }
 
 #[derive(PartialEq)]
@@ -42,7 +47,7 @@ struct Destination {
 impl<'a> Sink<'a> {
     pub(super) fn new(nats: &'a Nats, context: Context<'a>, connection: &'a Connection) -> Self {
         let publishes = Publishes::new(context, connection.traffic());
-        Self { nats, context, connection, publishes, allowed: RefCell::default() }
+        Self { nats, context, connection, publishes, allowed: RefCell::default(), history: RefCell::default() }
     }
 
     /// Publishes input events until the input queue closes.
@@ -88,7 +93,7 @@ impl<'a> Sink<'a> {
                 next_undenied = transferred;
                 next_at = Instant::now() + DENIAL_WAIT;
             }
-            let delivered = self.publishes.ack_all(|published| {
+            let has_arrived = |published: &Published<Destination>| {
                 if published.tag.is_allowed {
                     return published.end_offset <= transferred;
                 }
@@ -97,6 +102,10 @@ impl<'a> Sink<'a> {
                     self.allow(&published.tag.subject);
                 }
                 is_delivered
+            };
+            let delivered = self.publishes.settle_all(has_arrived, |delivery| {
+                delivery.ticket.ack();
+                self.history.borrow_mut().push(Rc::unwrap_or_clone(delivery.event));
             });
             if delivered > 0 {
                 retry.reset();
@@ -113,28 +122,73 @@ impl<'a> Sink<'a> {
     }
 
     /// Reports the messages to denied subjects as refused. If a permission is revoked while the sink runs, some events
-    /// may have been acknowledged already. They are counted as dropped.
+    /// may have been acknowledged already. They are retried from the history, or else counted as dropped.
     async fn refuse_denied(&self) -> Infallible {
         // The number of refused messages whose own denial has not arrived yet.
         let mut expected_denials: u64 = 0;
         loop {
             let subjects = self.connection.next_denials().await;
+            let may_have_lost_denials = subjects.len() >= MAX_DENIALS_PER_BURST;
+            let denied: HashSet<&str> = subjects.iter().map(String::as_str).collect();
             let mut error = None;
-            for subject in HashSet::<&String>::from_iter(&subjects) {
+            for &subject in &denied {
                 let error = error.insert(denial_error(subject));
                 self.allowed.borrow_mut().remove(subject);
                 expected_denials += self.publishes.refuse_all(|other| other.tag.subject.as_str() == subject, error);
             }
             let Some(error) = error else { continue };
-            if subjects.len() >= MAX_DENIALS_PER_BURST {
-                // Further denials may be lost, so any new subject may be forbidden.
+            if may_have_lost_denials {
+                // Any new subject may be forbidden, and any recent message to a denied one may have been discarded.
                 expected_denials += self.publishes.refuse_all(|other| !other.tag.is_allowed, &error);
+                expected_denials += self.refuse_acknowledged(&denied, u64::MAX, &error);
             }
             let denials = subjects.len() as u64;
-            if denials > expected_denials {
-                self.context.count_dropped(denials - expected_denials, &error);
+            let late_denials = denials.saturating_sub(expected_denials);
+            let dropped = late_denials - self.refuse_acknowledged(&denied, late_denials, &error);
+            if dropped > 0 {
+                self.context.count_dropped(dropped, &error);
             }
             expected_denials = expected_denials.saturating_sub(denials);
         }
+    }
+
+    /// Retries up to `max` of the newest acknowledged events with these subjects. Returns their number.
+    fn refuse_acknowledged(&self, subjects: &HashSet<&str>, max: u64, error: &anyhow::Error) -> u64 {
+        let is_denied = |event: &Event| self.nats.subject_of(event).is_some_and(|subject| subjects.contains(subject));
+        let mut history = self.history.borrow_mut();
+        let events: Vec<Event> = (0..max).map_while(|_| history.take_newest(is_denied)).collect();
+        let count = events.len() as u64;
+        for event in events.into_iter().rev() {
+            self.context.refuse_acknowledged(event, error);
+        }
+        count
+    }
+}
+
+/// The most recently acknowledged events, oldest first.
+#[derive(Default)]
+struct History {
+    events: VecDeque<Event>,
+    bytes: usize,
+}
+
+impl History {
+    fn push(&mut self, mut event: Event) {
+        // The watchers would keep the source from advancing.
+        event.watchers = Watchers::default();
+        while self.bytes >= MAX_HISTORY_BYTES
+            && let Some(oldest) = self.events.pop_front()
+        {
+            self.bytes -= oldest.size();
+        }
+        self.bytes += event.size();
+        self.events.push_back(event);
+    }
+
+    fn take_newest(&mut self, matches: impl Fn(&Event) -> bool) -> Option<Event> {
+        let index = self.events.iter().rposition(matches)?;
+        let event = self.events.remove(index)?;
+        self.bytes -= event.size();
+        Some(event)
     }
 }

@@ -118,7 +118,8 @@ impl<'a, T: PartialEq> Publishes<'a, T> {
         self.settle_all(matches, |delivery| delivery.suspect(error));
     }
 
-    fn settle_all(&self, matches: impl Fn(&Published<T>) -> bool, settle: impl Fn(Delivery)) -> u64 {
+    /// Removes all matching messages, and has `settle` report the outcome of each. Returns their number.
+    pub(crate) fn settle_all(&self, matches: impl Fn(&Published<T>) -> bool, settle: impl Fn(Delivery)) -> u64 {
         let mut count = 0;
         while let Some(delivery) = self.in_flight.take_first(&matches) {
             self.timer.record_progress();
