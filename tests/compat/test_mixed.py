@@ -347,6 +347,25 @@ class Changes(unittest.TestCase):
             cluster.text("flow rollback ledger")
             self.assertEqual(running(cluster) + running(cluster, "DB"), ["1", "1", "new", "new"])
 
+    def test_an_old_worker_is_replaced_by_another_and_stops_its_tasks_when_it_returns(self) -> None:
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [OLD])
+            wait_new_level(cluster)
+            cluster.deploy("first")
+            cluster.text("flow start ledger --wait")
+            old = cluster.nodes["w1"]
+            old.stop(signal.SIGKILL)
+            join = wait_for("the token", lambda: cluster.text("token create spare --scope join --replaces w1"))
+            joined = cluster.json(f"{join.removeprefix('longshore')} --dir spare", cli=OLD, at=None)
+            auth = {"auth.credential": joined["credential"], "auth.secret_file": "spare/worker.secret"}
+            cluster.launch("w2", OLD, settings={"node.name": joined["name"], **auth})
+            wait_for("the replacement", lambda: cluster.json("node show w1")["state"] == "standby")
+
+            self.assertEqual(running(cluster), ["1"])
+            old.start()
+            wait_for("the old task to stop", lambda: not running(cluster))
+            wait_for("the explanation", lambda: "this machine was replaced" in old.log.read_text())
+
     def test_a_downgraded_worker_does_not_start_a_staged_version(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
