@@ -110,14 +110,14 @@ fn next_owner_adopts_a_running_command_and_delivers_the_file_of_a_dead_node() {
     let command = queue_script(&cluster.cli(0), &["w1"], &dir, script);
     wait_file(&dir.join("started"));
     let worker = cluster.cli(0).json(&["node", "show", "w1"]);
-    let owner = cluster.controls.iter().position(|control| worker["owner"] == control.name).unwrap();
+    let owner = cluster.controls.iter().position(|control| worker["owner_name"] == control.name).unwrap();
     let local = cluster.dir.path().join("prices.csv");
     let content = "tea,3\n".repeat(50_000);
     fs::write(&local, &content).unwrap();
     let file = cluster.cli(owner).text(&["file", "send", "--queue", local.to_str().unwrap(), "w1"]);
     cluster.controls[owner].kill();
     let survivor = (owner + 1) % 3;
-    cluster.wait_workers_failed_over(survivor, &cluster.controls[owner].name);
+    cluster.wait_workers_failed_over(survivor, worker["owner"].as_str().unwrap());
     assert!(!dir.join("prices.csv").exists(), "the file must wait for the command");
     fs::write(dir.join("go"), "").unwrap();
 

@@ -105,7 +105,10 @@ impl Viewer {
             _ if self.state.node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
             Phase::Started(_) => entry.must_stop.then(|| "being stopped".to_owned()),
             Phase::Waiting if head.seq != entry.seq => Some(format!("behind {}", head.request.id)),
-            Phase::Waiting => (entry.free_slots() == 0).then(|| "the batch is full".to_owned()),
+            Phase::Waiting if entry.free_slots() == 0 => Some("the batch is full".to_owned()),
+            Phase::Waiting => {
+                entry.request.blob.map(|_| "starts when the worker's control node has the file".to_owned())
+            }
         }
     }
 }
