@@ -3,6 +3,7 @@
 //! Unlike an app's archive, such a tar has no manifest, and any tool may have made it. Symbolic links are stored and
 //! created, but never followed. File owners are ignored: the files belong to the calling process.
 
+mod compression;
 mod extents;
 mod pack;
 mod read;
@@ -10,8 +11,9 @@ mod read;
 mod tests;
 mod unpack;
 
+pub use compression::decompress;
 pub use pack::pack;
-pub use read::{check, decompress};
+pub use read::check;
 pub use unpack::unpack;
 
 use longshore_wire::{Code, Failure, shorten};

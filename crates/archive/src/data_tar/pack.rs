@@ -105,6 +105,7 @@ impl<W: Write> Packer<W> {
             let key = (metadata.dev(), metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
             if let Some(first_path) = self.first_paths.get(&key).cloned() {
                 header.set_entry_type(EntryType::Link);
+                header.set_size(0);
                 return self.append_link(header, path, &first_path);
             }
             self.first_paths.insert(key, path.strip_prefix(".").unwrap_or(path).to_owned());

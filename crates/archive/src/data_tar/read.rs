@@ -1,16 +1,14 @@
 //! Reads a tar entry by entry, and rejects one that is incomplete or could not be unpacked faithfully.
 
 use super::TarError;
+use super::compression::{decompress, skip_zeros};
 use crate::sniff::describe_non_tar;
 use std::cell::Cell;
-use std::io::{self, BufRead as _, BufReader, Cursor, ErrorKind, Read};
+use std::io::{self, BufReader, Cursor, ErrorKind, Read};
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, EntryType, Header};
 
-const BLOCK_BYTES: usize = 512;
-const BUFFER_BYTES: usize = 64 * 1024;
-/// Four times what `xz -9` needs.
-const XZ_MEMORY_KIB: u32 = 256 * 1024;
+const BLOCK_BYTES: u64 = 512;
 
 pub(super) type Entry<'a, 'b> = tar::Entry<'a, Source<'b>>;
 
@@ -40,22 +38,6 @@ pub fn check(input: impl Read) -> Result<u64, TarError> {
     Ok(total_bytes)
 }
 
-/// Decompresses gzip, xz or Zstandard, as the first bytes indicate. Any other input is passed through.
-///
-/// # Errors
-/// Fails if the input cannot be read.
-pub fn decompress<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let head = read_block(&mut input)?;
-    let input = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(head.clone()).chain(input));
-    Ok(match head[..] {
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
-        [0xfd, b'7', b'z', b'X', b'Z', ..] => Box::new(lzma_rust2::XzReader::new_mem_limit(input, true, XZ_MEMORY_KIB)),
-        // `pzstd` starts with a skippable frame.
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50, 0x2a, 0x4d, 0x18, ..] => Box::new(zstd::Decoder::with_buffer(input)?),
-        _ => Box::new(input),
-    })
-}
-
 /// Calls `visit` with each entry and its relative path, except for the root directory.
 pub(super) fn for_each_entry(
     input: impl Read,
@@ -63,7 +45,8 @@ pub(super) fn for_each_entry(
 ) -> Result<(), TarError> {
     let failure = Cell::new(None);
     let mut input = decompress(input).map_err(read_error)?;
-    let head = read_block(&mut input).map_err(read_error)?;
+    let mut head = Vec::new();
+    input.by_ref().take(BLOCK_BYTES).read_to_end(&mut head).map_err(read_error)?;
     check_first_block(&head)?;
     let mut input = Cursor::new(head).chain(input);
     let mut archive = Archive::new(Source { input: &mut input, failure: &failure });
@@ -75,13 +58,21 @@ pub(super) fn for_each_entry(
         let path = relative_path(&entry.path().map_err(read_error)?)?;
         check_pax_records(&mut entry, &path)?;
         match classify(&entry, &path)? {
+            // Readers disagree on whether content follows, so the next entries could be skipped unnoticed.
+            kind if entry.size() > 0 && !matches!(kind, Kind::File(_)) => {
+                Err(TarError::invalid_entry(&path, "has a size, but is not a file; repack it with GNU tar"))
+            }
             kind if !path.as_os_str().is_empty() => visit(&path, kind, &mut entry),
             Kind::Dir => Ok(()),
             _ => Err(TarError::invalid_entry(&path, "has no name")),
         }
     });
     failure.take().map_or(result, Err)?;
-    check_padding(input)
+    // Reading to the end also verifies the checksum of a compressed file.
+    if skip_zeros(&mut BufReader::new(input)).map_err(read_error)? {
+        return Err(TarError::Corrupt("data follows its end marker; to join tars, use `tar -A`".to_owned()));
+    }
+    Ok(())
 }
 
 /// The input of the `tar` crate, which accepts a tar without an end marker, and does not tell read errors from write
@@ -103,12 +94,6 @@ impl Read for Source<'_> {
     }
 }
 
-fn read_block(input: impl Read) -> io::Result<Vec<u8>> {
-    let mut block = Vec::new();
-    input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
-    Ok(block)
-}
-
 fn check_first_block(block: &[u8]) -> Result<(), TarError> {
     // A crash can leave a file of zeros, which must not pass for a tar without entries.
     if block.iter().all(|byte| *byte == 0) {
@@ -123,21 +108,6 @@ fn check_first_block(block: &[u8]) -> Result<(), TarError> {
         return Ok(());
     }
     Err(TarError::NotATar(describe_non_tar(block)))
-}
-
-/// Reads what follows the end marker, which also verifies the checksum of a compressed file.
-fn check_padding(rest: impl Read) -> Result<(), TarError> {
-    let mut rest = BufReader::new(rest);
-    loop {
-        let bytes = rest.fill_buf().map_err(read_error)?;
-        if bytes.iter().any(|byte| *byte != 0) {
-            return Err(TarError::Corrupt("data follows its end marker; to join tars, use `tar -A`".to_owned()));
-        }
-        match bytes.len() {
-            0 => return Ok(()),
-            count => rest.consume(count),
-        }
-    }
 }
 
 fn relative_path(path: &Path) -> Result<PathBuf, TarError> {

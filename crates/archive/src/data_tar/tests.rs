@@ -100,7 +100,12 @@ fn tars_of_the_system_tar_unpack_unchanged() {
 }
 
 #[test]
-fn pax_records_that_would_be_misread_are_rejected() {
+fn entries_that_would_be_misread_are_rejected() {
+    let mut link = tar::Header::from_byte_slice(&raw_tar(&[(Link, "a", "b")])[..512]).clone();
+    link.set_size(1);
+    link.set_cksum();
+    let tar = [&link.as_bytes()[..], &raw_tar(&[(Directory, "skipped", "")])].concat();
+    assert!(matches!(check(&tar[..]), Err(TarError::InvalidEntry { .. })));
     for (key, name) in [("GNU.sparse.major", "1"), ("path", "a\nb")] {
         let mut tar = tar::Builder::new(Vec::new());
         tar.append_pax_extensions([(key, name.as_bytes())]).unwrap();
@@ -122,6 +127,10 @@ fn truncation_is_detected_at_any_length() {
     xz.write_all(&tar).unwrap();
     for compressed in [gzip.finish().unwrap(), xz.finish().unwrap(), zstd::encode_all(&tar[..], 0).unwrap()] {
         assert_eq!(check(&compressed[..]).unwrap(), 6);
+        let two_frames_and_padding = [&compressed[..], &compressed, &[0; 512]].concat();
+        let mut content = Vec::new();
+        io::copy(&mut decompress(&two_frames_and_padding[..]).unwrap(), &mut content).unwrap();
+        assert_eq!(content, tar.repeat(2));
         for length in 0..compressed.len() {
             assert!(check(&compressed[..length]).is_err(), "{length} of {compressed:?}");
         }
