@@ -7,6 +7,7 @@
 //! The old record stays until the last step, which removes it and moves its pins in one command. The placer thus never
 //! sees a pinned instance without a pin, and a new machine that never connects can itself be superseded.
 
+use crate::auth::replacements::ReplacedWorker;
 use crate::machine::State;
 use crate::nodes::record::{Node, WorkerNode};
 use crate::outcome::{ApplyContext, Outcome};
@@ -65,6 +66,9 @@ impl State {
         let waiting = self.instances_waiting_for(old);
         self.remove_node(ctx, old)?;
         self.move_pins(old, new, waiting);
+        if let Some(alias) = self.replaced_worker(old).map(ReplacedWorker::alias) {
+            self.rename_locations(old, &alias);
+        }
         self.modify_replaced(old, |replaced| replaced.successor = Some(new));
         self.prune_secrets();
         Ok(())

@@ -133,6 +133,7 @@ fn pin_of_a_stopped_instance_moves_and_only_the_site_sees_the_event() {
 #[test]
 fn new_machine_waits_until_the_old_leases_have_expired() {
     let mut fixture = dead_shop("keep", WhenLost::Replace);
+    fixture.label(0, "site=bonn");
     fixture.join_spare(9, 1);
     assert_eq!(fixture.rejection(register_spare(9)), Code::Unavailable);
     assert_eq!(fixture.tasks(), ["db@w1"]);
@@ -140,6 +141,8 @@ fn new_machine_waits_until_the_old_leases_have_expired() {
     fixture.run(Command::ReleaseWorkers(vec![(id(1), closing.revision)]));
     fixture.connect_spare(9);
     assert_eq!(fixture.state.find_node("w1").unwrap().id, id(9));
+    fixture.set_state(9, DesiredNodeState::Ready);
+    assert_eq!(fixture.tasks(), ["db@w1 started empty; earlier data is on 'w1.replaced'"]);
 }
 
 #[test]

@@ -191,6 +191,14 @@ impl Flows {
             .collect()
     }
 
+    /// Changes the name by which messages refer to the data on a removed worker.
+    pub(crate) fn rename_locations(&mut self, node: NodeId, name: &str) {
+        let on_node: Vec<_> = self.locations.all.values().filter(|location| location.node == node).cloned().collect();
+        for location in on_node {
+            self.locations.insert(Location { node_name: name.to_owned(), ..Location::clone(&location) });
+        }
+    }
+
     /// Moves a replaced worker's pins to its successor, and pins the instances in `waiting` there too.
     pub(crate) fn move_pins(&mut self, old: NodeId, new: NodeId, mut waiting: Vec<(String, String)>) {
         waiting.extend(self.locations.pins_on(old).map(|pin| (pin.instance.clone(), pin.app.clone())));
