@@ -228,8 +228,8 @@ impl SessionHandler for WorkerHandler {
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
+            class::KV | class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached_failure())),
             class::KV => match decode_body::<TaskKv>(&request.body) {
-                Ok(_) if this.connection().is_none() => request.reply(Err(not_attached_failure())),
                 Ok(operation) => {
                     let kv = this.context.kv.clone();
                     let worker = this.peer.node;
@@ -238,7 +238,6 @@ impl SessionHandler for WorkerHandler {
                 Err(failure) => request.reply(Err(failure)),
             },
             class::OUTBOX | class::OUTBOX_REPORT => outbox::handle_request(this, request),
-            class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached_failure())),
             class::TOPIC => {
                 let topics = this.context.topics.clone();
                 let worker = this.peer.node;

@@ -129,7 +129,8 @@ async fn remove_or_restore(
                 _ => copies.iter().try_for_each(|DataFolder { size, copy, outbox, .. }| {
                     let suffix = match outbox {
                         Some(outbox) => {
-                            format!(" ({} undelivered records for {})", outbox.records, cell(&outbox.topic))
+                            let records = output::format_count(outbox.records as usize, "undelivered record");
+                            format!(" ({records} for {})", cell(&outbox.topic))
                         }
                         None => copy_suffix(*copy),
                     };

@@ -83,6 +83,13 @@ impl Log {
         if store.torn_bytes > 0 {
             tracing::warn!(dir = %dir.display(), bytes = store.torn_bytes, "truncated an incomplete write to the outbox");
         }
+        if store.missing_records > 0 {
+            tracing::warn!(
+                dir = %dir.display(),
+                appends = store.missing_records,
+                "the oldest files of the outbox are missing; unless they were delivered just before a crash, they are lost"
+            );
+        }
         let mut recent = RecentIds::default();
         let mut end = Size::default();
         for record in store.read_retained()? {
@@ -127,7 +134,10 @@ impl Log {
                 (Some(true), _) => return Some(Ok(())),
                 (_, Some(true)) => return None,
                 _ => {
-                    return Some(Err(Failure::new(Code::Conflict, "the request id was already used for other records")));
+                    return Some(Err(Failure::new(
+                        Code::Conflict,
+                        "the request id was already used for other records",
+                    )));
                 }
             }
             let payload = Payload { stream: self.stream, number, start: end, id, append };
