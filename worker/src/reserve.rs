@@ -5,7 +5,7 @@
 //! share the directory, and claim a spare by renaming it. All functions are blocking.
 
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -32,8 +32,17 @@ pub(crate) fn fill(root: &Path, task_count: usize) -> io::Result<()> {
     let pool = root.join(RESERVE_DIR);
     let temp_path = root.join("reserve.new");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&pool)?;
+    // A power cut can leave a new spare empty. A guard may claim one meanwhile, so errors are ignored.
+    for spare in fs::read_dir(&pool)?.flatten() {
+        if spare.metadata().is_ok_and(|file| file.len() < SPARE_FILE_BYTES as u64) {
+            let _ = fs::remove_file(spare.path());
+        }
+    }
     for _ in fs::read_dir(&pool)?.count()..BASE_SPARES + SPARES_PER_TASK * task_count {
-        atomic_file::create(&temp_path, PRIVATE_MODE)?.write_all(&[b' '; SPARE_FILE_BYTES])?;
+        let mut spare = atomic_file::create(&temp_path, PRIVATE_MODE)?;
+        // Where it is supported, this makes the blocks as durable as the name, without a sync for each file.
+        let _ = fallocate(&spare, FallocateFlags::empty(), 0, SPARE_FILE_BYTES as u64);
+        spare.write_all(&[b' '; SPARE_FILE_BYTES])?;
         fs::rename(&temp_path, pool.join(Ulid::generate().to_string()))?;
     }
     Ok(())
@@ -145,6 +154,19 @@ fn recycle(path: &Path) -> bool {
 mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
+
+    #[test]
+    fn spares_that_a_power_cut_has_emptied_are_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let spares = || fs::read_dir(dir.path().join(RESERVE_DIR)).unwrap().map(Result::unwrap);
+        fill(dir.path(), 0).unwrap();
+        for spare in spares() {
+            fs::write(spare.path(), "").unwrap();
+        }
+        fill(dir.path(), 0).unwrap();
+        let sizes = Vec::from_iter(spares().map(|spare| spare.metadata().unwrap().len()));
+        assert_eq!(sizes, [SPARE_FILE_BYTES as u64; BASE_SPARES]);
+    }
 
     #[test]
     fn rewriting_a_file_on_a_full_disk_does_not_use_up_the_reserve() {
