@@ -144,7 +144,7 @@ class Interfaces(unittest.TestCase):
             runs = cluster.dir / "runs"
             (cluster.dir / "fix.sh").write_text(f"echo ran >> {runs}; echo fixed")
             cluster.text("file send --queue fix.sh w1")
-            entry = cluster.json(f"exec --queue w1 -- sh {cluster.dir}/inbox/fix.sh")["id"]
+            entry = cluster.text(f"exec --queue w1 -- sh {cluster.dir}/inbox/fix.sh").strip()
             cluster.nodes["c1"].restart()
             for _ in range(2):
                 cluster.nodes["w1"].restart()
