@@ -3,11 +3,11 @@
 use crate::harness::apps::write;
 use crate::harness::http::Connection;
 use crate::harness::process::{Cli, stderr, wait_for};
-use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
@@ -93,14 +93,20 @@ impl Tills {
 
     /// Returns the numbers in the topic by site, and asserts that they strictly increase.
     fn read_topic(&self) -> Vec<Vec<u64>> {
-        let output = wait_for("the topic", || {
-            let output = self.cli.run(&["topic", "read", "sales", "-o", "json"]);
-            if output.status.success() { Ok(output.stdout) } else { Err(stderr(&output)) }
+        // An unoptimized build needs minutes to parse this much JSON, so neither the CLI nor serde is used.
+        let text = wait_for("the topic", || {
+            let socket = self.cli.api.trim_start_matches("unix://");
+            let output = Command::new("curl")
+                .args(["-sSf", "--noproxy", "*", "--unix-socket", socket, "http://api/v1/topics/sales/records"])
+                .output()
+                .unwrap();
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            let has_failed = !output.status.success() || text.lines().last().is_some_and(|line| line.contains("error"));
+            if has_failed { Err(stderr(&output)) } else { Ok(text) }
         });
         let mut by_site = vec![Vec::new(); self.tills.len()];
-        for line in String::from_utf8(output).unwrap().lines() {
-            let record: Value = serde_json::from_str(line).unwrap();
-            let Some((site, number)) = record["key"].as_str().zip(record["value"].as_str()) else { continue };
+        for line in text.lines() {
+            let [_, number, _, "value", _, site] = line.rsplit('"').take(6).collect::<Vec<_>>()[..] else { continue };
             let numbers = &mut by_site[site.parse::<usize>().unwrap()];
             let number = number.parse().unwrap();
             assert!(numbers.last() < Some(&number), "{line} follows {:?}", numbers.last());
