@@ -26,8 +26,9 @@ impl QueuedCommands {
         for _ in 0..2 {
             let script =
                 format!("echo {} >> {}; echo running; sleep 1", self.commands.len(), self.witness(worker).display());
-            let entry = cli.try_json(&["exec", "--queue", worker, "--", "sh", "-c", &script]);
-            self.commands.push((worker.to_owned(), entry.ok().map(|entry| entry["id"].as_str().unwrap().to_owned())));
+            let output = cli.run(&["exec", "--queue", worker, "--", "sh", "-c", &script]);
+            let id = output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+            self.commands.push((worker.to_owned(), id));
         }
     }
 
