@@ -101,5 +101,8 @@ responses! {
         pub path: String,
         /// The id of the copy that holds the previous data; `null` if there was none.
         pub set_aside: Option<u64>,
+        /// Reasons why the instance will not use the data.
+        #[serde(default)]
+        pub warnings: Vec<String>,
     }
 }

@@ -77,7 +77,9 @@ fn absent_worker_runs_its_queue_in_order_and_the_outcomes_are_kept() {
 fn bad_input_is_rejected(cli: &Cli, dir: &Path) {
     let huge = dir.join("huge");
     File::create(&huge).unwrap().set_len(2 << 30).unwrap();
-    let cases: [(&[&str], i32, &str); 8] = [
+    let cases: [(&[&str], i32, &str); 10] = [
+        (&["exec", "--queue", "w1", "--", ""], 2, "empty"),
+        (&["file", "send", "--queue", huge.to_str().unwrap(), "w1", "--to", "../x"], 2, "without '..'"),
         (&["queue", "show", "nonsense"], 3, "queue list"),
         (&["queue", "cancel", &"1".repeat(26)], 3, "queue list"),
         (&["exec", "--queue", "w1", "w9", "--", "true"], 3, "w9"),

@@ -57,7 +57,9 @@ fn replaced_machine_stops_its_tasks_and_keeps_its_data_even_after_a_restore() {
     let line = create_token(&cluster, &["spare", "--replaces", "shop"]).replace(" --name shop", "");
     assert_eq!(join(&cluster, &line, "other").status.code(), Some(2));
     assert!(stderr(&join(&cluster, &line, "shop")).contains("already a worker"));
-    let mut new = start(&cluster, &join_unnamed(&cluster, &line, "spare"), "spare");
+    let joined = join_unnamed(&cluster, &line, "spare");
+    assert!(stderr(&cli.run(&["exec", "--queue", "shop", "--", "true"])).contains("is being replaced"));
+    let mut new = start(&cluster, &joined, "spare");
     wait_state(&cluster, "shop", "standby");
     assert_eq!(cli.json(&["queue", "show", queued.trim()])["counts"]["not_done"], 1);
     assert!(stderr(&join_unnamed(&cluster, &line, "spare")).contains("has already joined"));

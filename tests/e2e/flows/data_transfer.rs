@@ -87,12 +87,28 @@ fn data_moves_to_a_new_worker_although_both_restart() {
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     wait_starts(&cli, "worker-1", "xx");
     let copy = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["set_aside"];
+    assert!(run(&cli, &format!("data save db worker-1 {tar}.gz"), 0).contains("plain tar"));
     run(&cli, &format!("data save db worker-1 {tar}.old --copy {copy}"), 0);
     assert!(fs::read(&tar).unwrap() == fs::read(format!("{tar}.old")).unwrap());
     wait_for("the audit records", || {
         let events = cli.text(&["events", "-o", "json"]);
         if events.contains("data.save") && events.contains("data.load") { Ok(()) } else { Err(events) }
     });
+}
+
+#[test]
+fn load_warns_if_the_instance_is_pinned_elsewhere() {
+    let cluster = Cluster::start(2, Reachability::All);
+    let cli = cluster.cli(0);
+    let app = write_app(&cluster, "db", SCRIPT, "data = \"pinned\"\n");
+    wait_for("the feature level", || cli.try_json(&["app", "deploy", &app]));
+    run(&cli, "flow start db --on one --where name=worker-1 --wait", 0);
+    wait_starts(&cli, "worker-1", "x");
+    run(&cli, "node drain worker-1", 0);
+    let tar = cluster.dir.path().join("db.tar").display().to_string();
+    run(&cli, &format!("data save db worker-1 {tar}"), 0);
+    assert!(run(&cli, &format!("data load db worker-2 {tar}"), 0).contains("pinned elsewhere"));
+    assert!(!run(&cli, &format!("data load db worker-1 {tar}"), 0).contains("warning"));
 }
 
 #[test]

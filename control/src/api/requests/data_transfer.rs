@@ -88,11 +88,28 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
     let node = worker.id;
     let job = job_request(node, &DataTransfer::Load(load), caller, timeout);
     let context = Arc::clone(&api);
-    let lines = run_job(&api, job, worker, workload.app)?.then(move |line| {
+    let warning = pin_warning(&state, &instance, worker);
+    let lines = run_job(&api, job, worker, workload.app)?.then(move |mut line| {
         let _retained = &cached_file;
+        if let Some(loaded) = &mut line.loaded {
+            loaded.warnings.extend(warning.clone());
+        }
         record_location(Arc::clone(&context), instance.clone(), node, line)
     });
     Ok(stream_lines(&api, 1, lines.map(|line| [line])))
+}
+
+/// Warns if pins reserve all of an instance's tasks for other workers. It names none, as they may be at other sites.
+fn pin_warning(state: &State, instance: &str, worker: &Node) -> Option<String> {
+    let task_count = state.instance(instance)?.on.task_count()?;
+    let has_pin = |node: &Node| state.instances_pinned_to(node.id).contains(instance);
+    if has_pin(worker) || state.workers().filter(|node| has_pin(node)).count() < task_count {
+        return None;
+    }
+    Some(format!(
+        "'{instance}' is pinned elsewhere, so it will not use the data on {} until a pin is released; see `longshore flow show {instance}`",
+        worker.name
+    ))
 }
 
 fn parse_content(file: &UploadedFile, rate: Option<u64>) -> Result<FileContent, Problem> {
@@ -149,7 +166,7 @@ fn run_job(
                 }
                 Some(TransferProgress::Saved(export)) => last_line.export = Some(describe_export(export)),
                 Some(TransferProgress::Loaded(Loaded { path, set_aside })) => {
-                    last_line.loaded = Some(LoadedData { app: app.clone(), path, set_aside });
+                    last_line.loaded = Some(LoadedData { app: app.clone(), path, set_aside, warnings: Vec::new() });
                 }
                 None => {}
             }

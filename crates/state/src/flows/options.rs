@@ -95,7 +95,7 @@ impl Distribution {
     }
 
     /// The number of tasks, if it is fixed.
-    pub(crate) fn task_count(self) -> Option<usize> {
+    pub fn task_count(self) -> Option<usize> {
         match self {
             Self::All | Self::Partitions(_) => None,
             Self::One => Some(1),

@@ -56,6 +56,9 @@ pub(super) async fn load(remote: &Remote, args: &LoadData) -> anyhow::Result<()>
         line => line?,
     };
     let data = line.loaded.context("the worker did not report the loaded data")?;
+    for warning in &data.warnings {
+        super::warn(Some(warning));
+    }
     remote.print(&Loaded { node: line.result, instance, data, size }, |Loaded { node, data, .. }| {
         let previous = data.set_aside.map(|id| format!("; the previous data is set aside as copy {id}"));
         let size = format_size(size);

@@ -44,7 +44,8 @@ pub(super) async fn save(remote: &Remote, args: &SaveData) -> anyhow::Result<()>
     let TransferLine { result: node, export, .. } = until_interrupted(pack(remote, args)).await?;
     let export = export.context("the worker did not report an export")?;
     let instance = &args.target.instance;
-    let warnings = warnings(&export, instance, &node_label(&node));
+    let mut warnings = warnings(&export, instance, &node_label(&node));
+    warnings.extend(extension_warning(&args.file));
     for warning in &warnings {
         super::warn(Some(warning));
     }
@@ -60,6 +61,20 @@ pub(super) async fn save(remote: &Remote, args: &SaveData) -> anyhow::Result<()>
     remote.print(&saved, |_| {
         output::line(&format!("{}: saved {instance} to {} ({})", node_label(&node), path.display(), format_size(size)))
     })
+}
+
+/// Warns of a name that promises compression, which other tools would fail to undo when the backup is needed.
+fn extension_warning(file: &Path) -> Option<String> {
+    let compressor = match file.extension()?.to_str()? {
+        "gz" | "tgz" => "gzip",
+        "xz" | "txz" => "xz",
+        "zst" | "tzst" => "zstd",
+        _ => return None,
+    };
+    Some(format!(
+        "{} will be a plain tar despite its name; to compress it, save to - and pipe it into {compressor}",
+        file.display()
+    ))
 }
 
 /// Has the worker create an export. Starts again if the job is lost.

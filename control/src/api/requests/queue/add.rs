@@ -47,6 +47,7 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
         (None, Some(_)) => return Err(Problem::invalid("sha256: upload the file first, with PUT /v1/files")),
         _ => return Err(Problem::invalid("send either exec or file")),
     };
+    check_not_all_replaced(&state, &workers)?;
     let request = Arc::new(Request {
         id: Ulid::generate().into(),
         who,
@@ -87,6 +88,9 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
 async fn exec_work(api: &Context, state: &State, exec: Exec) -> Result<Work, Problem> {
     let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = exec;
     exec::check_command(&command)?;
+    if command.first().is_some_and(String::is_empty) {
+        return Err(Problem::invalid("command: the name of the executable is empty"));
+    }
     let workers = resolve(state, selector, nodes)?;
     let action = Action::Exec { command, timeout_ms: millis(targets::parse_timeout(timeout)?) };
     let mut batch = targets::parse_batch(batch, workers.len())?;
@@ -106,6 +110,10 @@ async fn exec_work(api: &Context, state: &State, exec: Exec) -> Result<Work, Pro
 }
 
 fn file_work(api: &Context, state: &State, file: SendFile) -> Result<Work, Problem> {
+    // Every worker would reject this, but possibly days later.
+    if file.to.split('/').any(|component| component == "..") {
+        return Err(Problem::invalid("to: specify the path without '..'"));
+    }
     let workers = resolve(state, file.selector, file.nodes)?;
     let batch = targets::parse_batch(file.batch, workers.len())?.unwrap_or(files::DEFAULT_BATCH).min(workers.len());
     let rate = files::worker_rate(file.rate, file.total_rate, batch);
@@ -121,6 +129,17 @@ fn file_work(api: &Context, state: &State, file: SendFile) -> Result<Work, Probl
 fn resolve(state: &State, selector: Option<String>, nodes: Vec<String>) -> Result<Vec<NodeId>, Problem> {
     let targets = Targets { selector, nodes, task: None }.resolve(state)?;
     Ok(targets.into_iter().map(|(worker, _)| worker).collect())
+}
+
+/// Rejects an entry that could run nowhere: until a replacement connects, its name still selects the old machine.
+fn check_not_all_replaced(state: &State, workers: &[NodeId]) -> Result<(), Failure> {
+    let Some(&first) = workers.first() else { return Ok(()) };
+    if workers.iter().any(|&worker| state.replaced_worker(worker).is_none()) {
+        return Ok(());
+    }
+    let name = state.node_name(first);
+    let message = format!("'{name}' is being replaced; queue this once the new machine has connected");
+    Err(Failure::new(Code::Conflict, message))
 }
 
 /// Copies an uploaded file from the temporary cache to the disks of a majority of the voters.
