@@ -17,22 +17,22 @@ use tokio::time::sleep;
 /// The limits on unauthenticated connections. They are low, because the tasks need the worker's file descriptors.
 const ADMISSION_LIMITS: AdmissionLimits =
     AdmissionLimits { max_pending: 256, max_active: 64, max_active_per_address: 8 };
-/// How often the worker tries to bind an address that the machine does not have yet.
+/// How often the worker tries to bind an address that is unavailable.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The listener for the workers of the site.
 pub(crate) struct SiteListener {
     options: ListenOptions,
-    /// `None` if the machine does not have the address yet.
+    /// `None` while the address is unavailable.
     bound: Option<Listener>,
 }
 
 impl SiteListener {
-    /// Binds the address, if one is configured. An address that the machine does not have yet is bound later, so that
-    /// a slow network does not keep the tasks from starting.
+    /// Binds the address, if one is configured. An unavailable address is bound later: a worker that refused to start
+    /// could not be repaired remotely.
     ///
     /// # Errors
-    /// Fails if the address is in use or may not be bound.
+    /// Fails if TLS cannot be set up.
     pub(crate) async fn bind(address: Option<SocketAddr>) -> Result<Option<Self>, StartError> {
         let Some(bind) = address else { return Ok(None) };
         // The pair secret authenticates this worker, so the certificate needs no real name and is not stored.
@@ -42,8 +42,8 @@ impl SiteListener {
         let options = ListenOptions { transport: Transport::Tls, bind, path: String::new(), tls: Some(tls), admission };
         let bound = match Listener::bind(options.clone()).await {
             Ok(listener) => Some(listener),
-            Err(ListenError::Bind { source, .. }) if source.kind() == io::ErrorKind::AddrNotAvailable => {
-                tracing::warn!(address = %bind, "this machine does not have the address in worker.site_listen; waiting for it");
+            Err(ListenError::Bind { source, .. }) => {
+                tracing::warn!(address = %bind, error = %source, "cannot listen on worker.site_listen; retrying, and using the relay meanwhile");
                 None
             }
             Err(error) => return Err(StartError::SiteListen(error)),
@@ -98,5 +98,17 @@ async fn authenticate(pending: PendingConnection, site: Site) {
             tracing::warn!(%remote, %error, "rejected a connection to worker.site_listen");
         }
         Err(error) => tracing::debug!(%remote, %error, "a handshake at worker.site_listen failed"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_port_in_use_does_not_keep_the_worker_from_starting() {
+        let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = SiteListener::bind(Some(other.local_addr().unwrap())).await.unwrap().unwrap();
+        assert!(listener.bound.is_none());
     }
 }
