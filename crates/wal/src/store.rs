@@ -174,6 +174,11 @@ impl Store {
         self.checkpoint.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), 0)
     }
 
+    /// Makes the acknowledged position survive a power cut.
+    pub fn sync_acknowledged(&self) -> io::Result<()> {
+        self.checkpoint.sync_data()
+    }
+
     pub fn close(&mut self) -> io::Result<()> {
         self.remove_delivered(0)?;
         self.checkpoint.sync_all()

@@ -72,6 +72,8 @@ pub(super) struct Log {
     end: Size,
     /// The oldest undelivered appends.
     front: VecDeque<Entry>,
+    /// The stream of the last batch.
+    sent_stream: Option<RequestId>,
     recent: RecentIds,
     /// Set after a write that may or may not be on disk. The log must then be opened again.
     pub(super) is_poisoned: bool,
@@ -100,7 +102,16 @@ impl Log {
             }
         }
         let stream = Ulid::generate().into();
-        Ok(Self { store, stream, next_number: 0, end, front: VecDeque::new(), recent, is_poisoned: false })
+        Ok(Self {
+            store,
+            stream,
+            next_number: 0,
+            end,
+            front: VecDeque::new(),
+            sent_stream: None,
+            recent,
+            is_poisoned: false,
+        })
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -184,6 +195,11 @@ impl Log {
             Some(Entry { index, payload, .. }) => (*index, payload.stream, payload.number),
             None => (self.store.end, self.stream, 0),
         };
+        // Numbers order only one stream. If a power cut took the position back into an earlier one, a restored topic
+        // would accept those records after newer ones. A failed sync is no reason to hold back a full disk's records.
+        if self.sent_stream != Some(stream) && self.store.sync_acknowledged().is_ok() {
+            self.sent_stream = Some(stream);
+        }
         let corrupt = end_index - self.store.acknowledged;
         let mut appends = Vec::new();
         let mut bytes = 0;
