@@ -89,7 +89,7 @@ soak:
     cargo test --workspace --locked --test e2e -- --ignored --skip flows::shop::outages::
     LONGSHORE_FULL=slow cargo test --workspace --locked --lib --test placer -- schedules:: log::tests::crash::
 
-# Injects mixed faults on workers. The full-disk fault requires root.
+# Injects mixed faults on workers. The faults of disks require root and loop devices.
 chaos minutes="30" seed="1":
     LONGSHORE_CHAOS_MINUTES={{minutes}} LONGSHORE_CHAOS_SEED={{seed}} cargo test --workspace --locked --test e2e chaos:: -- --include-ignored --nocapture
 
