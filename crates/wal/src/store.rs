@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! NUMBER.wal      a chunk, named after its first record; deleted when all its records are acknowledged
-//! acknowledged    the first unacknowledged number and its complement; also the lock file
+//! acknowledged    the first unacknowledged number and its complement, then optionally the end likewise; also the lock file
 //! ```
 //!
 //! Freeing space never requires space, because `acknowledged` is overwritten in place. If that file is stale or torn,
@@ -15,6 +15,9 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+
+/// Where the `acknowledged` file has the number that [`Store::mark_end`] writes.
+const END_MARK_OFFSET: u64 = 16;
 
 #[derive(Clone, Copy)]
 pub struct Options {
@@ -59,7 +62,7 @@ impl Store {
                 chunks.insert(first, entry.metadata()?.len());
             }
         }
-        let stored = read_checkpoint(&checkpoint);
+        let stored = read_number(&checkpoint, 0);
         let acknowledged = stored.max(chunks.keys().next().copied()).unwrap_or(0);
         let directory = directory.to_owned();
         let mut store = Self {
@@ -74,6 +77,7 @@ impl Store {
             missing_records: stored.map_or(0, |stored| acknowledged - stored),
         };
         store.recover()?;
+        store.end = store.end.max(read_number(&store.checkpoint, END_MARK_OFFSET).unwrap_or(0));
         match store.acknowledge(acknowledged) {
             // Delivering the stored records may be the only way to free space.
             Err(error) if !is_disk_full(&error) => Err(error),
@@ -139,6 +143,12 @@ impl Store {
         Ok(())
     }
 
+    /// Notes that the records so far were stored, so that their loss later leaves a gap in the numbers instead of
+    /// looking like an interrupted write. The mark is not synced: it may lag, but is never ahead.
+    pub fn mark_end(&self) -> io::Result<()> {
+        write_number(&self.checkpoint, END_MARK_OFFSET, self.end)
+    }
+
     /// Returns the next records after the cursor, or none at the end. Corrupt records are skipped.
     pub fn read(&mut self) -> io::Result<Vec<Record>> {
         for (&first, &length) in self.chunks.range(self.cursor.0..) {
@@ -171,7 +181,7 @@ impl Store {
         self.acknowledged = number;
         // Delete first, because a copy-on-write file system needs free space even to overwrite.
         self.remove_delivered(self.options.chunk_size)?;
-        self.checkpoint.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), 0)
+        write_number(&self.checkpoint, 0, number)
     }
 
     /// Makes the acknowledged position survive a power cut.
@@ -212,10 +222,14 @@ fn open_or_create(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-/// Reads the first unacknowledged record number. `None` if the file is empty or torn.
-fn read_checkpoint(file: &File) -> Option<u64> {
+fn write_number(file: &File, offset: u64, number: u64) -> io::Result<()> {
+    file.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), offset)
+}
+
+/// Reads a record number. `None` if it is missing or torn.
+fn read_number(file: &File, offset: u64) -> Option<u64> {
     let mut words = [[0; 8]; 2];
-    file.read_exact_at(words.as_flattened_mut(), 0).ok()?;
+    file.read_exact_at(words.as_flattened_mut(), offset).ok()?;
     let [number, complement] = words.map(u64::from_le_bytes);
     (number == !complement).then_some(number)
 }

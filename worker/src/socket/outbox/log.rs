@@ -182,7 +182,11 @@ impl Log {
         self.store.append(payloads).map_err(|error| {
             self.is_poisoned = !is_disk_full(&error);
             write_failure(&error)
-        })
+        })?;
+        if let Err(error) = self.store.mark_end() {
+            tracing::debug!(%error, "cannot mark the end of the outbox");
+        }
+        Ok(())
     }
 
     /// Returns the oldest appends, without app and topic: up to `max_bytes`, but at least one if any is intact.

@@ -95,3 +95,23 @@ async fn topics_of_an_app_share_its_limit_and_a_late_acknowledgement_spares_new_
     let names = Vec::from_iter(outbox.list().await.unwrap().into_iter().map(|copy| copy.instance));
     assert_eq!(names, ["scale/outbox/stock", "till/outbox/sales"]);
 }
+
+#[test]
+fn loss_of_the_newest_chunk_is_counted_after_a_restart() {
+    for remains in [None, Some(vec![]), Some(vec![0; 500])] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = Log::open(dir.path(), 1).unwrap();
+        append(&mut log, 0, "sale").unwrap();
+        assert_eq!(log.append(vec![new_append(1, "a"), new_append(2, "b")], |_| Ok(())), [Ok(()), Ok(())]);
+        drop(log);
+        let newest = dir.path().join(format!("{:020}.wal", 1));
+        match remains {
+            Some(bytes) => fs::write(newest, bytes).unwrap(),
+            None => fs::remove_file(newest).unwrap(),
+        }
+        let mut log = Log::open(dir.path(), 1).unwrap();
+        append(&mut log, 3, "sale").unwrap();
+        let summary = |batch: &OutboxBatch| (batch.corrupt, batch.appends.len());
+        assert_eq!(Vec::from_iter(drain(&mut log).iter().map(summary)), [(0, 1), (2, 1)]);
+    }
+}
