@@ -13,7 +13,7 @@ use std::process::{Child, Command};
 /// A task that counts its starts in a file that only its own user can reach, next to 512 KiB that do not compress.
 const SCRIPT: &str = r#"#!/bin/sh -e
 cd "$LONGSHORE_DATA"
-[ -d private ] || { mkdir -m 700 private; head -c 512k /dev/urandom >random; }
+[ -d private ] || { mkdir -m 700 private; mkdir -m 0 lost+found; head -c 512k /dev/urandom >random; }
 printf x >>private/starts
 exec sleep 600
 "#;

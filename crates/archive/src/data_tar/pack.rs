@@ -52,6 +52,12 @@ impl<W: Write> Packer<W> {
             match self.append_child(dir, &name, &path) {
                 Ok(Some(subdir)) => self.append_tree(&subdir, &path)?,
                 Ok(None) => {}
+                // If the directory is a file system of its own, this belongs to fsck and not to the app.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied && path == Path::new("./lost+found") => {}
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    let advice = format!("{error}; make it readable for the task's user, or move it aside");
+                    return Err(TarError::io("pack", &path, io::Error::new(error.kind(), advice)));
+                }
                 Err(error) => return Err(TarError::io("pack", &path, error)),
             }
         }
