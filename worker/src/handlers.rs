@@ -241,7 +241,7 @@ impl Handlers {
             }
             handler::APP => self.0.apps.run(&request, &output).await,
             handler::EXEC | handler::EXEC_WITH_INPUT => self.0.exec.run(&request, &output).await,
-            handler::FILE | handler::FILE_AS => self.0.files.write(&request, &output).await,
+            handler::FILE | handler::FILE_AS | handler::FILE_HELD => self.0.files.write(&request, &output).await,
             handler::UPGRADE => self.0.upgrade.run(&request, &output).await,
             other => Err(longshore_wire::legacy::unknown_service(other)),
         }

@@ -37,7 +37,9 @@ pub enum QueueCommand {
     /// Ends the targets that have not started. With `force`, the owners also stop those that have.
     Cancel { id: RequestId, force: bool },
     /// Permits the worker's owner to send the request, once, to the worker process `boot`.
-    Start { job: Job, boot: RequestId, owner: NodeId, epoch: Epoch },
+    Start { job: Job, boot: RequestId, owner: NodeId, epoch: Epoch, is_held: bool },
+    /// Permits the owner to let a held job take effect.
+    Release { job: Job },
     /// Stores how far the response has been read, so that another owner can continue.
     Checkpoint { job: Job, next_part: u32, output: OutputTail },
     /// Returns a target to the queue because its job has certainly had no effect.

@@ -35,6 +35,8 @@ pub mod handler {
     pub const FILE: &str = "file";
     /// [`FILE`] with a file owner. The separate name makes older workers reject it instead of ignoring the file owner.
     pub const FILE_AS: &str = "file_as";
+    /// [`FILE_AS`] that waits between download and rename until the caller requests the next part. From level 9.
+    pub const FILE_HELD: &str = "file_held";
     /// Replaces the worker's binary: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
     /// [`UpgradeState`](crate::upgrade::UpgradeState).
     pub const UPGRADE: &str = "upgrade";

@@ -5,6 +5,7 @@ use crate::harness::process::{Cli, stderr, wait_for};
 use crate::harness::workers::start_with_two_workers;
 use serde_json::{Value, json};
 use std::fs::{self, File};
+use std::io::Read as _;
 use std::path::Path;
 use std::process::Output;
 
@@ -129,4 +130,27 @@ fn next_owner_adopts_a_running_command_and_delivers_the_file_of_a_dead_node() {
     assert_eq!(outcome(&cli, file.trim()), (0, format!("w1 | {}/prices.csv\n", dir.display())));
     assert_eq!(fs::read_to_string(dir.join("prices.csv")).unwrap(), content);
     assert_eq!(fs::read_to_string(dir.join("log")).unwrap(), "ran\n");
+}
+
+#[test]
+fn file_arrives_although_its_worker_is_killed_during_the_download() {
+    let dir = tempfile::tempdir().unwrap();
+    let (single, mut workers) = start_with_two_workers(("LONGSHORE_WORKER__FILES", dir.path().to_str().unwrap()));
+    let cli = single.cli();
+    let local = single.dir.path().join("prices");
+    let mut content = vec![0; 512 * 1024];
+    File::open("/dev/urandom").unwrap().read_exact(&mut content).unwrap();
+    fs::write(&local, &content).unwrap();
+    // Only the first process is throttled, so that it cannot finish before the kill.
+    workers[0].kill();
+    let [worker, _other] = workers;
+    let mut worker = worker.with_env("LONGSHORE_WORKER__DOWNLOAD_RATE", "1KiB");
+    worker.start(&[]);
+    let id = cli.text(&["file", "send", "--queue", local.to_str().unwrap(), "w1"]);
+    wait_for("the download", || fs::read_dir(dir.path()).unwrap().next().map(drop).ok_or("no file".to_owned()));
+    worker.kill();
+    let mut worker = worker.with_env("LONGSHORE_WORKER__DOWNLOAD_RATE", "1GiB");
+    worker.start(&[]);
+    assert_eq!(outcome(&cli, id.trim()).0, 0);
+    assert!(fs::read(dir.path().join("prices")).unwrap() == content);
 }

@@ -18,7 +18,7 @@ use attributes::Attributes;
 use bytes::{Buf as _, BytesMut};
 use longshore_transport::Stream;
 use longshore_wire::file::{FileHead, FileProgress, FileRead, FileWrite};
-use longshore_wire::job::{JobRequest, MIN_PART_BYTES};
+use longshore_wire::job::{JobRequest, MIN_PART_BYTES, handler};
 use longshore_wire::{Code, Digest, Failure, decode, encode, shorten};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat, renameat, unlinkat};
 use rustix::io::Errno;
@@ -91,6 +91,10 @@ impl FileHandler {
         let path = shorten(temp_file.location.path.display().to_string(), MIN_PART_BYTES - 64);
         if let Some(content) = content {
             with_progress(self.downloader.download_and_verify(content, size, &file), &file, output).await?;
+            if job_request.service == handler::FILE_HELD {
+                output.write_chunk(encode(&FileProgress::Verified)).await;
+                output.wait_for_next_poll().await?;
+            }
             let allowed_dirs = Arc::clone(&self.allowed_dirs);
             run_blocking(move || temp_file.finish(&file, &attributes, &allowed_dirs)).await?;
         }

@@ -19,7 +19,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -82,6 +82,8 @@ enum Chunk {
     Bytes(Vec<u8>),
     /// The guard process of an `exec` command, which produces the response instead of the handler.
     Guard(ExecGuard),
+    /// Ends the part, and is signalled when the caller requests the next one.
+    Barrier(oneshot::Sender<()>),
     /// The handler has finished with this result.
     End(Result<(), Failure>),
 }
@@ -99,6 +101,13 @@ impl JobOutput {
         debug_assert!(bytes.len() <= MIN_PART_BYTES);
         // A closed channel needs no handling: if the caller has gone, the handler is about to be dropped.
         let _ = self.chunks.send(Chunk::Bytes(bytes)).await;
+    }
+
+    /// Waits until the caller has received everything written so far, and requests more.
+    pub(super) async fn wait_for_next_poll(&self) -> Result<(), Failure> {
+        let (barrier, passed) = oneshot::channel();
+        let _ = self.chunks.send(Chunk::Barrier(barrier)).await;
+        passed.await.map_err(|_| stopped_failure())
     }
 
     /// Writes bytes of any length.
@@ -382,7 +391,7 @@ struct ResponseBuffer {
     /// Bytes received from the handler but not yet returned in a part.
     buffered: Vec<u8>,
     /// The first chunk of the next part.
-    overflow_chunk: Option<Vec<u8>>,
+    overflow_chunk: Option<Chunk>,
     /// The handler's result. `None` while the handler is running.
     result: Option<Result<(), Failure>>,
     /// The most recently returned part and its number, retained for retries.
@@ -428,8 +437,10 @@ impl ResponseBuffer {
 
     /// Receives chunks until the part is full or the batch window closes. Cancel-safe: received chunks stay buffered.
     async fn fill_buffer(&mut self, max_bytes: usize) {
-        if let Some(next) = self.overflow_chunk.take() {
-            self.buffered.extend_from_slice(&next);
+        match self.overflow_chunk.take() {
+            Some(Chunk::Bytes(bytes)) => self.buffered.extend_from_slice(&bytes),
+            Some(Chunk::Barrier(barrier)) => _ = barrier.send(()),
+            _ => {}
         }
         let mut batch_deadline = None;
         while self.result.is_none() && self.overflow_chunk.is_none() && self.guard.is_none() {
@@ -444,9 +455,11 @@ impl ResponseBuffer {
             };
             match chunk {
                 Some(Chunk::Bytes(bytes)) if self.buffered.len() + bytes.len() > max_bytes => {
-                    self.overflow_chunk = Some(bytes)
+                    self.overflow_chunk = Some(Chunk::Bytes(bytes))
                 }
                 Some(Chunk::Bytes(bytes)) => self.buffered.extend_from_slice(&bytes),
+                Some(Chunk::Barrier(barrier)) if self.buffered.is_empty() => _ = barrier.send(()),
+                Some(barrier @ Chunk::Barrier(_)) => self.overflow_chunk = Some(barrier),
                 Some(Chunk::Guard(guard)) => self.guard = Some(guard),
                 Some(Chunk::End(result)) => self.result = Some(result),
                 None => self.result = Some(Err(stopped_failure())),

@@ -119,6 +119,7 @@ fn progress_line(part: &Part, name: Option<&str>, warning: Option<&str>) -> Opti
         // or before it.
         ResponseEvent::Part(bytes) | ResponseEvent::End(Ok(bytes)) => match decode_all(bytes).ok()?.pop()? {
             FileProgress::Received(received) => line.received = Some(received),
+            FileProgress::Verified => return None,
             FileProgress::Written(path) => {
                 line.result = done(line.result);
                 line.path = Some(path);

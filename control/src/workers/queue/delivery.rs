@@ -55,6 +55,8 @@ pub(super) struct Delivery {
     boot: RequestId,
     /// When this delivery sent the job; `None` if it has adopted it.
     sent_at: Option<Instant>,
+    /// Whether this delivery sends a file that the worker holds back until its release is committed.
+    is_held: bool,
     next_part: u32,
     output: OutputTail,
 }
@@ -67,6 +69,7 @@ impl Delivery {
             job: Job { seq: entry.seq, worker, id: Ulid::generate().into() },
             boot: RequestId::default(),
             sent_at: None,
+            is_held: false,
             next_part: 0,
             output: OutputTail::default(),
         }
@@ -79,7 +82,14 @@ impl Delivery {
             return sleep(RETRY_DELAY).await;
         }
         self.boot = attached.boot;
-        let start = QueueCommand::Start { job: self.job, boot: self.boot, owner: self.context.me, epoch };
+        self.is_held = !self.is_exec() && attached.level >= SAFE_CHANGES;
+        let start = QueueCommand::Start {
+            job: self.job,
+            boot: self.boot,
+            owner: self.context.me,
+            epoch,
+            is_held: self.is_held,
+        };
         match self.propose(start).await {
             Ok(()) if self.context.group.state().queue().current(self.job).is_some() => {
                 self.supervise(Some(attached.session)).await;
@@ -151,6 +161,13 @@ impl Delivery {
             if is_last {
                 return unknown(Code::Internal, "the worker's response has no outcome");
             }
+            if !self.is_exec() && messages::awaits_release(&bytes) {
+                self.commit(QueueCommand::Release { job: self.job }).await;
+                // The next poll lets the worker rename the file, which a requeued job must never do.
+                if self.context.group.state().queue().current(self.job).is_none() {
+                    return Verdict::Leave;
+                }
+            }
             self.next_part += 1;
             if (self.is_exec() && self.next_part <= EARLY_CHECKPOINTS)
                 || self.next_part.is_multiple_of(CHECKPOINT_PARTS)
@@ -165,7 +182,7 @@ impl Delivery {
     /// Sends the job, and returns the first part of its response.
     async fn ask(&mut self, session: &Session) -> ResponsePart {
         self.sent_at = Some(Instant::now());
-        let body = encode(&messages::job_request(&self.request, self.context.me));
+        let body = encode(&messages::job_request(&self.request, self.context.me, self.is_held));
         match self.send(session, class::ASK, body, POLL_TIMEOUT).await {
             Ok(reply) => decode_part(&reply),
             Err(failure) if failure.outcome != Outcome::NotDone => self.find_next_part().await,

@@ -35,11 +35,12 @@ impl QueueUpdate<'_> {
                     self.request_stop(seq);
                 }
             }
-            QueueCommand::Start { job, boot, owner, epoch } => {
+            QueueCommand::Start { job, boot, owner, epoch, is_held } => {
                 self.auth.check_owner(job.worker, *owner, *epoch)?;
-                self.start(*job, *boot)?;
+                self.start(*job, *boot, *is_held)?;
             }
             QueueCommand::Checkpoint { job, next_part, output } => self.checkpoint(*job, *next_part, output),
+            QueueCommand::Release { job } => self.release(*job),
             QueueCommand::Requeue { job } => self.requeue(*job),
             QueueCommand::Finish { job, end, output } => self.finish(*job, end, output),
             QueueCommand::Expire => self.expire(),
@@ -112,7 +113,7 @@ impl QueueUpdate<'_> {
     }
 
     /// Starts a target, or ends it if its worker has left the caller's site.
-    fn start(&mut self, job: Job, boot: RequestId) -> Result<(), Failure> {
+    fn start(&mut self, job: Job, boot: RequestId, is_held: bool) -> Result<(), Failure> {
         let is_due = |entry: &&Entry| {
             entry.seq == job.seq
                 && entry.target(job.worker).is_some_and(|target| target.phase == Phase::Waiting)
@@ -127,7 +128,7 @@ impl QueueUpdate<'_> {
             self.auth.node(job.worker).is_some_and(|node| node.matches_trusted(&selector))
         });
         let phase = if is_covered {
-            Phase::Started(Attempt { job: job.id, boot, time_ms: self.ctx.now_ms, next_part: 0 })
+            Phase::Started(Attempt { job: job.id, boot, time_ms: self.ctx.now_ms, next_part: 0, is_held })
         } else {
             self.ended(End::LeftSite)
         };
@@ -143,6 +144,12 @@ impl QueueUpdate<'_> {
         }
     }
 
+    fn release(&mut self, job: Job) {
+        if let Some((_, attempt)) = self.queue.current(job) {
+            self.set_phase(job.seq, job.worker, Phase::Started(Attempt { is_held: false, ..*attempt }));
+        }
+    }
+
     fn requeue(&mut self, job: Job) {
         if let Some((entry, _)) = self.queue.current(job) {
             let phase = entry.closed.clone().map_or(Phase::Waiting, |end| self.ended(end));
@@ -151,7 +158,12 @@ impl QueueUpdate<'_> {
     }
 
     fn finish(&mut self, job: Job, end: &End, output: &OutputTail) {
-        let Some((entry, _)) = self.queue.current(job) else { return };
+        let Some((entry, attempt)) = self.queue.current(job) else { return };
+        // Decided here, because the reporting owner may not know that its predecessor has released the job.
+        let is_interrupted = matches!(end, End::Failed(Failure { code: Code::Unavailable | Code::NotConnected, .. }));
+        if attempt.is_held && is_interrupted {
+            return self.requeue(job);
+        }
         let mut end = end.clone();
         if let End::Written(text) | End::Failed(Failure { message: text, .. }) = &mut end {
             *text = shorten(std::mem::take(text), MAX_TEXT_BYTES);

@@ -163,6 +163,9 @@ pub struct Attempt {
     pub time_ms: u64,
     /// The first part of the response that the stored output does not include.
     pub next_part: u32,
+    /// Whether the job is a download that has no effect until it is released.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_held: bool,
 }
 
 /// How a target has ended.

@@ -51,7 +51,9 @@ impl Cluster {
     fn start(&mut self, id: u128, worker: NodeId) -> Result<Job, Failure> {
         let job = Job { seq: self.entry(id).seq, worker, id: RequestId::from_u128(self.state.applied().into()) };
         let (owner, epoch) = self.state.owner_of(worker).unwrap();
-        self.apply(Command::Queue(QueueCommand::Start { job, boot: RequestId::default(), owner, epoch })).map(|_| job)
+        let is_held = self.entry(id).request.blob.is_some();
+        self.apply(Command::Queue(QueueCommand::Start { job, boot: RequestId::default(), owner, epoch, is_held }))
+            .map(|_| job)
     }
 
     fn finish(&mut self, job: Job, code: i32) {
@@ -125,7 +127,7 @@ fn former_owner_cannot_start_and_requeued_job_cannot_report() {
     cluster.add(request(1)).unwrap();
     let job = cluster.start(1, A).unwrap();
     cluster.run(QueueCommand::Requeue { job });
-    let stale = QueueCommand::Start { job, boot: RequestId::default(), owner: OWNER, epoch: Epoch(0) };
+    let stale = QueueCommand::Start { job, boot: RequestId::default(), owner: OWNER, epoch: Epoch(0), is_held: false };
     assert_eq!(cluster.apply(Command::Queue(stale)).unwrap_err().code, Code::StaleEpoch);
     cluster.start(1, A).unwrap();
     cluster.run(QueueCommand::Requeue { job });
@@ -232,7 +234,7 @@ fn snapshot_keeps_the_queue_and_restore_ends_unfinished_targets_as_unknown() {
 #[test]
 fn target_takes_under_256_bytes_in_every_phase() {
     let id = RequestId::default();
-    let started = Phase::Started(Attempt { job: id, boot: id, time_ms: u64::MAX, next_part: u32::MAX });
+    let started = Phase::Started(Attempt { job: id, boot: id, time_ms: u64::MAX, next_part: u32::MAX, is_held: true });
     let ended = Phase::Ended { end: End::RemovedAfterStart, time_ms: u64::MAX, index: u64::MAX };
     for phase in [Phase::Waiting, started, ended] {
         let target = Target { phase, output: OutputTail::DROPPED, name: None };
@@ -288,4 +290,18 @@ fn output_keeps_its_end_its_errors_and_whole_characters() {
     output.trim();
     assert_eq!((output.bytes(), output.stderr.as_slice(), output.truncated), (4095, &b"oops"[..], true));
     assert!(String::from_utf8(output.stdout).unwrap().ends_with("éend"));
+}
+
+#[test]
+fn interrupted_file_waits_again_unless_it_was_released() {
+    let mut cluster = Cluster::new();
+    cluster.add(with_file(1, 5)).unwrap();
+    let jobs = [A, B].map(|worker| cluster.start(1, worker).unwrap());
+    cluster.run(QueueCommand::Release { job: jobs[1] });
+    for job in jobs {
+        let end = End::Failed(Failure::unknown(Code::Unavailable, "the worker restarted"));
+        cluster.run(QueueCommand::Finish { job, end, output: OutputTail::default() });
+    }
+    cluster.run(QueueCommand::Release { job: jobs[0] });
+    assert_eq!(cluster.states(1), [Waiting, Unknown]);
 }

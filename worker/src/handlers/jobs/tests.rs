@@ -108,3 +108,23 @@ async fn finished_job_is_never_reported_as_not_received() {
     assert!(!jobs.table().finished.contains(&id(1)));
     assert_eq!(jobs.find(id(1), Some(BOOT)).err(), Some(ResponsePart::Forgotten));
 }
+
+#[tokio::test]
+async fn only_a_request_for_the_next_part_passes_a_barrier() {
+    let (effect, mut effects) = oneshot::channel();
+    let work = |output: JobOutput| async move {
+        output.write(b"ready").await;
+        output.wait_for_next_poll().await?;
+        effect.send(()).unwrap();
+        Ok(())
+    };
+    let job = new_jobs().start(id(1), LONG_TIMEOUT, work).unwrap();
+    for _ in 0..2 {
+        assert_eq!(job.part(0, PART_BYTES).await, ResponsePart::More(b"ready".to_vec()));
+    }
+    assert_eq!(job.part(2, PART_BYTES).await, ResponsePart::Forgotten);
+    tokio::task::yield_now().await;
+    assert!(effects.try_recv().is_err());
+    assert_eq!(job.part(1, PART_BYTES).await, ResponsePart::Last(Vec::new()));
+    assert!(effects.try_recv().is_ok());
+}
