@@ -88,7 +88,7 @@ fn a7_every_control_node_reports_the_same_events_once() {
     cluster.controls[leader].kill();
     let down = early[one].wait("state", &dead, |entry| entry["node"]["state"] == "not_connected");
     assert_eq!(down, early[other].wait("state", &dead, |entry| entry["node"]["state"] == "not_connected"));
-    cluster.wait_workers_failed_over(one, &dead);
+    cluster.wait_workers_failed_over(one, down["node"]["id"].as_str().unwrap());
     wait_for("both nodes to report the same, complete events", || {
         let one_changes = changes(&early[one].events());
         let other_changes = changes(&early[other].events());
