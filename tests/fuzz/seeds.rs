@@ -190,6 +190,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("pair", vec![[&pair_hello[..], &proof].concat(), [&challenge[..], &welcome].concat()]),
         ("server", vec![hello.clone(), [&hello[..], &proof].concat(), [&hello[..], &hello].concat(), proof]),
         ("client", vec![challenge.clone(), [&challenge[..], &welcome].concat(), welcome, framed(&encode(&reject()))]),
+        ("data_tar", tars()),
         ("delta", pieces()),
         ("dns", zones()),
         ("messages", messages()),
@@ -233,4 +234,30 @@ fn pieces() -> Vec<Vec<u8>> {
     let header = |numbers: &[u32]| numbers.iter().copied().flat_map(u32::to_be_bytes).collect::<Vec<u8>>();
     let frame = b"\x28\xb5\x2f\xfd\x20\x02\x11\x00\x00hi";
     vec![[&header(&[0, 2, 11, 0, 0])[..], frame].concat(), header(&[0, 4, 0, 0x2144_df1c, 1, 0, 4])]
+}
+
+/// Returns the seeds of the `data_tar` target: each kind of entry, extended headers, a link to the directory that must
+/// not change, and a Zstandard frame with one raw block.
+fn tars() -> Vec<Vec<u8>> {
+    use tar::EntryType::{self, Directory, Fifo, GNULongName, Link, Regular, Symlink, XHeader};
+    // Each entry has a type, a name, and its link target or content.
+    let build = |entries: &[(EntryType, &str, &str)]| {
+        let mut tar = tar::Builder::new(Vec::new());
+        for &(kind, name, text) in entries {
+            let (target, content) = if matches!(kind, Link | Symlink) { (text, "") } else { ("", text) };
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_link_name_literal(target).unwrap();
+            header.set_mode(0o755);
+            header.set_size(content.len() as u64);
+            tar.append_data(&mut header, name, content.as_bytes()).unwrap();
+        }
+        tar.into_inner().unwrap()
+    };
+    vec![
+        build(&[(Directory, "d", ""), (Regular, "d/a", "new"), (Link, "b", "d/a"), (Fifo, "f", "")]),
+        build(&[(XHeader, "x", "12 path=d/e\n"), (Regular, "a", ""), (GNULongName, "l", "long"), (Regular, "b", "")]),
+        build(&[(Symlink, "link", "../other"), (Regular, "link/file", "new")]),
+        [&b"\x28\xb5\x2f\xfd\x00\x08\x01\x40\x00"[..], &build(&[(Regular, "a", "new")])].concat(),
+    ]
 }

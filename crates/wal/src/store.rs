@@ -46,6 +46,9 @@ pub struct Store {
     /// The number of records between the stored position and the first chunk. Either somebody has deleted their chunks,
     /// or they were delivered just before a crash.
     pub missing_records: u64,
+    /// Set while a failed append could not be truncated, as on a full copy-on-write file system. Its records may then
+    /// reappear after a restart.
+    pub has_stray_tail: bool,
 }
 
 impl Store {
@@ -74,6 +77,7 @@ impl Store {
             acknowledged,
             end: acknowledged,
             torn_bytes: 0,
+            has_stray_tail: false,
             missing_records: stored.map_or(0, |stored| acknowledged - stored),
         };
         store.recover()?;
@@ -125,15 +129,16 @@ impl Store {
         let last = self.chunks.last_key_value().filter(|(_, length)| **length < self.options.chunk_size);
         let (first, length) = last.map_or((self.end, 0), |(first, length)| (*first, *length));
         let file = open_or_create(&self.path(first))?;
+        if self.has_stray_tail {
+            self.roll_back(&file, length)?;
+        }
         let write = || {
             file.write_all_at(&bytes, length)?;
             file.sync_data()?;
             if length == 0 { sync_parent(&self.path(first)) } else { Ok(()) }
         };
         if let Err(error) = write() {
-            // Otherwise a power cut could bring back records that were reported as not stored.
-            file.set_len(length)?;
-            file.sync_data()?;
+            self.roll_back(&file, length)?;
             // On a full disk, deleting delivered records may free enough space.
             self.remove_delivered(0)?;
             return Err(error);
@@ -141,6 +146,13 @@ impl Store {
         self.chunks.insert(first, length + bytes.len() as u64);
         self.end += payloads.len() as u64;
         Ok(())
+    }
+
+    /// Removes a failed append. Without the sync, a power cut could bring back records that were reported as not stored.
+    fn roll_back(&mut self, chunk: &File, length: u64) -> io::Result<()> {
+        let result = chunk.set_len(length).and_then(|()| chunk.sync_data());
+        self.has_stray_tail = result.is_err();
+        result
     }
 
     /// Notes that the records so far were stored, so that their loss later leaves a gap in the numbers instead of
@@ -274,6 +286,21 @@ mod tests {
             assert_eq!(read(&corrupt), Vec::from_iter((0..3).filter(|number| *number != affected)));
             assert_eq!(read(&bytes[..at]), Vec::from_iter(0..affected));
         }
+    }
+
+    #[test]
+    fn failed_rollback_is_repeated_before_the_next_append() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Store::open(dir.path(), OPTIONS).unwrap();
+        let mut rejected = Vec::new();
+        (0..3).for_each(|number| record::write(number, b"old", &mut rejected));
+        fs::write(store.path(0), rejected).unwrap();
+        let read_only = File::open(store.path(0)).unwrap();
+        assert!(store.roll_back(&read_only, 0).is_err() && store.has_stray_tail);
+        store.append(&[b"new".to_vec()]).unwrap();
+        assert!(!store.has_stray_tail);
+        drop(store);
+        assert_eq!(numbers(&mut Store::open(dir.path(), OPTIONS).unwrap()), [0]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::Connection;
 use crate::harness::middleboxes::TestCa;
-use crate::harness::process::{Cli, stderr, wait_for};
+use crate::harness::process::{Cli, stderr, wait_feature_level, wait_for};
 use crate::harness::single::SingleNode;
 use serde_json::{Value, json};
 use std::fs;
@@ -78,14 +78,6 @@ fn wait_listed(cli: &Cli, name: &str, predicate: impl Fn(&Value) -> bool) {
         let all = cli.try_json(&["webhook", "list"])?;
         let found = all.as_array().unwrap().iter().any(|webhook| webhook["name"] == name && predicate(webhook));
         if found { Ok(()) } else { Err(all.to_string()) }
-    });
-}
-
-/// Waits until the cluster has reached this binary's feature level.
-fn wait_feature_level(cli: &Cli) {
-    wait_for("the feature level", || {
-        let level = cli.try_json(&["cluster", "level"])?;
-        if level["level"] == longshore_wire::level::CURRENT { Ok(()) } else { Err(level.to_string()) }
     });
 }
 

@@ -1,7 +1,7 @@
 //! Queued commands and files: absent workers, failing control nodes, cancellation and bad input.
 
 use crate::harness::cluster::{Cluster, Reachability};
-use crate::harness::process::{Cli, stderr, wait_for};
+use crate::harness::process::{Cli, stderr, wait_feature_level, wait_for};
 use crate::harness::workers::start_with_two_workers;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -40,6 +40,7 @@ fn wait_file(path: &Path) {
 fn absent_worker_runs_its_queue_in_order_and_the_outcomes_are_kept() {
     let (single, mut workers) = start_with_two_workers(ALLOW_EXEC);
     let cli = single.cli();
+    wait_feature_level(&cli);
     let dir = single.dir.path();
     workers[0].kill();
     let first = queue_script(&cli, &["--all"], dir, "echo first >> log; seq 100000; echo oops >&2; exit 3");
@@ -107,6 +108,7 @@ fn next_owner_adopts_a_running_command_and_delivers_the_file_of_a_dead_node() {
     cluster.workers.push(cluster.worker("w1", "worker.secret", &sections));
     cluster.workers[0].start(&[]);
     cluster.wait_workers_ready();
+    wait_feature_level(&cluster.cli(0));
 
     // The output takes more parts than have a checkpoint each, so the next owner has to find the position.
     let script = "echo ran >> log; seq 100000; : > started; until [ -e go ]; do sleep 0.1; done; echo finished";
@@ -137,6 +139,7 @@ fn file_arrives_although_its_worker_is_killed_during_the_download() {
     let dir = tempfile::tempdir().unwrap();
     let (single, mut workers) = start_with_two_workers(("LONGSHORE_WORKER__FILES", dir.path().to_str().unwrap()));
     let cli = single.cli();
+    wait_feature_level(&cli);
     let local = single.dir.path().join("prices");
     let mut content = vec![0; 512 * 1024];
     File::open("/dev/urandom").unwrap().read_exact(&mut content).unwrap();

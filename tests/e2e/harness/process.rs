@@ -304,3 +304,11 @@ pub(crate) fn memory_kib(pid: u32, field: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
     line.trim_matches(|letter: char| !letter.is_ascii_digit()).parse().unwrap()
 }
+
+/// Waits until the leader of a new cluster has raised its feature level. Workers can be ready before that.
+pub(crate) fn wait_feature_level(cli: &Cli) {
+    wait_for("the feature level", || {
+        let level = cli.try_json(&["cluster", "level"])?;
+        if level["level"] == longshore_wire::level::CURRENT { Ok(()) } else { Err(level.to_string()) }
+    });
+}

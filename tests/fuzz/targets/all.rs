@@ -3,6 +3,7 @@
 
 pub(crate) mod client;
 pub(crate) mod common;
+pub(crate) mod data_tar;
 pub(crate) mod delta;
 pub(crate) mod dns;
 pub(crate) mod messages;
@@ -22,6 +23,7 @@ pub(crate) type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets.
 pub(crate) const ALL: &[Target] = &[
     ("client", client::run),
+    ("data_tar", data_tar::run),
     ("delta", delta::run),
     ("dns", dns::run),
     ("messages", messages::run),

@@ -9,6 +9,8 @@ use std::path::{Component, Path, PathBuf};
 use tar::{Archive, EntryType, Header};
 
 const BLOCK_BYTES: u64 = 512;
+/// The limit on an entry's long names, pax records and sparse map. It allows over a million extents.
+pub(super) const MAX_METADATA_BYTES: u64 = 32 << 20;
 
 pub(super) type Entry<'a, 'b> = tar::Entry<'a, Source<'b>>;
 
@@ -44,12 +46,13 @@ pub(super) fn for_each_entry(
     mut visit: impl FnMut(&Path, Kind, &mut Entry<'_, '_>) -> Result<(), TarError>,
 ) -> Result<(), TarError> {
     let failure = Cell::new(None);
+    let remaining_bytes = Cell::new(MAX_METADATA_BYTES);
     let mut input = decompress(input).map_err(read_error)?;
     let mut head = Vec::new();
     input.by_ref().take(BLOCK_BYTES).read_to_end(&mut head).map_err(read_error)?;
     check_first_block(&head)?;
     let mut input = Cursor::new(head).chain(input);
-    let mut archive = Archive::new(Source { input: &mut input, failure: &failure });
+    let mut archive = Archive::new(Source { input: &mut input, failure: &failure, remaining_bytes: &remaining_bytes });
     let result = archive.entries().map_err(read_error)?.try_for_each(|entry| {
         let mut entry = entry.map_err(read_error)?;
         if entry.header().entry_type().is_pax_global_extensions() {
@@ -57,7 +60,10 @@ pub(super) fn for_each_entry(
         }
         let path = relative_path(&entry.path().map_err(read_error)?)?;
         check_pax_records(&mut entry, &path)?;
-        match classify(&entry, &path)? {
+        let kind = classify(&entry, &path)?;
+        let content_bytes = if let Kind::File(bytes) = kind { bytes } else { 0 };
+        remaining_bytes.set(content_bytes.saturating_add(MAX_METADATA_BYTES));
+        match kind {
             // Readers disagree on whether content follows, so the next entries could be skipped unnoticed.
             kind if entry.size() > 0 && !matches!(kind, Kind::File(_)) => {
                 Err(TarError::invalid_entry(&path, "has a size, but is not a file; repack it with GNU tar"))
@@ -75,18 +81,26 @@ pub(super) fn for_each_entry(
     Ok(())
 }
 
-/// The input of the `tar` crate, which accepts a tar without an end marker, and does not tell read errors from write
-/// errors. This records both.
+/// The input of the `tar` crate, which accepts a tar without an end marker, does not tell read errors from write
+/// errors, and reads metadata of any size into memory. This records all three.
 pub(super) struct Source<'a> {
     input: &'a mut dyn Read,
     failure: &'a Cell<Option<TarError>>,
+    /// How much may be read before the next entry is complete.
+    remaining_bytes: &'a Cell<u64>,
 }
 
 impl Read for Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let failure = match self.input.read(buffer) {
             Ok(0) if !buffer.is_empty() => TarError::Truncated,
-            Ok(count) => return Ok(count),
+            Ok(count) if count as u64 > self.remaining_bytes.get() => {
+                TarError::Corrupt(format!("an entry has more than {} MiB of metadata", MAX_METADATA_BYTES >> 20))
+            }
+            Ok(count) => {
+                self.remaining_bytes.set(self.remaining_bytes.get() - count as u64);
+                return Ok(count);
+            }
             Err(error) => read_error(error),
         };
         self.failure.set(Some(failure));
@@ -128,6 +142,7 @@ fn relative_path(path: &Path) -> Result<PathBuf, TarError> {
 /// Rejects the pax records that the `tar` crate would misread without an error.
 fn check_pax_records(entry: &mut Entry<'_, '_>, path: &Path) -> Result<(), TarError> {
     let mut has_path = false;
+    let mut has_link_path = false;
     let mut has_line_break = false;
     for record in entry.pax_extensions().map_err(read_error)?.into_iter().flatten() {
         match record {
@@ -135,13 +150,18 @@ fn check_pax_records(entry: &mut Entry<'_, '_>, path: &Path) -> Result<(), TarEr
                 let reason = "is a sparse file in pax format; create the tar with `tar --format=gnu` or `bsdtar --format=gnutar`";
                 return Err(TarError::invalid_entry(path, reason));
             }
-            Ok(record) => has_path |= record.key_bytes() == b"path",
+            Ok(record) => {
+                has_path |= record.key_bytes() == b"path";
+                has_link_path |= record.key_bytes() == b"linkpath";
+            }
             Err(_) => has_line_break = true,
         }
     }
     // A record with a line break is skipped. That is harmless for an extended attribute, but would shorten a name.
-    let name = &entry.header().as_old().name;
-    if has_line_break && !has_path && (name.contains(&b'\n') || name[name.len() - 4] != 0) {
+    let header = entry.header().as_old();
+    let may_be_cut = |name: &[u8]| name.contains(&b'\n') || name[name.len() - 4] != 0;
+    let lacks_name = (!has_path && may_be_cut(&header.name)) || (!has_link_path && may_be_cut(&header.linkname));
+    if has_line_break && lacks_name {
         let reason = "has a line break in its pax header; create the tar with `tar --format=gnu`";
         return Err(TarError::invalid_entry(path, reason));
     }

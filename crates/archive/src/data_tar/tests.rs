@@ -2,7 +2,7 @@
 
 use super::*;
 use std::fs;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use tar::EntryType::{self, Char, Directory, Link, Regular, Symlink};
@@ -111,6 +111,31 @@ fn entries_that_would_be_misread_are_rejected() {
         tar.append_pax_extensions([(key, name.as_bytes())]).unwrap();
         let tar = [tar.get_ref().clone(), raw_tar(&[(Regular, name, "")])].concat();
         assert!(matches!(check(&tar[..]), Err(TarError::InvalidEntry { .. })), "{key}");
+    }
+}
+
+#[test]
+fn link_target_that_would_be_cut_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(format!("{}\nb", "a".repeat(120)), dir.path().join("link")).unwrap();
+    let check_format = |format: &str| check(&shell(dir.path(), &format!("tar --format={format} -cf - link"))[..]);
+    assert!(matches!(check_format("pax"), Err(TarError::InvalidEntry { .. })));
+    assert!(check_format("gnu").is_ok());
+}
+
+#[test]
+fn size_of_metadata_is_limited_but_not_that_of_content() {
+    let size = read::MAX_METADATA_BYTES + 4096;
+    let check_large = |kind| {
+        let mut header = tar::Header::from_byte_slice(&raw_tar(&[(kind, "a", "")])[..512]).clone();
+        header.set_size(size);
+        header.set_cksum();
+        let rest = raw_tar(&[(Regular, "b", "")]);
+        check(header.as_bytes().chain(io::repeat(b'a').take(size)).chain(&rest[..]))
+    };
+    assert_eq!(check_large(Regular).unwrap(), size + 3);
+    for kind in [EntryType::GNULongName, EntryType::XHeader] {
+        assert!(matches!(check_large(kind), Err(TarError::Corrupt(_))), "{kind:?}");
     }
 }
 

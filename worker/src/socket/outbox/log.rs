@@ -181,7 +181,7 @@ impl Log {
         }
         self.store.append(payloads).map_err(|error| {
             self.is_poisoned = !is_disk_full(&error);
-            write_failure(&error)
+            if self.store.has_stray_tail { uncertain_failure(&error) } else { write_failure(&error) }
         })?;
         if let Err(error) = self.store.mark_end() {
             tracing::debug!(%error, "cannot mark the end of the outbox");
@@ -267,5 +267,9 @@ pub(super) fn write_failure(error: &io::Error) -> Failure {
     if is_disk_full(error) {
         return Failure::new(Code::NoSpace, "cannot write to the outbox: the worker's disk is full; try again later");
     }
+    uncertain_failure(error)
+}
+
+fn uncertain_failure(error: &io::Error) -> Failure {
     Failure::unknown(Code::Internal, format!("cannot write to the outbox: {error}"))
 }
