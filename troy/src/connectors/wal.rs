@@ -173,7 +173,13 @@ impl Buffer<'_> {
         while stored < payloads.len() {
             let all = payloads.clone();
             let range = stored..payloads.len().min(stored + batch_len);
-            match self.update(move |store| store.append(&all[range]).map(|()| store.end)).await {
+            let append = move |store: &mut Store| {
+                store.append(&all[range])?;
+                // The records are stored even without the mark, so its failure must not cause a retry.
+                let _ = store.mark_end();
+                std::io::Result::Ok(store.end)
+            };
+            match self.update(append).await {
                 Ok(end) => {
                     stored += batch_len;
                     batch_len = payloads.len().min(2 * batch_len);

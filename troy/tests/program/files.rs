@@ -208,6 +208,20 @@ fn wal_reports_that_its_oldest_file_was_deleted() {
     assert!(flow.read_file("log").contains("the oldest 1 records of buffer are missing"));
 }
 
+#[test]
+fn wal_counts_the_records_of_an_emptied_newest_file_as_dropped() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut flow = FlowProcess::with_data_dir(dir.path(), &[wal(), route_through("io", "p", PASSTHROUGH, "wal")]);
+    flow.send("1\n2\n3");
+    flow.close_input().wait_for_exit(0);
+    fs::write(dir.path().join("buffer/00000000000000000000.wal"), "").unwrap();
+    let routes = [route_through("io", "p", PASSTHROUGH, "wal"), route_through("wal", "q", PASSTHROUGH, "io")];
+    let mut flow = FlowProcess::with_data_dir(dir.path(), &[wal(), routes.concat()]);
+    flow.send("4");
+    assert_eq!(flow.wait_events(1), [4]);
+    flow.wait(|flow| flow.read_file("log").contains("3 events dropped").then_some(()));
+}
+
 /// Defines a connector `wal` that keeps up to four 4 KiB chunks in the directory `buffer`.
 fn wal() -> String {
     connector("wal", "wal", r#"config = {"path": "buffer", "chunk_size": 4096, "max_chunks": 4}"#)
