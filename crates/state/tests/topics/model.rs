@@ -55,7 +55,14 @@ impl Model {
         let partition = self.appended % u32::try_from(self.ends.len()).unwrap();
         let value = vec![self.appended.to_le_bytes()[0]; size];
         let end = &mut self.ends[partition as usize];
-        self.records.push_back(Record { partition, offset: *end, time_ms: 0, key: None, value: value.clone() });
+        self.records.push_back(Record {
+            partition,
+            offset: *end,
+            time_ms: 0,
+            written_ms: None,
+            key: None,
+            value: value.clone(),
+        });
         *end += 1;
         self.appended += 1;
         self.bytes += size as u64 + 22;
