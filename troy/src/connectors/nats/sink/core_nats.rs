@@ -25,6 +25,8 @@ const DENIAL_WAIT: Duration = Duration::from_secs(1);
 const MAX_ALLOWED_SUBJECTS: usize = 4096;
 /// Limits the memory for acknowledged events that the server may still deny.
 const MAX_HISTORY_BYTES: usize = 1 << 20;
+/// Limits the duplicates after a denial.
+const MAX_HISTORY_AGE: Duration = Duration::from_secs(10);
 
 /// Publishes on one connection.
 pub(super) struct Sink<'a> {
@@ -128,47 +130,42 @@ impl<'a> Sink<'a> {
         let mut expected_denials: u64 = 0;
         loop {
             let subjects = self.connection.next_denials().await;
-            let may_have_lost_denials = subjects.len() >= MAX_DENIALS_PER_BURST;
-            let denied: HashSet<&str> = subjects.iter().map(String::as_str).collect();
             let mut error = None;
-            for &subject in &denied {
+            for subject in HashSet::<&String>::from_iter(&subjects) {
                 let error = error.insert(denial_error(subject));
                 self.allowed.borrow_mut().remove(subject);
                 expected_denials += self.publishes.refuse_all(|other| other.tag.subject.as_str() == subject, error);
+                expected_denials += self.refuse_acknowledged(subject, error);
             }
             let Some(error) = error else { continue };
-            if may_have_lost_denials {
-                // Any new subject may be forbidden, and any recent message to a denied one may have been discarded.
+            if subjects.len() >= MAX_DENIALS_PER_BURST {
+                // Further denials may be lost, so any new subject may be forbidden.
                 expected_denials += self.publishes.refuse_all(|other| !other.tag.is_allowed, &error);
-                expected_denials += self.refuse_acknowledged(&denied, u64::MAX, &error);
             }
             let denials = subjects.len() as u64;
-            let late_denials = denials.saturating_sub(expected_denials);
-            let dropped = late_denials - self.refuse_acknowledged(&denied, late_denials, &error);
-            if dropped > 0 {
-                self.context.count_dropped(dropped, &error);
+            if denials > expected_denials {
+                self.context.count_dropped(denials - expected_denials, &error);
             }
             expected_denials = expected_denials.saturating_sub(denials);
         }
     }
 
-    /// Retries up to `max` of the newest acknowledged events with these subjects. Returns their number.
-    fn refuse_acknowledged(&self, subjects: &HashSet<&str>, max: u64, error: &anyhow::Error) -> u64 {
-        let is_denied = |event: &Event| self.nats.subject_of(event).is_some_and(|subject| subjects.contains(subject));
-        let mut history = self.history.borrow_mut();
-        let events: Vec<Event> = (0..max).map_while(|_| history.take_newest(is_denied)).collect();
+    /// Retries all recently acknowledged events with this subject, because a denial does not name its message. Returns
+    /// their number.
+    fn refuse_acknowledged(&self, subject: &str, error: &anyhow::Error) -> u64 {
+        let events = self.history.borrow_mut().take_recent(|event| self.nats.subject_of(event) == Some(subject));
         let count = events.len() as u64;
-        for event in events.into_iter().rev() {
+        for event in events {
             self.context.refuse_acknowledged(event, error);
         }
         count
     }
 }
 
-/// The most recently acknowledged events, oldest first.
+/// The most recently acknowledged events with the times of their acknowledgements, oldest first.
 #[derive(Default)]
 struct History {
-    events: VecDeque<Event>,
+    events: VecDeque<(Instant, Event)>,
     bytes: usize,
 }
 
@@ -177,18 +174,24 @@ impl History {
         // The watchers would keep the source from advancing.
         event.watchers = Watchers::default();
         while self.bytes >= MAX_HISTORY_BYTES
-            && let Some(oldest) = self.events.pop_front()
+            && let Some((_, oldest)) = self.events.pop_front()
         {
             self.bytes -= oldest.size();
         }
         self.bytes += event.size();
-        self.events.push_back(event);
+        self.events.push_back((Instant::now(), event));
     }
 
-    fn take_newest(&mut self, matches: impl Fn(&Event) -> bool) -> Option<Event> {
-        let index = self.events.iter().rposition(matches)?;
-        let event = self.events.remove(index)?;
-        self.bytes -= event.size();
-        Some(event)
+    fn take_recent(&mut self, matches: impl Fn(&Event) -> bool) -> Vec<Event> {
+        let mut taken = Vec::new();
+        for (acknowledged_at, event) in std::mem::take(&mut self.events) {
+            if matches(&event) && acknowledged_at.elapsed() < MAX_HISTORY_AGE {
+                self.bytes -= event.size();
+                taken.push(event);
+            } else {
+                self.events.push_back((acknowledged_at, event));
+            }
+        }
+        taken
     }
 }
