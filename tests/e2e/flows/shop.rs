@@ -10,6 +10,7 @@ use crate::harness::single::SingleNode;
 use longshore_testkit::has_executables;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -144,8 +145,11 @@ fn roll_out_a_version_that_never_listens(cli: &Cli, app: &Path) {
     }
     let upgrade = cli.run(&["flow", "upgrade", "web"]);
     assert_eq!(upgrade.status.code(), Some(1), "{}", stderr(&upgrade));
-    let unhealthy = cli.text(&["events", "--kind", "task.unhealthy", "-o", "json"]);
-    assert_eq!(unhealthy.lines().count(), 2, "expected the hung task and one site with the new version: {unhealthy}");
+    // A worker that rolls back quickly reports only the rollback, and never the unhealthy state before it.
+    let events = cli.text(&["events", "--kind", "task.unhealthy", "--kind", "rollout.task_failed", "-o", "json"]);
+    let after_hung_task = events.lines().skip(1).map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let sites: BTreeSet<String> = after_hung_task.map(|event| event["node_name"].to_string()).collect();
+    assert_eq!(sites.len(), 1, "expected the hung task and one site with the new version: {events}");
 }
 
 fn unix_ms() -> u64 {
