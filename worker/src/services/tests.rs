@@ -276,7 +276,7 @@ async fn a_connection_is_released_when_one_end_is_gone_and_the_other_hangs() {
     for mut leaving in [caller, provider] {
         leaving.write_all(b"bye").await.unwrap();
         leaving.shutdown().await.unwrap();
-        // Stands in for the reset that answers a keepalive a minute after a close.
+        // Simulates the reset that answers a keepalive a minute after a close.
         leaving.set_zero_linger().unwrap();
     }
     eventually("both connections are released", || (pair.usage().open == 0).then_some(())).await;
