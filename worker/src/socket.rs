@@ -37,9 +37,8 @@ use crate::data_dir::create_traversable_dir;
 use crate::status::Status;
 use crate::users::AppUser;
 use axum::Router;
-use axum::extract::State;
-use axum::middleware::{from_fn_with_state, map_response, map_response_with_state};
-use axum::response::Response;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
 use longshore_api::Events;
 use longshore_api::socket::{self, StatusEvent, TaskIdentity};
 use longshore_http::follow::StreamBuilder;
@@ -285,6 +284,9 @@ impl Drop for OpenSocket {
 fn router<S>(app: AppState, sockets: &Sockets, extra_routes: Routes<S>) -> Router {
     let store = TaskStore::new(app.uplink.clone(), &app.spec, Arc::clone(&sockets.key_cache));
     let outbox = TaskOutbox::new(sockets.outbox(), Arc::clone(&app.spec));
+    let shared = Arc::new(app.clone());
+    let uplink = app.uplink.clone();
+    let not_found = Failure::new(Code::NotFound, "no such path in the app socket's HTTP API");
     Routes::new(app.clone())
         .with_openapi()
         .add(socket::SELF, get_self)
@@ -296,17 +298,25 @@ fn router<S>(app: AppState, sockets: &Sockets, extra_routes: Routes<S>) -> Route
         .merge(longshore_http::topics::routes(topics::TaskTopics::new(store.clone(), outbox), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
         .merge(extra_routes)
-        .finish(Endpoint::call)
-        .layer(from_fn_with_state(app.clone(), run_state::with_fence))
-        .fallback(async || Problem::from(Failure::new(Code::NotFound, "no such path in the app socket's HTTP API")))
-        .method_not_allowed_fallback(async || Problem::method_not_allowed())
-        .layer(map_response(convert_rejection))
-        .layer(map_response_with_state(app, add_index_header))
+        .finish(move |endpoint, request| serve(Arc::clone(&shared), endpoint, request))
+        .fallback(async move || with_index_header(&uplink, Problem::from(not_found).into_response()))
+        .method_not_allowed_fallback(async move || {
+            with_index_header(&app.uplink, Problem::method_not_allowed().into_response())
+        })
 }
 
-/// Adds the Raft log index to every response. A client needs it to make a write safe to retry.
-async fn add_index_header(State(app): State<AppState>, mut response: Response) -> Response {
-    response.headers_mut().insert(longshore_http::INDEX, app.uplink.log_index().into());
+/// Serves one request. This is not middleware, because axum clones the state of all inner layers at each layer.
+async fn serve(app: Arc<AppState>, endpoint: Endpoint, request: Request) -> Response {
+    let response = match run_state::parse_fence(&app, request.headers()) {
+        Ok(fence) => run_state::FENCE.scope(fence, endpoint.call(request)).await,
+        Err(problem) => problem.into_response(),
+    };
+    with_index_header(&app.uplink, convert_rejection(response).await)
+}
+
+/// Adds the Raft log index to a response. A client needs it to make a write safe to retry.
+fn with_index_header(uplink: &Uplink, mut response: Response) -> Response {
+    response.headers_mut().insert(longshore_http::INDEX, uplink.log_index().into());
     response
 }
 

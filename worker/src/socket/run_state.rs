@@ -2,9 +2,8 @@
 //! reports and the kill deadline. Also attaches the fence to the run's writes.
 
 use super::AppState;
-use axum::extract::{Request, State};
-use axum::middleware::Next;
-use axum::response::Response;
+use axum::extract::State;
+use axum::http::HeaderMap;
 use longshore_api::socket::{self, DeliveryReport, KillDeadline, Losses, PARTITION, PartitionsEvent};
 use longshore_api::{Events, Raw};
 use longshore_http::follow::StreamBuilder;
@@ -149,12 +148,12 @@ pub(super) fn routes(routes: Routes<AppState>) -> Routes<AppState> {
         .add(socket::RELEASE, release_partition)
 }
 
-/// Middleware that stores a request's fencing information in the task-local [`FENCE`] while the request is handled.
-pub(super) async fn with_fence(State(app): State<AppState>, request: Request, next: Next) -> Result<Response, Problem> {
-    let header = request.headers().get(PARTITION).map(|header| header.to_str().unwrap_or_default());
+/// Returns the value of [`FENCE`] for a request.
+pub(super) fn parse_fence(app: &AppState, headers: &HeaderMap) -> Result<Fence, Problem> {
+    let header = headers.get(PARTITION).map(|header| header.to_str().unwrap_or_default());
     let partition = header.map(|header| app.run.parse_partition_header(header)).transpose()?;
     let revision = app.spec.revision.max(app.run.revision.load(Ordering::Relaxed));
-    Ok(FENCE.scope(Fence { revision, partition }, next.run(request)).await)
+    Ok(Fence { revision, partition })
 }
 
 /// Handles a task's report that it is ready.
