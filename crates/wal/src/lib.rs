@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod record;
+mod recovery;
 mod store;
 
 pub use store::{Options, Store, is_disk_full};

@@ -9,10 +9,11 @@
 //! records are delivered again.
 
 use crate::record::{self, Record};
+use crate::recovery;
 use longshore_util::atomic_file::sync_parent;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -25,6 +26,9 @@ pub struct Options {
     pub chunk_size: u64,
     /// How many of the newest chunks stay even if all their records are acknowledged.
     pub retained_chunks: usize,
+    /// Extends the newest chunk with zeros ahead of its records, so that most syncs need not write metadata. Recovery
+    /// then relies on a call of [`Store::mark_end`] after each append.
+    pub preallocate: bool,
 }
 
 /// An open queue. It locks its directory.
@@ -81,7 +85,6 @@ impl Store {
             missing_records: stored.map_or(0, |stored| acknowledged - stored),
         };
         store.recover()?;
-        store.end = store.end.max(read_number(&store.checkpoint, END_MARK_OFFSET).unwrap_or(0));
         match store.acknowledge(acknowledged) {
             // Delivering the stored records may be the only way to free space.
             Err(error) if !is_disk_full(&error) => Err(error),
@@ -91,17 +94,16 @@ impl Store {
 
     /// Truncates an interrupted write, and syncs data that a killed process left in the page cache.
     fn recover(&mut self) -> io::Result<()> {
-        let Some((&first, &length)) = self.chunks.last_key_value() else { return Ok(()) };
+        let end_mark = read_number(&self.checkpoint, END_MARK_OFFSET);
+        self.end = self.end.max(end_mark.unwrap_or(0));
+        let Some(&first) = self.chunks.keys().next_back() else { return Ok(()) };
         let file = open_or_create(&self.path(first))?;
-        let mut intact_len = 0;
-        self.end = self.end.max(first);
-        while let Some(last) = record::read(&file, intact_len, length)?.pop() {
-            intact_len = last.end;
-            self.end = self.end.max(last.number + 1);
-        }
-        self.torn_bytes = length - intact_len;
-        self.chunks.insert(first, intact_len);
-        file.set_len(intact_len)?;
+        // Without a mark, any gap may hide acknowledged records.
+        let intact = recovery::scan(&file, first, self.options.preallocate.then_some(end_mark.unwrap_or(u64::MAX)))?;
+        self.end = self.end.max(intact.end);
+        self.torn_bytes = intact.torn_bytes;
+        self.chunks.insert(first, intact.length);
+        file.set_len(intact.length)?;
         file.sync_all()?;
         sync_parent(&self.path(first))
     }
@@ -134,6 +136,10 @@ impl Store {
         }
         let write = || {
             file.write_all_at(&bytes, length)?;
+            if self.options.preallocate {
+                // A nearly full disk may have room for the records only.
+                let _ = self.preallocate(&file, length + bytes.len() as u64);
+            }
             file.sync_data()?;
             if length == 0 { sync_parent(&self.path(first)) } else { Ok(()) }
         };
@@ -146,6 +152,16 @@ impl Store {
         self.chunks.insert(first, length + bytes.len() as u64);
         self.end += payloads.len() as u64;
         Ok(())
+    }
+
+    /// Doubles a chunk that its records have filled. `fallocate` would not do: the first write to each of its blocks
+    /// still changes metadata.
+    fn preallocate(&self, mut chunk: &File, used: u64) -> io::Result<()> {
+        if chunk.seek(SeekFrom::End(0))? > used {
+            return Ok(());
+        }
+        let padding = used.min(self.options.chunk_size.saturating_sub(used));
+        chunk.write_all_at(&vec![0; padding as usize], used)
     }
 
     /// Removes a failed append. Without the sync, a power cut could bring back records that were reported as not stored.
@@ -250,7 +266,8 @@ fn read_number(file: &File, offset: u64) -> Option<u64> {
 mod tests {
     use super::*;
 
-    const OPTIONS: Options = Options { chunk_size: 100, retained_chunks: 0 };
+    const OPTIONS: Options = Options { chunk_size: 100, retained_chunks: 0, preallocate: false };
+    const PREALLOCATING: Options = Options { chunk_size: 1 << 20, retained_chunks: 0, preallocate: true };
 
     /// Reads all remaining records, and returns their sequence numbers.
     fn numbers(store: &mut Store) -> Vec<u64> {
@@ -285,6 +302,33 @@ mod tests {
             corrupt[at] ^= 0x10;
             assert_eq!(read(&corrupt), Vec::from_iter((0..3).filter(|number| *number != affected)));
             assert_eq!(read(&bytes[..at]), Vec::from_iter(0..affected));
+        }
+    }
+
+    #[test]
+    fn unused_preallocated_space_is_not_a_torn_write() {
+        let dir = tempfile::tempdir().unwrap();
+        for count in 1..4 {
+            let mut store = Store::open(dir.path(), PREALLOCATING).unwrap();
+            assert_eq!(store.torn_bytes, 0);
+            store.append(&[vec![0; 1000]]).unwrap();
+            assert_eq!(fs::metadata(store.path(0)).unwrap().len(), 2 * store.total_bytes());
+            assert_eq!(numbers(&mut store), Vec::from_iter(0..count));
+        }
+    }
+
+    #[test]
+    fn only_an_unwritten_sector_after_the_end_mark_ends_the_log() {
+        let cases = [(1, 0, vec![0], 1), (3, 0, vec![0, 2], 3), (1, 7, vec![0, 2], 3)];
+        for (end_mark, sector_content, expected, expected_end) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let mut store = Store::open(dir.path(), PREALLOCATING).unwrap();
+            store.append(&vec![vec![1; 1000]; 3]).unwrap();
+            write_number(&store.checkpoint, END_MARK_OFFSET, end_mark).unwrap();
+            open_or_create(&store.path(0)).unwrap().write_all_at(&[sector_content; 512], 1024).unwrap();
+            drop(store);
+            let mut store = Store::open(dir.path(), PREALLOCATING).unwrap();
+            assert_eq!((numbers(&mut store), store.end), (expected, expected_end));
         }
     }
 

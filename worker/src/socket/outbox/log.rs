@@ -81,7 +81,7 @@ pub(super) struct Log {
 
 impl Log {
     pub(super) fn open(dir: &Path, chunk_size: u64) -> io::Result<Self> {
-        let store = Store::open(dir, Options { chunk_size, retained_chunks: RETAINED_CHUNKS })?;
+        let store = Store::open(dir, Options { chunk_size, retained_chunks: RETAINED_CHUNKS, preallocate: true })?;
         if store.torn_bytes > 0 {
             tracing::warn!(dir = %dir.display(), bytes = store.torn_bytes, "truncated an incomplete write to the outbox");
         }
