@@ -42,6 +42,7 @@ pub mod tasks;
 pub mod tokens;
 pub mod topics;
 pub mod upgrades;
+pub mod usage;
 pub mod watch;
 pub mod webhooks;
 
@@ -83,6 +84,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     tokens::ROUTES,
     topics::ROUTES,
     upgrades::ROUTES,
+    usage::ROUTES,
     watch::ROUTES,
     webhooks::ROUTES,
 ];

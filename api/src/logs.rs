@@ -24,10 +24,20 @@ requests! {
     pub struct LogQuery {
         /// Whether to wait for new output.
         pub follow: Option<LogFollow>,
-        /// Start this many lines before the end.
+        /// Start this many lines before the end, counting only selected lines.
         pub tail: Option<u64>,
         /// Only the output of this run, starting at 1.
         pub run: Option<u32>,
+        /// Only lines from this time on, by the worker's clock: an age such as `10m`, a date, or a timestamp, which is
+        /// UTC unless it has an offset.
+        pub since: Option<String>,
+        /// Only lines up to this time, in the format of `since`. A followed stream ends then.
+        pub until: Option<String>,
+        /// Only lines that contain this text, of at most 1,024 bytes. It is not a pattern.
+        pub grep: Option<String>,
+        /// Whether `grep` ignores case.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub ignore_case: bool,
         /// Only workers that match this selector.
         #[serde(rename = "where")]
         pub selector: Option<String>,
@@ -83,11 +93,11 @@ responses! {
         /// Whether the line is incomplete: no newline has been written yet.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub partial: bool,
-        /// The kind of notice: `unreachable`, `reachable`, `missed`, or `closed` if the token may no longer read the
-        /// log. A notice has none of the fields of a line.
+        /// The kind of notice: `unreachable`, `reachable`, `missed`, `unsupported` if the worker is too old to filter
+        /// its log, or `closed` if the token may no longer read the log. A notice has none of the fields of a line.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub notice: Option<String>,
-        /// Why the worker is unreachable, or the stream is closed.
+        /// Why the worker is unreachable or omitted, or the stream is closed.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub detail: Option<String>,
         /// The number of bytes lost to log rotation before they were read.

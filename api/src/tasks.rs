@@ -119,6 +119,10 @@ responses! {
         pub data_note: Option<String>,
         /// The number of times that the worker has restarted the task.
         pub restarts: u32,
+        /// The id of the task's main process on the worker's machine. Only the route that shows one task has it, and
+        /// only if the worker responds within two seconds.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub pid: Option<u32>,
         /// The exit code of the last run.
         pub exit_code: Option<i32>,
         /// The status message that the worker reported for the task.

@@ -39,6 +39,7 @@ mod summary;
 mod tasks;
 mod tokens;
 mod topics;
+mod usage;
 mod watch;
 mod webhooks;
 
@@ -61,7 +62,7 @@ use crate::resources::upgrade::ControlUpgrader;
 use crate::secret_keys::SecretKeys;
 use crate::services::Services;
 use crate::sessions::{CredentialUsage, WorkerDialer};
-use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
+use crate::workers::{FanOut, Logs, Proxies, UsageCollector, WorkerRouter};
 use access::AccessRule;
 use axum::Router;
 use axum::extract::Request;
@@ -89,6 +90,8 @@ pub(crate) struct Context {
     pub(crate) fan_out: FanOut,
     /// Reads task logs from workers.
     pub(crate) logs: Logs,
+    /// Asks workers for the resource usage of tasks.
+    pub(crate) usage: UsageCollector,
     /// Serves reads and writes of the key-value store.
     pub(crate) kv: Kv,
     /// Serves appends to topics and reads of their records.
@@ -156,6 +159,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
         .with(tokens::routes)
         .with(topics::routes)
         .merge(longshore_http::topics::routes(context.topics.clone(), context.lifecycle.stop_token().clone()))
+        .with(usage::routes)
         .with(watch::routes)
         .with(webhooks::routes);
     // Requests that match no route are authorized too, before they get their error.

@@ -6,6 +6,7 @@
 //! redirect, drain, successors: direct workers to other control nodes
 //! queue: sends queued commands and files to the workers that have attached
 //! logs: merges the output of tasks
+//! usage: asks workers for the CPU and memory usage of tasks
 //! service_catalog: the index of services, from which proxies compute the directories of their workers
 //! machines: collects the machine summaries that workers report
 //! ```
@@ -25,6 +26,7 @@ mod requests;
 mod route;
 mod service_catalog;
 mod successors;
+mod usage;
 
 pub(crate) use attach::Attacher;
 pub(crate) use drain::WorkerHandover;
@@ -38,3 +40,4 @@ pub(crate) use requests::WorkerRequests;
 pub(crate) use route::{Hop, Route, WorkerRouter};
 pub(crate) use service_catalog::{CatalogSnapshot, ServiceCatalog};
 pub(crate) use successors::Successors;
+pub(crate) use usage::UsageCollector;

@@ -1,7 +1,8 @@
 //! Arguments of `longshore task`.
 
 use super::ReadOptions;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+use longshore_api::events::parse_since;
 
 /// The subcommands of `longshore task`.
 #[derive(Debug, Subcommand)]
@@ -36,6 +37,8 @@ pub(crate) enum Task {
     },
     /// Print the logs of a task, or of all tasks of an instance
     Logs(Logs),
+    /// Measure the CPU and memory usage of tasks
+    Top(Top),
 }
 
 /// The command-line arguments of `longshore task logs`.
@@ -47,9 +50,21 @@ pub(crate) struct Logs {
     /// Stream new output until the tasks exit
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// Show only the last N lines of each task
+    /// Show only the last N lines of each task, after the other filters
     #[arg(long, value_name = "N")]
     pub(crate) tail: Option<u64>,
+    /// Show only lines since this point: an age such as 10m, a date, or a time (UTC unless it has an offset)
+    #[arg(long, value_name = "WHEN", value_parser = parse_since)]
+    pub(crate) since: Option<String>,
+    /// Show only lines up to this point, in the format of --since. With --follow, exit at that time
+    #[arg(long, value_name = "WHEN", value_parser = parse_since)]
+    pub(crate) until: Option<String>,
+    /// Show only lines that contain this text, which is not a pattern
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) grep: Option<String>,
+    /// Ignore case in --grep
+    #[arg(short, long, requires = "grep")]
+    pub(crate) ignore_case: bool,
     /// Show only run N. Each start of a task's process is one run, counted from 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) run: Option<u32>,
@@ -59,4 +74,36 @@ pub(crate) struct Logs {
     /// Prefix each line with the time and worker, even when a single task's output is piped or redirected
     #[arg(short, long)]
     pub(crate) timestamps: bool,
+}
+
+/// The command-line arguments of `longshore task top`.
+#[derive(Debug, Args)]
+pub(crate) struct Top {
+    /// Name of a task (counter-2) or an instance (counter). By default, all tasks are measured
+    #[arg(value_name = "TASK|INSTANCE", conflicts_with = "instance")]
+    pub(crate) name: Option<String>,
+    /// Measure only tasks of this instance
+    #[arg(long)]
+    pub(crate) instance: Option<String>,
+    /// Measure only tasks on this node
+    #[arg(long)]
+    pub(crate) node: Option<String>,
+    /// Measure only tasks on workers that match this selector
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
+    pub(crate) selector: Option<String>,
+    /// Sort by this column, with the highest numbers first
+    #[arg(long, value_name = "COLUMN", default_value = "cpu")]
+    pub(crate) sort: SortColumn,
+    /// Show only the first N tasks
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) limit: Option<u32>,
+}
+
+/// The values of `task top --sort`.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum SortColumn {
+    Cpu,
+    Memory,
+    Restarts,
+    Name,
 }

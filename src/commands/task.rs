@@ -1,6 +1,7 @@
 //! `longshore task`: lists, inspects, restarts and stops tasks.
 
 pub(crate) mod logs;
+mod top;
 
 use super::flow::delivery::format_backlog;
 use super::flow::warn;
@@ -42,6 +43,7 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
             Ok(())
         }
         Args::Stop { task } => restart_or_stop(remote, &task, tasks::STOP, "stopping").await.map(drop),
+        Args::Top(args) => top::top(remote, args).await,
         Args::Logs(args) => logs::logs(remote, &args).await,
     }
 }

@@ -9,3 +9,4 @@ mod isolation;
 mod large;
 mod logs;
 mod templates;
+mod usage;

@@ -22,6 +22,7 @@ mod guard;
 mod health;
 mod janitor;
 mod log;
+mod log_filter;
 mod log_page;
 mod machine;
 mod prepare;
@@ -32,6 +33,7 @@ mod request;
 mod runtimes;
 mod secrets;
 mod spawn;
+mod usage;
 mod workload;
 
 pub(crate) use clock::boot_ms;

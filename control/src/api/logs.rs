@@ -5,14 +5,18 @@ use super::site::Site;
 use super::{Api, Routes};
 use crate::workers::{Follow, LogContent, LogItem, LogReader, LogSelection};
 use longshore_api::Lines;
+use longshore_api::events::parse_since;
 use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
 use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::{Input, Problem, Reply};
-use longshore_wire::log::LogLine;
+use longshore_wire::log::{LogFilter, LogLine};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 
 /// Approximate size of a response chunk.
 const CHUNK_BYTES: usize = 32 * 1024;
+
+/// The maximum size of `grep`, which is sent to a worker with every request for a page.
+const MAX_GREP_BYTES: usize = 1024;
 
 /// The pause between a last notice and the abort of its response. An immediate abort would discard the notice.
 const NOTICE_FLUSH_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
@@ -39,7 +43,37 @@ fn parse_selection(
         .map(|text| super::read::parse_selector(text, &site.view(api.group.state())))
         .transpose()?;
     let site = site.selector().cloned();
-    Ok(LogSelection { instance: instance.to_owned(), worker, selector, site, tail: query.tail, run: query.run, follow })
+    let filter = parse_filter(query)?;
+    Ok(LogSelection {
+        instance: instance.to_owned(),
+        worker,
+        selector,
+        site,
+        tail: query.tail,
+        run: query.run,
+        filter,
+        follow,
+    })
+}
+
+/// Returns the filter that workers apply, or `None` if the query has no such condition.
+fn parse_filter(query: &LogQuery) -> Result<Option<LogFilter>, Problem> {
+    let parse_time = |name: &str, text: Option<&str>| {
+        text.map(parse_since).transpose().map_err(|reason| Problem::invalid(format!("{name}: {reason}")))
+    };
+    let since = parse_time("since", query.since.as_deref())?;
+    let until = parse_time("until", query.until.as_deref())?;
+    if let (Some(since), Some(until)) = (&since, &until)
+        && since > until
+    {
+        return Err(Problem::invalid(format!("since ({since}) is later than until ({until})")));
+    }
+    let text = query.grep.clone();
+    if text.as_ref().is_some_and(|text| text.is_empty() || text.len() > MAX_GREP_BYTES || text.contains('\n')) {
+        return Err(Problem::invalid(format!("grep: expected one line of 1 to {MAX_GREP_BYTES} bytes")));
+    }
+    let has_condition = since.is_some() || until.is_some() || text.is_some();
+    Ok(has_condition.then_some(LogFilter { since, until, text, ignore_case: query.ignore_case }))
 }
 
 async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
@@ -88,6 +122,7 @@ async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<Lo
     let first_items = reader.step().await?.unwrap_or_default();
     match first_items.first().map(|item| &item.content) {
         Some(LogContent::Unreachable(failure)) if !waits_for_worker => Err(failure.clone().into()),
+        Some(LogContent::Unsupported(failure)) => Err(failure.clone().into()),
         _ if !exists && !reader.has_found_log() => Err(not_found().into()),
         _ => Ok(respond(reader, first_items, query.format.unwrap_or(LogFormat::Text), &api)),
     }
@@ -161,7 +196,9 @@ fn write_item(item: &LogItem, format: LogFormat, out: &mut Vec<u8>) -> Result<()
             }
         }
         // Aborting the stream is the only way to signal incomplete output in the text format.
-        (LogFormat::Text, LogContent::Unreachable(failure)) => return Err(failure.clone()),
+        (LogFormat::Text, LogContent::Unreachable(failure) | LogContent::Unsupported(failure)) => {
+            return Err(failure.clone());
+        }
         (LogFormat::Text, LogContent::Reachable | LogContent::Missed(_)) => {}
     }
     Ok(())
@@ -178,6 +215,7 @@ fn describe(LogItem { origin, content }: &LogItem) -> Option<LogEntry> {
             LogEntry { time, run: Some(run), stream, partial: is_partial, ..LogEntry::default() }.with_content(text)
         }
         LogContent::Unreachable(failure) => LogEntry { detail: Some(failure.message.clone()), ..notice("unreachable") },
+        LogContent::Unsupported(failure) => LogEntry { detail: Some(failure.message.clone()), ..notice("unsupported") },
         LogContent::Reachable => notice("reachable"),
         LogContent::Missed(bytes) => LogEntry { bytes: Some(*bytes), ..notice("missed") },
     };

@@ -91,7 +91,7 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
     summary::limit(counted, limit)
 }
 
-fn filter_by_instance_and_node(
+pub(super) fn filter_by_instance_and_node(
     state: &State,
     instance: Option<String>,
     node: Option<String>,
@@ -152,7 +152,7 @@ fn filter_by_status<'a>(
 }
 
 /// Returns the state to report for a task, taking into account whether its worker is connected.
-fn effective_state(api: &Context, state: &State, task: &Task) -> TaskState {
+pub(super) fn effective_state(api: &Context, state: &State, task: &Task) -> TaskState {
     let node_state = state.node(task.node).and_then(|node| api.node_state(state, node));
     state.task_view(task, node_state, now_ms()).state
 }
@@ -168,7 +168,16 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     let state = site.view(api.read(query.consistency).await?);
     let task = TaskId(task);
     let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-    Ok(describe(&api, &state, state.task(&task).ok_or_else(not_found)?))
+    let task = state.task(&task).ok_or_else(not_found)?;
+    let mut description = describe(&api, &state, task);
+    // The pid is asked for, not reported: it is then never stale, and costs no log entry.
+    if matches!(
+        effective_state(&api, &state, task),
+        TaskState::Starting | TaskState::Running | TaskState::Paused | TaskState::Stopping
+    ) {
+        description.pid = api.usage.pid(task.node, &task.id).await;
+    }
+    Ok(description)
 }
 
 async fn restart(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
@@ -225,6 +234,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
         data_note: task.data_note.clone(),
         restarts: status.map_or(0, |status| status.restarts),
+        pid: None,
         exit_code: status.and_then(|status| status.exit_code),
         message: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
         health: health(task, view.state),
@@ -308,7 +318,7 @@ fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
     })
 }
 
-fn api_task_state(state: TaskState) -> tasks::TaskState {
+pub(super) fn api_task_state(state: TaskState) -> tasks::TaskState {
     match state {
         TaskState::Pending => tasks::TaskState::Pending,
         TaskState::Fetching => tasks::TaskState::Fetching,

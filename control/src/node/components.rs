@@ -20,7 +20,7 @@ use crate::sessions::{
     self, Acceptor, ClientHandler, ControlHandler, CredentialUsage, LiveSessions, WorkerContext, WorkerDialer,
 };
 use crate::workers::{
-    self, Attacher, FanOut, Logs, Proxies, ProxyOptions, WorkerHandover, WorkerRequests, WorkerRouter,
+    self, Attacher, FanOut, Logs, Proxies, ProxyOptions, UsageCollector, WorkerHandover, WorkerRequests, WorkerRouter,
 };
 use longshore_discovery::Discovery;
 use longshore_storage::DiskSpace;
@@ -240,6 +240,7 @@ impl CoreComponents {
         } = self;
         let DependentComponents { proxies, requests, .. } = dependents;
         let fan_out = FanOut::new(group.clone(), requests.clone(), lifecycle.clone());
+        let usage = UsageCollector::new(requests.clone());
         let logs = Logs::new(group.clone(), requests);
         let dialer = WorkerDialer { acceptor, discovery, dial_options: dial, proxies: proxies.clone() };
         lifecycle.spawn("worker dialer", dialer.clone().run());
@@ -260,6 +261,7 @@ impl CoreComponents {
             router: dependents.router,
             services: dependents.services,
             logs,
+            usage,
             fan_out,
             kv: dependents.kv,
             topics: dependents.topics,

@@ -16,12 +16,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use longshore_state::{DesiredInstanceState, Node, Selector, State, Task};
 use longshore_transport::{Account, Budget};
-use longshore_wire::log::{LogPage, LogRequest, MAX_LOG_PAGE_BYTES};
+use longshore_wire::log::{LogFilter, LogPage, LogRequest, MAX_LOG_PAGE_BYTES};
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, class, decode, encode};
 use source::LogSource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -63,6 +63,8 @@ pub(crate) struct LogSelection {
     pub(crate) tail: Option<u64>,
     /// Only the output of the task's run with this number.
     pub(crate) run: Option<u32>,
+    /// Only the lines that match. Workers apply it.
+    pub(crate) filter: Option<LogFilter>,
     pub(crate) follow: Follow,
 }
 
@@ -88,6 +90,8 @@ pub(crate) enum LogContent {
     Line(Bytes),
     /// A request to the worker failed.
     Unreachable(Failure),
+    /// The worker cannot apply the filter, so its log is omitted.
+    Unsupported(Failure),
     /// The worker is reachable again.
     Reachable,
     /// This many bytes were removed from the log before they were read.
@@ -163,6 +167,12 @@ impl LogSelection {
         };
         workers.retain(|node| self.may_read(node));
         workers
+    }
+
+    /// Whether the selected time range has ended, by this node's clock.
+    fn has_ended(&self) -> bool {
+        let until = self.filter.as_ref().and_then(|filter| humantime::parse_rfc3339(filter.until.as_ref()?).ok());
+        until.is_some_and(|until| until < SystemTime::now())
     }
 
     /// Whether the caller's token allows reading this worker's logs.
@@ -241,7 +251,8 @@ impl LogReader {
         let awaits_task = tasks.is_empty() && should_run && selection.worker.is_none();
         let is_disconnected = |task: &Task| state.node(task.node).is_none_or(Node::is_disconnected);
         let may_write = |task: &&Task| !has_finished(task) && (should_run || !is_disconnected(task));
-        self.is_following = selection.follow == Follow::Forever || awaits_task || tasks.values().any(may_write);
+        let expects_output = selection.follow == Follow::Forever || awaits_task || tasks.values().any(may_write);
+        self.is_following = expects_output && !selection.has_ended();
         self.next_poll =
             Instant::now() + POLL_INTERVAL.max(POLL_INTERVAL_PER_TASK * u32::try_from(tasks.len()).unwrap_or(u32::MAX));
     }
@@ -252,7 +263,6 @@ impl LogReader {
         let page_bytes =
             (PAGE_BYTES_PER_READER / self.sources.len().max(1)).clamp(1, MAX_LOG_PAGE_BYTES as usize) as u32;
         let requests = self.requests.clone();
-        let run = self.selection.run;
         let mut status_items = Vec::new();
         while let Some(retried) = self.retries.try_join_next() {
             let reply = retried.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
@@ -261,9 +271,13 @@ impl LogReader {
         let mut due = Vec::new();
         for (worker, source) in &mut self.sources {
             if source.needs_page(page_bytes) {
-                due.push((*worker, source.page_request(run, page_bytes)));
+                due.push((*worker, source.page_request(&self.selection, page_bytes)));
             } else if self.retries.len() < MAX_CONCURRENT_REQUESTS && source.try_start_retry() {
-                self.retries.spawn(request_page(requests.clone(), *worker, source.page_request(run, page_bytes)));
+                self.retries.spawn(request_page(
+                    requests.clone(),
+                    *worker,
+                    source.page_request(&self.selection, page_bytes),
+                ));
             }
         }
         let mut memory_bytes: usize = self.sources.values().map(LogSource::memory_bytes).sum();
@@ -283,7 +297,12 @@ impl LogReader {
     fn handle_reply(&mut self, (worker, page): PageReply, status_items: &mut Vec<LogItem>) -> usize {
         let Some(source) = self.sources.get_mut(&worker) else { return 0 };
         let before = source.memory_bytes();
-        source.handle_reply(page, status_items);
+        match page {
+            Ok(page) if self.selection.filter.is_some() && !page.filtered => {
+                status_items.push(source.reject_unfiltered())
+            }
+            page => source.handle_reply(page, status_items),
+        }
         source.memory_bytes() - before
     }
 }

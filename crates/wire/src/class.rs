@@ -8,7 +8,7 @@
 //! | client → control node | `kv` | | |
 //! | API caller, for one worker → control node | | | `forward`, `file.read` |
 //! | client, control node → an addressed worker | `echo` | | |
-//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs` | | `forward`, `file.read` |
+//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs`, `usage` | | `forward`, `file.read` |
 //! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request
@@ -96,6 +96,8 @@ pub const FETCH: &str = "fetch";
 pub const ARCHIVE: &str = "archive";
 /// Reads a task's output. [`LogRequest`](crate::log::LogRequest) → [`LogPage`](crate::log::LogPage).
 pub const LOGS: &str = "logs";
+/// Measures tasks. [`UsageRequest`](crate::usage::UsageRequest) → [`UsageReply`](crate::usage::UsageReply).
+pub const USAGE: &str = "usage";
 /// A TCP connection to a port of the worker's machine. [`Forward`](crate::worker::Forward).
 pub const FORWARD: &str = "forward";
 /// A TCP connection to a service. [`Connect`](crate::service::Connect); see [`crate::service`].
@@ -142,7 +144,7 @@ pub const STOP: &str = "stop";
 
 /// Whether only control nodes may send this class to a worker.
 pub fn requires_control_role(class: &str) -> bool {
-    [ASK, MORE, STOP, LOGS].contains(&class)
+    [ASK, MORE, STOP, LOGS, USAGE].contains(&class)
 }
 
 /// A connection carried inside a stream. A worker sends the [`NodeId`](crate::NodeId) of the control node to reach.

@@ -41,6 +41,7 @@ pub mod task;
 pub mod topic;
 pub mod upgrade;
 pub mod uri;
+pub mod usage;
 pub mod worker;
 
 pub use codec::{DecodeError, decode, decode_all, decode_exact, encode, encode_into};

@@ -1,6 +1,7 @@
 //! Task logs, as workers store and send them: one `TIME RUN STREAM F|P TEXT` line for each line of output.
 
 use crate::TaskId;
+use crate::data::is_default;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a page, not counting its last line.
@@ -18,6 +19,22 @@ pub struct LogRequest {
     pub run: Option<u32>,
     /// The target page size in bytes. The page ends with the line that reaches it.
     pub bytes: u32,
+    /// Applies before `tail`. Workers before 0.5 ignore it; see [`LogPage::filtered`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub filter: Option<LogFilter>,
+}
+
+/// Selects lines by time and content. Times have the format of [`LogLine::time`], which sorts as text.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogFilter {
+    /// The earliest time, inclusive.
+    pub since: Option<String>,
+    /// The latest time, inclusive.
+    pub until: Option<String>,
+    /// A substring that the line must contain.
+    pub text: Option<String>,
+    pub ignore_case: bool,
 }
 
 /// The reply to a [`LogRequest`].
@@ -32,6 +49,9 @@ pub struct LogPage {
     pub end: u64,
     /// Bytes after [`LogRequest::from`] that were removed before they were read.
     pub missed: u64,
+    /// Confirms that the worker applied [`LogRequest::filter`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub filtered: bool,
 }
 
 /// One line of a log.

@@ -20,10 +20,11 @@ use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::info::NodeInfo;
 use longshore_wire::job::{JobRequest, PartRequest};
 use longshore_wire::kv::{KvRequest, WriteId};
-use longshore_wire::log::LogRequest;
+use longshore_wire::log::{LogFilter, LogRequest};
 use longshore_wire::schedule::{RunResult, Schedule, TickClaim};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{NodeState, TaskSpec, TaskState, TaskStatus};
+use longshore_wire::usage::UsageRequest;
 use longshore_wire::worker::{
     Accepted, ArchiveHead, Attach, AttachReply, Forward, Lease, Moved, OwnerCommand, Report, ReportReply, TaskKv,
     WorkerCommand,
@@ -339,8 +340,16 @@ fn command_and_stream_fields_are_documented() {
     assert_fields_documented("### Lease", &Lease { tasks: vec![], index: 1 });
     assert_fields_documented(
         "### Logs",
-        &LogRequest { task: TaskId(String::new()), tail: None, from: None, run: None, bytes: 1 },
+        &LogRequest {
+            task: TaskId(String::new()),
+            tail: None,
+            from: None,
+            run: None,
+            bytes: 1,
+            filter: Some(LogFilter::default()),
+        },
     );
+    assert_fields_documented("### Task usage", &UsageRequest { tasks: Vec::new(), pid_only: false });
     assert_fields_documented("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
     assert_fields_documented("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });
     assert_eq!(first_column("### New secrets", "own"), fields(&OwnSecret { secret: 1, verifier: Vec::new() }));

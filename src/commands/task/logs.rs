@@ -46,6 +46,10 @@ pub(super) async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
         follow: args.follow.then_some(LogFollow::ToEnd),
         tail: args.tail,
         run: args.run,
+        since: args.since.clone(),
+        until: args.until.clone(),
+        grep: args.grep.clone(),
+        ignore_case: args.ignore_case,
         selector: args.selector.clone(),
         format: Some(LogFormat::Json),
     };
@@ -64,8 +68,9 @@ pub(super) async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
         Format::Table if is_task && !args.timestamps && !stdout().is_terminal() => Layout::Raw,
         Format::Table | Format::Wide => Layout::Timestamped,
     };
+    let may_be_empty = args.tail == Some(0) || args.since.is_some() || args.until.is_some() || args.grep.is_some();
     match (print(response?, layout).await?, args.run) {
-        (0, Some(run)) if args.tail != Some(0) => {
+        (0, Some(run)) if !may_be_empty => {
             Err(CliError::new(Exit::NotFound, format!("{} has no run {run}, or its output was removed", args.name))
                 .into())
         }
@@ -84,15 +89,20 @@ pub(crate) async fn print(mut response: Response<Lines<LogEntry>>, layout: Layou
         colours: HashMap::new(),
         lines: 0,
         unreachable: 0,
+        has_omitted_workers: false,
     };
     let mut joiner = LineAssembler::default();
     let result = printer.follow(&mut response, &mut joiner).await;
     printer.print(joiner.take_all())?;
     result?;
+    if printer.has_omitted_workers {
+        let message = "the output is incomplete; upgrade those workers, or omit --since, --until and --grep";
+        return Err(CliError::new(Exit::Failed, message).into());
+    }
     if printer.lines == 0 && printer.unreachable > 0 {
         return Err(CliError::new(
             Exit::Unreachable,
-            "cannot read the logs: the workers are unreachable; see `longshore node list`",
+            "found no lines, but some workers are unreachable; see `longshore node list`",
         )
         .into());
     }
@@ -112,6 +122,8 @@ struct Printer {
     lines: u64,
     /// The number of notifications so far that a worker was unreachable.
     unreachable: usize,
+    /// Whether a worker was too old to filter its log.
+    has_omitted_workers: bool,
 }
 
 impl Printer {
@@ -153,6 +165,7 @@ impl Printer {
 
     fn print(&mut self, items: Vec<LogEntry>) -> anyhow::Result<()> {
         let mut out = Vec::new();
+        let mut too_old = Vec::new();
         let mut unreachable = Vec::new();
         let mut unreachable_reason = String::new();
         for item in items {
@@ -163,6 +176,7 @@ impl Printer {
                     unreachable.push(name);
                     unreachable_reason = output::sanitize(item.detail.as_deref().unwrap_or_default());
                 }
+                (Some("unsupported"), _) => too_old.push(name),
                 (Some("reachable"), _) => output::message(&format!("{name} is reachable again")),
                 (Some("missed"), _) => {
                     output::message(&format!(
@@ -191,6 +205,10 @@ impl Printer {
                 (None, Layout::TaskPrefix) => out.extend(self.format_line(output::sanitize(&cell(&item.task)), item)),
                 (None, Layout::WorkerPrefix | Layout::Timestamped) => out.extend(self.format_line(name, item)),
             }
+        }
+        if !too_old.is_empty() {
+            self.has_omitted_workers = true;
+            output::message(&format!("omitting {}: filtering logs needs release 0.5.0", abbreviate_names(&too_old)));
         }
         if !unreachable.is_empty() {
             self.unreachable += unreachable.len();

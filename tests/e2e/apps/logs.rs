@@ -2,7 +2,7 @@
 
 use crate::harness::apps::{wait_logs, write};
 use crate::harness::cluster::{Cluster, Reachability};
-use crate::harness::process::{BINARY, stderr, wait_for};
+use crate::harness::process::{BINARY, Cli, stderr, wait_for};
 use longshore_testkit::has_executables;
 use serde_json::Value;
 use std::fs::{self, File};
@@ -64,6 +64,7 @@ fn logs_are_merged_followed_and_retained() {
     for missing in [&["talker", "--run", "9"][..], &["nothing"], &[&format!("no-{task}")]] {
         assert_eq!(cli.run(&[&["task", "logs"], missing].concat()).status.code(), Some(3), "{missing:?}");
     }
+    check_filters(&cli, &task);
     if !has_executables(&["script"]) {
         return;
     }
@@ -76,4 +77,15 @@ fn logs_are_merged_followed_and_retained() {
         [36, 33, 32].iter().all(|colour| terminal_output.contains(&format!("\x1b[{colour}mworker-"))),
         "{terminal_output}"
     );
+}
+
+/// Checks `--since`, `--until` and `--grep` on the log of a stopped talker.
+fn check_filters(cli: &Cli, task: &str) {
+    let logs = |options: &[&str]| cli.text(&[&["task", "logs", task], options].concat());
+    assert_eq!(logs(&["--run", "1", "--grep", "999", "--tail", "2", "--since", "1d"]).trim(), "3999\n4999");
+    assert_eq!(logs(&["--run", "1", "--until", "1d"]), "");
+    let ticks = logs(&["--grep", "TICK", "-i", "-t"]);
+    let first_tick = ticks.split(' ').next().unwrap();
+    assert!(logs(&["--since", first_tick, "--until", first_tick]).starts_with("tick 1"));
+    assert_eq!(cli.run(&["task", "logs", task, "--since", "1h", "--until", "2h"]).status.code(), Some(2));
 }

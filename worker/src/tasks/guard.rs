@@ -22,6 +22,7 @@ mod systemd;
 mod tar_job;
 
 pub(super) use cgroup::Cgroup;
+pub(super) use cleaner::is_cleaner;
 pub(crate) use exec::{ExecGuard, ExecPlan};
 pub(super) use launch::{LaunchSpec, RenderedEnv};
 pub(super) use renderer::RenderJob;

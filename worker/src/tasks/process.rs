@@ -147,7 +147,7 @@ pub(super) fn exit_code(status: ExitStatus) -> i32 {
 }
 
 /// Reads `/proc/PID/stat`.
-fn stat(pid: i32) -> io::Result<String> {
+pub(super) fn stat(pid: i32) -> io::Result<String> {
     // The kernel truncates the command name to 15 bytes, possibly in the middle of a UTF-8 character.
     fs::read(format!("/proc/{pid}/stat")).map(|stat| String::from_utf8_lossy(&stat).into_owned())
 }
@@ -164,20 +164,44 @@ fn parse_start_time(stat: &str) -> Option<u64> {
 
 /// Returns the pid and process group of each descendant of this process, excluding `except` and its descendants.
 pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
-    let mut children: BTreeMap<i32, Vec<(i32, i32)>> = BTreeMap::new();
-    for pid in pids().filter(|pid| Some(*pid) != except) {
-        if let Some((parent, group)) = parent_and_group(pid) {
-            children.entry(parent).or_default().push((pid, group));
+    ProcessTree::read().take_descendants(std::process::id().cast_signed(), except)
+}
+
+/// A snapshot of the machine's processes: the pid and process group of the children of each one.
+pub(super) struct ProcessTree(BTreeMap<i32, Vec<(i32, i32)>>);
+
+impl ProcessTree {
+    pub(super) fn read() -> Self {
+        let mut children: BTreeMap<i32, Vec<(i32, i32)>> = BTreeMap::new();
+        for pid in pids() {
+            if let Some((parent, group)) = parent_and_group(pid) {
+                children.entry(parent).or_default().push((pid, group));
+            }
         }
+        Self(children)
     }
-    let mut result = Vec::new();
-    let mut parents = vec![std::process::id().cast_signed()];
-    while let Some(parent) = parents.pop() {
-        let direct_children = children.remove(&parent).unwrap_or_default();
-        parents.extend(direct_children.iter().map(|(pid, _)| pid));
-        result.extend(direct_children);
+
+    pub(super) fn children(&self, parent: i32) -> impl Iterator<Item = i32> {
+        self.0.get(&parent).into_iter().flatten().map(|(pid, _)| *pid)
     }
-    result
+
+    /// Removes and returns the descendants of `root`, parents first, excluding `except` and its descendants.
+    pub(super) fn take_descendants(&mut self, root: i32, except: Option<i32>) -> Vec<(i32, i32)> {
+        let mut result = Vec::new();
+        let mut parents = vec![root];
+        while let Some(parent) = parents.pop() {
+            let mut children = self.0.remove(&parent).unwrap_or_default();
+            children.retain(|(pid, _)| Some(*pid) != except);
+            parents.extend(children.iter().map(|(pid, _)| pid));
+            result.extend(children);
+        }
+        result
+    }
+}
+
+/// Returns the live process among `pids` that started first.
+pub(super) fn oldest(pids: impl IntoIterator<Item = i32>) -> Option<Process> {
+    pids.into_iter().filter_map(|pid| Process::find(pid).ok()).min_by_key(|process| (process.start, process.pid))
 }
 
 /// Returns the pids of the processes whose environment contains the given `NAME=VALUE`.

@@ -1,6 +1,6 @@
 //! Tracks a reader's position in the log of one task. Does no IO.
 
-use super::{LogContent, LogItem, Origin};
+use super::{LogContent, LogItem, LogSelection, Origin};
 use bytes::Bytes;
 use longshore_state::Node;
 use longshore_wire::log::{LogLine, LogPage, LogRequest};
@@ -25,6 +25,8 @@ enum Progress {
     Failed(Instant),
     /// A request after a failure is in flight.
     Retrying,
+    /// The worker ignored the filter, and is not queried again.
+    Unsupported,
 }
 
 /// The read state and the buffered lines of one task's log.
@@ -104,9 +106,26 @@ impl LogSource {
         self.task = task;
     }
 
-    /// Builds the request for the log's next page, of about `bytes` bytes. `run` selects one run of the task by number.
-    pub(super) fn page_request(&self, run: Option<u32>, bytes: u32) -> LogRequest {
-        LogRequest { task: self.origin.task.clone(), from: self.position, tail: self.tail, run, bytes }
+    /// Builds the request for the log's next page, of about `bytes` bytes.
+    pub(super) fn page_request(&self, selection: &LogSelection, bytes: u32) -> LogRequest {
+        LogRequest {
+            task: self.origin.task.clone(),
+            from: self.position,
+            tail: self.tail,
+            run: selection.run,
+            bytes,
+            filter: selection.filter.clone(),
+        }
+    }
+
+    /// Stops reading from a worker that ignored the filter, and returns the notice for the caller.
+    pub(super) fn reject_unfiltered(&mut self) -> LogItem {
+        self.progress = Progress::Unsupported;
+        let message = format!(
+            "worker '{}' cannot filter logs, which needs release 0.5.0; upgrade it, or read the log without a filter",
+            self.origin.worker_name
+        );
+        self.item(LogContent::Unsupported(Failure::new(Code::Unsupported, message)))
     }
 
     /// Buffers a page or records the failure, and appends any change of reachability or loss to `status_items`.

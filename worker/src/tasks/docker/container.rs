@@ -53,7 +53,7 @@ pub(in crate::tasks) struct Container {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     account: Option<Account>,
     /// The container's resource limits, such as memory and CPU.
-    limits: Limits,
+    pub(in crate::tasks) limits: Limits,
 }
 
 impl Container {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The parent of the tasks' v2 cgroups on a machine without systemd.
@@ -126,6 +127,13 @@ impl Cgroup {
             let _ = fs::create_dir(&cleaners);
             write_control(&cleaners, "cgroup.procs", pid);
         }
+    }
+
+    /// Returns the CPU time that the run has used. Only a v2 cgroup accounts for it, because a run has no `cpuacct` one.
+    pub(crate) fn cpu_time(&self) -> Option<Duration> {
+        let Self::V2(path) = self else { return None };
+        let counters = fs::read_to_string(path.join("cpu.stat")).ok()?;
+        counters.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok()).map(Duration::from_micros)
     }
 
     /// Whether the kernel's OOM killer has killed a process in the cgroup.

@@ -7,12 +7,21 @@ use super::{RUN_ID_VAR, RunPlan};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
+/// The cleaner's last argument, which names it in process listings.
+const PROCESS_NAME: &str = "task-cleaner";
+
+/// Whether this child of a guard is its cleaner, and so no part of the task.
+pub(in crate::tasks) fn is_cleaner(pid: i32) -> bool {
+    let last_argument = format!("\0{PROCESS_NAME}\0");
+    std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|arguments| arguments.ends_with(last_argument.as_bytes()))
+}
+
 /// Builds the command of the cleaner, the process that kills a run's leftover processes when its guard exits. `group`
 /// is the run's process group. The caller sets its stdin.
 pub(super) fn command(plan: &RunPlan, group: Option<i32>) -> Command {
     let mut command = Command::new("/bin/sh");
     // The script is passed in a variable, so that process listings stay readable.
-    command.args(["-c", r#"eval "$CLEAN""#, "task-cleaner"]);
+    command.args(["-c", r#"eval "$CLEAN""#, PROCESS_NAME]);
     // These are variables rather than arguments, which `pkill -f longshore` would match.
     command.env_clear().envs(["PROGRAM", "REMOVE", "ENGINE", "CONTAINER"].into_iter().zip(&plan.cleanup));
     command.envs(crate::tasks::inherited_env()).env("CLEAN", include_str!("cleaner.sh"));

@@ -39,7 +39,26 @@ pub(crate) struct GuardHandle {
     pub(crate) socket: PathBuf,
 }
 
+/// A run whose guard is alive.
+pub(in crate::tasks) struct LiveRun {
+    pub(in crate::tasks) plan: RunPlan,
+    pub(in crate::tasks) guard: Process,
+    /// The task's main process, or the launcher of its container. It may have exited.
+    pub(in crate::tasks) task: Process,
+}
+
 impl GuardHandle {
+    /// Returns the current run, if it has spawned its process. Blocks.
+    pub(in crate::tasks) fn read_live_run(&self) -> io::Result<Option<LiveRun>> {
+        match read_json(&self.dir.join(STATUS_FILE)) {
+            Ok(GuardStatus { guard, task: Some(task), end: None, .. }) if guard.is_alive() => {
+                Ok(Some(LiveRun { plan: read_json(&self.dir.join(PLAN_FILE))?, guard, task }))
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(None),
+        }
+    }
+
     /// Removes the previous guard's status file, and returns the number of the next run. Blocks.
     pub(crate) fn prepare_next_run(&self) -> io::Result<u32> {
         match crate::reserve::remove_file(&self.dir.join(STATUS_FILE)) {
