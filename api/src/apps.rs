@@ -244,6 +244,9 @@ responses! {
         /// A warning about undelivered records in the app's outboxes.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub outbox_warning: Option<String>,
+        /// The approximate bytes of undelivered events in the app's data, as its tasks last reported.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub backlog_bytes: u64,
     }
 }
 

@@ -48,6 +48,12 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
             let removed = remote.api.call(apps::REMOVE, [&app]).query(&RemoveAppQuery { purge }).await?;
             flow::warn(removed.data_warning.as_deref());
             flow::warn(removed.outbox_warning.as_deref());
+            if removed.backlog_bytes > 0 {
+                let size = format_size(removed.backlog_bytes);
+                flow::warn(Some(&format!(
+                    "about {size} of events were undelivered when the app stopped; they are part of its data"
+                )));
+            }
             for warning in &removed.group_warnings {
                 flow::warn(Some(warning));
             }

@@ -3,7 +3,7 @@
 pub(crate) mod logs;
 mod top;
 
-use super::flow::delivery::format_backlog;
+use super::flow::delivery::{describe_left_behind, format_backlog, task_before_stop};
 use super::flow::warn;
 use super::{Remote, node};
 use crate::args::task::Task as Args;
@@ -42,7 +42,12 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
             }
             Ok(())
         }
-        Args::Stop { task } => restart_or_stop(remote, &task, tasks::STOP, "stopping").await.map(drop),
+        Args::Stop { task } => {
+            let before = task_before_stop(&remote.api, &task).await;
+            restart_or_stop(remote, &task, tasks::STOP, "stopping").await?;
+            warn(describe_left_behind(before.as_slice()).as_deref());
+            Ok(())
+        }
         Args::Top(args) => top::top(remote, args).await,
         Args::Logs(args) => logs::logs(remote, &args).await,
     }

@@ -130,7 +130,7 @@ fn messages() -> Vec<Vec<u8>> {
     let wait = AttachReply::Wait { retry_after_ms: 10, reason: "no leader".to_owned() };
     let command = OwnerCommand {
         epoch: Epoch(1),
-        command: WorkerCommand::Stop { task: TaskId("a-1".to_owned()), grace_ms: None },
+        command: WorkerCommand::Stop { task: TaskId("a-1".to_owned()), grace_ms: None, recorded_losses: None },
         secrets: Vec::new(),
     };
     let kinds: [(u8, Vec<u8>); 13] = [

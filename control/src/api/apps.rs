@@ -93,6 +93,7 @@ async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved,
     let group_warnings = abandoned_group_warnings(&state, &app);
     let mut response = AppRemoved { app: app.clone(), removed: true, group_warnings, ..AppRemoved::default() };
     response.outbox_warning = super::outbox::app_warning(&state, &app);
+    response.backlog_bytes = state.last_backlog_bytes(&app);
     if input.query.purge {
         api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;
         let state = api.read_after_write().await;

@@ -5,6 +5,7 @@
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
+use longshore_wire::delivery::EventLosses;
 use longshore_wire::deployment::Deployment;
 use longshore_wire::level::{DURABLE_WORKERS, SAFE_CHANGES};
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
@@ -16,6 +17,7 @@ use std::collections::BTreeSet;
 #[derive(Debug)]
 pub struct Reconciliation<'a> {
     state: &'a State,
+    worker: NodeId,
     report: &'a Report,
     /// The highest feature level that the worker's process supports.
     level: u32,
@@ -30,7 +32,7 @@ impl<'a> Reconciliation<'a> {
         if state.would_adopt(worker, &report.tasks) {
             return None;
         }
-        Some(Self { state, report, level, desired: DesiredState::for_worker(state, node, level, report) })
+        Some(Self { state, worker, report, level, desired: DesiredState::for_worker(state, node, level, report) })
     }
 
     /// The tasks that the worker should run.
@@ -55,9 +57,23 @@ impl<'a> Reconciliation<'a> {
             // A stop command carries no revision, so a start must not overtake it.
             Step::Start(spec) if is_stopping(&spec.task) => None,
             Step::Start(spec) => self.start_step(spec),
+            Step::Stop(task, ..) => self.stop_step(task),
             other => Some(other),
         };
         steps.into_iter().filter_map(sendable).collect()
+    }
+
+    /// Returns the step that stops a reported task.
+    fn stop_step(&self, id: TaskId) -> Option<Step> {
+        let status = status_of(self.report, &id)?;
+        let mut recorded_losses = None;
+        if let Some(task) = self.state.task(&id).filter(|task| task.node == self.worker) {
+            // Only then are the worker's reports of the task committed, so that the counts will match.
+            if self.desired.uses_deployments && task.must_stop() && task.may_run(status.revision) {
+                recorded_losses = Some(task.delivery_status().map(|delivery| delivery.losses).unwrap_or_default());
+            }
+        }
+        Some(Step::Stop(id, self.desired.grace_ms, recorded_losses))
     }
 
     /// Returns the step that sends a specification to the worker, or `None` if it must be withheld.
@@ -65,6 +81,9 @@ impl<'a> Reconciliation<'a> {
         let task = self.state.task(&spec.task)?;
         if self.state.must_retry_elsewhere(task) {
             return None;
+        }
+        if status_of(self.report, &task.id).is_some_and(|status| task.would_inherit_losses(status)) {
+            return self.stop_step(spec.task);
         }
         let lacks_secret = self.state.secret_error(task).is_some();
         if !self.desired.uses_deployments {
@@ -135,8 +154,8 @@ pub enum Step {
     Start(Box<TaskSpec>),
     /// Have the worker prepare this specification, and then switch to it. Its archive may be delivered in parallel.
     Deploy(Box<Deployment>),
-    /// Stop this task, with a grace period in milliseconds.
-    Stop(TaskId, Option<u64>),
+    /// Stop this task, with a grace period in milliseconds, and the losses that the state has from it.
+    Stop(TaskId, Option<u64>, Option<EventLosses>),
     /// Set the worker to ready, standby or drained.
     SetState(DesiredNodeState),
     /// Delete these unused archives.
@@ -180,7 +199,7 @@ impl Step {
             Self::Push(digest) => StepKey::Push(*digest),
             Self::Start(spec) => StepKey::start(spec),
             Self::Deploy(deployment) => StepKey::start(&deployment.spec),
-            Self::Stop(task, _) => StepKey::Stop(task.clone()),
+            Self::Stop(task, ..) => StepKey::Stop(task.clone()),
             Self::SetState(desired) => StepKey::SetState(*desired),
             Self::DropArchives(_) => StepKey::DropArchives,
         }
@@ -224,7 +243,7 @@ fn steps(desired: &DesiredState, report: &Report, referenced: &BTreeSet<Digest>)
         }
     }
     let extra = report.tasks.iter().filter(|status| desired_tasks.iter().all(|spec| spec.task != status.task));
-    steps.extend(extra.map(|status| Step::Stop(status.task.clone(), desired.grace_ms)));
+    steps.extend(extra.map(|status| Step::Stop(status.task.clone(), desired.grace_ms, None)));
     // Delete archives only on an idle worker: during a change, an archive may be needed again shortly.
     let unused: Vec<_> = report.archives.iter().filter(|digest| !referenced.contains(digest)).copied().collect();
     if steps.is_empty() && !unused.is_empty() {
@@ -335,7 +354,7 @@ mod tests {
     #[test]
     fn unwanted_tasks_and_archives_are_removed() {
         let referenced = BTreeSet::new();
-        let stop = Step::Stop(TaskId("a-1".to_owned()), Some(5000));
+        let stop = Step::Stop(TaskId("a-1".to_owned()), Some(5000), None);
         let with_grace = DesiredState { grace_ms: Some(5000), ..desired_state(&[]) };
         assert_eq!(steps(&with_grace, &report(&[("a-1", 5)], &[7]), &referenced), [stop]);
         assert_eq!(

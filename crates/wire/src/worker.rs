@@ -1,5 +1,6 @@
 //! Messages between a worker and a control node after authentication. [`crate::class`] lists when each is sent.
 
+use crate::delivery::EventLosses;
 use crate::deployment::Deployment;
 use crate::kv::{KvRequest, WriteId};
 use crate::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
@@ -201,6 +202,10 @@ pub enum WorkerCommand {
         /// The grace period before the task is killed, in milliseconds; `None` for the default.
         #[serde(default)]
         grace_ms: Option<u64>,
+        /// The task's losses that the cluster has committed. While its own counts differ, the worker keeps reporting
+        /// the task, even after it has exited.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        recorded_losses: Option<EventLosses>,
     },
     /// Sets the worker's desired state. The worker notifies its tasks, and reports the resulting state.
     SetState {

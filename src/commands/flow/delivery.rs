@@ -110,6 +110,12 @@ pub(in crate::commands) async fn tasks_before_stop(client: &Client, query: TaskQ
     tokio::time::timeout(BACKLOG_LOOKUP_TIMEOUT, lookup).await.ok().flatten().unwrap_or_default()
 }
 
+/// Like [`tasks_before_stop`], for one task.
+pub(in crate::commands) async fn task_before_stop(client: &Client, task: &str) -> Option<Task> {
+    let lookup = async { client.call(tasks::SHOW, [task]).await.ok() };
+    tokio::time::timeout(BACKLOG_LOOKUP_TIMEOUT, lookup).await.ok().flatten()
+}
+
 /// Describes the undelivered events that stay on the workers when `tasks` stop. Records in topics are not included,
 /// because any task can read them.
 pub(in crate::commands) fn describe_left_behind(tasks: &[Task]) -> Option<String> {

@@ -4,7 +4,7 @@ use super::{audit_page, axe_script};
 use crate::harness::apps;
 use crate::harness::browser::Browser;
 use crate::harness::http;
-use crate::harness::process::{Cli, wait_for};
+use crate::harness::process::{Cli, stderr, wait_for};
 use crate::harness::single::SingleNode;
 use crate::harness::workers::{wait_responsive, worker};
 
@@ -13,6 +13,18 @@ const SCRIPT: &str = r#"#!/bin/sh
 curl -sS --unix-socket "$LONGSHORE_SOCKET" -X PUT -H 'Content-Type: application/json' http://app/v1/delivery -d \
   '{"blocked": "status 404", "backlog_bytes": 3145728, "lag": 12, "losses": {"dropped": 3}, "drop_cause": "too large"}'
 exec sleep 600
+"#;
+
+/// An app with a backlog that drops five events just before it exits.
+const LOSSY_STOP_SCRIPT: &str = r#"#!/bin/sh
+report() {
+  curl -sS --unix-socket "$LONGSHORE_SOCKET" -X PUT -H 'Content-Type: application/json' http://app/v1/delivery -d \
+    '{"blocked": "status 404", "backlog_bytes": 3145728, "losses": {"dropped": '$1'}}'
+}
+trap 'trap "" TERM; report 5; exit' TERM
+report 0
+sleep 600 &
+wait
 "#;
 
 /// Waits until the output of a command contains all of `parts`.
@@ -59,4 +71,26 @@ fn blocked_task_shows_everywhere_until_its_worker_is_lost_and_its_losses_remain(
     wait_output(&cli, &["flow", "list"], &["1 unknown", "6 events dropped"]);
     assert!(cli.json(&["task", "list"])[0]["blocked"].is_null());
     assert!(has_metric("tasks_blocked", 0) && has_metric("flow_lag", 0) && has_metric("flow_dropped_events", 6));
+}
+
+#[test]
+fn stop_counts_the_last_losses_and_warns_of_the_backlog_as_does_removal() {
+    let single = SingleNode::start();
+    let cli = single.cli();
+    let mut site = worker(&single, "site", &single.wss_uri(), "");
+    site.start(&[]);
+    wait_responsive(&single, "site");
+    let dir = single.dir.path().join("logs");
+    apps::write(&dir, "logs", LOSSY_STOP_SCRIPT);
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
+    cli.text(&["flow", "start", "logs", "--wait"]);
+    wait_output(&cli, &["task", "list"], &["3.0 MiB"]);
+    let task = cli.json(&["task", "list"])[0]["task"].as_str().unwrap().to_owned();
+    let warning = stderr(&cli.run(&["task", "stop", &task]));
+    assert!(warning.contains("about 3.0 MiB of events are undelivered"), "{warning}");
+    wait_output(&cli, &["task", "list"], &["stopped"]);
+    assert_eq!(cli.json(&["task", "show", &task])["dropped"], 5);
+    cli.text(&["flow", "stop", "logs", "--wait"]);
+    let warning = stderr(&cli.run(&["app", "remove", "logs"]));
+    assert!(warning.contains("about 3.0 MiB of events were undelivered"), "{warning}");
 }

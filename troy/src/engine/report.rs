@@ -14,17 +14,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for the final report. If it expires, the exit code and the log still show the losses.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the process stays alive after it has reported new losses. The worker forgets a stopped task as soon as it
-/// exits, and needs this time to pass the losses on to the cluster.
-const FINAL_REPORT_LINGER: Duration = Duration::from_millis(300);
 
 /// Sends the hub's status to the worker, if the flow runs in a cluster.
 pub(super) struct Reporter<'a> {
     hub: &'a Hub,
     worker: Option<&'a AppSocket>,
     drops: RefCell<DropTracker>,
-    /// The last report that the worker has accepted.
-    accepted: RefCell<DeliveryReport>,
 }
 
 /// Finds the cause of the most recent drop among all connectors.
@@ -37,25 +32,25 @@ struct DropTracker {
 
 impl<'a> Reporter<'a> {
     pub(super) fn new(hub: &'a Hub, worker: Option<&'a AppSocket>) -> Self {
-        Self { hub, worker, drops: RefCell::default(), accepted: RefCell::default() }
+        Self { hub, worker, drops: RefCell::default() }
     }
 
     /// Reports while there is something to report. An unchanged report is repeated, because the worker may have
     /// restarted. A healthy flow sends nothing.
     pub(super) async fn run(&self) -> Infallible {
         let Some(worker) = self.worker else { return pending().await };
+        let mut accepted = DeliveryReport::default();
         let mut next_at = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
             let report = self.current();
-            let accepted = self.accepted.borrow().clone();
             if report == accepted && report == DeliveryReport::default() {
                 continue;
             }
             let is_urgent = report.blocked.is_some() != accepted.blocked.is_some()
                 || (report.losses.dropped > 0 && accepted.losses.dropped == 0);
             if (is_urgent || Instant::now() >= next_at) && worker.report_delivery(&report).await.is_ok() {
-                self.accepted.replace(report);
+                accepted = report;
                 next_at = Instant::now() + REPORT_INTERVAL;
             }
         }
@@ -66,10 +61,8 @@ impl<'a> Reporter<'a> {
         let report = self.current();
         if let Some(worker) = self.worker
             && report.losses != Losses::default()
-            && let Ok(Ok(())) = timeout(FINAL_REPORT_TIMEOUT, worker.report_delivery(&report)).await
-            && report.losses.dropped > self.accepted.take().losses.dropped
         {
-            sleep(FINAL_REPORT_LINGER).await;
+            let _ = timeout(FINAL_REPORT_TIMEOUT, worker.report_delivery(&report)).await;
         }
     }
 

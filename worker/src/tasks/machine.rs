@@ -244,6 +244,7 @@ impl TaskMachine {
         self.advance_deployment(now);
         match &self.run {
             Some(_) => None,
+            None if self.has_unrecorded_losses() => None,
             None if self.stop_requested || self.is_orphan() => Some(Action::Remove),
             None => {
                 let must_wait = self.spec.paused
@@ -415,6 +416,9 @@ impl TaskMachine {
 
     /// Returns the task's current state, with a message that explains it to users.
     fn state(&self, now: u64) -> (TaskState, Option<String>) {
+        if self.run.is_none() && self.has_unrecorded_losses() {
+            return (TaskState::Stopping, None);
+        }
         let message = self.history.message.clone();
         let is_waiting = self.run.is_none() && self.history.result.is_none() && !self.spec.paused;
         if is_waiting && let Some(blocked) = self.blocked_state() {

@@ -75,7 +75,9 @@ impl Fixture {
     }
 
     async fn stop_task(&self) {
-        self.submit(WorkerCommand::Stop { task: self.spec.task.clone(), grace_ms: None }).await.unwrap();
+        self.submit(WorkerCommand::Stop { task: self.spec.task.clone(), grace_ms: None, recorded_losses: None })
+            .await
+            .unwrap();
         eventually("the task is removed", || self.status().is_none().then_some(())).await;
     }
 }

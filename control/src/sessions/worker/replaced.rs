@@ -74,7 +74,7 @@ async fn dismiss(group: &Group, session: &Session, attach: &Attach) -> Result<Op
 
 async fn stop_tasks(session: &Session, epoch: Epoch, attach: &Attach) {
     for status in &attach.report.tasks {
-        let command = WorkerCommand::Stop { task: status.task.clone(), grace_ms: None };
+        let command = WorkerCommand::Stop { task: status.task.clone(), grace_ms: None, recorded_losses: None };
         let body = encode(&OwnerCommand { epoch, command, secrets: Vec::new() });
         if let Err(failure) = session.request(class::ORDER, body, STOP_TIMEOUT).await {
             tracing::warn!(worker = %session.peer().node, %failure, "cannot stop a task of a replaced worker");

@@ -451,7 +451,9 @@ impl StepRunner {
                 let secrets = self.proxies.seal_deployment_secrets(&deployment, self.session.peer())?;
                 self.send_task(WorkerCommand::Deploy(deployment), secrets).await
             }
-            Step::Stop(task, grace_ms) => self.send_command(WorkerCommand::Stop { task, grace_ms }).await,
+            Step::Stop(task, grace_ms, recorded_losses) => {
+                self.send_command(WorkerCommand::Stop { task, grace_ms, recorded_losses }).await
+            }
             Step::SetState(desired) => self.send_command(WorkerCommand::SetState { desired }).await,
             Step::DropArchives(digests) => self.send_command(WorkerCommand::DropArchives { digests }).await,
         }

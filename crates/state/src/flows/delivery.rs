@@ -4,11 +4,11 @@
 //! Each instance has a budget of events, so an outage that blocks thousands of tasks causes only a few.
 
 use crate::flows::Flows;
-use crate::flows::record::Instance;
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use longshore_wire::data::is_default;
 use longshore_wire::delivery::{Backlog, Blockage, DeliveryStatus, EventLosses};
-use longshore_wire::task::{NodeState, TaskState};
+use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -42,6 +42,9 @@ pub(crate) struct TaskDelivery {
     pub(crate) announced_dropped: u64,
     /// When that event was recorded, in Unix milliseconds.
     announced_ms: u64,
+    /// The undelivered bytes on the worker, as of the task's last process.
+    #[serde(default, skip_serializing_if = "is_default")]
+    backlog_bytes: u64,
 }
 
 /// What the cluster remembers about the delivery of an instance's tasks.
@@ -49,6 +52,9 @@ pub(crate) struct TaskDelivery {
 pub(crate) struct InstanceDelivery {
     /// The losses of the tasks that no longer exist.
     removed_losses: LossHistory,
+    /// The undelivered bytes that the instance's stop has left on workers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    stranded_bytes: u64,
     blocked_events: EventBudget,
     pub(crate) dropped_events: EventBudget,
     /// Set from the first blockage that exceeded the budget until no task is blocked.
@@ -134,6 +140,17 @@ impl Task {
         self.status.as_ref()?.delivery.as_deref()
     }
 
+    /// Whether the worker still has an earlier assignment of this task, whose losses would be counted again.
+    pub(crate) fn would_inherit_losses(&self, reported: &TaskStatus) -> bool {
+        self.status.is_none()
+            && (1..self.oldest_revision).contains(&reported.revision)
+            && reported.delivery.as_ref().is_some_and(|delivery| !is_default(&delivery.losses))
+    }
+
+    fn last_backlog_bytes(&self) -> u64 {
+        self.delivery.as_ref().map_or(0, |record| record.backlog_bytes)
+    }
+
     /// Removes the status of a task whose worker no longer has it.
     pub(crate) fn clear_status(&mut self) {
         self.status = None;
@@ -176,12 +193,28 @@ impl Flows {
         }
     }
 
+    /// The undelivered bytes that an app's instances last had on workers, even if they are stopped.
+    pub fn last_backlog_bytes(&self, app: &str) -> u64 {
+        let instances = self.instances().filter(|instance| instance.app == app);
+        let sizes = instances.flat_map(|instance| {
+            let tasks = self.tasks_of_instance(&instance.name);
+            tasks.map(Task::last_backlog_bytes).chain([instance.delivery.stranded_bytes])
+        });
+        sizes.fold(0, u64::saturating_add)
+    }
+
     /// Updates the records of a task and its instance from the status that was just stored.
     pub(super) fn track_delivery(&mut self, name: &str, worker: NodeId, now_ms: u64) {
         let Some(task) = self.task_at(name, worker).filter(|_| self.has_deployments()) else { return };
         let instance = self.instance(name);
         let mut shared = instance.map(|instance| instance.delivery.clone()).unwrap_or_default();
         let mut record = task.delivery.as_deref().cloned().unwrap_or_default();
+
+        let backlog_bytes = task.delivery_status().map_or(0, |status| status.backlog.bytes);
+        // A task without a process reports no backlog, although it may have one.
+        if backlog_bytes > 0 || matches!(task.state(), TaskState::Running | TaskState::Complete) {
+            record.backlog_bytes = backlog_bytes;
+        }
 
         record.count_losses(task.delivery_status(), now_ms);
         if record.has_losses_to_announce(now_ms) && shared.dropped_events.try_take(now_ms) {
@@ -211,14 +244,19 @@ impl Flows {
         self.tasks_of_instance(name).any(|task| task.reported_blockage().is_some() && is_connected(task))
     }
 
-    /// Adds the losses of a task that is being removed to its instance.
+    /// Adds the losses of a task that is being removed to its instance, and after a stop also its backlog.
     pub(super) fn retain_losses(&mut self, name: &str, worker: NodeId) {
         let Some(task) = self.task_at(name, worker) else { return };
         let losses = task.losses();
         // A task can outlive its instance, whose name may have been reused.
-        let is_member = self.instance(name).is_some_and(|instance| instance.revision <= task.revision);
-        if is_member && !is_default(&losses) {
-            self.modify_instance(name, |instance| instance.delivery.removed_losses.merge(&losses));
+        let Some(instance) = self.instance(name).filter(|instance| instance.revision <= task.revision) else { return };
+        let is_stopped = instance.desired_state == DesiredInstanceState::Stopped;
+        let stranded_bytes = if is_stopped { task.last_backlog_bytes() } else { 0 };
+        if stranded_bytes > 0 || !is_default(&losses) {
+            self.modify_instance(name, |instance| {
+                instance.delivery.removed_losses.merge(&losses);
+                instance.delivery.stranded_bytes = instance.delivery.stranded_bytes.saturating_add(stranded_bytes);
+            });
         }
     }
 }

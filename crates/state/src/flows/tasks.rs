@@ -82,7 +82,7 @@ pub struct Task {
     /// After a restore: the version of each secret of which the worker has a newer value than the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) lost_secrets: BTreeMap<String, u64>,
-    /// Set once the task has lost events, and while a blockage is announced.
+    /// Set once the task has lost events, and while it has a backlog or an announced blockage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) delivery: Option<Box<TaskDelivery>>,
 }

@@ -2,6 +2,7 @@
 
 use super::{EPOCH, cluster, commit, connected, id, start};
 use longshore_state::placement::Placer;
+use longshore_state::reconcile::{Reconciliation, Step};
 use longshore_state::{
     Command, ControlNode, DesiredInstanceState, LEVEL, Proposal, State, Task, UpgradeOptions, UpgradeTarget, snapshot,
 };
@@ -180,4 +181,24 @@ fn crash_behind_a_local_rollback_is_recorded_with_its_exit_code() {
     let codes = state.events_after(last_event).map(|event| event.details.get("exit_code").and_then(Value::as_i64));
     assert_eq!(Vec::from_iter(codes), [Some(7), None, Some(7)]);
     assert_eq!(count_kinds(&report(state, 0, 0, json!({"deployment": deployment}))), ["1 task.ready"]);
+}
+
+#[test]
+fn earlier_assignment_with_losses_is_removed_before_the_task_starts_again() {
+    let state = &mut running(1, LEVEL);
+    report(state, 0, 1, dropped(2));
+    let status = task(state, 0).current_status().unwrap().clone();
+    let name = status.task.clone();
+    let losses = status.delivery.as_ref().unwrap().losses;
+    let first_step = |state: &State, tasks| {
+        let report = Report { state: NodeState::Ready, tasks, archives: vec![] };
+        Reconciliation::new(state, id(0), LEVEL, &report).unwrap().steps(|_| false).remove(0)
+    };
+    commit(state, Command::StopTask(name.clone())).unwrap();
+    assert_eq!(first_step(state, vec![status.clone()]), Step::Stop(name.clone(), None, Some(losses)));
+    // An expired lease has the same effect, while the worker still has the task.
+    report_exit(state, 0);
+    commit(state, Command::RestartTask(name.clone())).unwrap();
+    assert_eq!(first_step(state, vec![status]), Step::Stop(name, None, None));
+    assert!(matches!(first_step(state, vec![]), Step::Deploy(_)));
 }

@@ -3,7 +3,7 @@
 use super::{Actor, Task};
 use crate::data_dir::is_valid_task_id;
 use crate::tasks::clock::boot_ms;
-use crate::tasks::machine::{MAX_STOP_TIMEOUT_MS, TaskMachine, stop_timeout_ms};
+use crate::tasks::machine::{EventLosses, MAX_STOP_TIMEOUT_MS, TaskMachine, stop_timeout_ms};
 use crate::tasks::secrets::{self, Versions};
 use crate::tasks::{blocking, record};
 use longshore_wire::app::check_name;
@@ -26,7 +26,9 @@ impl Actor {
         match command {
             WorkerCommand::Start(spec) => return self.start_task(*spec, epoch, secrets).await,
             WorkerCommand::Deploy(deployment) => return self.deploy_task(*deployment, epoch, secrets).await,
-            WorkerCommand::Stop { task, grace_ms } => self.stop_task(&task, grace_ms, epoch).await,
+            WorkerCommand::Stop { task, grace_ms, recorded_losses } => {
+                self.stop_task(&task, grace_ms, recorded_losses, epoch).await
+            }
             WorkerCommand::SetState { desired } => self.context.status.set_desired(desired),
             WorkerCommand::DropArchives { digests } => {
                 let to_failure = |error| Failure::unknown(Code::Internal, format!("cannot remove an archive: {error}"));
@@ -141,9 +143,10 @@ impl Actor {
     }
 
     /// Applies and persists a stop command. `grace` is in milliseconds, and defaults to the task's stop timeout.
-    async fn stop_task(&mut self, id: &TaskId, grace: Option<u64>, epoch: Epoch) {
+    async fn stop_task(&mut self, id: &TaskId, grace: Option<u64>, recorded_losses: Option<EventLosses>, epoch: Epoch) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let grace = grace.or(task.machine.run().map(|run| stop_timeout_ms(run.spec()))).unwrap_or(0);
+        task.machine.set_recorded_losses(recorded_losses);
         task.machine.stop(grace.min(MAX_STOP_TIMEOUT_MS), boot_ms());
         let _ = task.save().await;
         let dir = self.context.data_dir.task_dir(id);

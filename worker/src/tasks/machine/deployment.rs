@@ -156,7 +156,9 @@ impl TaskMachine {
         let started_revision = self.deployment.as_ref().map_or(self.spec.revision, |state| state.started_revision);
         let last_job = self.deployment.as_ref().map_or(0, |state| state.last_job);
         self.reset_calendar_for(&deployment.spec);
-        *self = Self { run: self.run.take(), calendar: self.calendar.take(), ..Self::deployed(deployment) };
+        let total_losses = std::mem::take(&mut self.total_losses);
+        *self =
+            Self { run: self.run.take(), calendar: self.calendar.take(), total_losses, ..Self::deployed(deployment) };
         if let Some(state) = &mut self.deployment {
             state.last_job = last_job;
             if self.run.is_some() {

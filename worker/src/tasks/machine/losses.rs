@@ -19,6 +19,9 @@ pub(super) struct TotalLosses {
     counts: EventLosses,
     /// Why the last event was dropped.
     drop_cause: Option<StatusMessage>,
+    /// The counts that the cluster had committed at the last stop command, if it tracks them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    recorded: Option<EventLosses>,
 }
 
 impl TotalLosses {
@@ -36,6 +39,15 @@ pub(super) fn describe_count(count: u64, participle: &str) -> String {
 }
 
 impl TaskMachine {
+    pub(in crate::tasks) const fn set_recorded_losses(&mut self, recorded: Option<EventLosses>) {
+        self.total_losses.recorded = recorded;
+    }
+
+    /// Whether a stopped task must stay in the reports, because the cluster lacks its last losses.
+    pub(super) fn has_unrecorded_losses(&self) -> bool {
+        self.stop_requested && self.total_losses.recorded.is_some_and(|recorded| recorded != self.total_losses.counts)
+    }
+
     /// Builds the part of the status that says whether the task is blocked, and what it has lost.
     pub(super) fn delivery_status(&self, state: TaskState) -> DeliveryStatus {
         let mut total = self.total_losses.clone();

@@ -277,3 +277,21 @@ fn blockage_survives_a_restart_of_the_worker_and_ends_with_its_process() {
     machine.finish_run(exited(1), 0);
     assert_eq!(machine.status(0).delivery, None);
 }
+
+#[test]
+fn stopped_task_is_removed_only_when_the_cluster_has_its_last_losses() {
+    let losses = EventLosses { dropped: 2, invalid: 0 };
+    let mut machine = started(spec());
+    machine.set_recorded_losses(Some(EventLosses::default()));
+    machine.stop(1000, 0);
+    machine.run_mut().unwrap().losses = losses;
+    machine.finish_run(exited(1), 0);
+    machine = reload(&machine);
+    assert_eq!(tick(&mut machine, 60_000), None);
+    let status = machine.status(60_000);
+    assert_eq!((status.state, status.delivery.unwrap().losses), (TaskState::Stopping, losses));
+    for recorded in [Some(losses), None] {
+        machine.set_recorded_losses(recorded);
+        assert_eq!(tick(&mut machine, 60_000), Some(Action::Remove));
+    }
+}

@@ -230,7 +230,7 @@ impl World {
                     let values = state.deployment_secrets(&deployment, node.id, &node.credential).unwrap();
                     Message::Deploy(deployment, values.iter().map(|(_, value)| value.version).collect())
                 }
-                Step::Stop(task, _) => Message::Stop(task),
+                Step::Stop(task, ..) => Message::Stop(task),
                 Step::DropArchives(digests) => Message::DropArchives(digests),
                 Step::Start(_) | Step::SetState(_) => panic!("unexpected step for a current worker: {step:?}"),
             };
