@@ -63,11 +63,14 @@ impl<'a> Reconciliation<'a> {
         steps.into_iter().filter_map(sendable).collect()
     }
 
-    /// Returns the step that stops a reported task.
+    /// Returns the step that stops a reported task, or `None` if the report will assign the task again.
     fn stop_step(&self, id: TaskId) -> Option<Step> {
         let status = status_of(self.report, &id)?;
         let mut recorded_losses = None;
         if let Some(task) = self.state.task(&id).filter(|task| task.node == self.worker) {
+            if self.state.must_reinstate(task, status) {
+                return None;
+            }
             // Only then are the worker's reports of the task committed, so that the counts will match.
             if self.desired.uses_deployments && task.must_stop() && task.may_run(status.revision) {
                 recorded_losses = Some(task.delivery_status().map(|delivery| delivery.losses).unwrap_or_default());

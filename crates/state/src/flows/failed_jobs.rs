@@ -2,9 +2,10 @@
 //! must not run it again: neither through another secret value, nor on another worker.
 
 use crate::flows::Flows;
+use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::nodes::selector::Selector;
-use longshore_wire::task::{RestartPolicy, TaskState};
+use longshore_wire::task::{DesiredNodeState, RestartPolicy, TaskState, TaskStatus};
 use longshore_wire::{NodeId, TaskId};
 
 impl Flows {
@@ -15,9 +16,40 @@ impl Flows {
 
     /// Whether a task has failed or was cut short by its worker's shutdown, and its policy forbids a restart.
     pub(crate) fn is_failed_job(&self, task: &Task) -> bool {
-        if !task.should_run() || !has_ended_early(task.state()) {
+        let has_failed = |status: &TaskStatus| has_ended_early(status.state) && self.is_latest_run(task, status);
+        task.should_run() && task.status.as_ref().is_some_and(has_failed) && self.is_job(task)
+    }
+
+    /// Whether a job was unassigned by a relabel, but `reported` shows that it ended before its worker heard of that.
+    /// It then keeps its record, as if the report had come first. A worker never reports the end of a task that it was
+    /// told to stop.
+    pub(crate) fn must_reinstate(&self, task: &Task, reported: &TaskStatus) -> bool {
+        if task.assigned || task.stop.is_some() || !self.has_deployments() {
             return false;
         }
+        let (Some(instance), Some(node)) = (self.instance(&task.instance), self.node(task.node)) else { return false };
+        let is_relabelled = instance.desired_state != DesiredInstanceState::Stopped
+            && instance.revision <= task.revision
+            && instance.spec() == task.spec()
+            && instance.moving_rollout().is_none()
+            && node.desired_state != DesiredNodeState::Drained;
+        let is_end_known =
+            task.status.as_ref().is_some_and(|status| status.state.is_final() && self.is_latest_run(task, status));
+        let has_ended = reported.state.is_final() && self.is_latest_run(task, reported);
+        is_relabelled && has_ended && !is_end_known && self.is_job(task)
+    }
+
+    /// Whether no revision after this status makes a job run again. Other secret values alone do not.
+    fn is_latest_run(&self, task: &Task, status: &TaskStatus) -> bool {
+        let needs_no_restart = task
+            .deployment
+            .as_ref()
+            .is_some_and(|record| status.revision >= record.attempt.max(record.restart_revision));
+        status.revision == task.revision
+            || (needs_no_restart && task.may_run(status.revision) && self.can_stage(task.node))
+    }
+
+    fn is_job(&self, task: &Task) -> bool {
         let flow = self.instance(&task.instance).and_then(|instance| self.flow_of(instance, task.running_version()));
         flow.is_some_and(|(_, flow)| flow.settings.restart == RestartPolicy::Never && flow.settings.schedule.is_none())
     }
@@ -26,7 +58,7 @@ impl Flows {
     /// must not start there first.
     pub(crate) fn must_retry_elsewhere(&self, task: &Task) -> bool {
         let has_failed = task.status.as_ref().is_some_and(|status| has_ended_early(status.state));
-        if !has_failed || task.current_status().is_some() {
+        if !has_failed || task.current_status().is_some() || self.is_failed_job(task) {
             return false;
         }
         let (Some(instance), Some(node)) = (self.instance(&task.instance), self.node(task.node)) else { return false };

@@ -54,7 +54,10 @@ impl Flows {
         for (instance, change) in changes.collect::<Vec<_>>() {
             match change {
                 TaskChange::Status(status) => {
+                    let update = self.task_at(&instance, worker).zip(status.as_deref());
+                    let must_reinstate = update.is_some_and(|(task, status)| self.must_reinstate(task, status));
                     self.modify_task(&instance, worker, |task| {
+                        task.assigned |= must_reinstate;
                         task.apply_status(status.map(|status| *status));
                         task.track_deployment(ctx.now_ms);
                     });

@@ -1,7 +1,7 @@
 //! Tests that a relabel does not move a failed job with the restart policy `never`.
 
 use super::fixture::Fixture;
-use super::{id, start};
+use super::{EPOCH, commit, id, start};
 use longshore_state::reconcile::{Reconciliation, Step};
 use longshore_state::{Command, LEVEL};
 use longshore_wire::Digest;
@@ -43,10 +43,44 @@ fn restarted_job_starts_only_on_a_worker_that_matches() {
     let mut fixture = relabelled_job("never", "one", TaskState::Failed);
     fixture.label(2, "rack=1");
     let status = fixture.state.tasks().next().unwrap().current_status().unwrap().clone();
-    super::commit(&mut fixture.state, Command::RestartTask(status.task.clone())).unwrap();
+    commit(&mut fixture.state, Command::RestartTask(status.task.clone())).unwrap();
     let report = Report { state: NodeState::Ready, tasks: vec![status], archives: vec![Digest([9; 32])] };
     let steps = Reconciliation::new(&fixture.state, id(1), LEVEL, &report).unwrap().steps(|_| false);
     assert_eq!(steps, Vec::<Step>::new());
     fixture.settle();
     assert_eq!(fixture.tasks(), ["job@w2"]);
+}
+
+#[test]
+fn job_that_ended_unnoticed_before_a_relabel_does_not_run_again() {
+    for (on, last_label, result) in [
+        ("all", "rack=1", TaskState::Failed),
+        ("all", "rack=9", TaskState::Stopped),
+        ("one", "rack=1", TaskState::Complete),
+        ("one", "rack=9", TaskState::Failed),
+        ("partitions:2", "rack=1", TaskState::Failed),
+    ] {
+        let mut fixture = Fixture::new("scratch");
+        fixture.install(Digest([9; 32]), &json!({"args": {}, "data": "scratch", "restart": "never"}));
+        fixture.run(start("job", on, "rack=1"));
+        let Fixture { state, placer, .. } = &mut fixture;
+        let mut status = state.tasks().next().unwrap().current_status().unwrap().clone();
+        for label in ["rack=9", last_label] {
+            commit(state, Command::SetLabels { nodes: vec![id(1)], set: label.parse().unwrap(), removed: vec![] })
+                .unwrap();
+            for command in placer.plan(state) {
+                commit(state, command).unwrap();
+            }
+        }
+        status.state = result;
+        let revision = status.revision;
+        let report = Report { state: NodeState::Ready, tasks: vec![status], archives: vec![Digest([9; 32])] };
+        assert_eq!(Reconciliation::new(state, id(1), LEVEL, &report).unwrap().steps(|_| false), []);
+        let command = state.report_command(id(1), EPOCH, &report.tasks, Vec::new()).unwrap();
+        commit(state, command).unwrap();
+        fixture.reported_state = result;
+        fixture.settle();
+        let tasks = fixture.state.tasks().map(|task| (task.assigned, task.revision, task.state()));
+        assert_eq!(Vec::from_iter(tasks), [(true, revision, result)], "{on} {last_label}");
+    }
 }
