@@ -5,11 +5,11 @@
 
 use anyhow::Context as _;
 use longshore_archive::TEMP_FILE_PREFIX;
-use longshore_util::atomic_file::parent_dir;
+use longshore_util::atomic_file::{PRIVATE_MODE, parent_dir};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Seek as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
@@ -41,7 +41,10 @@ impl OutputFile {
             Destination::File(path, _) => parent_dir(path).to_owned(),
             Destination::Stream | Destination::Stdout => std::env::temp_dir(),
         };
-        let temporary = tempfile::Builder::new().prefix(TEMP_FILE_PREFIX).tempfile_in(&dir);
+        // `tempfile_in` would add the temporary name to the error.
+        let create =
+            |path: &Path| File::options().read(true).write(true).create_new(true).mode(PRIVATE_MODE).open(path);
+        let temporary = tempfile::Builder::new().prefix(TEMP_FILE_PREFIX).make_in(&dir, create);
         let temporary = temporary.with_context(|| format!("cannot write to {}", dir.display()))?;
         Ok(Self { name: name.to_owned(), destination, temporary })
     }
@@ -162,6 +165,15 @@ mod tests {
         assert_eq!(fs::read_to_string(&link).unwrap(), "second");
         assert!(link.is_symlink());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn error_names_the_missing_directory_and_no_temporary_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let missing = dir.path().join("missing");
+        let error = OutputFile::create(&missing.join("db.tar")).err().unwrap();
+        let expected = format!("cannot write to {}: No such file or directory (os error 2)", missing.display());
+        assert_eq!(format!("{error:#}"), expected);
     }
 
     #[test]

@@ -455,4 +455,5 @@ fn only_operators_learn_why_a_provider_is_unhealthy() {
     assert_eq!(cluster.0.service_providers("shop/sql")[0].not_ready_reason().unwrap(), "it is unhealthy: disk full");
     let failure = cluster.till(Reach::Site).no_provider_failure(&cluster.0, &ServiceIndex::new(&cluster.0));
     assert!(!failure.message.contains("disk full"), "{failure}");
+    assert!(!failure.message.contains("service show"), "that command displays this failure: {failure}");
 }

@@ -47,11 +47,7 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
         let workers = format_names(&plan.may_restart);
         effects.push(format!("renders the templates of {tasks} again, and restarts those that change: {workers}"));
     }
-    for (service, workers) in &plan.separated {
-        let tasks = format_count(workers.len(), "task");
-        let service = display_text(service);
-        effects.push(format!("separates {tasks} from the current providers of {service}: {}", format_names(workers)));
-    }
+    effects.extend(describe_separations(plan));
     if plan.unchanged > 0 {
         let condition = if plan.separated.is_empty() { "untouched" } else { "running" };
         effects.push(format!("leaves {} {condition}", format_count(plan.unchanged, "task")));
@@ -65,6 +61,15 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
         effects.push("affects no task".to_owned());
     }
     effects
+}
+
+/// Describes the tasks that a change of labels separates from the providers in their site, for each service.
+pub(in crate::commands) fn describe_separations(plan: &InstancePlan) -> impl Iterator<Item = String> {
+    plan.separated.iter().map(|(service, workers)| {
+        let tasks = format_count(workers.len(), "task");
+        let service = display_text(service);
+        format!("separates {tasks} from the current providers of {service}: {}", format_names(workers))
+    })
 }
 
 /// Describes what a planned rollout would wait for: promotion after its first tasks (the canary), and the maintenance

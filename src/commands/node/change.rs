@@ -2,11 +2,12 @@
 
 use crate::args::node::{Label, Targets};
 use crate::commands::Remote;
-use crate::commands::flow::plan;
+use crate::commands::flow::{plan, warn};
 use crate::error::CliError;
 use crate::output::{self, cell, sanitize};
 use longshore_api::nodes::{self, LabelTarget, Node, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
+use longshore_wire::service::SITE_LABEL;
 use std::collections::BTreeMap;
 
 /// Applies an update to the target nodes, and returns the updated nodes.
@@ -60,10 +61,23 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
             return Err(CliError::usage(reason).into());
         }
     }
+    let target = LabelTarget { node: nodes.first().cloned(), selector: selector.clone() };
     if dry_run {
-        return print_label_plan(remote, &LabelTarget { node: nodes.into_iter().next(), selector }, &update).await;
+        return print_label_plan(remote, &target, &update).await;
+    }
+    let mut plans = Vec::new();
+    // Older control nodes cannot plan, and the update reports any other error itself.
+    if labels.contains_key(SITE_LABEL)
+        && let Ok(planned) = remote.api.call(nodes::PLAN_LABELS, []).query(&target).body(&update).await
+    {
+        plans = planned.plan;
     }
     let changed = update_nodes(remote, &Targets { nodes, selector }, &update).await?;
+    for plan in &plans {
+        for separation in plan::describe_separations(plan) {
+            warn(Some(&format!("instance {}: this {separation}", plan.instance)));
+        }
+    }
     remote.print(&changed, |nodes| {
         for node in nodes {
             output::message(&format!("{}: {}", sanitize(&node.name), sanitize(&cell(&node.labels))));

@@ -93,10 +93,7 @@ impl Providers {
             }
         }
         Err(failure.unwrap_or_else(|| {
-            let message = format!(
-                "no task on worker '{}' serves '{service}'; see `longshore service show {service}`",
-                self.0.worker_name
-            );
+            let message = format!("no task on worker '{}' serves '{service}'", self.0.worker_name);
             Failure::new(Code::NotFound, message)
         }))
     }
@@ -244,7 +241,7 @@ fn check_right(provider: &LocalProvider, directory: &ServiceDirectory, caller: &
     let LocalProvider { service, app: provider_app, .. } = provider;
     let Some(allowed) = directory.rights.get(service) else {
         let message = format!(
-            "the newest version of app '{provider_app}' that the provider's worker knows does not serve '{service}'; see `longshore service show {service}`"
+            "the newest version of app '{provider_app}' that the provider's worker knows does not serve '{service}'"
         );
         return Err(Failure::new(Code::NotFound, message));
     };

@@ -132,7 +132,12 @@ impl Call {
                 Code::Forbidden => " (no right)",
                 _ => "",
             };
-            self.log(&format!("cannot connect to '{}'{summary}: {}", self.request.upstream.service, failure.message));
+            let service = &self.request.upstream.service;
+            let advice = match failure.code {
+                Code::NotFound | Code::Unavailable => format!("; see `longshore service show {service}`"),
+                _ => String::new(),
+            };
+            self.log(&format!("cannot connect to '{service}'{summary}: {}{advice}", failure.message));
         })
     }
 

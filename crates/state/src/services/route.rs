@@ -114,9 +114,11 @@ impl ServiceRequest {
             (None, Some(site)) if self.upstream.reach == Reach::Site => format!(" in site '{site}'"),
             (None, _) => String::new(),
         };
-        let advice = format!("see `longshore service show {service}`");
+        // A task's failure is displayed by that command itself.
+        let advice =
+            if self.app().is_some() { String::new() } else { format!("; see `longshore service show {service}`") };
         let Some(provider) = self.sample(state, index).min_by_key(|provider| !self.is_allowed_by(provider)) else {
-            let message = format!("no provider: no task{instance}{place} serves {service}; {advice}");
+            let message = format!("no provider: no task{instance}{place} serves {service}{advice}");
             return Failure::new(Code::NotFound, message);
         };
         let task = &provider.task.id;
@@ -130,7 +132,7 @@ impl ServiceRequest {
         }
         let reason = provider.not_ready.map(|reason| format!(": {reason}")).unwrap_or_default();
         let worker = &provider.node.name;
-        let message = format!("no provider of {service} is ready (task {task} on '{worker}'{reason}); {advice}");
+        let message = format!("no provider of {service} is ready (task {task} on '{worker}'{reason}){advice}");
         Failure::new(Code::Unavailable, message)
     }
 
