@@ -17,7 +17,8 @@ use tokio::task::spawn_blocking;
 /// This preset compresses about 1 MB per second. A worker needs 16 MiB for the dictionary to decompress the result.
 const XZ_PRESET: u32 = 7;
 /// Larger binaries are not precompressed, because the first worker must wait until compression has finished.
-const MAX_BINARY_BYTES: u64 = 64 * 1024 * 1024;
+/// A debug build compresses far more slowly, so its limit excludes its own binaries.
+const MAX_BINARY_BYTES: u64 = if cfg!(debug_assertions) { 64 << 20 } else { 128 << 20 };
 /// Bytes that are compressed before the compression permit is released for other transfers.
 const CHUNK_BYTES: u64 = 128 * 1024;
 const ELF_MAGIC: &[u8] = b"\x7fELF";
