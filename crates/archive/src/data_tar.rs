@@ -4,6 +4,7 @@
 //! created, but never followed. File owners are ignored: the files belong to the calling process.
 
 mod compression;
+mod extensions;
 mod extents;
 mod pack;
 mod read;

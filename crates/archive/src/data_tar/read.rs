@@ -2,9 +2,12 @@
 
 use super::TarError;
 use super::compression::{decompress, skip_zeros};
+use super::extensions::Extensions;
 use crate::sniff::describe_non_tar;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::ffi::OsStr;
 use std::io::{self, BufReader, Cursor, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, EntryType, Header};
 
@@ -19,7 +22,7 @@ pub(super) enum Kind {
     Dir,
     /// A regular file that takes this many bytes, without its holes.
     File(u64),
-    Symlink,
+    Symlink(PathBuf),
     /// A hard link to this relative path.
     HardLink(PathBuf),
     Fifo,
@@ -46,23 +49,26 @@ pub(super) fn for_each_entry(
     mut visit: impl FnMut(&Path, Kind, &mut Entry<'_, '_>) -> Result<(), TarError>,
 ) -> Result<(), TarError> {
     let failure = Cell::new(None);
-    let remaining_bytes = Cell::new(MAX_METADATA_BYTES);
+    let content_bytes = Cell::new(0);
+    let headers = RefCell::default();
     let mut input = decompress(input).map_err(read_error)?;
     let mut head = Vec::new();
     input.by_ref().take(BLOCK_BYTES).read_to_end(&mut head).map_err(read_error)?;
     check_first_block(&head)?;
     let mut input = Cursor::new(head).chain(input);
-    let mut archive = Archive::new(Source { input: &mut input, failure: &failure, remaining_bytes: &remaining_bytes });
+    let mut archive =
+        Archive::new(Source { input: &mut input, failure: &failure, content_bytes: &content_bytes, headers: &headers });
     let result = archive.entries().map_err(read_error)?.try_for_each(|entry| {
         let mut entry = entry.map_err(read_error)?;
-        if entry.header().entry_type().is_pax_global_extensions() {
-            return Ok(());
+        let extensions = Extensions::parse(&headers.take()).map_err(read_error)?;
+        let header = entry.header();
+        let is_sparse = header.entry_type().is_gnu_sparse();
+        let stored_bytes = if is_sparse { header.entry_size().map_err(read_error)? } else { entry.size() };
+        content_bytes.set(stored_bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES));
+        if header.entry_type().is_pax_global_extensions() {
+            return if stored_bytes > MAX_METADATA_BYTES { Err(excess_metadata()) } else { Ok(()) };
         }
-        let path = relative_path(&entry.path().map_err(read_error)?)?;
-        check_pax_records(&mut entry, &path)?;
-        let kind = classify(&entry, &path)?;
-        let content_bytes = if let Kind::File(bytes) = kind { bytes } else { 0 };
-        remaining_bytes.set(content_bytes.saturating_add(MAX_METADATA_BYTES));
+        let (path, kind) = classify(header, extensions, stored_bytes)?;
         match kind {
             // Readers disagree on whether content follows, so the next entries could be skipped unnoticed.
             kind if entry.size() > 0 && !matches!(kind, Kind::File(_)) => {
@@ -82,23 +88,25 @@ pub(super) fn for_each_entry(
 }
 
 /// The input of the `tar` crate, which accepts a tar without an end marker, does not tell read errors from write
-/// errors, and reads metadata of any size into memory. This records all three.
+/// errors, and reads metadata of any size into memory. This records all three, and the raw headers.
 pub(super) struct Source<'a> {
     input: &'a mut dyn Read,
     failure: &'a Cell<Option<TarError>>,
-    /// How much may be read before the next entry is complete.
-    remaining_bytes: &'a Cell<u64>,
+    /// The unread content of the current entry, with its padding.
+    content_bytes: &'a Cell<u64>,
+    /// What has been read after that content.
+    headers: &'a RefCell<Vec<u8>>,
 }
 
 impl Read for Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let failure = match self.input.read(buffer) {
             Ok(0) if !buffer.is_empty() => TarError::Truncated,
-            Ok(count) if count as u64 > self.remaining_bytes.get() => {
-                TarError::Corrupt(format!("an entry has more than {} MiB of metadata", MAX_METADATA_BYTES >> 20))
-            }
+            Ok(_) if self.headers.borrow().len() as u64 > MAX_METADATA_BYTES => excess_metadata(),
             Ok(count) => {
-                self.remaining_bytes.set(self.remaining_bytes.get() - count as u64);
+                let content_bytes = self.content_bytes.get().min(count as u64);
+                self.content_bytes.set(self.content_bytes.get() - content_bytes);
+                self.headers.borrow_mut().extend_from_slice(&buffer[content_bytes as usize..count]);
                 return Ok(count);
             }
             Err(error) => read_error(error),
@@ -106,6 +114,10 @@ impl Read for Source<'_> {
         self.failure.set(Some(failure));
         Err(ErrorKind::InvalidData.into())
     }
+}
+
+fn excess_metadata() -> TarError {
+    TarError::Corrupt(format!("an entry has more than {} MiB of metadata", MAX_METADATA_BYTES >> 20))
 }
 
 fn check_first_block(block: &[u8]) -> Result<(), TarError> {
@@ -139,54 +151,41 @@ fn relative_path(path: &Path) -> Result<PathBuf, TarError> {
     Ok(relative)
 }
 
-/// Rejects the pax records that the `tar` crate would misread without an error.
-fn check_pax_records(entry: &mut Entry<'_, '_>, path: &Path) -> Result<(), TarError> {
-    let mut has_path = false;
-    let mut has_link_path = false;
-    let mut has_line_break = false;
-    for record in entry.pax_extensions().map_err(read_error)?.into_iter().flatten() {
-        match record {
-            Ok(record) if record.key_bytes().starts_with(b"GNU.sparse.") => {
-                let reason = "is a sparse file in pax format; create the tar with `tar --format=gnu` or `bsdtar --format=gnutar`";
-                return Err(TarError::invalid_entry(path, reason));
-            }
-            Ok(record) => {
-                has_path |= record.key_bytes() == b"path";
-                has_link_path |= record.key_bytes() == b"linkpath";
-            }
-            Err(_) => has_line_break = true,
-        }
+/// Returns an entry's relative path, and what it creates.
+fn classify(header: &Header, extensions: Extensions, stored_bytes: u64) -> Result<(PathBuf, Kind), TarError> {
+    let name = extensions.path.unwrap_or_else(|| header.path_bytes().into_owned());
+    let path = relative_path(OsStr::from_bytes(&name).as_ref())?;
+    let invalid = |reason| TarError::invalid_entry(&path, reason);
+    if extensions.is_pax_sparse {
+        return Err(invalid(
+            "is a sparse file in pax format; create the tar with `tar --format=gnu` or `bsdtar --format=gnutar`",
+        ));
     }
-    // A record with a line break is skipped. That is harmless for an extended attribute, but would shorten a name.
-    let header = entry.header().as_old();
-    let may_be_cut = |name: &[u8]| name.contains(&b'\n') || name[name.len() - 4] != 0;
-    let lacks_name = (!has_path && may_be_cut(&header.name)) || (!has_link_path && may_be_cut(&header.linkname));
-    if has_line_break && lacks_name {
-        let reason = "has a line break in its pax header; create the tar with `tar --format=gnu`";
-        return Err(TarError::invalid_entry(path, reason));
+    // The `tar` crate finds the content, and misses a size that follows a record with a line break.
+    if extensions.size.is_some_and(|size| size != stored_bytes) {
+        return Err(invalid(
+            "has a size in its pax header that cannot be read; create the tar with `tar --format=gnu`",
+        ));
     }
-    Ok(())
-}
-
-fn classify(entry: &Entry<'_, '_>, path: &Path) -> Result<Kind, TarError> {
-    let link_target = || match entry.link_name().map_err(read_error)? {
-        Some(target) => Ok(target),
-        None => Err(TarError::invalid_entry(path, "is a link without a target")),
+    let link_target = || match extensions.link_target.as_deref().or(header.link_name_bytes().as_deref()) {
+        None | Some([]) => Err(invalid("is a link without a target")),
+        Some(target) => Ok(PathBuf::from(OsStr::from_bytes(target))),
     };
-    Ok(match entry.header().entry_type() {
+    let kind = match header.entry_type() {
         EntryType::Directory => Kind::Dir,
-        EntryType::Regular if entry.path_bytes().ends_with(b"/") => Kind::Dir,
-        EntryType::Regular | EntryType::Continuous => Kind::File(entry.size()),
-        EntryType::GNUSparse => Kind::File(entry.header().entry_size().map_err(read_error)?),
-        EntryType::Symlink => link_target().map(|_| Kind::Symlink)?,
+        EntryType::Regular if name.ends_with(b"/") => Kind::Dir,
+        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => Kind::File(stored_bytes),
+        EntryType::Symlink => Kind::Symlink(link_target()?),
         EntryType::Link => Kind::HardLink(relative_path(&link_target()?)?),
         EntryType::Fifo => Kind::Fifo,
-        EntryType::Char | EntryType::Block => return Err(TarError::invalid_entry(path, "is a device; exclude it")),
+        EntryType::Char | EntryType::Block => return Err(invalid("is a device; exclude it")),
         _ => {
-            let reason = "has an unsupported type; incremental, labelled and multi-volume tars cannot be loaded";
-            return Err(TarError::invalid_entry(path, reason));
+            return Err(invalid(
+                "has an unsupported type; incremental, labelled and multi-volume tars cannot be loaded",
+            ));
         }
-    })
+    };
+    Ok((path, kind))
 }
 
 pub(super) fn read_error(error: io::Error) -> TarError {

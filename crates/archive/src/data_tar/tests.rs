@@ -106,21 +106,36 @@ fn entries_that_would_be_misread_are_rejected() {
     link.set_cksum();
     let tar = [&link.as_bytes()[..], &raw_tar(&[(Directory, "skipped", "")])].concat();
     assert!(matches!(check(&tar[..]), Err(TarError::InvalidEntry { .. })));
-    for (key, name) in [("GNU.sparse.major", "1"), ("path", "a\nb")] {
-        let mut tar = tar::Builder::new(Vec::new());
-        tar.append_pax_extensions([(key, name.as_bytes())]).unwrap();
-        let tar = [tar.get_ref().clone(), raw_tar(&[(Regular, name, "")])].concat();
+    for key in ["GNU.sparse.major", "size"] {
+        let tar = pax_tar(&[("SCHILY.xattr.user.a", "\n"), (key, "1")], Regular);
         assert!(matches!(check(&tar[..]), Err(TarError::InvalidEntry { .. })), "{key}");
     }
 }
 
+/// Builds a tar of one entry with these pax records, whose own header has the name `k?ln`.
+fn pax_tar(records: &[(&str, &str)], kind: EntryType) -> Vec<u8> {
+    let mut tar = tar::Builder::new(Vec::new());
+    tar.append_pax_extensions(records.iter().map(|(key, value)| (*key, value.as_bytes()))).unwrap();
+    [tar.get_ref().clone(), raw_tar(&[(kind, "k?ln", "?")])].concat()
+}
+
 #[test]
-fn link_target_that_would_be_cut_is_rejected() {
+fn line_breaks_in_pax_records_change_no_name() {
     let dir = tempfile::tempdir().unwrap();
-    std::os::unix::fs::symlink(format!("{}\nb", "a".repeat(120)), dir.path().join("link")).unwrap();
-    let check_format = |format: &str| check(&shell(dir.path(), &format!("tar --format={format} -cf - link"))[..]);
-    assert!(matches!(check_format("pax"), Err(TarError::InvalidEntry { .. })));
-    assert!(check_format("gnu").is_ok());
+    for value in ["a\n", "a\nb", "a\n\nb", "a\n11 path=no\nb"] {
+        let records = [("SCHILY.xattr.user.a", value), ("path", "köln"), ("linkpath", "ü\n")];
+        let out = unpack_in(&dir, &pax_tar(&records, Regular)).unwrap();
+        assert_eq!(fs::read(out.join("köln")).unwrap(), b"new");
+        let out = unpack_in(&dir, &pax_tar(&records, Symlink)).unwrap();
+        assert_eq!(fs::read_link(out.join("köln")).unwrap(), Path::new("ü\n"));
+        assert!(unpack_in(&dir, &pax_tar(&records[..1], Regular)).unwrap().join("k?ln").exists());
+    }
+    let name = format!("{}\nb", "a".repeat(120));
+    std::os::unix::fs::symlink(&name, dir.path().join(&name)).unwrap();
+    for format in ["pax", "gnu"] {
+        let out = unpack_in(&dir, &shell(dir.path(), &format!("tar --format={format} -cf - a*"))).unwrap();
+        assert_eq!(fs::read_link(out.join(&name)).unwrap(), Path::new(&name));
+    }
 }
 
 #[test]

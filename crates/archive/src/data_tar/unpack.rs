@@ -5,12 +5,12 @@
 
 use super::read::{Entry, Kind, for_each_entry, read_error};
 use super::{TarError, check_space};
-use rustix::fs::{CWD, Mode, mkfifoat};
+use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps, mkfifoat, utimensat};
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -68,9 +68,9 @@ impl Unpacker<'_> {
                 self.vacate(path)?;
                 check_space(&self.disk, bytes).and_then(|()| unpack_entry(entry, &destination))
             }
-            Kind::Symlink => {
+            Kind::Symlink(target) => {
                 self.vacate(path)?;
-                unpack_entry(entry, &destination)
+                create_symlink(&target, &destination, entry.header().mtime().unwrap_or(0))
             }
             Kind::HardLink(target) if !self.has_file(&target) => {
                 return Err(TarError::invalid_entry(path, "is a hard link to a file that the tar does not contain"));
@@ -126,6 +126,13 @@ impl Unpacker<'_> {
             _ => Ok(()),
         }
     }
+}
+
+fn create_symlink(target: &Path, destination: &Path, modified_s: u64) -> io::Result<()> {
+    symlink(target, destination)?;
+    let time = Timespec { tv_sec: modified_s.cast_signed(), tv_nsec: 0 };
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(utimensat(CWD, destination, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 fn unpack_entry(entry: &mut Entry<'_, '_>, destination: &Path) -> io::Result<()> {
