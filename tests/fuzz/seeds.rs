@@ -44,6 +44,30 @@ fn reject() -> Message {
     Message::Reject(Reject { code: RejectCode::Busy, message, retry_after_ms: Some(5000) })
 }
 
+/// Returns `length` bytes that are zero except for these fields, each with its offset.
+fn with_fields(length: usize, fields: &[(usize, &[u8])]) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    for (offset, field) in fields {
+        bytes[*offset..][..field.len()].copy_from_slice(field);
+    }
+    bytes
+}
+
+/// Returns an x86-64 ELF file with a loaded segment and an interpreter.
+fn executable() -> Vec<u8> {
+    let header = with_fields(64, &[(0, b"\x7fELF\x02\x01\x01"), (16, &[2, 0, 62]), (32, &[64]), (54, &[56, 0, 2])]);
+    let segment = |kind, size| with_fields(56, &[(0, &[kind]), (32, &[size])]);
+    [header, segment(1, 176), segment(3, 8)].concat()
+}
+
+/// Returns the description of an established socket with its `tcp_info`, and the error for an unknown one.
+fn socket_replies() -> Vec<Vec<u8>> {
+    vec![
+        with_fields(228, &[(0, &[228]), (4, &[20]), (16, &[2, 1]), (80, &[7]), (84, &[9]), (88, &[140, 0, 2])]),
+        with_fields(36, &[(0, &[36]), (4, &[2]), (16, &(-2_i32).to_le_bytes())]),
+    ]
+}
+
 /// Prefixes `body` with its length.
 fn framed(body: &[u8]) -> Vec<u8> {
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat()
@@ -193,12 +217,14 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("data_tar", tars()),
         ("delta", pieces()),
         ("dns", zones()),
+        ("elf", vec![executable()]),
         ("messages", messages()),
         ("middle", vec![vec![], vec![0, 0, 1], vec![0x80, 9, 0x40], vec![1, 2, 0, 0x81, 3, 0xff], vec![5; 6]]),
         ("migration", vec![vec![0, 0, 0, 1, 0xc0]]),
         ("proxy", proxies()),
         ("selector", selectors.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("session", sessions()),
+        ("sock_diag", socket_replies()),
         ("uri", uris.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("websocket", websockets()),
     ]

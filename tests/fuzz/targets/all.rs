@@ -6,6 +6,7 @@ pub(crate) mod common;
 pub(crate) mod data_tar;
 pub(crate) mod delta;
 pub(crate) mod dns;
+pub(crate) mod elf;
 pub(crate) mod messages;
 pub(crate) mod middle;
 pub(crate) mod migration;
@@ -14,6 +15,7 @@ pub(crate) mod proxy;
 pub(crate) mod selector;
 pub(crate) mod server;
 pub(crate) mod session;
+pub(crate) mod sock_diag;
 pub(crate) mod uri;
 pub(crate) mod websocket;
 
@@ -26,6 +28,7 @@ pub(crate) const ALL: &[Target] = &[
     ("data_tar", data_tar::run),
     ("delta", delta::run),
     ("dns", dns::run),
+    ("elf", elf::run),
     ("messages", messages::run),
     ("middle", middle::run),
     ("migration", migration::run),
@@ -34,6 +37,7 @@ pub(crate) const ALL: &[Target] = &[
     ("selector", selector::run),
     ("server", server::run),
     ("session", session::run),
+    ("sock_diag", sock_diag::run),
     ("uri", uri::run),
     ("websocket", websocket::run),
 ];

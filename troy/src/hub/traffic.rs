@@ -2,40 +2,22 @@
 //!
 //! The counters come from sock_diag(7). A sent byte counts when the peer has acknowledged it, not when it is written.
 
-use rustix::io::{Errno, Result};
+mod dump;
+
+use dump::{HEADER_BYTES, INET_DIAG_INFO, SOCK_DIAG_BY_FAMILY, Totals};
+use rustix::io::Result;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 
 /// Fewer bytes between two readings are not progress. A keep-alive and its response stay below this, even with TLS.
 const MIN_PROGRESS_BYTES: u64 = 256;
-/// The sizes of `nlmsghdr` and `inet_diag_msg`.
-const HEADER_BYTES: usize = 16;
-const SOCKET_BYTES: usize = 72;
-/// The offsets of `idiag_wqueue` and `idiag_inode` in `inet_diag_msg`.
-const SEND_QUEUE_OFFSET: usize = 60;
-const INODE_OFFSET: usize = 68;
-/// The offsets of `tcpi_bytes_acked` and `tcpi_bytes_received` in `tcp_info`.
-const COUNTER_OFFSETS: [usize; 2] = [120, 128];
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// `NLM_F_REQUEST | NLM_F_DUMP`
 const DUMP_REQUEST: u16 = 0x301;
 const IPPROTO_TCP: u8 = 6;
-const INET_DIAG_INFO: u16 = 2;
 /// The TCP states in which data can move: established, FIN-WAIT-1, FIN-WAIT-2 and CLOSE-WAIT.
 const OPEN_STATES: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 8;
 /// The kernel sends a dump in parts of at most this size.
 const REPLY_BYTES: usize = 32 << 10;
-
-/// The counters of each socket, by inode.
-type Totals = BTreeMap<u32, Counters>;
-
-#[derive(Clone, Copy)]
-struct Counters {
-    /// The bytes that have moved in both directions.
-    moved: u64,
-    unacknowledged: u64,
-}
 
 /// Selects a TCP connection by its ports.
 pub(crate) struct Traffic {
@@ -87,38 +69,11 @@ impl Traffic {
         loop {
             // The kernel queues each part during the previous call, so this never has to wait.
             let (length, _) = recv(&socket, &mut reply[..], RecvFlags::DONTWAIT)?;
-            let mut rest = &reply[..length];
-            while !rest.is_empty() {
-                if field(rest, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
-                    // `NLMSG_DONE` or `NLMSG_ERROR`
-                    return Ok(());
-                }
-                let length = field(rest, 0).map_or(0, u32::from_ne_bytes) as usize;
-                totals.extend(parse_socket(rest.get(HEADER_BYTES..length).ok_or(Errno::BADMSG)?));
-                rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+            if dump::parse_part(&reply[..length], totals)?.is_break() {
+                return Ok(());
             }
         }
     }
-}
-
-/// Returns the inode and the counters in an `inet_diag_msg` and its attributes.
-fn parse_socket(message: &[u8]) -> Option<(u32, Counters)> {
-    let inode = u32::from_ne_bytes(field(message, INODE_OFFSET)?);
-    let unacknowledged = u32::from_ne_bytes(field(message, SEND_QUEUE_OFFSET)?).into();
-    let mut attributes = message.get(SOCKET_BYTES..)?;
-    loop {
-        let length = usize::from(u16::from_ne_bytes(field(attributes, 0)?));
-        let payload = attributes.get(4..length)?;
-        if u16::from_ne_bytes(field(attributes, 2)?) == INET_DIAG_INFO {
-            let [acked, received] = COUNTER_OFFSETS.map(|offset| field(payload, offset).map(u64::from_ne_bytes));
-            return Some((inode, Counters { moved: acked? + received?, unacknowledged }));
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-}
-
-fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
-    bytes.get(offset..)?.first_chunk().copied()
 }
 
 #[cfg(test)]

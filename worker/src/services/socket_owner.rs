@@ -1,15 +1,15 @@
 //! Finds the user that owns a TCP socket of this machine, through sock_diag(7). The kernel answers from its hash table
 //! during the call, so a lookup neither blocks nor depends on the number of sockets.
 
-use rustix::io::{Errno, Result};
+mod reply;
+
+use reply::{HEADER_BYTES, REPLY_BYTES, SOCK_DIAG_BY_FAMILY, SocketInfo};
+use rustix::io::Result;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::{Mutex, PoisonError};
 
-/// The size of `nlmsghdr`.
-const HEADER_BYTES: usize = 16;
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
 const TCP_LISTEN: u8 = 10;
@@ -18,24 +18,9 @@ const ACCEPTABLE_STATES: [u8; 3] = [1, 3, 8];
 const ANY_STATE: [u8; 4] = [0xff; 4];
 const ANY_INTERFACE: [u8; 4] = [0; 4];
 const NO_COOKIE: [u8; 8] = [0xff; 8];
-/// The offsets of `idiag_state`, `idiag_uid` and `idiag_inode` in a reply.
-const STATE_OFFSET: usize = HEADER_BYTES + 1;
-const UID_OFFSET: usize = HEADER_BYTES + 64;
-const INODE_OFFSET: usize = HEADER_BYTES + 68;
-/// How root's uid reads in a user namespace that does not map it.
-const OVERFLOW_UID: u32 = 65_534;
 
 /// Opened at the first lookup.
 static NETLINK_SOCKET: Mutex<Option<OwnedFd>> = Mutex::new(None);
-
-/// The kernel's description of a socket.
-struct SocketInfo {
-    /// `None` if the owner is no longer known.
-    uid: Option<u32>,
-    state: u8,
-    /// Whether a process has a descriptor for it.
-    has_inode: bool,
-}
 
 /// Returns the owner of the socket at `client` that is connected to `server`, or `None` if it is no longer known.
 pub(super) fn of_client(client: SocketAddr, server: SocketAddr) -> Result<Option<u32>> {
@@ -62,19 +47,7 @@ pub(super) fn of_listeners(port: u16) -> impl Iterator<Item = u32> {
 }
 
 fn find(local: SocketAddr, remote: SocketAddr) -> Result<Option<SocketInfo>> {
-    let reply = exchange(&encode_request(local, remote))?;
-    let read_u32 = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
-    if u16::from_ne_bytes([reply[4], reply[5]]) != SOCK_DIAG_BY_FAMILY {
-        // The reply is an `nlmsgerr`.
-        let error = Errno::from_raw_os_error(read_u32(HEADER_BYTES).wrapping_neg().clamp(1, 4095).cast_signed());
-        return if error == Errno::NOENT { Ok(None) } else { Err(error) };
-    }
-    // A closed socket lingers without an inode. Recent kernels report its owner until its FIN is acknowledged, which
-    // serves a client that writes and closes at once. Otherwise its uid reads as root's.
-    let uid = read_u32(UID_OFFSET);
-    let has_inode = read_u32(INODE_OFFSET) != 0;
-    let is_known = has_inode || (uid != 0 && uid != OVERFLOW_UID);
-    Ok(Some(SocketInfo { uid: is_known.then_some(uid), state: reply[STATE_OFFSET], has_inode }))
+    reply::parse(&exchange(&encode_request(local, remote))?)
 }
 
 /// Encodes an `inet_diag_req_v2` for one socket.
@@ -92,13 +65,13 @@ fn encode_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
 }
 
 /// Sends a request to the kernel, and returns the start of its reply.
-fn exchange(request: &[u8]) -> Result<[u8; 128]> {
+fn exchange(request: &[u8]) -> Result<[u8; REPLY_BYTES]> {
     let open =
         || socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG));
     let mut cached = NETLINK_SOCKET.lock().unwrap_or_else(PoisonError::into_inner);
     // After an error the socket is closed, so that no request reads the reply to another.
     let socket = cached.take().map_or_else(open, Ok)?;
-    let mut reply = [0; 128];
+    let mut reply = [0; REPLY_BYTES];
     send(&socket, request, SendFlags::empty())?;
     recv(&socket, &mut reply[..], RecvFlags::DONTWAIT)?;
     *cached = Some(socket);
