@@ -101,4 +101,7 @@ fn only_allowed_tasks_get_bytes_and_a_withdrawn_right_resets_their_connections()
     for upstream in &allowed {
         assert_eq!(exchange(&fleet, upstream), "reset");
     }
+
+    let warning = crate::harness::process::stderr(&fleet.cli().run(&["node", "label", "till", "site=bonn"]));
+    assert!(warning.contains("separates 1 task from the current providers of counter/count: till"), "{warning}");
 }
