@@ -34,6 +34,7 @@ pub mod nodes;
 pub mod openapi;
 pub mod queue;
 pub mod requests;
+pub mod search;
 pub mod secrets;
 pub mod services;
 pub mod snapshots;
@@ -76,6 +77,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     openapi::ROUTES,
     queue::ROUTES,
     requests::ROUTES,
+    search::ROUTES,
     secrets::ROUTES,
     services::ROUTES,
     snapshots::ROUTES,

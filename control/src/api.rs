@@ -28,6 +28,7 @@ mod nodes;
 mod outbox;
 mod read;
 mod requests;
+mod search;
 mod secret_key;
 mod secrets;
 mod serve;
@@ -150,6 +151,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
         .with(metrics::routes)
         .with(nodes::routes)
         .with(requests::routes)
+        .with(search::routes)
         .with(secrets::routes)
         .with(secret_key::routes)
         .with(services::routes)

@@ -63,6 +63,8 @@ const ANONYMOUS_CALLER: &str = "probe";
 /// Appended to errors about a missing, invalid or insufficient token.
 const TOKEN_ADVICE: &str = "get a token from an admin (`longshore token create`) and pass it to the CLI with \
     --token-file or LONGSHORE_TOKEN_FILE; on the node's own machine, the user that runs the node needs no token";
+/// Replaces [`TOKEN_ADVICE`] for the dashboard, whose user may have no terminal.
+const BROWSER_TOKEN_ADVICE: &str = "ask your administrator for a new token";
 
 /// Rate-limits the log lines about rejected API requests.
 static REJECTION_LOG_LIMIT: LogLimit = LogLimit::new("rejected API requests");
@@ -254,12 +256,13 @@ fn authorize(
             return Ok(("socket".to_owned(), CallerToken { session, ..CallerToken::NONE }, Site::default()));
         }
     };
+    let advice = if headers.contains_key(header::ORIGIN) { BROWSER_TOKEN_ADVICE } else { TOKEN_ADVICE };
     let Some(token) = token else {
-        let reason = format!("this token is unknown or was revoked; {TOKEN_ADVICE}");
+        let reason = format!("this token is unknown or was revoked; {advice}");
         return Err(reject("unknown token", Code::Unauthenticated, reason));
     };
-    let site =
-        check_token(token, required, rule).map_err(|failure| Rejection { caller: token.name.clone(), failure })?;
+    let site = check_token(token, required, rule, advice)
+        .map_err(|failure| Rejection { caller: token.name.clone(), failure })?;
     if let Some(connection) = request.extensions().get::<ClientConnection>() {
         connection.mark_authenticated(&token.name);
     }
@@ -268,14 +271,14 @@ fn authorize(
 }
 
 /// Checks the expiry, scope and selector of a known token against a route's requirements. Returns the token's site.
-fn check_token(token: &Token, required: Scope, rule: AccessRule) -> Result<Site, Failure> {
+fn check_token(token: &Token, required: Scope, rule: AccessRule, advice: &str) -> Result<Site, Failure> {
     let Token { name, scope, .. } = token;
     if has_expired(token) {
-        return Err(Failure::new(Code::Unauthenticated, format!("the token '{name}' has expired; {TOKEN_ADVICE}")));
+        return Err(Failure::new(Code::Unauthenticated, format!("the token '{name}' has expired; {advice}")));
     }
     if !scope.includes(required) {
         let required = if required == Scope::Forward { "forward or admin".to_owned() } else { required.to_string() };
-        let reason = format!("the token '{name}' has the scope {scope}; this needs {required}; {TOKEN_ADVICE}");
+        let reason = format!("the token '{name}' has the scope {scope}; this needs {required}; {advice}");
         return Err(Failure::new(Code::Forbidden, reason));
     }
     let site = Site::from_token(token);

@@ -27,6 +27,7 @@ get /v1/summary/instances ?by=app
 get /v1/events ?follow=false
 get /v1/events/history
 get /v1/data
+get /v1/search ?text=r
 get /v1/services
 get /v1/apps/{app}/services/{service}
 post /v1/apps/{app}/services/{service}/streams
