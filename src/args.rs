@@ -19,6 +19,7 @@ pub(crate) mod queue;
 pub(crate) mod rollout;
 pub(crate) mod secret;
 pub(crate) mod service;
+pub(crate) mod shell;
 pub(crate) mod snapshot;
 pub(crate) mod task;
 pub(crate) mod token;
@@ -176,6 +177,11 @@ pub(crate) enum Command {
     Data(data::Data),
     /// Run a command on workers
     Exec(fleet::Exec),
+    /// Open a shell on a worker
+    ///
+    /// Needs `worker.shell = true` on the worker. To disconnect, type Enter, then ~ and a period. If standard input is
+    /// not a terminal, the shell reads a script from it.
+    Shell(shell::Shell),
     /// Show and cancel the commands and files that wait for workers
     #[command(subcommand)]
     Queue(queue::Queue),

@@ -79,6 +79,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
             args.validate().map_err(CliError::usage)?;
             commands::exec(&remote().await?, &args).await
         }
+        Command::Shell(args) => commands::shell(&remote().await?, &args).await,
         Command::Queue(args) => commands::queue(&remote().await?, args, globals.explicit_timeout).await,
         Command::Request(args) => commands::request(&remote().await?, &args).await,
         Command::Outcome(args) => commands::outcome(&remote().await?, &args).await,

@@ -31,6 +31,9 @@ routes! {
     /// A token with the scope `forward` may only forward ports.
     STREAMS: POST "/v1/nodes/{node}/streams", Forward, ((), ()) -> Raw, site(), status(101),
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
+    /// Upgrades the connection to a session for one shell on a worker.
+    SHELL: POST "/v1/nodes/{node}/shell", Admin, ((), ()) -> Raw, site(), status(101),
+        headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
     /// Shows the worker that serves this socket.
     WORKER: GET "/v1/worker", Worker, ((), ()) -> Json<LocalWorker>;
     /// Drains the worker that serves this socket.

@@ -12,6 +12,9 @@ routes! {
     SUMMARY: GET "/v1/summary/tasks", Read, (TaskSummaryQuery, ()) -> Json<Summary>, site();
     /// Shows a task.
     SHOW: GET "/v1/tasks/{task}", Read, (ReadQuery, ()) -> Json<Task>, site();
+    /// Upgrades the connection to a session for one command in the environment of a running task.
+    EXEC: POST "/v1/tasks/{task}/exec", Admin, ((), ()) -> Raw, site(), status(101),
+        headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
     /// Restarts a task.
     RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>, site();
     /// Stops a task until it is restarted.

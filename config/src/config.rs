@@ -243,6 +243,8 @@ pub struct Worker {
     /// The TCP ports of this machine to which `longshore forward` may connect.
     #[serde(deserialize_with = "ports")]
     pub forward: Vec<u16>,
+    /// Whether `longshore shell` and `longshore task exec` are allowed. They can run any command.
+    pub shell: bool,
     /// The maximum number of concurrent connections of each kind: forwarded, to services, and from tasks.
     pub max_connections: u32,
     /// The address at which the other workers of this worker's site connect to its services.
@@ -273,6 +275,7 @@ impl Default for Worker {
             on_stop: WorkerOnStop::default(),
             exec: Vec::new(),
             forward: Vec::new(),
+            shell: false,
             max_connections: 1024,
             site_listen: None,
             files: Vec::new(),

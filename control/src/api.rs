@@ -33,6 +33,7 @@ mod secret_key;
 mod secrets;
 mod serve;
 mod services;
+mod shell;
 mod site;
 mod snapshot;
 mod streams;
@@ -157,6 +158,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
         .with(services::routes)
         .with(snapshot::routes)
         .with(streams::routes)
+        .with(shell::routes)
         .with(tasks::routes)
         .with(tokens::routes)
         .with(topics::routes)

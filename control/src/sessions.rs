@@ -22,6 +22,7 @@ mod dial_worker;
 mod joiner;
 mod live_sessions;
 mod metrics;
+mod shell;
 mod streams;
 mod worker;
 
@@ -31,5 +32,6 @@ pub(crate) use control::ControlHandler;
 pub(crate) use credentials::{CredentialUsage, InUsePolicy, UsageReport, find_credential};
 pub(crate) use dial_worker::WorkerDialer;
 pub(crate) use live_sessions::LiveSessions;
+pub(crate) use shell::ShellRelay;
 pub(crate) use streams::WorkerStreams;
 pub(crate) use worker::WorkerContext;

@@ -37,6 +37,10 @@ pub(crate) enum Task {
     },
     /// Print the logs of a task, or of all tasks of an instance
     Logs(Logs),
+    /// Run a command as a task's user with its variables, or in its container
+    ///
+    /// Needs `worker.shell = true` on the task's worker. Exits with the command's exit code.
+    Exec(super::shell::TaskExec),
     /// Measure the CPU and memory usage of tasks
     Top(Top),
 }

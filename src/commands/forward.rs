@@ -83,7 +83,7 @@ pub(super) async fn open_worker_session(client: &Client, node: &str) -> Result<S
 }
 
 /// Starts a session on an upgraded HTTP connection.
-fn start_session(io: impl Io) -> Session {
+pub(super) fn start_session(io: impl Io) -> Session {
     // Any control node may respond, and nothing here depends on its id.
     let link = AuthenticatedLink::over_http(io, NodeId::default(), Role::Control);
     // The worker and the control nodes decide how many connections there may be.

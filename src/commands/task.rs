@@ -49,6 +49,7 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
             Ok(())
         }
         Args::Top(args) => top::top(remote, args).await,
+        Args::Exec(args) => super::shell::task_exec(remote, args).await,
         Args::Logs(args) => logs::logs(remote, &args).await,
     }
 }

@@ -252,6 +252,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         outbox_bytes: config.worker.outbox,
         metered: config.worker.metered,
         forward: config.worker.forward.clone(),
+        shell: config.worker.shell,
         max_connections: config.worker.max_connections,
         site_listen: config.worker.site_listen,
         files: config.worker.files.clone(),

@@ -62,8 +62,9 @@ pub use memory::memory_pair;
 pub use proxy::{Proxy, ProxyError};
 pub use race::{DialAttempt, DialRace};
 pub use session::{
-    CloseInfo, Head, PROBE_INTERVAL, ProbedTcp, RejectAll, Request, Session, SessionHandler, SessionOptions, Stream,
-    StreamBudget, Traffic, delay_local_error, splice, splice_connection, splice_local, stream_failure,
+    CloseInfo, Head, MessageReader, MessageWriter, PROBE_INTERVAL, ProbedTcp, RejectAll, Request, Session,
+    SessionHandler, SessionOptions, Stream, StreamBudget, Traffic, delay_local_error, splice, splice_connection,
+    splice_local, stream_failure,
 };
 pub use tcp::set_options as set_tcp_options;
 pub use tls::{ClientTls, ClientTlsOptions, ServerTls, TlsError};

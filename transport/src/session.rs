@@ -29,6 +29,7 @@ mod data_queue;
 mod driver;
 mod keep_alive;
 mod memory;
+mod messages;
 mod negotiation;
 mod pacer;
 mod probe;
@@ -46,6 +47,7 @@ mod writer;
 
 pub use close_info::CloseInfo;
 pub use longshore_wire::frame::Head;
+pub use messages::{MessageReader, MessageWriter};
 pub use probe::{PROBE_INTERVAL, ProbedTcp};
 pub use request::Request;
 pub use splice::{delay_local_error, splice, splice_connection, splice_local};

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ask, more, stop ─▶ jobs ─▶ echo · node · app · exec · file · upgrade   a cancellable response, sent in parts
-//! streams ─────────────────▶ forward · files · exports                   a TCP connection or a file
+//! streams ─────────────────▶ forward · files · exports · shell           a TCP connection, a file or a terminal
 //! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
 //! ```
 //!
@@ -20,6 +20,7 @@ mod forward;
 mod info;
 mod jobs;
 mod progress;
+mod shell;
 mod subprocess;
 mod upgrade;
 
@@ -46,6 +47,7 @@ use longshore_wire::data::{DataCopy, DataRequest};
 use longshore_wire::job::{JobRequest, PartRequest, handler};
 use longshore_wire::outbox::parse_data_name;
 use longshore_wire::{Code, DecodeError, Failure, RequestId, class, decode, encode};
+use shell::ShellHandler;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -83,6 +85,7 @@ struct Inner {
     upgrade: UpgradeHandler,
     /// Handles the streams of `longshore forward`.
     ports: PortForwarder,
+    shells: ShellHandler,
     machine: Arc<MachineMonitor>,
     background: Background,
 }
@@ -107,6 +110,7 @@ impl Handlers {
             files: FileHandler::new(allowed_dirs, data_dir.incoming_dir(), downloader.clone()),
             upgrade: UpgradeHandler { upgrades: options.upgrades.clone(), downloader: downloader.clone() },
             ports: PortForwarder::new(name.clone(), options.forward.clone(), options.max_connections),
+            shells: ShellHandler::new(options, tasks.clone()),
             exec: ExecHandler {
                 worker_name: name,
                 allowed: options.exec.clone(),
@@ -154,12 +158,24 @@ impl Handlers {
         }
     }
 
-    /// Handles an incoming stream: a port forward or a file read.
+    /// Handles an incoming stream: a port forward, a shell or a file read.
     pub(crate) fn handle_stream(&self, session: &Session, class: &str, body: &[u8], stream: Stream) {
         match class {
             class::FORWARD => match decode(body) {
                 Ok(request) => {
                     self.spawn_stream(session, |handlers| async move { handlers.0.ports.serve(request, stream).await })
+                }
+                Err(error) => stream.reset(decode_failure(error)),
+            },
+            class::SHELL => match decode(body) {
+                Ok(request) => {
+                    let inner = Arc::clone(&self.0);
+                    let session = session.clone();
+                    // Unlike other streams it is not cancelled when the worker stops, because it must hang up first.
+                    self.0.background.tracker.spawn(async move {
+                        inner.shells.serve(request, stream, &inner.background.stop).await;
+                        drop(session);
+                    });
                 }
                 Err(error) => stream.reset(decode_failure(error)),
             },

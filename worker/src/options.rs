@@ -39,6 +39,8 @@ pub struct Options {
     pub exec: Vec<String>,
     /// TCP ports of this machine to which `longshore forward` may connect.
     pub forward: Vec<u16>,
+    /// Whether `longshore shell` and `longshore task exec` are allowed. They can run any command.
+    pub shell: bool,
     /// The maximum number of concurrent connections of each kind: forwarded, to services, and from tasks.
     pub max_connections: u32,
     /// The address at which the other workers of the site connect to this worker's services.

@@ -32,6 +32,7 @@ mod render;
 mod request;
 mod runtimes;
 mod secrets;
+pub(crate) mod shell;
 mod spawn;
 mod usage;
 mod workload;

@@ -57,7 +57,7 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
 }
 
 /// Resolves when the caller loses access to the worker: its token becomes invalid, or the worker leaves its site.
-async fn access_revoked(group: Group, token: CallerToken, site: Site, worker: NodeId) -> Failure {
+pub(super) async fn access_revoked(group: Group, token: CallerToken, site: Site, worker: NodeId) -> Failure {
     tokio::select! {
         failure = token.invalidated(group.clone()) => failure,
         failure = left_site(&group, &site, worker) => failure,

@@ -117,6 +117,7 @@ impl ControlHandler {
 fn parse_stream_request(head: Head<'_>, body: Bytes) -> Result<StreamRequest, Failure> {
     Ok(match (head.class, head.worker) {
         (class::FORWARD, Some(worker)) => StreamRequest::Worker(worker, class::FORWARD, body),
+        (class::SHELL, Some(worker)) => StreamRequest::Worker(worker, class::SHELL, body),
         (class::FILE_READ, Some(worker)) => StreamRequest::Worker(worker, class::FILE_READ, body),
         (class::DATA_READ, Some(worker)) => StreamRequest::Worker(worker, class::DATA_READ, body),
         (class::SERVICE, Some(worker)) => StreamRequest::Worker(worker, class::SERVICE, body),

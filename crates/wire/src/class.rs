@@ -6,9 +6,9 @@
 //! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
-//! | API caller, for one worker → control node | | | `forward`, `file.read` |
+//! | API caller, for one worker → control node | | | `forward`, `file.read`, `shell` |
 //! | client, control node → an addressed worker | `echo` | | |
-//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs`, `usage` | | `forward`, `file.read` |
+//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs`, `usage` | | `forward`, `file.read`, `shell` |
 //! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request
@@ -100,6 +100,8 @@ pub const LOGS: &str = "logs";
 pub const USAGE: &str = "usage";
 /// A TCP connection to a port of the worker's machine. [`Forward`](crate::worker::Forward).
 pub const FORWARD: &str = "forward";
+/// An interactive command on a worker. [`ShellRequest`](crate::shell::ShellRequest); see [`crate::shell`].
+pub const SHELL: &str = "shell";
 /// A TCP connection to a service. [`Connect`](crate::service::Connect); see [`crate::service`].
 pub const SERVICE: &str = "service";
 

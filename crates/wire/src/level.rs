@@ -25,6 +25,8 @@ pub const SITE_TOKENS: u32 = 8;
 pub const SAFE_CHANGES: u32 = 9;
 /// The feature level that adds `data save` and `data load`.
 pub const DATA_TRANSFER: u32 = SAFE_CHANGES;
+/// The feature level that adds `shell` and `task exec`.
+pub const SHELL: u32 = SAFE_CHANGES;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SAFE_CHANGES;
 

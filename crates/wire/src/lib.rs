@@ -37,6 +37,7 @@ pub mod schedule;
 pub mod secret;
 pub mod service;
 pub mod settings;
+pub mod shell;
 pub mod task;
 pub mod topic;
 pub mod upgrade;

@@ -250,6 +250,7 @@ impl DevConfig {
             runtimes: longshore_config::Worker::default().runtimes,
             // Allowing any command is safe, because the worker runs on the operator's own machine.
             exec: vec!["any".to_owned()],
+            shell: true,
             forward: vec![22],
             max_connections: longshore_config::Worker::default().max_connections,
             download_rate: None,

@@ -41,6 +41,8 @@ patch /v1/nodes/{node} {"state":"ready"}
 patch /v1/nodes ?where=name=$NODE {"state":"ready"}
 post /v1/nodes/{node}/request {"class":"echo"}
 post /v1/nodes/{node}/streams
+post /v1/nodes/{node}/shell
+post /v1/tasks/{task}/exec
 post /v1/requests {"nodes":["$NODE"],"app":"echo"}
 post /v1/exec {"nodes":["$NODE"],"command":["true"]}
 post /v1/queue {"exec":{"nodes":["$NODE"],"command":["true"]}}
@@ -200,8 +202,9 @@ impl Fixture {
                 assert!(status == 404 && body.contains("no such export"), "{context}");
                 continue;
             }
-            // curl does not request the protocol upgrade that `/streams` needs.
-            assert_eq!(status, if path.ends_with("/streams") { 400 } else { 200 }, "{context}");
+            // curl does not request the protocol upgrade that these routes need.
+            let is_upgrade = ["/streams", "/shell", "{task}/exec"].iter().any(|suffix| path.ends_with(suffix));
+            assert_eq!(status, if is_upgrade { 400 } else { 200 }, "{context}");
             assert!(["theirs", HIDDEN_ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{context}");
             let is_list = method == "get" && !targets_node;
             assert!(

@@ -135,7 +135,7 @@ fn reset_with(stream: Stream, error: &io::Error) -> Failure {
     failure
 }
 
-fn closed_failure() -> Failure {
+pub(super) fn closed_failure() -> Failure {
     Failure::unknown(Code::Unavailable, "the other end has closed the connection")
 }
 
@@ -202,7 +202,7 @@ async fn copy_from_local(mut from: impl AsyncRead + Unpin, mut to: Stream, is_br
 }
 
 /// Returns the stream failure inside `error`, or else an `unavailable` failure whose message starts with `context`.
-fn to_failure(error: &io::Error, context: &str) -> Failure {
+pub(super) fn to_failure(error: &io::Error, context: &str) -> Failure {
     let fallback = || Failure::unknown(Code::Unavailable, format!("{context}: {error}"));
     stream_failure(error).cloned().unwrap_or_else(fallback)
 }

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 /// The `worker.exec` value that allows every executable.
 const ALLOW_ANY: &str = "any";
 /// Commands are truncated to this length in logs and errors.
-const MAX_LOGGED_COMMAND_BYTES: usize = 512;
+pub(super) const MAX_LOGGED_COMMAND_BYTES: usize = 512;
 /// The variables that a command gets in addition to a task's environment, each with its field index in passwd(5).
 const USER_ENV_VARS: [(&str, usize); 4] = [("HOME", 5), ("USER", 0), ("LOGNAME", 0), ("SHELL", 6)];
 
@@ -104,7 +104,7 @@ fn create_memfd(bytes: &[u8]) -> io::Result<File> {
 
 /// Builds a command's environment. systemd sets the user variables only for units with `User=`, so any that the worker
 /// lacks are read from `/etc/passwd`.
-fn environment() -> Vec<(String, OsString)> {
+pub(super) fn environment() -> Vec<(String, OsString)> {
     let passwd = String::from_utf8_lossy(&std::fs::read("/etc/passwd").unwrap_or_default()).into_owned();
     let uid = rustix::process::geteuid().as_raw().to_string();
     let entry = passwd.lines().find(|line| line.split(':').nth(2) == Some(&uid));

@@ -12,10 +12,12 @@
 mod account;
 mod check;
 mod container;
+mod exec;
 mod image;
 mod login;
 
 pub(super) use container::{Container, dirs};
+pub(super) use exec::ContainerExec;
 pub(super) use login::RegistryLogin;
 
 use bollard::errors::Error;

@@ -14,10 +14,12 @@ pub(super) mod check;
 mod cleaner;
 mod exec;
 pub(super) mod handle;
+pub(super) mod hangup;
 mod launch;
 mod output;
 mod process;
 mod renderer;
+pub(super) mod shell;
 mod systemd;
 mod tar_job;
 
@@ -40,7 +42,7 @@ use longshore_wire::task::{Limits, StopSignal};
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt as _;
@@ -55,6 +57,12 @@ const CHECK_SUBCOMMAND: &str = "guard-check";
 const EXEC_SUBCOMMAND: &str = "guard-exec";
 /// The hidden subcommand that applies a task's limits and user, and then executes the task.
 const LAUNCH_SUBCOMMAND: &str = "guard-launch";
+/// The hidden subcommand that launches the shell of `longshore shell`.
+const NODE_SHELL_SUBCOMMAND: &str = "guard-shell";
+/// The hidden subcommand that launches a command of `longshore task exec`.
+const TASK_SHELL_SUBCOMMAND: &str = "guard-task-shell";
+/// The hidden subcommand that sends SIGHUP to either when its caller is gone.
+const HANGUP_SUBCOMMAND: &str = "guard-hangup";
 /// The hidden subcommand that renders a task's templates.
 const RENDER_SUBCOMMAND: &str = "guard-render";
 /// The hidden subcommand that packs or unpacks a data directory.
@@ -292,6 +300,9 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
         GUARD_SUBCOMMAND => process::run(path.as_ref()),
         CHECK_SUBCOMMAND => check::serve(),
         EXEC_SUBCOMMAND => exec::process::run(),
+        NODE_SHELL_SUBCOMMAND => return Some(shell::run_on_node(&path, arguments)),
+        TASK_SHELL_SUBCOMMAND => return Some(shell::run_in_task(path.as_ref(), arguments)),
+        HANGUP_SUBCOMMAND => hangup::run(path.to_str()?),
         RENDER_SUBCOMMAND => renderer::serve(),
         TAR_SUBCOMMAND => tar_job::serve(),
         LAUNCH_SUBCOMMAND => launch::run(path.as_ref()),
@@ -302,12 +313,12 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
 }
 
 /// Builds a command that runs the current binary, even if its file has since been replaced or removed.
-fn self_command(subcommand: &str, dir: &Path) -> Command {
+fn self_command(subcommand: &str, argument: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("/proc/self/exe");
     if cfg!(test) {
         command.args(["--quiet", "--test-threads=1", "--exact", "testing::the_tests_can_be_a_guard"]);
     }
-    command.arg0("longshore").arg(subcommand).arg(dir).current_dir("/").env_clear();
+    command.arg0("longshore").arg(subcommand).arg(argument).current_dir("/").env_clear();
     command
 }
 

@@ -73,6 +73,18 @@ impl Process {
         }
     }
 
+    /// Sends SIGHUP to the process group if the process is still running, and SIGCONT so that a stopped one handles it.
+    pub(super) fn hang_up(&self) {
+        if !self.is_alive() {
+            return;
+        }
+        // A process that has only just started may not lead its group yet.
+        let leads_group = parent_and_group(self.pid).is_some_and(|(_, group)| group == self.pid);
+        let send = if leads_group { signal_group } else { signal_process };
+        send(self.pid, Signal::HUP);
+        send(self.pid, Signal::CONT);
+    }
+
     /// Sends SIGKILL to the process group even if the leader has exited. This is safe only for an unreaped child.
     pub(crate) fn kill_group(&self) {
         signal_group(self.pid, Signal::KILL);
@@ -102,7 +114,7 @@ impl Process {
     }
 
     #[expect(deprecated, reason = "the replacement is unsafe, and an `OwnedFd` already meets its safety contract")]
-    async fn wait_for_exit(&self) {
+    pub(super) async fn wait_for_exit(&self) {
         let pidfd = Pid::from_raw(self.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         // Check after opening the pidfd, which proves that the pidfd refers to this process.
         if !self.is_alive() {

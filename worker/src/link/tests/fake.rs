@@ -221,6 +221,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
         runtimes: vec!["exec".into()],
         exec: Vec::new(),
         forward: Vec::new(),
+        shell: false,
         max_connections: 1024,
         site_listen: None,
         download_rate: None,

@@ -8,7 +8,7 @@ use super::TasksUnit;
 use longshore_wire::task::Limits;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, OpenOptions};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -117,6 +117,28 @@ impl Cgroup {
         let join = |dir| move_or_remove(dir, "tasks", CURRENT_THREAD_ID);
         join(freezer);
         EnforcedLimits { memory: configured.memory && join(memory), cpu: configured.cpu && join(cpu) }
+    }
+
+    /// Moves the calling process, which must be single-threaded, into the cgroup of a running task, as far as that
+    /// exists. Returns which limits it can enforce.
+    pub(super) fn join_running(&self) -> io::Result<EnforcedLimits> {
+        let join = |dir: &Path, members_file| {
+            let has_joined = write_control(dir, members_file, CURRENT_THREAD_ID);
+            if !has_joined && dir.exists() {
+                return Err(io::Error::other(format!("cannot join the task's cgroup {}", dir.display())));
+            }
+            Ok(has_joined)
+        };
+        match self {
+            Self::V1 { freezer, memory, cpu } => {
+                join(freezer, "tasks")?;
+                Ok(EnforcedLimits { memory: join(memory, "tasks")?, cpu: join(cpu, "tasks")? })
+            }
+            Self::V2(path) => {
+                join(path, "cgroup.procs")?;
+                Ok(EnforcedLimits { memory: path.join("memory.max").exists(), cpu: path.join("cpu.max").exists() })
+            }
+        }
     }
 
     /// With cgroup v2, moves a run's cleanup process out of the worker's cgroup, as the task was, so that `systemctl

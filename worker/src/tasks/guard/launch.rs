@@ -8,6 +8,7 @@ use super::{PLAN_FILE, RUN_ID_VAR, RunOutcome, RunPlan, read_json, send_json};
 use crate::tasks::account::Account;
 use crate::tasks::bind_mounts::BindMounts;
 use crate::tasks::foreign_binary;
+use crate::tasks::process::Process;
 use crate::users::UnixIdentity;
 use rustix::process::{Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,17 @@ impl RenderedEnv {
             Some((name.to_str()?.strip_prefix(Self::NAME_PREFIX)?.to_owned(), value.into_string().ok()?))
         };
         Self(std::env::vars_os().filter_map(strip_prefix).collect())
+    }
+
+    /// Reads the prefixed variables from the environment of a running guard.
+    pub(super) fn from_process(guard: &Process) -> io::Result<Self> {
+        let environ = std::fs::read(format!("/proc/{}/environ", guard.pid()))
+            .map_err(|error| io::Error::other(format!("cannot read the task's variables: {error}")))?;
+        let strip_prefix = |entry: &[u8]| {
+            let (name, value) = str::from_utf8(entry).ok()?.strip_prefix(Self::NAME_PREFIX)?.split_once('=')?;
+            Some((name.to_owned(), value.to_owned()))
+        };
+        Ok(Self(environ.split(|byte| *byte == 0).filter_map(strip_prefix).collect()))
     }
 }
 
@@ -149,7 +161,8 @@ fn exec_task(dir: &Path) -> Result<Infallible, RunOutcome> {
 }
 
 /// Waits for the guard's go-ahead, and then applies the cgroup, mounts, resource limits and user to this process.
-fn confine(RunPlan { launch, limits, cgroup, soft_open_files, .. }: &RunPlan) -> io::Result<()> {
+fn confine(plan: &RunPlan) -> io::Result<()> {
+    let RunPlan { launch, cgroup, .. } = plan;
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     let (guard_pid, configured): (i32, EnforcedLimits) = serde_json::from_str(&line)?;
@@ -158,21 +171,32 @@ fn confine(RunPlan { launch, limits, cgroup, soft_open_files, .. }: &RunPlan) ->
         let _ = writeln!(io::stderr(), "limits.cpu is not enforced on this worker: the task cannot join its cgroup");
     }
     launch.mount()?;
-    if soft_open_files.is_some() {
-        // This fails only if the hard limit has since been lowered below that value.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: *soft_open_files, ..getrlimit(Resource::Nofile) });
-    }
-    set_rlimit(Resource::Nofile, limits.open_files)?;
-    if !enforced.memory {
-        // RLIMIT_AS would not work: Go and Java reserve far more address space than they use.
-        set_rlimit(Resource::Data, limits.memory)?;
-    }
+    apply_limits(plan, enforced)?;
     launch.switch_user()?;
     // This must come after the user switch, which clears the setting.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     match getppid() {
         Some(parent) if parent.as_raw_pid() == guard_pid => Ok(()),
         _ => Err(io::Error::other("the task's guard process has exited")),
+    }
+}
+
+/// Applies the limits of a run that its cgroup does not enforce to this process.
+pub(super) fn apply_limits(plan: &RunPlan, enforced: EnforcedLimits) -> io::Result<()> {
+    restore_open_files(plan.soft_open_files);
+    set_rlimit(Resource::Nofile, plan.limits.open_files)?;
+    if !enforced.memory {
+        // RLIMIT_AS would not work: Go and Java reserve far more address space than they use.
+        set_rlimit(Resource::Data, plan.limits.memory)?;
+    }
+    Ok(())
+}
+
+/// Restores the soft limit on open files from before the worker raised its own.
+pub(super) fn restore_open_files(soft_limit: Option<u64>) {
+    if soft_limit.is_some() {
+        // This fails only if the hard limit has since been lowered below that value.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: soft_limit, ..getrlimit(Resource::Nofile) });
     }
 }
 

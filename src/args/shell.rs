@@ -1,0 +1,26 @@
+//! Arguments of `longshore shell` and `longshore task exec`.
+
+use clap::Args;
+
+/// The command-line arguments of `longshore shell`.
+#[derive(Debug, Args)]
+pub(crate) struct Shell {
+    /// Name or id of the worker
+    pub(crate) node: String,
+}
+
+/// The command-line arguments of `longshore task exec`.
+#[derive(Debug, Args)]
+pub(crate) struct TaskExec {
+    /// Name of the task, for example counter-2
+    pub(crate) task: String,
+    /// Allocate a terminal, if standard input is one. To disconnect, type Enter, then ~ and a period
+    #[arg(short, long)]
+    pub(crate) tty: bool,
+    /// Has no effect, because standard input is always passed on. It allows the customary -it
+    #[arg(id = "interactive", short = 'i')]
+    _interactive: bool,
+    /// The executable and its arguments
+    #[arg(last = true, required = true, value_name = "PROGRAM")]
+    pub(crate) command: Vec<String>,
+}
