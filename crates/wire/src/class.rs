@@ -164,6 +164,8 @@ pub const CREDENTIAL_USE: &str = "credential_use";
 /// Queries the machine summaries of a control node's workers. Empty → `Vec` of
 /// [`NodeSummary`](crate::info::NodeSummary).
 pub const NODE_SUMMARIES: &str = "node_summaries";
+/// Queries the faults that only this control node knows of. Empty → [`Diagnostics`](crate::diagnostics::Diagnostics).
+pub const DIAGNOSTICS: &str = "diagnostics";
 /// Replaces the control node's binary. [`UpgradeStep`](crate::upgrade::UpgradeStep) →
 /// [`UpgradeState`](crate::upgrade::UpgradeState).
 pub const UPGRADE: &str = "upgrade";

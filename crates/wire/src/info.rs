@@ -28,6 +28,9 @@ pub struct NodeInfo {
     pub uptime_s: u64,
     /// The release of the worker's binary.
     pub release: String,
+    /// The worker's clock when it sent this to its owner, in Unix milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
 }
 
 /// Total and available memory, in bytes.
@@ -46,6 +49,26 @@ pub struct Disk {
     pub total: u64,
     /// Available space in bytes.
     pub available: u64,
+}
+
+/// How short of space a disk is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskLevel {
+    Low,
+    Full,
+}
+
+impl DiskLevel {
+    /// Each level's used fraction and free bytes. Both must be reached, because a tenth of a large disk is plenty.
+    const THRESHOLDS: [(Self, f64, u64); 2] = [(Self::Full, 0.98, 256 << 20), (Self::Low, 0.9, 5 << 30)];
+
+    /// Returns `None` for a disk with enough space, or of unknown size.
+    pub fn of(total: u64, available: u64) -> Option<Self> {
+        let used = used_fraction(total, available);
+        let reached = Self::THRESHOLDS.into_iter().find(|(_, fraction, bytes)| used >= *fraction && available < *bytes);
+        reached.map(|(level, ..)| level)
+    }
 }
 
 /// Maximum length of [`NodeSummary::system`], chosen so that the summaries of all workers fit into one message.
@@ -81,6 +104,11 @@ impl NodeInfo {
             memory: used_fraction(memory.total, memory.available),
             disk: disk.map_or(0.0, |disk| used_fraction(disk.total, disk.available)),
         }
+    }
+
+    /// Set if the disk that holds the data directory is short of space.
+    pub fn disk_level(&self) -> Option<DiskLevel> {
+        self.disks.first().and_then(|disk| DiskLevel::of(disk.total, disk.available))
     }
 
     /// Whether the two are equal apart from volatile values: load, uptime, and memory and disk usage.

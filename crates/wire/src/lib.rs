@@ -12,6 +12,7 @@ pub mod data;
 pub mod data_transfer;
 pub mod delivery;
 pub mod deployment;
+pub mod diagnostics;
 pub mod drain;
 pub mod events;
 pub mod failure;

@@ -2,13 +2,14 @@
 //! itself changes.
 
 use crate::socket::CurrentSession;
+use longshore_wire::diagnostics::clock_skew_ms;
 use longshore_wire::info::{Disk, MemoryInfo, NodeInfo};
 use longshore_wire::{Code, Failure, class, encode, shorten};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use sysinfo::{DiskRefreshKind, Disks, Networks, System};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -71,7 +72,7 @@ impl MachineMonitor {
                 && let Ok(info) = self.info().await.map(summarize)
             {
                 let is_due = |(sent_at, previous): &(Instant, NodeInfo)| {
-                    sent_at.elapsed() >= interval || !info.is_same_machine(previous)
+                    sent_at.elapsed() >= interval || has_changed(previous, &info, sent_at.elapsed())
                 };
                 if last_report.as_ref().is_none_or(is_due)
                     && session.notify(class::NODE_INFO, encode(&info)).await.is_ok()
@@ -95,7 +96,17 @@ impl MachineMonitor {
 /// otherwise make the traffic grow with the number of tasks.
 fn summarize(mut info: NodeInfo) -> NodeInfo {
     info.disks.truncate(1);
-    NodeInfo { addresses: Vec::new(), ..info }
+    let time_ms = u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).ok();
+    NodeInfo { addresses: Vec::new(), time_ms, ..info }
+}
+
+/// Whether the owner needs a report early: the machine has changed, its disk has filled up or recovered, or its clock
+/// was set.
+fn has_changed(previous: &NodeInfo, current: &NodeInfo, elapsed: Duration) -> bool {
+    let expected_ms = previous.time_ms.unwrap_or(0).saturating_add(elapsed.as_secs() * 1000);
+    !current.is_same_machine(previous)
+        || current.disk_level() != previous.disk_level()
+        || current.time_ms.is_some_and(|time_ms| clock_skew_ms(time_ms, expected_ms).is_some())
 }
 
 /// Queries the operating system. Blocking.
@@ -116,6 +127,7 @@ fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
         addresses: addresses(),
         uptime_s: System::uptime().unwrap_or_default(),
         release,
+        time_ms: None,
     }
 }
 
@@ -148,6 +160,17 @@ fn addresses() -> Vec<IpAddr> {
 mod tests {
     use super::*;
     use longshore_wire::info::MAX_NODE_INFO_BYTES;
+
+    #[test]
+    fn full_disk_and_clock_step_are_reported_early() {
+        let info = |available, time_ms| NodeInfo {
+            disks: vec![Disk { path: String::new(), total: 100, available }],
+            time_ms: Some(time_ms),
+            ..NodeInfo::default()
+        };
+        let is_reported = |current| has_changed(&info(50, 0), &current, Duration::from_secs(300));
+        assert_eq!([info(20, 300_000), info(5, 300_000), info(50, 0)].map(is_reported), [false, true, true]);
+    }
 
     #[tokio::test]
     async fn machine_info_is_plausible_and_within_the_size_limit() {

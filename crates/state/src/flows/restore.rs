@@ -66,7 +66,7 @@ impl Flows {
     }
 
     /// The reason why a restore is blocking this task, if it is.
-    pub(crate) fn restore_wait_reason(&self, task: &Task) -> Option<String> {
+    pub fn restore_wait_reason(&self, task: &Task) -> Option<String> {
         if !task.should_run() {
             return None;
         }

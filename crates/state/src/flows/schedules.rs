@@ -59,7 +59,7 @@ impl Task {
     }
 
     /// The most recent run, if it failed and the task has not been started anew since.
-    pub(crate) fn failed_run(&self) -> Option<&RunResult> {
+    pub fn failed_run(&self) -> Option<&RunResult> {
         let last = self.current_status()?.schedule.as_ref()?.results.last()?;
         let started = self.deployment_status().map_or(self.revision, |reported| reported.started_revision);
         ((started..=self.revision).contains(&last.revision) && last.failure.is_some()).then_some(last)

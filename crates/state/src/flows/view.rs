@@ -126,7 +126,7 @@ impl Flows {
     }
 
     /// The reason why a task is not sent to its worker, if the worker's binary is too old for it.
-    pub(crate) fn worker_too_old_reason(&self, task: &Task) -> Option<String> {
+    pub fn worker_too_old_reason(&self, task: &Task) -> Option<String> {
         let node = self.node(task.node).filter(|node| node.supported_level() < self.level())?;
         let (app, _) = self.flow_of(self.instance(&task.instance)?, task.version)?;
         let needed = app.manifest.level().max(task.lease.level());

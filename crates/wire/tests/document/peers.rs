@@ -2,6 +2,7 @@
 
 use super::{DOCUMENT, fields, id};
 use longshore_wire::RequestId;
+use longshore_wire::diagnostics::Diagnostics;
 use longshore_wire::peer::{
     ConfirmLeaderReply, ConfirmLeaderRequest, CredentialReport, CredentialUse, CredentialUseRequest, Join, NodeHealth,
     ReadIndex, ReadIndexRequest, SnapshotStream, Tunnel,
@@ -24,6 +25,7 @@ fn peer_message_fields_are_documented() {
         fields(&Tunnel { worker: id(), origin: None }),
         fields(&CredentialUseRequest { nodes_of: None }),
         fields(&CredentialReport { own: String::new(), own_secret: 0, uses: Vec::new() }),
+        fields(&Diagnostics::default()),
         fields(&NodeHealth::default()),
         fields(&ReadIndexRequest { last_read_age_ms: None }),
         fields(&ReadIndex { index: None }),

@@ -44,7 +44,7 @@ impl Flows {
 
 impl Task {
     /// Tells the operator to put a value again that only the task's worker has.
-    pub(crate) fn lost_secret_reason(&self) -> Option<String> {
+    pub fn lost_secret_reason(&self) -> Option<String> {
         let declared = self.lost_secrets.keys().next()?;
         let (app, name) = longshore_wire::secret::split_declared(&self.app, declared);
         Some(format!("it has a newer value than the restored cluster; run `longshore secret put {app}/{name}` again"))

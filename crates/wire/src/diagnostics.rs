@@ -1,0 +1,41 @@
+//! The faults that only one control node knows of, because they are not replicated.
+
+use crate::info::DiskLevel;
+use crate::{NodeId, StatusMessage, TaskId};
+use serde::{Deserialize, Serialize};
+
+/// A clock that is off by more than this is reported. Claims of scheduled runs tolerate the same skew.
+pub const MAX_CLOCK_OFFSET_MS: u64 = 60_000;
+
+/// A control node's report on itself and on the workers that it owns. Healthy workers add nothing to its size.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Diagnostics {
+    /// The node's clock, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The base URL of the node's dashboard.
+    pub dashboard: Option<String>,
+    /// When the node's certificate expires, in Unix milliseconds.
+    pub certificate_expiry_ms: Option<u64>,
+    /// Why the last scheduled snapshot failed.
+    pub backup_error: Option<StatusMessage>,
+    /// Why the Raft log is not writable.
+    pub log_error: Option<StatusMessage>,
+    /// The ids of the secret keys that the node lacks.
+    pub missing_keys: Vec<u64>,
+    /// The workers that are short of disk space, each with its free bytes.
+    pub disks: Vec<(NodeId, DiskLevel, u64)>,
+    /// The workers whose clocks are off, each with the milliseconds by which it is ahead of this node.
+    pub clocks: Vec<(NodeId, i64)>,
+    /// The tasks whose latest connection to a service failed, each with the service and the error.
+    pub connections: Vec<(TaskId, String, StatusMessage)>,
+    /// Whether a list was cut short.
+    pub truncated: bool,
+}
+
+/// The milliseconds by which one Unix time is ahead of another, if that exceeds [`MAX_CLOCK_OFFSET_MS`].
+pub fn clock_skew_ms(time_ms: u64, reference_ms: u64) -> Option<i64> {
+    let distance = time_ms.abs_diff(reference_ms);
+    let magnitude = i64::try_from(distance).unwrap_or(i64::MAX);
+    (distance > MAX_CLOCK_OFFSET_MS).then_some(if time_ms < reference_ms { -magnitude } else { magnitude })
+}
