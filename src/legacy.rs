@@ -6,7 +6,13 @@ use longshore_api::{Code, Error};
 /// Whether the instance has pending work for which no worker is eligible. Releases before 0.5 send no `reason_code`.
 pub(crate) fn has_no_eligible_worker(instance: &Instance) -> bool {
     match instance.reason_code {
-        Some(code) => code == PendingReason::NoWorker,
+        Some(code) => matches!(
+            code,
+            PendingReason::NoWorker
+                | PendingReason::InsufficientResources
+                | PendingReason::MissingLabel
+                | PendingReason::NotConnected
+        ),
         None => instance.reason.as_deref().is_some_and(longshore_wire::legacy::is_no_worker_reason),
     }
 }

@@ -86,6 +86,9 @@ responses! {
         pub restart: RestartPolicy,
         /// The resource limits of each task.
         pub limits: TaskLimits,
+        /// What each task reserves of its machine.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub reserve: Option<Reservation>,
         /// When a task counts as ready.
         pub ready: ReadyWhen,
         /// The health check, if the flow has one.
@@ -162,6 +165,14 @@ responses! {
         pub time_zone: String,
         /// The time after which a run is stopped, in milliseconds.
         pub timeout_ms: Option<u64>,
+    }
+
+    /// The memory and CPU that placement sets aside for one task.
+    pub struct Reservation {
+        /// Memory, in bytes.
+        pub memory: Option<u64>,
+        /// CPU, in thousandths of a CPU.
+        pub cpu: Option<u32>,
     }
 
     /// The resource limits of one task.

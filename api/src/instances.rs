@@ -12,7 +12,7 @@ pub use rollouts::{
     Window,
 };
 
-use crate::apps::{DataPolicy, VersionWarning};
+use crate::apps::{DataPolicy, Reservation, VersionWarning};
 use crate::tasks::{Blockage, Task};
 use crate::{Consistency, Empty, ReadQuery, Summary};
 use serde::{Deserialize, Serialize};
@@ -70,11 +70,14 @@ requests! {
         pub args: BTreeMap<String, Box<RawValue>>,
         /// How many workers the instance runs on; by default `all`.
         pub on: Option<Placement>,
+        /// The label for each of whose values `on` applies. Only labels that the cluster has set count.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub per: Option<String>,
         /// Selects the workers that the instance may run on.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// What happens to a task whose worker is lost; by default `wait` for an instance on all workers, and otherwise
-        /// `replace`.
+        /// What happens to a task whose worker is lost; by default `wait` for an instance on all workers or with
+        /// `per`, and otherwise `replace`.
         pub when_lost: Option<WhenLost>,
         /// The duration of the tasks' leases in milliseconds, from 5,000 to 30,000 (the default). Valid only with
         /// `replace`.
@@ -110,6 +113,9 @@ requests! {
         pub unset_args: Vec<String>,
         /// How many workers the instance runs on. Partitions cannot be changed.
         pub on: Option<Placement>,
+        /// The label for each of whose values `on` applies. An empty string removes it, as does `on: all`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub per: Option<String>,
         /// Selects the workers that the instance may run on; empty for all.
         #[serde(rename = "where")]
         pub selector: Option<String>,
@@ -175,6 +181,10 @@ responses! {
         pub flow: String,
         /// How many workers the instance runs on: `all`, `one`, a number, or `partitions:…`.
         pub on: String,
+        /// The label for each of whose values `on` applies.
+        pub per: Option<String>,
+        /// What each task reserves of its machine.
+        pub reserve: Option<Reservation>,
         /// Selects the workers that the instance may run on; empty for all.
         #[serde(rename = "where")]
         pub selector: String,
@@ -230,6 +240,9 @@ responses! {
         pub reason: Option<String>,
         /// The machine-readable reason why work is pending. Releases before 0.5 omit this.
         pub reason_code: Option<PendingReason>,
+        /// The first 100 values of the label `per` that lack tasks; those that need an operator come first.
+        #[serde(default)]
+        pub pending_groups: Vec<PendingGroup>,
         /// The runtime that the tasks require.
         pub runtime: Option<String>,
         /// Workers that match the selector but cannot take a task.
@@ -298,6 +311,8 @@ responses! {
         pub args: BTreeMap<String, Value>,
         /// How many workers the instance runs on: `all`, `one`, a number, or `partitions:…`.
         pub on: String,
+        /// The label for each of whose values `on` applies.
+        pub per: Option<String>,
         /// Selects the workers; empty for all.
         #[serde(rename = "where")]
         pub selector: String,
@@ -305,6 +320,18 @@ responses! {
         pub when_lost: WhenLost,
         /// The revision at which the secret values for the tasks are read.
         pub secrets: u64,
+    }
+
+    /// A value of an instance's label `per` that lacks tasks.
+    pub struct PendingGroup {
+        /// The label's value.
+        pub value: String,
+        /// The number of missing tasks.
+        pub pending: usize,
+        /// The machine-readable reason.
+        pub reason_code: PendingReason,
+        /// A human-readable explanation.
+        pub reason: String,
     }
 
     /// The workers that an instance skips for one reason.
@@ -362,6 +389,12 @@ enums! {
         PinnedData,
         /// After a restore, the work may still run on a worker that has not reconnected.
         Restored,
+        /// The task's reservation does not fit on the eligible workers.
+        InsufficientResources,
+        /// The cluster has set the label `per` on none of the matching workers.
+        MissingLabel,
+        /// With `per`: the workers that would take the tasks are not connected.
+        NotConnected,
     }
 
     /// Why a matching worker cannot take a task.
@@ -374,6 +407,10 @@ enums! {
         Standby,
         /// The worker is not connected.
         NotConnected,
+        /// Only the worker itself reports the label `per`.
+        MissingLabel,
+        /// For an instance on all workers: the task's reservation does not fit.
+        InsufficientResources,
     }
 }
 

@@ -71,6 +71,10 @@ pub(crate) struct Start {
     /// across workers
     #[arg(long, default_value = "all")]
     pub(crate) on: String,
+    /// Run the number of tasks in --on for each value of this label, for example `--on 1 --per site`. Only labels from
+    /// `node label` or a join token count
+    #[arg(long, value_name = "LABEL", value_parser = parse_per)]
+    pub(crate) per: Option<String>,
     /// Run only on workers that match this selector, for example `dc=eu && !gpu`
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
@@ -79,7 +83,7 @@ pub(crate) struct Start {
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::parse_key_value)]
     pub(crate) args: Vec<(String, String)>,
     /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere, `wait` leaves it running
-    /// [default: replace; wait for `--on all`]
+    /// [default: replace; wait for `--on all` and `--per`]
     #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT")]
     pub(crate) when_lost: Option<String>,
     /// How long an exclusive task keeps running without contact to the control nodes, from 5s to 30s. A shorter lease
@@ -99,6 +103,14 @@ pub(crate) struct Start {
     pub(crate) window: WindowOptions,
     #[command(flatten)]
     pub(crate) stored: StorableOptions,
+}
+
+/// Parses the value of `--per`.
+pub(crate) fn parse_per(text: &str) -> Result<String, String> {
+    if !longshore_wire::Labels::is_name(text) {
+        return Err("expected the name of one label, such as `site`".to_owned());
+    }
+    Ok(text.to_owned())
 }
 
 /// Parses the value of `--lease`.
@@ -136,6 +148,12 @@ pub(crate) struct Update {
     /// Number of workers to run on: all, one or a number
     #[arg(long, group = "change")]
     pub(crate) on: Option<String>,
+    /// Run the number of tasks in --on for each value of this label
+    #[arg(long, value_name = "LABEL", value_parser = parse_per, group = "change")]
+    pub(crate) per: Option<String>,
+    /// Apply --on to the whole cluster again
+    #[arg(long, conflicts_with = "per", group = "change")]
+    pub(crate) no_per: bool,
     /// Run only on workers that match this selector, and end the other tasks; `role=worker` matches all workers
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR", group = "change")]
     pub(crate) selector: Option<String>,

@@ -147,6 +147,29 @@ fn describe_pending(instance: &Instance) -> Option<String> {
     Some(format!("{}: {reason}", output::format_count(instance.pending, unit)))
 }
 
+/// Like [`describe_pending`], but with one line for each label value of `--per` that lacks tasks.
+fn describe_pending_groups(instance: &Instance) -> Vec<String> {
+    let label = instance.base_specification().map_or(&instance.per, |spec| &spec.per);
+    let mut lines = Vec::new();
+    let mut unlisted = instance.pending;
+    for group in &instance.pending_groups {
+        let tasks = output::format_count(group.pending, "task");
+        lines.push(output::sanitize(&format!("{tasks} for {}={}: {}", cell(label), group.value, group.reason)));
+        unlisted = unlisted.saturating_sub(group.pending);
+    }
+    if lines.is_empty() {
+        lines.extend(describe_pending(instance));
+    } else if unlisted > 0 {
+        lines.push(output::format_count(unlisted, "more task"));
+    }
+    lines
+}
+
+/// Formats a placement, such as `all` or `1 per site`.
+fn format_on(on: &str, per: Option<&str>) -> String {
+    per.map_or_else(|| on.to_owned(), |label| format!("{on} per {label}"))
+}
+
 /// Prints the placement that a dry run has computed.
 fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "(PARTITIONS)"], instance.is_partitioned());
@@ -159,7 +182,7 @@ fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
         ]);
     }
     table.print()?;
-    if let Some(pending) = describe_pending(instance) {
+    for pending in describe_pending_groups(instance) {
         output::line(&format!("pending: {pending}"))?;
     }
     for (heading, warning) in warnings(instance) {
@@ -184,6 +207,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
         version: args.app_version,
         args: arguments::resolve(client, (app, args.app_version), flow, &args.args).await?,
         on: Some(Placement::Text(args.on.clone())),
+        per: args.per.clone(),
         selector: args.selector.clone(),
         when_lost: args.when_lost.as_deref().map(parse_when_lost),
         owner: None,

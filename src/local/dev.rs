@@ -192,6 +192,7 @@ async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<Strin
         flow::stop_and_wait(client, &app).await?;
     }
     let start = Start {
+        per: None,
         flow: app.clone(),
         name: Some(app.clone()),
         on: "all".to_owned(),

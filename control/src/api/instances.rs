@@ -24,6 +24,7 @@ use longshore_wire::lease::LeaseLength;
 use longshore_wire::{Failure, Outcome};
 use serde_json::Value;
 use serde_json::value::RawValue;
+use std::sync::Arc;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -49,6 +50,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         version,
         args,
         on,
+        per,
         selector,
         when_lost,
         lease_ms,
@@ -69,6 +71,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         args: args.into_iter().map(parse_argument).collect::<Result<_, _>>()?,
         when_lost: when_lost.map(self::parse_when_lost).transpose()?,
         managed_by: owner,
+        per,
         lease: lease_ms.map(parse_lease).transpose()?,
         paused,
         selector: super::read::parse_selector(&selector.unwrap_or_default(), &state)?.to_string(),
@@ -143,11 +146,12 @@ fn default_name(app: &str, flow: &str) -> String {
 async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec<Instance>>>, Problem> {
     let site: Site = input.extension();
     let InstanceQuery { instance, brief, limit, after, consistency } = input.query;
-    let state = site.view(api.read(consistency).await?);
+    let cluster = api.read(consistency).await?;
+    let state = site.view(Arc::clone(&cluster));
     let matching = state.instances().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
     let describe = |each| {
         let described = if brief { describe::brief(&state, each) } else { describe::instance(&api, &state, each) };
-        describe::redact_for_site(&site, described)
+        describe::redact_for_site(&site, &cluster, described)
     };
     paginate(matching, (limit, after), |each| each.name.clone(), describe)
 }
@@ -180,8 +184,9 @@ fn rollout_group(state: &State, instance: &longshore_state::Instance) -> String 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<Instance, Problem> {
     let site = input.extension::<Site>();
     let Input { path: [name], query, .. } = input;
-    let state = site.view(api.read(query.consistency).await?);
-    Ok(describe::redact_for_site(&site, describe::instance(&api, &state, state.find_instance(&name)?)))
+    let cluster = api.read(query.consistency).await?;
+    let state = site.view(Arc::clone(&cluster));
+    Ok(describe::redact_for_site(&site, &cluster, describe::instance(&api, &state, state.find_instance(&name)?)))
 }
 
 async fn pause(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {

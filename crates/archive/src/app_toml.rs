@@ -2,6 +2,7 @@
 
 pub(crate) mod diagnostics;
 mod pitfalls;
+mod reserve;
 mod secrets;
 mod services;
 mod supervision;
@@ -113,6 +114,8 @@ struct RawFlow {
     restart: RawRestart,
     #[serde(default)]
     limits: RawLimits,
+    #[serde(default)]
+    reserve: reserve::RawReserve,
     #[serde(default)]
     stop: RawStop,
     #[serde(default)]
@@ -360,7 +363,7 @@ impl Source<'_> {
             serves: self.serves(raw.serves)?,
             uses: self.uses(raw.uses)?,
         };
-        Ok(Flow { settings, args, data: raw.data, topics, secrets })
+        Ok(Flow { settings, args, data: raw.data, topics, secrets, reserve: self.reserve(raw.reserve)? })
     }
 }
 
@@ -434,6 +437,8 @@ mod tests {
             ("[flows.main]\nentry = [\"x\"]\nready = \"soon\"\n", 3, "flows.main.ready: \"soon\" is not"),
             ("[flows.main]\nentry = [\"x\"]\nlimits = { cpu = 0 }\n", 3, "flows.main.limits.cpu: "),
             ("[flows.main]\nentry = ['x']\ntopics = ['a b']\n", 3, "'a b' is not a topic name"),
+            ("[flows.main]\nentry = ['x']\nreserve.cpu = -1\n", 3, "flows.main.reserve.cpu: "),
+            ("[flows.main]\nentry = ['x']\nreserve.memory = '512'\n", 3, "512MiB"),
             ("\n[flows.main]\n", 2, "flows.main: entry is missing"),
             ("[requests.a]\ntimeout = \"20M\"\n", 2, "ambiguous"),
             ("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),

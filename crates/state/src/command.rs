@@ -142,6 +142,8 @@ pub enum Command {
         /// The labels `arch` and `os`.
         platform: Labels,
     },
+    /// Records a worker's total memory and CPUs.
+    SetCapacity { node: NodeId, capacity: longshore_wire::resources::Resources },
     /// Records where a worker accepts the other workers of its site.
     SetSiteAddresses {
         node: NodeId,

@@ -1,6 +1,7 @@
 //! The whole replicated state, and the only way to change it. Each command is dispatched to the module that owns it, or
 //! to several in order.
 
+mod capacity;
 mod checksum;
 mod compare;
 mod consumers;
@@ -148,11 +149,12 @@ impl State {
             Command::SetRing { owners } => self.set_ring(owners),
             Command::RemoveNode { node } => self.remove_node(ctx, *node).inspect(|_| self.release_pins(*node)),
             Command::SetDesiredState { nodes, desired, grace_ms } => self.set_desired_state(nodes, *desired, *grace_ms),
-            Command::SetLabels { nodes, set, removed } => self.set_labels(nodes, set, removed),
+            Command::SetLabels { nodes, set, removed } => self.relabel(nodes, set, removed),
             Command::RemoveExpiredWorkers { workers } => self.remove_expired_workers(ctx, workers),
             Command::SetWorkerLimit { workers } => self.set_worker_limit(*workers),
             Command::SetLevel { level } => self.set_level(*level),
             Command::SetPlatform { node, platform } => self.set_platform(*node, platform),
+            Command::SetCapacity { node, capacity } => self.set_capacity(*node, *capacity),
             Command::SetSiteAddresses { node, addresses } => self.set_site_addresses(*node, addresses),
             Command::SetWorkerLevel { node, boot, level } => self.set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),

@@ -8,10 +8,12 @@
 
 mod affinity;
 pub(crate) mod coverage;
+mod group_index;
+mod load;
 mod partitions;
 mod unplaced;
 
-pub use unplaced::{Unplaced, UnplacedCause};
+pub use unplaced::{Unplaced, UnplacedCause, UnplacedGroup};
 
 use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};
@@ -25,8 +27,11 @@ use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::nodes::settings::MAX_NODES_PER_COMMAND;
 use crate::outcome::ApplyContext;
-use affinity::Affinity;
+use affinity::{Affinity, Deferred};
+use group_index::GroupIndex;
 use imbl::ordmap::DiffItem;
+use load::{LoadTracker, Loads};
+use longshore_wire::resources::Resources;
 use longshore_wire::{Failure, NodeId, ShortId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,15 +41,16 @@ use std::sync::Arc;
 pub struct Placer {
     /// The state for which the last plan was made.
     last_state: State,
-    /// The number of tasks on each worker, indexed by short id.
-    load: Vec<u32>,
+    load: LoadTracker,
+    /// In a dry run, the only instance to plan. The others still count toward the load.
+    only_instance: Option<String>,
     instances: BTreeMap<String, InstanceTracker>,
     /// The Unix time in milliseconds; `None` if plans must not wait for a worker that has an instance's data.
     now_ms: Option<u64>,
 }
 
 /// The placer's cached state for one instance.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct InstanceTracker {
     /// `None` if the instance gets no tasks, for example because it is stopped.
     requirements: Option<Requirements>,
@@ -52,6 +58,9 @@ struct InstanceTracker {
     free: Vec<bool>,
     /// The workers to examine in the next plan.
     changed: Vec<NodeId>,
+    deferred: Deferred,
+    /// Empty without `--per`.
+    groups: GroupIndex,
 }
 
 /// The requirements that an instance places on a worker.
@@ -63,6 +72,8 @@ struct Requirements {
     /// The feature level that a worker needs. Under `--on all`, a worker below it gets a task that stays pending.
     /// Otherwise the worker is skipped.
     level: u32,
+    /// What a new task reserves.
+    reserve: Resources,
     /// During a rollout, the selectors of other specifications that tasks may still have, by specification number.
     other_selectors: BTreeMap<u32, Selector>,
 }
@@ -77,9 +88,13 @@ impl Requirements {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime.clone(),
             level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
+            reserve: state.new_task_reservation(instance),
             other_selectors: instance
                 .specifications()
-                .filter(|(_, spec)| instance.unfinished_rollout().is_some() && spec.selector != instance.selector)
+                .filter(|(_, spec)| {
+                    instance.unfinished_rollout().is_some()
+                        && (&spec.selector, &spec.per) != (&instance.selector, &instance.per)
+                })
                 .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))
                 .collect(),
         })
@@ -99,6 +114,11 @@ impl Requirements {
 }
 
 impl Placer {
+    /// A placer that plans only this instance.
+    pub(crate) fn for_instance(name: &str) -> Self {
+        Self { only_instance: Some(name.to_owned()), ..Self::default() }
+    }
+
     /// Sets the Unix time in milliseconds for later plans. Without it, plans never wait for a worker that has an
     /// instance's data.
     pub const fn set_time(&mut self, now_ms: u64) {
@@ -109,14 +129,15 @@ impl Placer {
     pub fn plan(&mut self, state: &State) -> Vec<Command> {
         self.track_changes(state);
         // Also counts the tasks that this plan adds, so that several instances do not all choose the same idle worker.
-        let mut load = self.load.clone();
+        let mut load = self.load.loads.clone();
         let mut commands = Vec::new();
         let mut to_close = BTreeSet::new();
         for (name, tracker) in &mut self.instances {
             let Some(instance) = state.instance(name) else { continue };
             let moves = tracker.plan(state, instance, &load, self.now_ms, &mut to_close);
+            let reserve = tracker.requirements.as_ref().map(|required| required.reserve).unwrap_or_default();
             for (node, _) in moves.iter().filter(|(_, change)| *change == Move::Add) {
-                adjust_load(&mut load, state.node(*node), 1);
+                load.add(state.node(*node), reserve);
             }
             commands.extend(moves.chunks(MAX_NODES_PER_COMMAND).map(|moves| {
                 Command::Assign(Assignment {
@@ -137,7 +158,16 @@ impl Placer {
     /// Compares the state with that of the last plan, and updates the workers' loads and the workers to re-examine.
     fn track_changes(&mut self, state: &State) {
         let last_state = std::mem::replace(&mut self.last_state, state.for_placer());
+        let changed_instances: Vec<&String> =
+            last_state.instances.diff(&state.instances).map(|item| diff_key(&item)).collect();
+        for name in &changed_instances {
+            self.instances.remove(*name);
+            self.load.update_instance(&last_state, state, name);
+        }
         for item in last_state.nodes.diff(&state.nodes) {
+            if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item {
+                self.load.loads.set_capacity(new);
+            }
             for tracker in self.instances.values_mut() {
                 tracker.changed.push(*diff_key(&item));
                 if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
@@ -147,11 +177,11 @@ impl Placer {
         }
         for item in last_state.tasks.diff(&state.tasks) {
             let (instance, node) = diff_key(&item);
-            if !matches!(item, DiffItem::Add(..)) {
-                adjust_load(&mut self.load, last_state.node(*node), -1);
+            if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
+                self.load.remove_task(&last_state, old);
             }
-            if !matches!(item, DiffItem::Remove(..)) {
-                adjust_load(&mut self.load, state.node(*node), 1);
+            if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item {
+                self.load.add_task(state, new);
             }
             if let Some(tracker) = self.instances.get_mut(&**instance) {
                 tracker.changed.push(*node);
@@ -163,13 +193,14 @@ impl Placer {
                 tracker.changed.push(*node);
             }
         }
-        for item in last_state.instances.diff(&state.instances) {
-            self.instances.remove(diff_key(&item));
-            if let Some(instance) = state.instance(diff_key(&item).as_str()) {
+        for instance in changed_instances.into_iter().filter_map(|name| state.instance(name)) {
+            if self.only_instance.as_ref().is_none_or(|name| *name == instance.name) {
                 let requirements = Requirements::for_instance(state, &instance.for_placement());
-                let changed = state.nodes.keys().copied().collect();
-                self.instances
-                    .insert(instance.name.clone(), InstanceTracker { requirements, free: Vec::new(), changed });
+                // Data locations outlive the registration of their workers.
+                let with_data = state.vacant_locations(instance).into_iter().map(|location| location.node);
+                let changed = state.nodes.keys().copied().chain(with_data).collect();
+                let tracker = InstanceTracker { requirements, changed, ..InstanceTracker::default() };
+                self.instances.insert(instance.name.clone(), tracker);
             }
         }
     }
@@ -181,30 +212,38 @@ impl InstanceTracker {
         &mut self,
         state: &State,
         instance: &Instance,
-        load: &[u32],
+        loads: &Loads,
         now_ms: Option<u64>,
         to_close: &mut BTreeSet<NodeId>,
     ) -> Vec<(NodeId, Move)> {
-        let mut changed = std::mem::take(&mut self.changed);
-        changed.sort_unstable();
-        changed.dedup();
+        let changed = self.take_changed(state, loads);
         let name = Arc::from(instance.name.as_str());
         let mut moves = Vec::new();
         let placing = instance.for_placement();
         // While a rollout moves tasks, its waves add them instead.
         let adds_all = instance.on == Distribution::All && instance.moving_rollout().is_none();
-        for node in changed.iter().filter_map(|node| state.node(*node)) {
-            let task = state.tasks.get(&(Arc::clone(&name), node.id));
+        for id in &changed {
+            let task = state.tasks.get(&(Arc::clone(&name), *id));
+            let bound_group = self.track_holder(state, &placing, *id, task.map(Arc::as_ref));
+            let Some(node) = state.node(*id) else { continue };
             if node.is_disconnected() && node.closing.is_none() && task.is_some_and(|task| task.has_lease()) {
                 to_close.insert(node.id);
                 self.changed.push(node.id);
             }
             let Some(requirements) = &self.requirements else { continue };
-            let fits = requirements.are_met_by(node);
+            let group = placing.group_of(node);
+            let is_in_group = placing.per.is_none() || (group.is_some() && bound_group.or(group) == group);
+            let fits = is_in_group && requirements.are_met_by(node);
             let is_free = task.is_none() && fits && node.accepts_tasks();
             let can_run = requirements.level <= node.supported_level();
             *entry_mut(&mut self.free, node.short_id) = is_free && can_run;
+            if is_free && let Some(value) = group {
+                self.groups.set_candidate(node.short_id, value);
+            }
             match task {
+                None if is_free && adds_all && !loads.has_room(node.short_id, requirements.reserve) => {
+                    self.deferred.lacking_room.insert(node.short_id);
+                }
                 None if is_free && adds_all => moves.push((node.id, Move::Add)),
                 Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
                 Some(task) if !fits && !node.is_draining() && state.is_failed_job(task) => (),
@@ -215,49 +254,77 @@ impl InstanceTracker {
             }
         }
         // Exclusive work is placed only in a plan without other moves, so that a task being dropped gets no partitions.
-        if let Some(requirements) = &self.requirements
-            && !changed.is_empty()
-            && moves.is_empty()
-            && instance.adopt_after.is_none()
-        {
-            let capacity = state.wave_capacity(instance);
-            let instance = &*placing;
-            let affinity = Affinity { state, instance, requirements, free: &self.free, now_ms };
-            let mut delayed = Vec::new();
-            let mut choose_workers = |count| {
-                let (mut chosen, later) = affinity.choose(count, |limit| self.least_loaded(state, load, limit));
-                chosen.truncate(capacity);
-                delayed = later;
-                chosen
-            };
-            moves = match instance.on {
-                Distribution::All => Vec::new(),
-                Distribution::Partitions(_) => partitions::plan(state, instance, requirements, choose_workers),
-                Distribution::One | Distribution::Count(_) => choose_workers(state.remaining_task_count(instance))
-                    .into_iter()
-                    .map(|node| (node, Move::Add))
-                    .collect(),
-            };
-            self.changed.append(&mut delayed);
+        if !changed.is_empty() && moves.is_empty() && placing.on != Distribution::All {
+            moves = self.place_exclusive(state, &placing, loads, now_ms);
         }
         self.changed.extend(moves.iter().map(|(node, _)| *node));
         moves
     }
 
-    /// Up to `count` free workers with the fewest tasks. Ties go to the smallest short id.
-    fn least_loaded(&self, state: &State, load: &[u32], count: usize) -> Vec<NodeId> {
-        if count == 0 {
-            return Vec::new();
+    /// Takes the workers to examine: those that have changed, were delayed, or have gained room.
+    fn take_changed(&mut self, state: &State, loads: &Loads) -> Vec<NodeId> {
+        let mut changed = std::mem::take(&mut self.changed);
+        changed.append(&mut self.deferred.delayed);
+        if let Some(requirements) = &self.requirements {
+            let with_room = self.deferred.lacking_room.extract_if(.., |id| loads.has_room(*id, requirements.reserve));
+            changed.extend(with_room.filter_map(|id| state.short_ids.get(&id)));
         }
-        let free = (0_u32..).zip(&self.free).filter(|(_, is_free)| **is_free);
-        let mut ranked: Vec<(u32, u32)> =
-            free.map(|(id, _)| (load.get(id as usize).copied().unwrap_or(0), id)).collect();
-        if count < ranked.len() {
-            ranked.select_nth_unstable(count);
-            ranked.truncate(count);
+        changed.sort_unstable();
+        changed.dedup();
+        changed
+    }
+
+    /// Indexes a worker's task or data under `--per`. Returns the group to which a task or a pin binds the worker.
+    fn track_holder<'a>(
+        &mut self,
+        state: &'a State,
+        instance: &Instance,
+        worker: NodeId,
+        task: Option<&'a Task>,
+    ) -> Option<&'a str> {
+        instance.per.as_ref()?;
+        let (group, is_bound) = match task {
+            Some(task) => (state.task_group(instance, task), true),
+            None => match state.location_at(instance, worker) {
+                Some(location) => (state.location_group(instance, location), location.pinned),
+                None => (None, false),
+            },
+        };
+        self.groups.set_holder(worker, group);
+        if is_bound { group } else { None }
+    }
+
+    /// Plans the missing exclusive tasks, and the distribution of partitions.
+    fn place_exclusive(
+        &mut self,
+        state: &State,
+        instance: &Instance,
+        loads: &Loads,
+        now_ms: Option<u64>,
+    ) -> Vec<(NodeId, Move)> {
+        let Self { requirements: Some(requirements), free, deferred, groups, .. } = self else { return Vec::new() };
+        let capacity = state.wave_capacity(instance);
+        let affinity = Affinity { state, instance, requirements, free, loads, now_ms };
+        let mut chosen = Vec::new();
+        if instance.per.is_some() {
+            while chosen.len() < capacity
+                && let Some(members) = groups.pop_changed()
+            {
+                let group = members.to_group(state, instance);
+                chosen.extend(affinity.choose(&group, group.remaining(), members.candidates.iter().copied(), deferred));
+            }
+        } else if !instance.is_adopting(None) {
+            let mut whole = state.groups(instance);
+            let group = whole.entry(None);
+            let candidates = (0..).take(affinity.free.len()).map(ShortId);
+            if matches!(instance.on, Distribution::Partitions(_)) {
+                return partitions::plan(state, instance, affinity.requirements, |count| {
+                    affinity.choose(group, count, candidates, deferred).into_iter().take(capacity).collect()
+                });
+            }
+            chosen = affinity.choose(group, group.remaining(), candidates, deferred);
         }
-        ranked.sort_unstable();
-        ranked.into_iter().filter_map(|(_, id)| state.short_ids.get(&ShortId(id)).copied()).collect()
+        chosen.into_iter().take(capacity).map(|node| (node, Move::Add)).collect()
     }
 }
 
@@ -266,14 +333,6 @@ impl InstanceTracker {
 fn entry_mut<T: Default + Clone>(table: &mut Vec<T>, id: ShortId) -> &mut T {
     table.resize(table.len().max(id.0 as usize + 1), T::default());
     &mut table[id.0 as usize]
-}
-
-/// Adds `delta` to a worker's task count in a table indexed by short id.
-fn adjust_load(load: &mut Vec<u32>, node: Option<&Node>, delta: i32) {
-    if let Some(node) = node {
-        let load = entry_mut(load, node.short_id);
-        *load = load.saturating_add_signed(delta);
-    }
 }
 
 impl State {
@@ -287,7 +346,7 @@ impl State {
         copy
     }
 
-    /// A copy of the state in which this flow has been started and placed, and is the only instance.
+    /// A copy of the state in which this flow has been started and placed.
     ///
     /// # Errors
     /// The error with which a real start would be rejected.
@@ -295,8 +354,7 @@ impl State {
         let mut state = self.clone();
         let ctx = ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 };
         state.execute(ctx, &Command::StartInstance(spec.clone()))?;
-        state.instances = state.instances.clone().into_iter().filter(|(name, _)| *name == spec.instance).collect();
-        for command in Placer::default().plan(&state) {
+        for command in Placer::for_instance(&spec.instance).plan(&state) {
             state.execute(ctx, &command)?;
         }
         Ok(state)

@@ -77,6 +77,10 @@ impl State {
                 plan.to_version = instance.version;
             }
             if is_relabelling {
+                let is_unassigned = |task: &Task| after.task(&task.id).is_some_and(|task| !task.assigned);
+                plan.end.extend(
+                    self.placed_tasks(instance).filter(|(task, _)| is_unassigned(task)).map(|(_, node)| node.id),
+                );
                 after.plan_placement(instance.clone(), &mut plan);
             }
             self.plan_secret_changes(&after, instance, &mut plan);
@@ -170,8 +174,8 @@ impl State {
     /// Adds the tasks that the placer would start and end for this instance.
     fn plan_placement(&self, instance: Instance, plan: &mut InstancePlan) {
         let mut state = self.clone();
-        state.instances = std::iter::once((instance.name.clone(), Arc::new(instance))).collect();
-        for command in Placer::default().plan(&state) {
+        state.instances.insert(instance.name.clone(), Arc::new(instance));
+        for command in Placer::for_instance(&plan.instance).plan(&state) {
             let Command::Assign(assignment) = command else { continue };
             for (node, change) in assignment.moves {
                 match change {

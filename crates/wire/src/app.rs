@@ -1,6 +1,7 @@
 //! The manifest of an archive, `app.json`.
 
 use crate::data::{DataPolicy, is_default};
+use crate::resources::Resources;
 use crate::settings::TaskSettings;
 use crate::{Digest, level, secret};
 use serde::{Deserialize, Serialize};
@@ -89,15 +90,18 @@ pub struct Flow {
     pub topics: BTreeSet<String>,
     /// The secrets that the flow's tasks receive: `NAME` for the app's own, or `APP/NAME`.
     pub secrets: BTreeSet<String>,
+    /// What each task reserves of its machine. Only placement reads it, so it is no task setting.
+    pub reserve: Resources,
 }
 
 impl Flow {
     #[deny(unused_variables)]
     fn level(&self) -> u32 {
-        let Self { settings, args: _, data, topics, secrets } = self;
+        let Self { settings, args: _, data, topics, secrets, reserve } = self;
         settings.level().max(level::required([
             (!is_default(data), level::DURABLE_WORKERS),
             (!topics.is_empty(), level::TOPICS),
+            (!reserve.is_zero(), level::SAFE_CHANGES),
             (!secrets.is_empty(), level::TASK_CONFIG),
             (secrets.iter().any(|name| secret::is_of_other_app(name)), level::SAFE_CHANGES),
         ]))

@@ -1,5 +1,6 @@
 //! The hardware and resource usage that a worker reports.
 
+use crate::resources::Resources;
 use crate::{NodeId, shorten};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -91,6 +92,11 @@ pub struct NodeSummary {
 }
 
 impl NodeInfo {
+    /// The totals against which reservations are counted.
+    pub const fn capacity(&self) -> Resources {
+        Resources { memory: self.memory.total, cpu: self.cpus.saturating_mul(1000) }
+    }
+
     /// Returns the compact form of this information, for the given node's row in a listing.
     pub fn summary(&self, node: NodeId) -> NodeSummary {
         let memory = self.memory;

@@ -31,6 +31,11 @@ pub enum LabelError {
 }
 
 impl Labels {
+    /// Whether `text` is the name of a single label, without a value or key.
+    pub fn is_name(text: &str) -> bool {
+        text.parse::<Self>().is_ok_and(|labels| labels.items().eq([text]))
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -34,6 +34,7 @@ pub mod log;
 pub mod note;
 pub mod outbox;
 pub mod peer;
+pub mod resources;
 pub mod schedule;
 pub mod secret;
 pub mod service;

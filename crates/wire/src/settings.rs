@@ -3,6 +3,7 @@
 use crate::app::Flow;
 use crate::data::{DataPolicy, DataSpec, is_default};
 use crate::health::HealthCheck;
+use crate::resources::Resources;
 use crate::schedule::Schedule;
 use crate::service::{ServedPort, Upstream};
 use crate::task::{Limits, Ready, RestartPolicy, StopSignal, TaskSpec};
@@ -192,6 +193,11 @@ impl_flat_serde! {
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             uses: BTreeMap<String, Upstream>,
         }
+        own {
+            #[serde(default, skip_serializing_if = "is_default")]
+            reserve: Resources,
+        }
+        settings {}
     }
 }
 

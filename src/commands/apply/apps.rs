@@ -192,7 +192,8 @@ fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<B
     }
 }
 
-/// Returns the instance's `when_lost` policy. The default is `wait` if its tasks cannot move, and `replace` otherwise.
+/// Returns the instance's `when_lost` policy. The default is `wait` with `per` or if its tasks cannot move, and
+/// `replace` otherwise.
 fn resolve_when_lost(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, CliError> {
     let on = flow.on.get_ref();
     let is_pinned = declared.data == DataPolicy::Pinned;
@@ -209,6 +210,6 @@ fn resolve_when_lost(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Res
             "when_lost must be \"wait\": tasks on all workers, or with data = \"pinned\", cannot move",
         )),
         Some(raw_value) => Ok(*raw_value.get_ref()),
-        None => Ok(if cannot_move { WhenLost::Wait } else { WhenLost::Replace }),
+        None => Ok(if cannot_move || flow.per.is_some() { WhenLost::Wait } else { WhenLost::Replace }),
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct Flow {
     pub(super) flow: Spanned<String>,
     /// The placement: how many workers run the flow, or how it is partitioned.
     pub(super) on: Spanned<PlacementSpec>,
+    /// The label for each of whose values `on` applies.
+    pub(super) per: Option<String>,
     /// The `where` selector, which restricts the workers that run the flow.
     pub(crate) selector: Spanned<String>,
     /// What happens to a task when its worker is lost; `None` for the default.
@@ -89,6 +91,7 @@ struct RawFlow {
     flow: Option<Spanned<String>>,
     /// The placement: `all`, `one`, a number of workers, or a partitioning.
     on: Option<Spanned<Value>>,
+    per: Option<Spanned<String>>,
     #[serde(rename = "where")]
     selector: Option<Spanned<String>>,
     when_lost: Option<Spanned<String>>,
@@ -210,14 +213,22 @@ impl ApplyFile {
             "wait" => Ok(WhenLost::Wait),
             _ => Err("expected \"replace\" or \"wait\"".to_owned()),
         };
+        let on = match raw.on {
+            Some(value) => self.parse_value(value, parse_placement)?,
+            None => Spanned::new(offset..offset, PlacementSpec::ALL),
+        };
+        let per = |label: String| {
+            if *on.get_ref() == PlacementSpec::ALL || on.get_ref().is_partitioned() {
+                return Err("needs a number of tasks, such as on = 1".to_owned());
+            }
+            args::flow::parse_per(&label)
+        };
         Ok(Flow {
             offset,
             app,
             flow: raw.flow.unwrap_or_else(|| default("main")),
-            on: raw.on.map_or_else(
-                || Ok(Spanned::new(offset..offset, PlacementSpec::ALL)),
-                |value| self.parse_value(value, parse_placement),
-            )?,
+            per: raw.per.map(|label| self.parse_value(label, per)).transpose()?.map(Spanned::into_inner),
+            on,
             selector: raw
                 .selector
                 .map_or_else(|| Ok(default("")), |text| self.parse_value(text, |text| parse_selector(&text)))?,
@@ -321,6 +332,8 @@ mod tests {
             ("where = ''", "line 4: flows.web.where: the selector is empty"),
             ("where = 'state=ready'", "line 4: flows.web.where: the selector"),
             ("on = 0", "line 4: flows.web.on: '0'"),
+            ("per = 'site'", "line 4: flows.web.per: needs a number of tasks"),
+            ("per = 'site=a'\non = 1", "line 4: flows.web.per: expected the name of one label"),
             ("on = 1.5", "line 4: flows.web.on: expected a string"),
             ("rollout = { batch = 0 }", "line 4: flows.web.rollout.batch: invalid batch size"),
             ("rollout.canary = '10%'", "line 4: flows.web.rollout.canary: expected a number of tasks"),

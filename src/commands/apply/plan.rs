@@ -216,6 +216,7 @@ impl Plan {
         let mut fields = vec![
             field_change("app", Value::Null, format!("{}/{}", apps.app_name(resolved.archive), flow.flow.get_ref())),
             field_change("on", Value::Null, &on),
+            field_change("per", Value::Null, &flow.per),
             field_change("where", Value::Null, Some(selector).filter(|text| !text.is_empty())),
             field_change("lease_ms", Value::Null, lease_ms),
         ];
@@ -226,6 +227,7 @@ impl Plan {
             instance: Some(name.clone()),
             args: to_raw_args(&resolved.args)?,
             on: Some(Placement::Text(on)),
+            per: flow.per.clone(),
             selector: Some(selector.clone()),
             when_lost: Some(resolved.when_lost),
             owner: file.name.clone(),
@@ -258,6 +260,7 @@ impl Plan {
         let mut fields = changed_fields([
             field_change("version", base.version, target),
             field_change("on", &base.on, &on),
+            field_change("per", &base.per, &flow.per),
             field_change("where", &base.selector, &selector),
             field_change("when_lost", base.when_lost, resolved.when_lost),
             field_change("owner", &instance.owner, &file.name),
@@ -278,6 +281,7 @@ impl Plan {
             args: to_raw_args(&resolved.args)?,
             unset_args: base.args.keys().filter(|arg| !flow.args.contains_key(*arg)).cloned().collect(),
             on: Some(Placement::Text(on)),
+            per: entry.per_change(base),
             selector: Some(selector),
             when_lost: Some(resolved.when_lost),
             owner: file.name.clone(),
@@ -321,6 +325,11 @@ impl FlowEntry<'_> {
     /// Returns the archive of the flow's app.
     pub(super) fn archive(&self) -> &Archive {
         &self.apps.archives[self.resolved.archive]
+    }
+
+    /// The `per` of an update request: unset if it is unchanged, and empty to remove it.
+    fn per_change(&self, base: &Specification) -> Option<String> {
+        (self.flow.per != base.per).then(|| self.flow.per.clone().unwrap_or_default())
     }
 
     fn window(&self) -> Option<&instances::Window> {
@@ -372,13 +381,16 @@ impl FlowEntry<'_> {
         let selector = &self.flow.selector;
         let is_same_count = on.get_ref().is_single_task() && matches!(base.on.as_str(), "one" | "1");
         let count = if is_same_count { base.on.clone() } else { on.get_ref().to_string() };
-        if (&count, selector.get_ref(), self.resolved.when_lost) == (&base.on, &base.selector, base.when_lost) {
+        if (&count, selector.get_ref(), self.resolved.when_lost) == (&base.on, &base.selector, base.when_lost)
+            && self.flow.per == base.per
+        {
             return Ok((count, base.selector.clone()));
         }
         let has_canary = instance.rollout_options.as_ref().is_some_and(|stored| stored.canary.is_some())
             || instance.upgrade.as_ref().is_some_and(|rollout| rollout.canary.is_some());
         let request = UpdateInstance {
             on: Some(Placement::Text(count.clone())),
+            per: self.per_change(base),
             selector: Some(selector.get_ref().clone()),
             when_lost: Some(self.resolved.when_lost),
             // The window and the canary are checked later, together with the rest of the update.

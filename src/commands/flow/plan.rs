@@ -116,7 +116,7 @@ pub(super) fn compare_specs(from: &Specification, to: &Specification) -> Vec<Str
     };
     let mut settings = vec![
         ("version".to_owned(), from.version.to_string(), to.version.to_string()),
-        ("on".to_owned(), from.on.clone(), to.on.clone()),
+        ("on".to_owned(), super::format_on(&from.on, from.per.as_deref()), super::format_on(&to.on, to.per.as_deref())),
         ("where".to_owned(), selector(from), selector(to)),
         ("when_lost".to_owned(), from.when_lost.to_string(), to.when_lost.to_string()),
     ];

@@ -108,6 +108,7 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
         args: arguments::resolve(client, (&before.app, version), &before.flow, &args.args).await?,
         unset_args: args.unset_args.clone(),
         on: args.on.clone().map(Placement::Text),
+        per: if args.no_per { Some(String::new()) } else { args.per.clone() },
         selector: args.selector.clone(),
         when_lost: args.when_lost.as_deref().map(parse_when_lost),
         rollout: options::to_request(&args.waves),

@@ -1,9 +1,13 @@
 //! The output of `longshore flow list` and `flow show`.
 
 use super::progress::{self, is_of_secrets};
-use super::{delivery, describe_pending, display_text, lease_length, options, schedule, specifications, warnings};
+use super::{
+    delivery, describe_pending_groups, display_text, format_on, lease_length, options, schedule, specifications,
+    warnings,
+};
 use crate::commands::{Remote, task};
 use crate::output::{self, Table, cell, format_count};
+use longshore_api::apps::Reservation;
 use longshore_api::instances::{Instance, RolloutKind, RolloutState};
 
 /// Prints the instances as a table. The NOTES column appears if any instance needs attention.
@@ -17,7 +21,7 @@ pub(super) fn list(remote: &Remote, instances: &[Instance]) -> anyhow::Result<()
             cell(&instance.app),
             format_version(instance),
             cell(&instance.flow),
-            cell(&instance.on),
+            cell(&format_on(&instance.on, instance.per.as_deref())),
             cell(&instance.selector),
             cell(&instance.wanted),
             task::summarize(instance),
@@ -87,7 +91,7 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
         ("app", display_text(&instance.app)),
         ("version", display_text(&instance.version)),
         ("flow", display_text(&instance.flow)),
-        ("on", display_text(&instance.on)),
+        ("on", display_text(&format_on(&instance.on, instance.per.as_deref()))),
         ("where", display_text(&instance.selector)),
         ("when_lost", display_text(&instance.when_lost)),
         ("data", display_text(&instance.data)),
@@ -95,6 +99,7 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
         ("wanted", display_text(&instance.wanted)),
         ("tasks", task::summarize(instance)),
     ];
+    rows.extend(instance.reserve.as_ref().map(|reserve| ("reserve", format_reservation(reserve))));
     rows.extend(lease_length(instance).map(|length| ("lease", length.to_string())));
     rows.extend(schedule::schedule_rows(instance));
     rows.extend(instance.owner.as_ref().map(|owner| ("owner", display_text(owner))));
@@ -104,7 +109,7 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     rows.extend(rollout_rows(instance));
     rows.extend(warnings::describe_failed_changes(instance).into_iter().map(|text| ("failed", text)));
     rows.extend(warnings::describe_outdated_secrets(instance).into_iter().map(|text| ("outdated", text)));
-    rows.extend(describe_pending(instance).map(|reason| ("pending", reason)));
+    rows.extend(describe_pending_groups(instance).into_iter().map(|reason| ("pending", reason)));
     rows.extend(warnings::warnings(instance));
     rows.extend(warnings::describe_unprotected(instance).map(|text| ("warning", text)));
     for (name, value) in rows {
@@ -117,6 +122,12 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     }
     task::print_table(remote, &instance.tasks)?;
     schedule::print_runs(instance)
+}
+
+fn format_reservation(reserve: &Reservation) -> String {
+    let memory = reserve.memory.map(|bytes| format!("{} of memory", output::format_size(bytes)));
+    let cpu = reserve.cpu.map(|thousandths| format!("{} CPU", f64::from(thousandths) / 1000.0));
+    memory.into_iter().chain(cpu).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the rows for the last rollout of a specification and the last one of secrets, each headed by its kind.

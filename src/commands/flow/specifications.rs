@@ -15,7 +15,7 @@ pub(super) fn print_table(instance: &Instance) -> anyhow::Result<()> {
             cell(&spec_state(instance, spec.number)),
             cell(&tasks.count()),
             cell(&spec.version),
-            cell(&spec.on),
+            cell(&super::format_on(&spec.on, spec.per.as_deref())),
             cell(&spec.selector),
             cell(&spec.secrets),
             cell(&spec.args),

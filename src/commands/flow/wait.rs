@@ -5,7 +5,7 @@ use crate::commands::task;
 use crate::error::{CliError, Exit};
 use crate::legacy::has_no_eligible_worker;
 use crate::output::{self, Progress};
-use longshore_api::instances::{self, Instance, InstanceState};
+use longshore_api::instances::{self, Instance, InstanceState, PendingReason};
 use longshore_api::nodes::NodeState;
 use longshore_api::tasks::{ChangePhase, Task, TaskState};
 use longshore_api::{Client, Error};
@@ -83,11 +83,17 @@ pub(in crate::commands) async fn until_settled_on_connected_workers(
     poll_until_settled(client, instance, deadline, Scope::ConnectedWorkers).await
 }
 
-/// Like [`first_blocker`], but ignores disconnected workers and the lack of a first worker for `--on all`.
+/// Like [`first_blocker`], but ignores disconnected workers and the lack of a first worker for `--on all` or `--per`.
 fn first_blocker_on_connected_workers(instance: &Instance) -> Option<String> {
     let mut instance = instance.clone();
     instance.tasks.retain(|task| !is_offline(task));
-    if instance.on == "all" && has_no_eligible_worker(&instance) {
+    let awaits_workers = match instance.reason_code {
+        Some(PendingReason::NotConnected) => true,
+        Some(PendingReason::InsufficientResources) => false,
+        Some(PendingReason::NoWorker) if instance.per.is_some() => instance.pending_groups.is_empty(),
+        _ => instance.on == "all" && has_no_eligible_worker(&instance),
+    };
+    if awaits_workers {
         instance.reason = None;
     }
     first_blocker(&instance)

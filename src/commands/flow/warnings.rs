@@ -38,6 +38,10 @@ fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
     let reason = match group.reason {
         SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
         SkipReason::NoRuntime => format!("without the runtime '{runtime}'"),
+        SkipReason::MissingLabel => {
+            "whose label for `--per` is not set by the cluster (see `longshore node label`)".to_owned()
+        }
+        SkipReason::InsufficientResources => "without room for the reservation".to_owned(),
         SkipReason::Standby => "on standby".to_owned(),
         other => other.to_string().replace('_', " "),
     };

@@ -7,6 +7,7 @@ use longshore_state::{App, AppVersion, VersionWarning};
 use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::health::{HealthCheck, Probe};
+use longshore_wire::resources::Resources;
 use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
@@ -69,7 +70,7 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
 
 /// Converts a flow definition to the API's type.
 #[deny(unused_variables)]
-fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
+fn flow(Flow { settings, args, data, topics, secrets, reserve }: Flow) -> api::Flow {
     let TaskSettings {
         entry,
         restart,
@@ -106,6 +107,7 @@ fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
         args,
         restart,
         limits: api::TaskLimits { memory, cpu, open_files },
+        reserve: reservation(reserve),
         ready,
         health: health.map(health_check),
         schedule: schedule.map(|Schedule { cron, time_zone, timeout_ms }| api::Schedule {
@@ -144,4 +146,11 @@ fn health_check(
 /// Converts a file entry of an app's manifest to the API's type.
 pub(super) fn file(FileEntry { path, size, sha256, executable, link }: FileEntry) -> api::AppFile {
     api::AppFile { path, size, sha256: sha256.to_string(), executable, link }
+}
+
+/// Converts a flow's reservation to the API's type; `None` if it reserves nothing.
+pub(in crate::api) fn reservation(reserve: Resources) -> Option<api::Reservation> {
+    let memory = (reserve.memory > 0).then_some(reserve.memory);
+    let cpu = (reserve.cpu > 0).then_some(reserve.cpu);
+    (!reserve.is_zero()).then_some(api::Reservation { memory, cpu })
 }

@@ -1,16 +1,19 @@
 //! Converts stored instances to the API's types.
 
 use super::{options, progress, safety};
-use crate::api::apps::describe::{data_policy, version_warning};
+use crate::api::apps::describe::{data_policy, reservation, version_warning};
 use crate::api::site::Site;
 use crate::api::{Context, delivery, tasks};
 use crate::clock::now_ms;
 use longshore_api::instances as api;
-use longshore_state::placement::UnplacedCause;
+use longshore_state::placement::{UnplacedCause, UnplacedGroup};
 use longshore_state::{DesiredInstanceState, Instance, Node, SkipReason, State, WhenLost};
+use std::collections::BTreeSet;
 
 /// Maximum number of workers that a description lists by name. The rest are only counted.
 pub(super) const MAX_LISTED_WORKERS: usize = 10;
+/// Maximum number of pending label values that a description lists.
+const MAX_LISTED_GROUPS: usize = 100;
 
 /// Describes an instance, including its tasks.
 pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
@@ -27,6 +30,8 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         version: instance.version,
         flow: instance.flow.clone(),
         on: instance.on.describe(instance.topic.as_deref()),
+        per: instance.per.clone(),
+        reserve: reservation(state.declared_reservation(instance, instance.version)),
         selector: instance.selector.clone(),
         args: state.args_of(instance),
         when_lost: when_lost(instance.when_lost),
@@ -54,6 +59,7 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         completed: instance.completed,
         pending: unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
         reason_code: unplaced.as_ref().map(|unplaced| pending_reason(unplaced.cause)),
+        pending_groups: pending_groups(unplaced.iter().flat_map(|unplaced| &unplaced.groups)),
         reason: unplaced.map(|unplaced| unplaced.reason),
         runtime: state.runtime_of(instance).cloned(),
         skipped: state.skipped_workers(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
@@ -71,16 +77,19 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
 
 /// Redacts an instance for a token that is limited to some nodes (a site): omits the arguments and the fields that
 /// cover workers of other sites. The fields are an allowlist, so a new field is omitted until it is added here.
-pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance {
+pub(super) fn redact_for_site(site: &Site, cluster: &State, full: api::Instance) -> api::Instance {
     if site.selector().is_none() {
         return full;
     }
     api::Instance {
+        pending_groups: pending_groups_of_site(site, cluster, &full.instance).unwrap_or_default(),
         instance: full.instance,
         app: full.app,
         version: full.version,
         flow: full.flow,
         on: full.on,
+        per: full.per,
+        reserve: full.reserve,
         selector: full.selector,
         when_lost: full.when_lost,
         data: full.data,
@@ -105,6 +114,31 @@ pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance
     }
 }
 
+fn pending_groups<'a>(groups: impl Iterator<Item = &'a UnplacedGroup>) -> Vec<api::PendingGroup> {
+    let describe = |group: &UnplacedGroup| api::PendingGroup {
+        value: group.value.clone(),
+        pending: group.count,
+        reason_code: pending_reason(group.cause),
+        reason: group.reason.clone(),
+    };
+    groups.take(MAX_LISTED_GROUPS).map(describe).collect()
+}
+
+/// The pending label values of a site's own workers. A token may cover only part of a group, so they are computed from
+/// the whole `cluster`, and the messages, which may name other workers, are replaced by their codes.
+fn pending_groups_of_site(site: &Site, cluster: &State, name: &str) -> Option<Vec<api::PendingGroup>> {
+    let instance = cluster.instance(name)?;
+    let label = instance.per.as_ref()?;
+    let unplaced = cluster.unplaced(instance, now_ms())?;
+    let workers = cluster.workers().filter(|node| site.contains(cluster, node.id));
+    let values: BTreeSet<&str> = workers.filter_map(|node| node.group(label)).collect();
+    let mut groups = pending_groups(unplaced.groups.iter().filter(|group| values.contains(group.value.as_str())));
+    for group in &mut groups {
+        group.reason = group.reason_code.to_string().replace('_', " ");
+    }
+    Some(groups)
+}
+
 /// Omits the fields of a rollout that may name the workers of other sites.
 fn redact_rollout(rollout: api::Rollout) -> api::Rollout {
     api::Rollout { reason: None, waits: None, undoes: None, canary: None, ..rollout }
@@ -119,6 +153,9 @@ const fn pending_reason(cause: UnplacedCause) -> api::PendingReason {
         UnplacedCause::PreviousTask => api::PendingReason::PreviousTask,
         UnplacedCause::PinnedData => api::PendingReason::PinnedData,
         UnplacedCause::Restored => api::PendingReason::Restored,
+        UnplacedCause::InsufficientResources => api::PendingReason::InsufficientResources,
+        UnplacedCause::MissingLabel => api::PendingReason::MissingLabel,
+        UnplacedCause::NotConnected => api::PendingReason::NotConnected,
     }
 }
 
@@ -138,6 +175,7 @@ pub(super) fn specification(instance: &Instance, number: u32) -> api::Specificat
         version: spec.version,
         args: spec.args,
         on: spec.on.describe(instance.topic.as_deref()),
+        per: spec.per,
         selector: spec.selector,
         when_lost: when_lost(spec.when_lost),
         secrets: spec.secrets,
@@ -151,6 +189,8 @@ fn skipped(reason: SkipReason, nodes: &[&Node]) -> api::SkippedWorkers {
         SkipReason::Drained => api::SkipReason::Drained,
         SkipReason::Standby => api::SkipReason::Standby,
         SkipReason::NotConnected => api::SkipReason::NotConnected,
+        SkipReason::InsufficientResources => api::SkipReason::InsufficientResources,
+        SkipReason::MissingLabel => api::SkipReason::MissingLabel,
     };
     let names = nodes.iter().take(MAX_LISTED_WORKERS).map(|node| node.name.clone()).collect();
     api::SkippedWorkers { reason, count: nodes.len(), nodes: names }

@@ -84,6 +84,7 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
         args: request.args.into_iter().map(parse_argument).collect::<Result<_, _>>()?,
         unset_args: request.unset_args,
         on: request.on.map(placement_text),
+        per: request.per,
         selector: selector.map(|selector| selector.to_string()),
         when_lost: request.when_lost.map(parse_when_lost).transpose()?,
         managed_by: request.owner,

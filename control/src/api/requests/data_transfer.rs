@@ -101,9 +101,11 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
 
 /// Warns if pins reserve all of an instance's tasks for other workers. It names none, as they may be at other sites.
 fn pin_warning(state: &State, instance: &str, worker: &Node) -> Option<String> {
-    let task_count = state.instance(instance)?.on.task_count()?;
+    let record = state.instance(instance)?;
+    let task_count = record.on.task_count()?;
+    let group = state.workers().filter(|node| record.group_of(node) == record.group_of(worker));
     let has_pin = |node: &Node| state.instances_pinned_to(node.id).contains(instance);
-    if has_pin(worker) || state.workers().filter(|node| has_pin(node)).count() < task_count {
+    if has_pin(worker) || group.filter(|node| has_pin(node)).count() < task_count {
         return None;
     }
     Some(format!(

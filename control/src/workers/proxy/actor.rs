@@ -47,7 +47,7 @@ const RESEND_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::
 enum Job {
     /// Executes one reconciliation step on the worker.
     Step(StepKey),
-    /// Proposes the worker's feature level, platform or site addresses.
+    /// Proposes the worker's feature level, platform, site addresses or capacity.
     ReportLevel,
     /// Proposes the worker's connection status.
     ReportStatus,
@@ -240,13 +240,14 @@ impl Actor {
         None
     }
 
-    /// Proposes the worker's feature level, platform or site addresses, if one differs from the state.
+    /// Proposes the worker's feature level, platform, site addresses or capacity, if one differs from the state.
     fn report_level(&mut self, state: &State, view: &ConnectionView) {
         let Some(attached) = &view.attached else { return };
         let level = state.worker_level_update(self.worker(), attached.boot, attached.level);
         let addresses = || self.directory.as_ref()?.addresses_update(state, self.worker(), view);
         let platform = || state.platform_update(self.worker(), &attached.platform);
-        if let Some(command) = level.or_else(platform).or_else(addresses) {
+        let capacity = || state.capacity_update(self.worker(), view.capacity?);
+        if let Some(command) = level.or_else(platform).or_else(addresses).or_else(capacity) {
             self.try_start_job(Job::ReportLevel, propose(self.options().group.clone(), command));
         }
     }

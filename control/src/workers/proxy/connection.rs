@@ -7,6 +7,7 @@ use longshore_state::CloneAlarm;
 use longshore_transport::{CloseInfo, Session};
 use longshore_wire::heartbeat::ReportChanges;
 use longshore_wire::info::{NodeInfo, NodeSummary};
+use longshore_wire::resources::Resources;
 use longshore_wire::service::UpstreamUsage;
 use longshore_wire::worker::{LEASE_WAIT_MS, Report};
 use longshore_wire::{ClusterUri, Code, Digest, Failure, NodeId, RequestId};
@@ -70,6 +71,8 @@ struct ConnectionState {
     summary: Option<Arc<NodeSummary>>,
     /// Free bytes in the worker's data directory, as it last reported.
     free_space: Option<u64>,
+    /// The machine's totals, once the worker has reported them.
+    capacity: Option<Resources>,
     /// The site addresses that the worker has announced in its current session.
     site_addresses: Option<Arc<[ClusterUri]>>,
     /// How the worker's tasks use services, as it last reported in its current session.
@@ -95,6 +98,8 @@ pub(crate) struct ConnectionView {
     pub(crate) was_attached: bool,
     /// Set while a second live process uses this worker's node id.
     pub(crate) clone: Option<CloneAlarm>,
+    /// The machine's totals, once the worker has reported them.
+    pub(crate) capacity: Option<Resources>,
     /// The site addresses that the worker has announced in its current session.
     pub(crate) site_addresses: Option<Arc<[ClusterUri]>>,
 }
@@ -123,6 +128,7 @@ impl WorkerConnection {
             clone_attached_at: None,
             summary: None,
             free_space: None,
+            capacity: None,
             site_addresses: None,
             usage: None,
             is_directory_outdated: false,
@@ -148,6 +154,7 @@ impl WorkerConnection {
         let mut state = self.state();
         state.clone.take_if(|(_, last_seen)| last_seen.elapsed() >= ALARM_TTL);
         ConnectionView {
+            capacity: state.capacity,
             attached: state.attached.clone(),
             report: state.report.clone(),
             has_reported: state.has_reported,
@@ -247,6 +254,9 @@ impl WorkerConnection {
         let mut state = self.state();
         state.summary = Some(Arc::new(info.summary(self.worker)));
         state.free_space = info.disks.first().filter(|disk| disk.total > 0).map(|disk| disk.available);
+        if state.capacity.replace(info.capacity()) != Some(info.capacity()) {
+            self.changed.notify_one();
+        }
     }
 
     /// Free bytes in the worker's data directory, as it last reported.

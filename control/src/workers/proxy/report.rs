@@ -112,6 +112,7 @@ mod tests {
         let was_attached = report.is_some();
         let now = Instant::now();
         ConnectionView {
+            capacity: None,
             site_addresses: None,
             attached: None,
             was_attached,

@@ -51,6 +51,7 @@ impl Command {
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
             Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => TASK_CONFIG,
             Self::SetPlatform { node: _, platform: _ } => TASK_CONFIG,
+            Self::SetCapacity { node: _, capacity: _ } => SAFE_CHANGES,
             Self::SetSiteAddresses { node: _, addresses: _ } => SAFE_CHANGES,
             Self::ReportChanges { node: _, epoch: _, tasks: _, gone: _, ended: _ } => HEARTBEATS,
             Self::ReleaseLeases { workers: _, up_to: _ } => SHORT_LEASES,
@@ -92,6 +93,7 @@ impl Command {
                 flow: _,
                 args: _,
                 on: _,
+                per,
                 selector,
                 when_lost: _,
                 lease,
@@ -101,7 +103,7 @@ impl Command {
                 rollout_defaults,
                 window,
             }) => {
-                if window.is_some() || !is_default(rollout_defaults) {
+                if window.is_some() || per.is_some() || !is_default(rollout_defaults) {
                     SAFE_CHANGES
                 } else if lease.is_some() {
                     SHORT_LEASES
@@ -116,6 +118,7 @@ impl Command {
                 }
             }
             Self::Update(update) if update.changes_settings() || !is_default(&update.gates) => SAFE_CHANGES,
+            Self::Update(update) if update.per.is_some() => SAFE_CHANGES,
             Self::Update(_) => TASK_CONFIG,
             Self::Upgrade {
                 instance: _,

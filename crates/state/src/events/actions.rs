@@ -188,6 +188,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::SetLevel { .. }
         | Command::SetWorkerLevel { .. }
         | Command::SetPlatform { .. }
+| Command::SetCapacity { .. }
         | Command::SetSiteAddresses { .. }
         | Command::DropVersions(_)
         | Command::EndWave(_)

@@ -9,7 +9,7 @@ use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A set of changes to one instance's tasks. If any change is rejected, none is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,18 +52,15 @@ impl Flows {
         }
         let placing = instance.for_placement();
         self.check_moves(&placing, moves)?;
-        let skipped_location = self.skipped_location(&placing, moves)?;
+        let mut data_notes = self.check_new_tasks(&placing, moves)?;
         let new_revision = self.next_revision(ctx);
         for (node, change) in moves {
             let Some(node) = self.node(*node) else { continue };
             let mut task = match self.task_at(name, node.id) {
                 Some(task) if task.should_run() => task.clone(),
-                None if *change == Move::Add => Task {
-                    data_note: skipped_location
-                        .as_ref()
-                        .and_then(|skipped_location| self.data_note(skipped_location, node.id)),
-                    ..Task::new(&placing, node, new_revision)
-                },
+                None if *change == Move::Add => {
+                    Task { data_note: data_notes.remove(&node.id), ..Task::new(&placing, node, new_revision) }
+                }
                 _ => continue,
             };
             match change {
@@ -105,11 +102,11 @@ impl Flows {
         task.update = new_revision;
     }
 
-    /// Rejects moves that exceed the task count, assign a held partition, or target an unknown or unready worker.
+    /// Rejects moves that assign a held partition, or target a worker that is unknown or cannot take a task.
     fn check_moves(&self, instance: &Instance, moves: &[(NodeId, Move)]) -> Result<(), Failure> {
         let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; plan again")));
         let name = &instance.name;
-        let mut remaining = self.remaining_task_count(instance);
+        let room = self.room_check(instance, self.new_task_reservation(instance));
         let mut free = self.free_partitions(instance);
         for (id, change) in moves {
             let Some(node) = self.node(*id).filter(|node| node.is_worker()) else {
@@ -119,29 +116,46 @@ impl Flows {
                 Move::Add if node.desired_state != DesiredNodeState::Ready => {
                     return reject(format!("worker '{}' does not accept new tasks", node.name));
                 }
-                Move::Add if remaining == 0 => {
-                    return reject(format!("the instance '{name}' already has all its tasks"));
+                Move::Add if !room.fits(node) => return reject(room.describe_shortfall(node)),
+                Move::Add if self.is_pinned_to_other_group(instance, node) => {
+                    return reject(format!("worker '{}' has the pinned data of another label value", node.name));
                 }
-                Move::Add => remaining -= 1,
                 Move::AssignPartitions(partitions) => {
                     if let Some(held) = partitions.iter().find(|number| !free.remove(number)) {
                         return reject(format!("partition {held} of '{name}' is not free"));
                     }
                 }
-                Move::Drop | Move::CatchUp | Move::RevokePartitions(_) => (),
+                Move::Add | Move::Drop | Move::CatchUp | Move::RevokePartitions(_) => (),
             }
         }
         Ok(())
     }
 
-    /// How many more tasks an instance may get. An unassigned exclusive task still counts until it has exited.
-    pub(crate) fn remaining_task_count(&self, instance: &Instance) -> usize {
-        let Some(count) = instance.on.task_count() else { return usize::MAX };
-        // So does a task from before an update made the instance exclusive.
-        let is_of_this_instance = |task: &Task| instance.spec.is_some() && task.revision > instance.revision;
-        let is_counted =
-            |task: &&Task| task.assigned || ((task.exclusive || is_of_this_instance(task)) && !task.state().is_final());
-        count.saturating_sub(instance.completed + self.tasks_of_instance(&instance.name).filter(is_counted).count())
+    /// Rejects new tasks that exceed their group's count or ignore its pins. Returns their data notes, by worker.
+    fn check_new_tasks(
+        &self,
+        instance: &Instance,
+        moves: &[(NodeId, Move)],
+    ) -> Result<BTreeMap<NodeId, String>, Failure> {
+        let mut notes = BTreeMap::new();
+        if instance.on.task_count().is_none() {
+            return Ok(notes);
+        }
+        let mut added = BTreeMap::<_, Vec<NodeId>>::new();
+        for node in moves.iter().filter(|(_, change)| *change == Move::Add).filter_map(|(id, _)| self.node(*id)) {
+            added.entry(instance.group_of(node)).or_default().push(node.id);
+        }
+        let mut groups = self.groups(instance);
+        for (value, nodes) in added {
+            let group = groups.entry(value);
+            if nodes.len() > group.remaining() {
+                let message = format!("the instance '{}' already has all its tasks; plan again", instance.name);
+                return Err(Failure::new(Code::Conflict, message));
+            }
+            let skipped = group.skipped_location(&nodes.iter().copied().collect())?;
+            notes.extend(nodes.into_iter().filter_map(|node| Some((node, self.data_note(group, skipped, node)?))));
+        }
+        Ok(notes)
     }
 
     /// The partitions that are neither held by a task nor completed.

@@ -63,7 +63,8 @@ impl Flows {
         }
         let (Some(instance), Some(node)) = (self.instance(&task.instance), self.node(task.node)) else { return false };
         let matches = |text: &str| Selector::parse_for_flow(text).is_ok_and(|parsed| parsed.matches(node, node.state));
-        !matches(&instance.for_placement().selector) && !matches(&instance.specification(task.spec()).selector)
+        self.has_left_group(task)
+            || (!matches(&instance.for_placement().selector) && !matches(&instance.specification(task.spec()).selector))
     }
 }
 

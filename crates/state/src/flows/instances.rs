@@ -26,15 +26,12 @@ impl Flows {
     /// toward the new instance until they have exited.
     pub(crate) fn start_instance(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
         let name = &spec.instance;
-        let invalid = |message: String| Failure::new(Code::Invalid, message);
-        check_name("instance", name).map_err(invalid)?;
-        if let Some(manager) = &spec.managed_by {
-            check_name("owner", manager).map_err(invalid)?;
-        }
+        check_names(spec).map_err(|message| Failure::new(Code::Invalid, message))?;
         if self.level() < DURABLE_WORKERS {
             Selector::check_original(&spec.selector)?;
         }
         Selector::parse_for_flow(&spec.selector)?;
+        super::groups::check_per(spec)?;
         let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
         let missing =
             || format!("the app '{0}' does not have the requested version; see `longshore app show {0}`", spec.app);
@@ -52,9 +49,6 @@ impl Flows {
         check_settings(spec.window.as_ref(), &spec.rollout_defaults, when_lost)?;
         let version = app.version;
         let revision = self.next_revision(ctx);
-        // Adoption carries over, because the stop did not reach workers that a restored snapshot does not know.
-        let is_unleased = spec.on != Distribution::All && when_lost == WhenLost::Wait;
-        let adopt_after = if is_unleased { self.instance(name).and_then(|stopped| stopped.adopt_after) } else { None };
         let mut instance = Instance {
             name: name.clone(),
             revision,
@@ -67,14 +61,17 @@ impl Flows {
             when_lost,
             lease,
             completed: 0,
+            completed_by_group: BTreeMap::new(),
             completed_partitions: BTreeSet::new(),
             on: spec.on,
+            per: spec.per.clone(),
             topic: spec.topic.clone(),
             selector: spec.selector.clone(),
             desired_state: if spec.paused { DesiredInstanceState::Paused } else { DesiredInstanceState::Running },
             started_ms: ctx.now_ms,
             claims: Default::default(),
-            adopt_after,
+            adopt_after: None,
+            adopted_groups: BTreeSet::new(),
             specs: BTreeMap::new(),
             spec: None,
             previous_spec: None,
@@ -90,7 +87,9 @@ impl Flows {
             let first = Specification { secrets: revision, ..instance.specification(version).into_owned() };
             instance.spec = Some(instance.add_spec(first));
         }
+        self.inherit_adoption(&mut instance);
         self.instances.insert(name.clone(), Arc::new(instance));
+        self.record_groups(name, spec.per.as_deref());
         self.prefer_lost_run_worker(name);
         self.update_pins(name);
         self.prune_stopped_instances();
@@ -215,6 +214,11 @@ impl Flows {
     }
 }
 
+fn check_names(spec: &InstanceSpec) -> Result<(), String> {
+    check_name("instance", &spec.instance)?;
+    spec.managed_by.as_ref().map_or(Ok(()), |manager| check_name("owner", manager))
+}
+
 /// Resolves a new instance's `when_lost` from the operator's choice, the data policy, or the default.
 pub(crate) fn resolve_when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Failure> {
     match (spec.on, super::data::explicit_when_lost(spec, flow)?) {
@@ -224,6 +228,7 @@ pub(crate) fn resolve_when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<When
             Err(Failure::new(Code::Invalid, message))
         }
         (Distribution::All, _) => Ok(WhenLost::Wait),
+        (_, None) if spec.per.is_some() => Ok(WhenLost::Wait),
         (_, provided) => Ok(provided.unwrap_or(WhenLost::Replace)),
     }
 }

@@ -29,6 +29,9 @@ pub struct Specification {
     pub args: BTreeMap<String, Value>,
     /// The number of tasks or partitions.
     pub on: Distribution,
+    /// The label for each of whose values `on` applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per: Option<String>,
     /// The selector of eligible workers, in text form.
     pub selector: String,
     /// What happens to a task whose worker is lost.
@@ -56,7 +59,7 @@ impl Specification {
 
     /// Whether both specifications put the same kind of task on the same workers.
     pub(crate) fn has_same_placement(&self, other: &Self) -> bool {
-        (self.on, &self.selector, self.when_lost) == (other.on, &other.selector, other.when_lost)
+        (self.on, &self.per, &self.selector, self.when_lost) == (other.on, &other.per, &other.selector, other.when_lost)
     }
 
     /// Whether both specifications are equal except for the revisions at which their secrets are pinned.
@@ -97,6 +100,7 @@ impl Instance {
             version: number,
             args: self.args.clone(),
             on: self.on,
+            per: self.per.clone(),
             selector: self.selector.clone(),
             when_lost: self.when_lost,
             secrets: 0,
@@ -127,10 +131,15 @@ impl Instance {
 
     /// Makes a specification the current one.
     pub(crate) fn set_spec(&mut self, number: u32) {
-        let Specification { version, args, on, selector, when_lost, .. } = self.specification(number).into_owned();
+        let Specification { version, args, on, per, selector, when_lost, .. } = self.specification(number).into_owned();
         self.version = version;
         self.args = args;
         self.on = on;
+        if self.per != per {
+            self.completed_by_group.clear();
+            self.adopted_groups.clear();
+            self.per = per;
+        }
         self.selector = selector;
         self.when_lost = when_lost;
         self.spec = self.specs.contains_key(&number).then_some(number);

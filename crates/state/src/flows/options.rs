@@ -26,10 +26,13 @@ pub struct InstanceSpec {
     pub args: BTreeMap<String, Value>,
     /// The number of tasks or partitions.
     pub on: Distribution,
+    /// The label for each of whose values `on` applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per: Option<String>,
     /// The selector of eligible workers; empty for all workers.
     pub selector: String,
-    /// What happens to a task whose worker is lost; `None` for the default: `wait` under `--on all`, and `replace`
-    /// otherwise.
+    /// What happens to a task whose worker is lost; `None` for the default: `wait` under `--on all` or `--per`,
+    /// and `replace` otherwise.
     pub when_lost: Option<WhenLost>,
     /// The length of the tasks' leases; `None` for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -93,10 +93,16 @@ pub struct Instance {
     pub lease: LeaseLength,
     /// The number of tasks that had completed when their workers were removed. They are not run again.
     pub completed: usize,
+    /// `completed` by value of the label `per`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) completed_by_group: BTreeMap<String, usize>,
     /// Partitions whose work is complete, and that no task holds any more.
     pub completed_partitions: BTreeSet<u32>,
     /// The number of tasks or partitions.
     pub on: Distribution,
+    /// The label for each of whose values `on` applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per: Option<String>,
     /// The topic whose partitions the tasks share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
@@ -113,6 +119,9 @@ pub struct Instance {
     /// workers that have not reported yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopt_after: Option<u64>,
+    /// The values of the label `per` whose tasks have all been reported since the restore.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) adopted_groups: BTreeSet<String>,
     /// The specifications by number; empty until the instance is started or changed at feature level 6.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) specs: BTreeMap<u32, Specification>,

@@ -47,7 +47,8 @@ impl Flows {
         let snapshot_revision = self.last_revision;
         for name in names {
             self.modify_instance(&name, |instance| {
-                instance.adopt_after = instance.adopt_after.or(Some(snapshot_revision))
+                instance.adopt_after = instance.adopt_after.or(Some(snapshot_revision));
+                instance.adopted_groups.clear();
             });
             let active = self.tasks_of_instance(&name).filter(|task| task.should_run() && !task.is_done());
             for task in active.cloned().collect::<Vec<_>>() {

@@ -36,6 +36,9 @@ struct Claimant {
     token: u64,
     /// The partitions that the task held when it claimed the tick.
     partitions: Vec<u32>,
+    /// Under `--per`, the task's label value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
 }
 
 /// The settings that decide which ticks an instance's tasks claim, and how often each is granted.
@@ -43,6 +46,7 @@ struct Claimant {
 struct TickRules<'a> {
     schedule: Option<&'a Schedule>,
     on: Distribution,
+    per: Option<String>,
     when_lost: WhenLost,
 }
 
@@ -124,10 +128,12 @@ impl Flows {
             return Ok(Reply::Done);
         }
         let partitions: Vec<u32> = task.held_partitions().collect();
+        let group = self.task_group(&instance.for_placement(), task).map(str::to_owned);
+        let granted = holders.iter().filter(|holder| group.is_none() || holder.group == group).count();
         let is_free = match instance.on {
             Distribution::All => true,
-            Distribution::One => holders.is_empty(),
-            Distribution::Count(count) => holders.len() < count.get() as usize,
+            Distribution::One => granted == 0,
+            Distribution::Count(count) => granted < count.get() as usize,
             Distribution::Partitions(_) => {
                 holders.iter().flat_map(|holder| &holder.partitions).all(|taken| !partitions.contains(taken))
             }
@@ -151,7 +157,7 @@ impl Flows {
                 "this scheduled run was due before the instance was resumed or changed",
             ));
         }
-        holders.push(Claimant { node, token: *token, partitions });
+        holders.push(Claimant { node, token: *token, partitions, group });
         let name = instance.name.clone();
         self.modify_instance(&name, |instance| {
             instance.claims = TickClaims { tick_ms: *tick_ms, holders, valid_from_ms }
@@ -181,7 +187,7 @@ impl Flows {
         let rules = numbers.map(|number| {
             let spec = instance.specification(number);
             let schedule = self.flow_of(instance, spec.version).and_then(|(_, flow)| flow.settings.schedule.as_ref());
-            TickRules { schedule, on: spec.on, when_lost: spec.when_lost }
+            TickRules { schedule, on: spec.on, per: spec.per.clone(), when_lost: spec.when_lost }
         });
         rules.collect()
     }

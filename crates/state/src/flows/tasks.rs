@@ -6,6 +6,7 @@
 use crate::flows::Flows;
 use crate::flows::delivery::TaskDelivery;
 use crate::flows::deployments::{CatchUp, DeploymentRecord};
+use crate::flows::groups::with_group;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::nodes::record::Node;
@@ -13,7 +14,7 @@ use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::deployment::{Hold, Phase};
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{DesiredNodeState, TaskState, TaskStatus};
-use longshore_wire::{Code, Failure, NodeId, StatusMessage, TaskId};
+use longshore_wire::{Code, Failure, Labels, NodeId, StatusMessage, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +33,9 @@ pub struct Task {
     pub(crate) spec: Option<u32>,
     /// The worker that the task is placed on.
     pub node: NodeId,
+    /// Under `--per`, the label that the worker had when the task was placed.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub(crate) group: Labels,
     /// The revision of the assignment. It increases when the task gets another specification or other secret
     /// values, or must restart.
     pub revision: u64,
@@ -117,6 +121,7 @@ impl Task {
             version: instance.version,
             spec: instance.spec,
             node: node.id,
+            group: with_group(&Labels::default(), instance.per.as_deref(), Some(node)),
             revision,
             oldest_revision: revision,
             update: 0,
@@ -256,6 +261,7 @@ impl Flows {
             );
             return Err(Failure::new(Code::Conflict, message));
         }
+        self.check_room_to_restart(instance, &task)?;
         // Rollouts skip stopped tasks, so this one may have an outdated specification.
         if task.stop.is_some() {
             task.set_spec(instance, instance.spec_for_new_task(task.node));
@@ -313,6 +319,9 @@ impl Flows {
             if task.exclusive && task.assigned && task.state() == TaskState::Complete {
                 self.modify_instance(&task.instance, |instance| {
                     instance.completed += 1;
+                    if let Some(value) = instance.per.as_ref().and_then(|label| task.group.get(label)?) {
+                        *instance.completed_by_group.entry(value.to_owned()).or_default() += 1;
+                    }
                     instance.completed_partitions.extend(task.partitions.keys());
                 });
             }

@@ -2,6 +2,7 @@
 
 use longshore_wire::credential::Verifier;
 use longshore_wire::peer::Join;
+use longshore_wire::resources::Resources;
 use longshore_wire::task::{DesiredNodeState, NodeState};
 use longshore_wire::{ClusterUri, Epoch, Generation, Labels, NodeId, RequestId, Role, ShortId, Slot};
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,9 @@ pub struct Node {
     /// The reported labels `arch` and `os` (workers). All other labels override them.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub platform: Arc<Labels>,
+    /// The machine's memory and CPUs, as last reported (workers).
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub capacity: Resources,
     /// The release of the node's binary.
     pub release: String,
     /// The highest feature level that the binary supports; 0 for a worker until it is recorded. See
@@ -89,6 +93,7 @@ impl Node {
             labels: Default::default(),
             set_labels: Default::default(),
             platform: Default::default(),
+            capacity: Resources::default(),
             release: String::new(),
             level: 0,
             credential: Default::default(),
@@ -117,6 +122,11 @@ impl Node {
     /// Looks up a label by `item` or `item;key`. Returns `None` if it is absent, and `Some(None)` if it has no value.
     pub fn label(&self, name: &str) -> Option<Option<&str>> {
         self.set_labels.get(name).or_else(|| self.labels.get(name)).or_else(|| self.platform.get(name))
+    }
+
+    /// The worker's group under `--per label`. Its own labels do not count, or it could claim another site's task.
+    pub fn group(&self, label: &str) -> Option<&str> {
+        self.set_labels.get(label).flatten()
     }
 
     /// Whether the worker is drained and has started to stop its tasks.

@@ -1,12 +1,14 @@
 //! Chooses workers for new exclusive tasks: first those with the instance's data, then the least loaded.
 
 use super::Requirements;
+use super::load::Loads;
+use crate::flows::groups::Group;
 use crate::flows::record::Instance;
 use crate::machine::State;
 use crate::nodes::record::Node;
-use longshore_wire::NodeId;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::task::DesiredNodeState;
+use longshore_wire::{NodeId, ShortId};
 use std::collections::BTreeSet;
 
 /// A worker must have been ready for this long before it replaces a disconnected worker that has the data. After a
@@ -24,38 +26,90 @@ pub(super) struct Affinity<'a> {
     pub(super) requirements: &'a Requirements,
     /// Whether each worker can accept a task of the instance, indexed by short id.
     pub(super) free: &'a [bool],
+    pub(super) loads: &'a Loads,
     /// The Unix time in milliseconds. If `None`, no placement is delayed.
     pub(super) now_ms: Option<u64>,
 }
 
+/// The workers that could not get a task yet.
+#[derive(Debug, Default)]
+pub(super) struct Deferred {
+    /// These wait for a worker that has the data, and are examined in the next plan.
+    pub(super) delayed: Vec<NodeId>,
+    /// These are examined once the task's reservation fits.
+    pub(super) lacking_room: BTreeSet<ShortId>,
+}
+
 impl Affinity<'_> {
-    /// Returns up to `count` chosen workers, and the workers that were delayed and must be examined again.
-    /// `least_loaded` returns up to the given number of free workers, best first.
+    /// Chooses up to `count` of the `candidates` for a group's new tasks.
     pub(super) fn choose(
         &self,
+        group: &Group,
+        count: usize,
+        candidates: impl Iterator<Item = ShortId>,
+        deferred: &mut Deferred,
+    ) -> Vec<NodeId> {
+        if count == 0 || self.instance.is_adopting(group.value) {
+            return Vec::new();
+        }
+        let mut ranked = Vec::new();
+        let mut lacking_room = Vec::new();
+        for id in candidates.filter(|id| self.is_free(*id)) {
+            if self.loads.has_room(id, self.requirements.reserve) {
+                ranked.push((self.loads.task_count(id), id));
+            } else {
+                lacking_room.push(id);
+            }
+        }
+        let (chosen, delayed) = self.prefer_data(group, count, |limit| self.least_loaded(ranked, limit));
+        deferred.delayed.extend(delayed);
+        if chosen.len() < count {
+            deferred.lacking_room.extend(lacking_room);
+        }
+        chosen
+    }
+
+    /// The `count` workers with the fewest tasks. Ties go to the smallest short id.
+    fn least_loaded(&self, mut ranked: Vec<(u32, ShortId)>, count: usize) -> Vec<NodeId> {
+        if count < ranked.len() {
+            ranked.select_nth_unstable(count);
+            ranked.truncate(count);
+        }
+        ranked.sort_unstable();
+        ranked.into_iter().filter_map(|(_, id)| self.state.short_ids.get(&id).copied()).collect()
+    }
+
+    /// Returns up to `count` chosen workers, and the workers that were delayed and must be examined again.
+    /// `least_loaded` returns up to the given number of free workers, best first.
+    fn prefer_data(
+        &self,
+        group: &Group,
         count: usize,
         least_loaded: impl FnOnce(usize) -> Vec<NodeId>,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let Self { state, instance, .. } = *self;
-        if count == 0 || !state.tracks_data() || state.data_policy(instance) == DataPolicy::Scratch {
+        if !state.tracks_data() || state.data_policy(instance) == DataPolicy::Scratch {
             return (least_loaded(count), Vec::new());
         }
-        let count = count.saturating_sub(self.exited_task_count());
-        let vacant = state.vacant_locations(instance);
+        let count = count.saturating_sub(self.exited_task_count(group));
+        if group.vacant.is_empty() {
+            return (least_loaded(count), Vec::new());
+        }
+        let vacant = &group.vacant;
         let (best, older) = vacant.split_at(count.min(vacant.len()));
         let mut chosen = Vec::new();
         // For each task that may go to another worker, how long that worker must have been ready.
         let mut delays = vec![0; (count - best.len()).min(self.free.len())];
         for location in best {
             match state.node(location.node) {
-                _ if self.is_free(location.node) => chosen.push(location.node),
+                _ if self.can_take(group, location.node) => chosen.push(location.node),
                 _ if location.pinned => {}
-                node => delays.push(node.map_or(0, |node| self.grace_ms(node))),
+                node => delays.push(node.map_or(0, |node| self.grace_ms(group, node))),
             }
         }
         delays.sort_unstable();
         let mut seen: BTreeSet<NodeId> = chosen.iter().copied().collect();
-        let older = older.iter().map(|location| location.node).filter(|node| self.is_free(*node));
+        let older = older.iter().map(|location| location.node).filter(|node| self.can_take(group, *node));
         let others =
             older.chain(least_loaded(count)).filter(|node| seen.insert(*node)).filter_map(|node| state.node(node));
         let mut delayed = Vec::new();
@@ -72,23 +126,33 @@ impl Affinity<'_> {
 
     /// The number of exited tasks that no longer count toward the instance, and whose workers can take a new task as
     /// soon as the old record is removed.
-    fn exited_task_count(&self) -> usize {
+    fn exited_task_count(&self, group: &Group) -> usize {
         let Self { state, instance, requirements, .. } = *self;
         let is_pinned = state.data_policy(instance) == DataPolicy::Pinned;
-        let tasks = state.tasks_of_instance(&instance.name).filter(|task| task.app == instance.app);
+        let tasks = group.tasks.iter().filter(|task| task.app == instance.app);
         let exited = tasks.filter(|task| task.exclusive && !task.assigned && task.state().is_final());
         let nodes = exited.filter_map(|task| state.node(task.node));
         nodes.filter(|node| is_pinned || (node.accepts_tasks() && requirements.are_met_by(node))).count()
     }
 
     /// Whether a worker is eligible for a task of the instance, and has none yet.
-    fn is_free(&self, node: NodeId) -> bool {
-        self.state.node(node).is_some_and(|node| self.free.get(node.short_id.0 as usize) == Some(&true))
+    fn is_free(&self, worker: ShortId) -> bool {
+        self.free.get(worker.0 as usize) == Some(&true)
+    }
+
+    /// Whether a worker with a group's data is free, still in that group, and has room.
+    fn can_take(&self, group: &Group, node: NodeId) -> bool {
+        self.state.node(node).is_some_and(|node| {
+            self.is_free(node.short_id)
+                && self.instance.group_of(node) == group.value
+                && self.loads.has_room(node.short_id, self.requirements.reserve)
+        })
     }
 
     /// How long to wait for a worker that has the data but is not free, in milliseconds.
-    fn grace_ms(&self, node: &Node) -> u64 {
+    fn grace_ms(&self, group: &Group, node: &Node) -> u64 {
         match node.desired_state {
+            _ if self.instance.group_of(node) != group.value => 0,
             DesiredNodeState::Ready if self.requirements.are_met_by(node) => RECONNECT_GRACE_MS,
             DesiredNodeState::Ready => 0,
             DesiredNodeState::Standby | DesiredNodeState::Drained => READY_GRACE_MS,

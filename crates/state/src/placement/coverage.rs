@@ -8,6 +8,7 @@ use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use longshore_wire::drain::StrandedInstance;
+use longshore_wire::resources::Resources;
 use longshore_wire::task::{DesiredNodeState, NodeState};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -23,12 +24,23 @@ pub enum SkipReason {
     /// The worker is on standby: it runs its existing tasks, but accepts no new ones.
     Standby,
     NotConnected,
+    /// Only the worker itself reports the label of `--per`.
+    MissingLabel,
+    /// Under `--on all`, the task's reservation does not fit.
+    InsufficientResources,
 }
 
 /// The instances that lack workers, each with the selector and runtime that it requires. Computed once for any number
 /// of drained workers.
 #[derive(Debug)]
-pub struct Shortages(Vec<(Selector, String, StrandedInstance)>);
+pub struct Shortages(Vec<(Selector, String, ShortageScope)>);
+
+#[derive(Debug)]
+enum ShortageScope {
+    Instance(StrandedInstance),
+    /// The label of `--per`, and the values that lack workers. A drain concerns only its worker's value.
+    Groups(String, BTreeMap<String, StrandedInstance>),
+}
 
 impl Shortages {
     /// The instances that lack workers and that this worker could run.
@@ -36,7 +48,11 @@ impl Shortages {
         let matching = self.0.iter().filter(|(selector, runtime, _)| {
             worker.runtimes.contains(runtime) && selector.matches(worker, worker.state)
         });
-        matching.map(|(.., stranded)| stranded.clone()).collect()
+        let stranded = matching.filter_map(|(.., scope)| match scope {
+            ShortageScope::Instance(stranded) => Some(stranded),
+            ShortageScope::Groups(label, by_value) => by_value.get(worker.group(label)?),
+        });
+        stranded.cloned().collect()
     }
 }
 
@@ -50,17 +66,30 @@ impl State {
     pub fn skipped_workers(&self, instance: &Instance) -> BTreeMap<SkipReason, Vec<&Node>> {
         let mut skipped: BTreeMap<_, Vec<&Node>> = BTreeMap::new();
         let Some((selector, runtime)) = self.requirements(instance) else { return skipped };
+        let needed =
+            if instance.on == Distribution::All { self.new_task_reservation(instance) } else { Resources::default() };
+        let room = self.room_check(instance, needed);
+        let lacks_task = |node: &Node| {
+            selector.matches(node, node.state)
+                && self.task_at(&instance.name, node.id).is_none_or(|task| !task.assigned)
+        };
         for node in self.workers() {
+            let missing_label = instance.per.as_ref().filter(|label| node.group(label).is_none());
+            if missing_label.is_some_and(|label| node.label(label).flatten().is_none()) {
+                continue;
+            }
             let reason = match node.desired_state {
+                _ if missing_label.is_some() => SkipReason::MissingLabel,
                 _ if !node.runtimes.contains(runtime) => SkipReason::NoRuntime,
                 DesiredNodeState::Drained => SkipReason::Drained,
                 DesiredNodeState::Standby => SkipReason::Standby,
                 DesiredNodeState::Ready if node.is_disconnected() => SkipReason::NotConnected,
+                DesiredNodeState::Ready if !needed.is_zero() && lacks_task(node) && !room.fits(node) => {
+                    SkipReason::InsufficientResources
+                }
                 DesiredNodeState::Ready => continue,
             };
-            if selector.matches(node, node.state)
-                && self.task_at(&instance.name, node.id).is_none_or(|task| !task.assigned)
-            {
+            if lacks_task(node) {
                 skipped.entry(reason).or_default().push(node);
             }
         }
@@ -79,9 +108,28 @@ impl State {
     pub fn shortages(&self, now_ms: u64) -> Shortages {
         let shortage = |instance| {
             let (selector, runtime) = self.requirements(instance)?;
-            Some((selector, runtime.clone(), self.stranded(instance, now_ms)?))
+            let scope = match instance.for_placement().per.clone() {
+                Some(label) => ShortageScope::Groups(label, self.stranded_groups(instance, now_ms)?),
+                None => ShortageScope::Instance(self.stranded(instance, now_ms)?),
+            };
+            Some((selector, runtime.clone(), scope))
         };
         Shortages(self.instances().filter_map(shortage).collect())
+    }
+
+    /// Describes each value of an instance's `--per` label that lacks workers.
+    fn stranded_groups(&self, instance: &Instance, now_ms: u64) -> Option<BTreeMap<String, StrandedInstance>> {
+        let mut by_value = BTreeMap::new();
+        let placing = instance.for_placement();
+        let label = placing.per.as_ref()?;
+        for group in self.unplaced(instance, now_ms)?.groups {
+            if group.cause != super::UnplacedCause::Placing {
+                let remaining = placing.desired_count(Some(&group.value)).saturating_sub(group.count);
+                let reason = format!("{label}={}: {}", group.value, group.reason);
+                by_value.insert(group.value, StrandedInstance { instance: instance.name.clone(), remaining, reason });
+            }
+        }
+        Some(by_value)
     }
 
     /// Describes an instance that lacks workers; `None` if its work is running or about to be placed.

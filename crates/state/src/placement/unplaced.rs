@@ -1,8 +1,14 @@
 //! Explains why some of an instance's work has no task.
 
+mod groups;
+
+pub use groups::UnplacedGroup;
+
 use super::Requirements;
+use crate::flows::groups::Group;
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
+use crate::flows::reservations::RoomCheck;
 use crate::flows::restore::adoption_reason;
 use crate::flows::tasks::Task;
 use crate::machine::State;
@@ -17,6 +23,8 @@ pub struct Unplaced {
     pub cause: UnplacedCause,
     /// The cause as a message for the operator.
     pub reason: String,
+    /// Under `--per`, the label values that lack tasks; those that need an operator come first.
+    pub groups: Vec<UnplacedGroup>,
 }
 
 /// Why work has no task.
@@ -34,6 +42,12 @@ pub enum UnplacedCause {
     PinnedData,
     /// After a restore, the work may still run on a worker that has not reconnected.
     Restored,
+    /// The task's reservation does not fit on the eligible workers.
+    InsufficientResources,
+    /// The cluster has set the label of `--per` on none of the matching workers.
+    MissingLabel,
+    /// Under `--per`, the workers that would take the tasks are not connected.
+    NotConnected,
 }
 
 impl Unplaced {
@@ -43,7 +57,7 @@ impl Unplaced {
             cause == UnplacedCause::NoWorker,
             "the reason text contradicts its cause code, so older CLI releases would misclassify it: {reason}"
         );
-        Self { count, cause, reason }
+        Self { count, cause, reason, groups: Vec::new() }
     }
 }
 
@@ -52,6 +66,9 @@ impl State {
     pub fn unplaced(&self, instance: &Instance, now_ms: u64) -> Option<Unplaced> {
         let instance = &*instance.for_placement();
         let requirements = Requirements::for_instance(self, instance)?;
+        if let Some(label) = &instance.per {
+            return self.unplaced_by_group(instance, label, &requirements, now_ms);
+        }
         if instance.adopt_after.is_some() {
             return Some(Unplaced::new(
                 self.unclaimed_count(instance),
@@ -59,13 +76,10 @@ impl State {
                 adoption_reason(&instance.name),
             ));
         }
-        let tasks = || self.tasks_of_instance(&instance.name);
-        let assigned = || tasks().filter(|task| task.assigned);
-        let has_task = |node: &Node| self.task_at(&instance.name, node.id).is_some_and(|task| task.assigned);
-        let free =
-            || self.workers().filter(|node| node.accepts_tasks() && requirements.are_met_by(node) && !has_task(node));
+        let assigned = || self.tasks_of_instance(&instance.name).filter(|task| task.assigned);
+        let free = self.workers().filter(|node| self.is_free(instance, &requirements, node));
         let count = match instance.on {
-            Distribution::All => free().count().max(usize::from(assigned().next().is_none())),
+            Distribution::All => free.count().max(usize::from(assigned().next().is_none())),
             Distribution::Partitions(count) => {
                 let held: usize = assigned().map(|task| task.partitions.len()).sum();
                 (count as usize).saturating_sub(held + instance.completed_partitions.len())
@@ -75,36 +89,70 @@ impl State {
         if count == 0 {
             return None;
         }
-        let is_blocking = |task: &&Task| {
+        let mut groups = self.groups(instance);
+        let group = groups.entry(None);
+        group.workers.extend(self.workers());
+        let room = self.room_check(instance, requirements.reserve);
+        let (cause, reason) = self.explain(group, &requirements, &room, now_ms)?;
+        Some(Unplaced::new(count, cause, reason))
+    }
+
+    /// Explains why none of a group's workers has the missing task.
+    fn explain(
+        &self,
+        group: &Group,
+        requirements: &Requirements,
+        room: &RoomCheck,
+        now_ms: u64,
+    ) -> Option<(UnplacedCause, String)> {
+        let instance = group.instance;
+        let can_run = |node: &Node| requirements.level <= node.supported_level();
+        let is_available = |node: &Node| self.is_free(instance, requirements, node) && can_run(node) && room.fits(node);
+        if instance.on.task_count().is_some()
+            && let Some(pin) = group.pins().find(|pin| !self.node(pin.node).is_some_and(is_available))
+        {
+            return Some((UnplacedCause::PinnedData, self.pin_wait_reason(group, pin, room)));
+        }
+        let is_blocking = |task: &Task| {
             let blocks_placement = || task.exclusive || self.node(task.node).is_some_and(Node::accepts_tasks);
             (!task.assigned && blocks_placement()) || !task.revoked.is_empty()
         };
-        let is_available = |node| {
-            self.node(node).is_some_and(|node| {
-                node.accepts_tasks() && requirements.are_met_by(node) && requirements.level <= node.supported_level()
-            })
-        };
-        if let Some(reason) = self.pin_wait_reason(instance, is_available) {
-            return Some(Unplaced::new(count, UnplacedCause::PinnedData, reason));
+        if let Some(task) = group.tasks.iter().find(|task| is_blocking(task)) {
+            return Some((UnplacedCause::PreviousTask, self.blocking_task_reason(task, now_ms)?));
         }
-        let (cause, reason) = match tasks().find(is_blocking) {
-            Some(task) => (UnplacedCause::PreviousTask, self.blocking_task_reason(task, now_ms)?),
-            None if free().any(|node| requirements.level <= node.supported_level()) => {
-                (UnplacedCause::Placing, "workers are being chosen".to_owned())
-            }
-            None => match free().next() {
-                Some(outdated) => {
-                    let feature = if requirements.level == instance.lease.level() { "`--lease`" } else { "the app" };
-                    let reason = format!(
-                        "{feature} needs feature level {}; upgrade this worker: '{}'",
-                        requirements.level, outdated.name
-                    );
-                    (UnplacedCause::WorkerTooOld, reason)
-                }
-                None => (UnplacedCause::NoWorker, self.no_worker_reason(&requirements, has_task)),
-            },
+        if group.workers.iter().any(|node| is_available(node)) {
+            return Some((UnplacedCause::Placing, "workers are being chosen".to_owned()));
+        }
+        let free = group.workers.iter().copied().filter(|node| self.is_free(instance, requirements, node));
+        let (full, outdated): (Vec<&Node>, Vec<&Node>) = free.partition(|node| can_run(node));
+        let missing = |node: &Node| {
+            let missing = requirements.reserve.saturating_sub(room.unreserved(node));
+            (missing.memory, missing.cpu)
         };
-        Some(Unplaced::new(count, cause, reason))
+        if let Some(closest) = full.iter().min_by_key(|node| missing(node)) {
+            let workers = if full.len() == 1 { String::new() } else { format!(" on {} workers", full.len()) };
+            let reason = format!("it does not fit{workers}: {}", room.describe_shortfall(closest));
+            return Some((UnplacedCause::InsufficientResources, reason));
+        }
+        let Some(outdated) = outdated.first() else {
+            return Some((UnplacedCause::NoWorker, self.no_worker_reason(group, requirements)));
+        };
+        let level = requirements.level;
+        let feature = if level == instance.lease.level() { "`--lease`" } else { "the app" };
+        let reason = format!("{feature} needs feature level {level}; upgrade this worker: '{}'", outdated.name);
+        Some((UnplacedCause::WorkerTooOld, reason))
+    }
+
+    /// Whether a worker could take a task, apart from its feature level and its room.
+    fn is_free(&self, instance: &Instance, requirements: &Requirements, node: &Node) -> bool {
+        node.accepts_tasks()
+            && requirements.are_met_by(node)
+            && !self.has_task(instance, node)
+            && !self.is_pinned_to_other_group(instance, node)
+    }
+
+    fn has_task(&self, instance: &Instance, node: &Node) -> bool {
+        self.task_at(&instance.name, node.id).is_some_and(|task| task.assigned)
     }
 
     /// Explains that a previous task must stop or release its partitions before new work is placed.
@@ -124,18 +172,26 @@ impl State {
     }
 
     /// Explains why no worker is eligible, by counting the workers under the first reason that excludes each.
-    fn no_worker_reason(&self, requirements: &Requirements, has_task: impl Fn(&Node) -> bool) -> String {
+    fn no_worker_reason(&self, group: &Group, requirements: &Requirements) -> String {
         let mut reasons = [
             (0, format!("not matching `{}`", requirements.selector)),
             (0, format!("without the runtime '{}'", requirements.runtime)),
             (0, "not connected".to_owned()),
             (0, "on standby or drained".to_owned()),
             (0, "already assigned a task of this instance".to_owned()),
+            (0, "with the pinned data of another label value".to_owned()),
         ];
-        for node in self.workers() {
+        for node in &group.workers {
             let matches = requirements.selector.matches(node, node.state);
             let has_runtime = node.runtimes.contains(&requirements.runtime);
-            let exclusions = [!matches, !has_runtime, node.is_disconnected(), !node.accepts_tasks(), has_task(node)];
+            let exclusions = [
+                !matches,
+                !has_runtime,
+                node.is_disconnected(),
+                !node.accepts_tasks(),
+                self.has_task(group.instance, node),
+                self.is_pinned_to_other_group(group.instance, node),
+            ];
             if let Some(((count, _), _)) = reasons.iter_mut().zip(exclusions).find(|(_, applies)| *applies) {
                 *count += 1;
             }

@@ -387,15 +387,12 @@ fn parse_expectation(text: &str) -> Condition {
 /// the flows `main`, which takes the arguments, and `side`.
 fn install(app: &str, line: &Line) -> Command {
     let flow = |args| Flow {
-        settings: TaskSettings {
-            entry: vec!["./run".into()],
-            schedule: flows::schedule(line),
-            ..TaskSettings::default()
-        },
+        settings: TaskSettings { entry: vec!["./run".into()], schedule: flows::schedule(line), ..Default::default() },
         args,
         secrets: line.list("secrets").into_iter().collect(),
         topics: line.list("topics").into_iter().collect(),
         data: serde_json::from_value(line.option("data").into()).unwrap_or_default(),
+        ..Flow::default()
     };
     let optional = line.list("args").into_iter().map(|name| (name, Value::from("default")));
     let args = optional.chain(line.list("required").into_iter().map(|name| (name, Value::Null))).collect();

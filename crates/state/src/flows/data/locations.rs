@@ -4,14 +4,15 @@
 //! because either can return.
 
 use crate::flows::Flows;
-use crate::flows::assign::Move;
+use crate::flows::groups::{Group, with_group};
 use crate::flows::record::Instance;
+use crate::flows::reservations::RoomCheck;
 use crate::flows::tasks::Task;
 use crate::outcome::{Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::task::{DesiredNodeState, TaskState};
-use longshore_wire::{Code, Failure, NodeId};
+use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -33,6 +34,35 @@ pub(crate) struct Location {
     index: u64,
     /// Whether one of the instance's tasks is reserved for this worker.
     pub(crate) pinned: bool,
+    /// Under `--per`, the label for whose value the data was written.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub(crate) group: Labels,
+}
+
+impl Location {
+    /// Sorts pinned locations first, then the most recently used.
+    pub(crate) const fn preference(&self) -> Reverse<(bool, u64)> {
+        Reverse((self.pinned, self.index))
+    }
+}
+
+impl Group<'_> {
+    /// The most preferred data location that is left without a task if tasks are `added` to these workers.
+    ///
+    /// # Errors
+    /// [`Code::Conflict`] if a task that is reserved by a pin would go to another worker.
+    pub(crate) fn skipped_location(&self, added: &BTreeSet<NodeId>) -> Result<Option<&Location>, Failure> {
+        let remaining = self.remaining();
+        let mut unused = self.vacant.iter().take(remaining).filter(|location| !added.contains(&location.node));
+        // The tasks that remain to be placed can still go to the most preferred locations.
+        match unused.nth(remaining.saturating_sub(added.len())) {
+            Some(pin) if pin.pinned => {
+                let message = format!("the instance '{}' is pinned to '{}'; plan again", pin.instance, pin.node_name);
+                Err(Failure::new(Code::Conflict, message))
+            }
+            location => Ok(location.copied()),
+        }
+    }
 }
 
 /// The key of a data location: instance name, app name and worker.
@@ -81,7 +111,7 @@ impl Locations {
         let key = |node| (instance.name.clone(), instance.app.clone(), NodeId::from_u128(node));
         let mut found: Vec<&Location> =
             self.all.range(key(0)..=key(u128::MAX)).map(|(_, location)| &**location).collect();
-        found.sort_by_key(|location| Reverse((location.pinned, location.index)));
+        found.sort_by_key(|location| location.preference());
         found
     }
 
@@ -114,6 +144,10 @@ impl Flows {
     /// The apps for which data of this instance is recorded on a worker.
     pub fn apps_with_data(&self, instance: &str, node: NodeId) -> impl Iterator<Item = &str> {
         self.apps.keys().map(String::as_str).filter(move |app| self.locations.get(instance, app, node).is_some())
+    }
+
+    pub(crate) fn location_at(&self, instance: &Instance, node: NodeId) -> Option<&Location> {
+        self.locations.get(&instance.name, &instance.app, node)
     }
 
     /// The recorded data locations of an instance on workers where it currently has no task, in order of preference.
@@ -154,9 +188,11 @@ impl Flows {
             return;
         } else {
             // The locations of tasks that are still stopping are pinned once those tasks have exited.
-            changed = self.vacant_locations(instance);
-            changed
-                .truncate(instance.on.task_count().unwrap_or(0).saturating_sub(self.tasks_of_instance(name).count()));
+            changed.clear();
+            for group in self.groups(instance).iter() {
+                let count = instance.on.task_count().unwrap_or(0).saturating_sub(group.tasks.len());
+                changed.extend(group.vacant.iter().take(count));
+            }
             changed.retain(|location| self.node(location.node).is_some());
         }
         let changed: Vec<_> = changed.into_iter().map(|location| Location { pinned, ..location.clone() }).collect();
@@ -203,6 +239,10 @@ impl Flows {
     pub(crate) fn move_pins(&mut self, old: NodeId, new: NodeId, mut waiting: Vec<(String, String)>) {
         waiting.extend(self.locations.pins_on(old).map(|pin| (pin.instance.clone(), pin.app.clone())));
         for (instance, app) in waiting {
+            if let Some(location) = self.locations.get(&instance, &app, old).cloned() {
+                // The pin stays in its group, even if the successor has other labels.
+                self.locations.insert(Location { node: new, pinned: true, ..location });
+            }
             self.locations.remove(&(instance.clone(), app.clone(), old));
             self.record_location((instance, app, new), true);
         }
@@ -219,36 +259,15 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// The most preferred data location that these moves leave without a task, if any.
-    ///
-    /// # Errors
-    /// [`Code::Conflict`] if the moves give a task that is reserved by a pin to another worker.
-    pub(crate) fn skipped_location(
-        &self,
-        instance: &Instance,
-        moves: &[(NodeId, Move)],
-    ) -> Result<Option<Location>, Failure> {
-        let added: BTreeSet<_> =
-            moves.iter().filter(|(_, change)| *change == Move::Add).map(|(node, _)| *node).collect();
-        if added.is_empty() || instance.on.task_count().is_none() {
-            return Ok(None);
+    /// The note that tells the operator that a new task on `node` finds another group's data, or does not use its own
+    /// group's newer data at `skipped`.
+    pub(crate) fn data_note(&self, group: &Group, skipped: Option<&Location>, node: NodeId) -> Option<String> {
+        if let Some(own) = self.location_at(group.instance, node)
+            && self.location_group(group.instance, own) != group.value
+        {
+            return Some(format!("started with the data that this worker wrote for {}", own.group));
         }
-        let remaining = self.remaining_task_count(instance);
-        let mut unused = self.vacant_locations(instance);
-        unused.truncate(remaining);
-        unused.retain(|location| !added.contains(&location.node));
-        // The tasks that remain to be placed can still go to the most preferred locations.
-        match unused.get(remaining.saturating_sub(added.len())) {
-            Some(pin) if pin.pinned => {
-                let message = format!("the instance '{}' is pinned to '{}'; plan again", instance.name, pin.node_name);
-                Err(Failure::new(Code::Conflict, message))
-            }
-            location => Ok(location.copied().cloned()),
-        }
-    }
-
-    /// The note that tells the operator that a new task on `node` does not use the instance's newer data at `skipped`.
-    pub(crate) fn data_note(&self, skipped: &Location, node: NodeId) -> Option<String> {
+        let skipped = skipped?;
         let name = &skipped.node_name;
         match self.locations.get(&skipped.instance, &skipped.app, node) {
             None => Some(format!("started empty; earlier data is on '{name}'")),
@@ -259,22 +278,25 @@ impl Flows {
         }
     }
 
-    /// The reason why an instance is pending, if it is pinned to a worker that is not `available`.
-    pub(crate) fn pin_wait_reason(&self, instance: &Instance, available: impl Fn(NodeId) -> bool) -> Option<String> {
-        instance.on.task_count()?;
-        let mut expected = self.vacant_locations(instance).into_iter().take(self.remaining_task_count(instance));
-        let Location { instance, node, node_name, .. } =
-            expected.find(|location| location.pinned && !available(location.node))?;
+    /// Explains why a task waits for the unavailable worker to which it is pinned.
+    pub(crate) fn pin_wait_reason(&self, group: &Group, pin: &Location, room: &RoomCheck) -> String {
+        let Location { instance, node, node_name, .. } = pin;
         let until = match self.node(*node) {
+            Some(node) if group.instance.group_of(node) != group.value => {
+                format!("when that worker is labelled {} again", pin.group)
+            }
+            Some(node) if node.accepts_tasks() && !room.fits(node) => {
+                format!("when it fits there ({})", room.describe_shortfall(node))
+            }
             Some(node) if node.desired_state != DesiredNodeState::Ready => {
                 format!("after `longshore node ready {node_name}`")
             }
             Some(node) if !node.is_disconnected() => "when that worker matches the flow and can run it".to_owned(),
             _ => "when that worker connects".to_owned(),
         };
-        Some(format!(
+        format!(
             "its data is pinned to '{node_name}', so it starts {until}; to give up that data, run `longshore data remove {instance} {node_name}`, or `longshore node remove {node_name} --force` if the machine is gone"
-        ))
+        )
     }
 
     /// The data policy of a task's flow; `Keep` if the task has outlived its instance.
@@ -291,7 +313,14 @@ impl Flows {
     /// Records that a worker has an instance's data, last used at the current log index.
     fn record_location(&mut self, (instance, app, node): Key, pinned: bool) {
         let node_name = self.node_name(node).to_string();
-        self.locations.insert(Location { instance, app, node, node_name, index: self.applied, pinned });
+        let recorded = match (self.task_at(&instance, node), self.locations.get(&instance, &app, node)) {
+            (Some(task), _) => task.group.clone(),
+            (None, Some(location)) if location.pinned => location.group.clone(),
+            (None, _) => Labels::default(),
+        };
+        let per = self.instance(&instance).and_then(|instance| instance.per.as_deref());
+        let group = with_group(&recorded, per, self.node(node));
+        self.locations.insert(Location { instance, app, node, node_name, index: self.applied, pinned, group });
         self.locations.evict_oldest();
     }
 }

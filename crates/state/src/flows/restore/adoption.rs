@@ -2,9 +2,13 @@
 //!
 //! The snapshot's tasks are *unconfirmed*: their records remain, but they are neither started nor counted. Adoption
 //! finishes when confirmed tasks cover all of the instance's work, or when an operator releases the instance.
+//!
+//! Under `--per`, each group finishes alone. The instance keeps adopting until it is released, because a site that the
+//! snapshot does not know may have a task too.
 
 use crate::flows::Flows;
-use crate::flows::options::Distribution;
+use crate::flows::groups::Group;
+use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
@@ -17,7 +21,44 @@ pub(crate) fn instance_of(task: &TaskId) -> &str {
     task.as_str().rsplit_once('-').map_or("", |(instance, _)| instance)
 }
 
+impl Instance {
+    /// Whether a group gets no new tasks, because one from before a restore may still run.
+    pub(crate) fn is_adopting(&self, group: Option<&str>) -> bool {
+        self.adopt_after.is_some() && group.is_none_or(|value| !self.adopted_groups.contains(value))
+    }
+}
+
+impl Group<'_> {
+    /// How many of the group's tasks no worker has reported since a restore.
+    pub(crate) fn unclaimed_count(&self) -> usize {
+        let confirmed = self.tasks.iter().filter(|task| task.assigned && !task.unconfirmed);
+        self.instance.desired_count(self.value).saturating_sub(confirmed.count())
+    }
+}
+
 impl Flows {
+    /// Continues the adoption of a stopped instance of the same name, because the stop did not reach workers that a
+    /// restored snapshot does not know.
+    pub(crate) fn inherit_adoption(&self, instance: &mut Instance) {
+        let is_unleased = instance.on != Distribution::All && instance.when_lost == WhenLost::Wait;
+        if is_unleased && let Some(stopped) = self.instance(&instance.name) {
+            instance.adopt_after = stopped.adopt_after;
+            if stopped.per == instance.per {
+                instance.adopted_groups.clone_from(&stopped.adopted_groups);
+            }
+        }
+    }
+
+    /// Whether a known group of the instance waits for reports after a restore.
+    pub(crate) fn awaits_adoption(&self, instance: &Instance) -> bool {
+        let is_waiting = |group: &Group| {
+            let exists = !group.workers.is_empty() || !group.tasks.is_empty();
+            exists && group.value.is_some() && instance.is_adopting(group.value)
+        };
+        instance.adopt_after.is_some()
+            && (instance.per.is_none() || self.groups_with_workers(instance).iter().any(is_waiting))
+    }
+
     /// Whether committing this report would adopt a task (accept it as already running after a restore) or locate its
     /// data. Until the report is committed, the worker must get no commands, because they would stop that task.
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
@@ -37,7 +78,7 @@ impl Flows {
         let is_newer = status.revision > instance.adopt_after? && status.revision <= self.last_revision;
         let is_adoptable = match self.task_at(&instance.name, worker) {
             Some(task) => task.unconfirmed && task.should_run() && (is_newer || task.may_run(status.revision)),
-            None => is_newer && self.node(worker).is_some(),
+            None => is_newer && self.node(worker).is_some_and(|node| instance.is_adopting(instance.group_of(node))),
         };
         is_adoptable.then_some(instance)
     }
@@ -83,7 +124,10 @@ impl Flows {
         for node in self.unconfirmed_workers(name) {
             self.confirm_task(name, node, new_revision);
         }
-        self.modify_instance(name, |instance| instance.adopt_after = None);
+        self.modify_instance(name, |instance| {
+            instance.adopt_after = None;
+            instance.adopted_groups.clear();
+        });
         Ok(Reply::Done)
     }
 
@@ -103,13 +147,25 @@ impl Flows {
     /// Stops waiting for reports after a restore and removes the unreported tasks, once the reported tasks cover all of
     /// the instance's work.
     pub(super) fn end_adoption_if_complete(&mut self, name: &str) {
-        if self.instance(name).is_some_and(|instance| self.unclaimed_count(instance) == 0) {
-            for node in self.unconfirmed_workers(name) {
-                self.remove_task(name, node);
-                // The task was adopted on another worker, so an operator must have released this pin.
-                self.unpin(name, node);
+        let Some(instance) = self.instance(name) else { return };
+        let mut superseded = Vec::new();
+        if instance.per.is_some() {
+            let mut adopted = Vec::new();
+            for group in self.groups(instance).iter() {
+                if instance.is_adopting(group.value) && group.unclaimed_count() == 0 {
+                    adopted.extend(group.value.map(str::to_owned));
+                    superseded.extend(group.tasks.iter().filter(|task| task.unconfirmed).map(|task| task.node));
+                }
             }
+            self.modify_instance(name, |instance| instance.adopted_groups.extend(adopted));
+        } else if self.unclaimed_count(instance) == 0 {
+            superseded = self.unconfirmed_workers(name);
             self.modify_instance(name, |instance| instance.adopt_after = None);
+        }
+        for node in superseded {
+            self.remove_task(name, node);
+            // The task was adopted on another worker, so an operator must have released this pin.
+            self.unpin(name, node);
         }
     }
 

@@ -4,7 +4,7 @@
 use super::instance_of;
 use crate::flows::Flows;
 use crate::flows::options::Distribution;
-use crate::flows::record::DesiredInstanceState;
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::cluster::{LastRun, LostHistory};
 use longshore_wire::NodeId;
@@ -45,11 +45,7 @@ impl Flows {
     /// key. Other tasks run concurrently, and are keyed by task id.
     fn run_key<'a>(&self, status: &'a TaskStatus) -> &'a str {
         let name = instance_of(&status.task);
-        if self.instance(name).is_none_or(|instance| instance.on == Distribution::One) {
-            name
-        } else {
-            status.task.as_str()
-        }
+        if self.instance(name).is_none_or(Instance::is_singleton) { name } else { status.task.as_str() }
     }
 
     /// Records the reported runs that started after the restored snapshot, and that this worker has their newest data.
@@ -80,7 +76,7 @@ impl Flows {
         if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take()) {
             // The instance ran on that worker, so an operator must have released any other pin.
             let mut pinned_nodes = Vec::new();
-            if let Some(instance) = self.instance(name).filter(|instance| instance.on == Distribution::One) {
+            if let Some(instance) = self.instance(name).filter(|instance| instance.is_singleton()) {
                 pinned_nodes.extend(self.vacant_locations(instance).iter().map(|location| location.node));
             }
             for node in pinned_nodes {
@@ -99,9 +95,11 @@ impl Flows {
         }
         let moved = Task::new(instance, node, self.last_revision + 1);
         let note = format!("data from after the restored snapshot is on '{}'", node.name);
-        if instance.on != Distribution::One {
-            // The report does not say which task this one replaced, so all of them get the note.
-            for holder in self.tasks_of_instance(name).map(|task| task.node).collect::<Vec<_>>() {
+        if !instance.is_singleton() {
+            // The report does not say which task this one replaced, so all of its group get the note.
+            let group = instance.group_of(node);
+            let holders = self.tasks_of_instance(name).filter(|task| self.task_group(instance, task) == group);
+            for holder in holders.map(|task| task.node).collect::<Vec<_>>() {
                 self.modify_task(name, holder, |task| task.data_note = Some(note.clone()));
             }
             return;

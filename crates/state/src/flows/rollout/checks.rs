@@ -3,6 +3,7 @@
 use super::Update;
 use super::moves::TargetPlacement;
 use crate::flows::Flows;
+use crate::flows::groups::{Group, check_per};
 use crate::flows::instances::{check_args, missing_args, resolve_when_lost};
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Distribution, InstanceSpec};
@@ -11,6 +12,7 @@ use crate::nodes::selector::Selector;
 use longshore_wire::app::{Flow, check_name};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::{Code, Failure};
+use std::collections::BTreeSet;
 
 impl Flows {
     /// Validates an update, and returns the specification that results from it.
@@ -43,16 +45,23 @@ impl Flows {
                 return Err(Failure::new(Code::Conflict, message));
             }
         }
+        start.per = match update.per.as_deref() {
+            None if start.on != Distribution::All => base.per.clone(),
+            None | Some("") => None,
+            Some(label) => Some(label.to_owned()),
+        };
+        check_per(&start)?;
+        let adds_per = start.per.is_some() && base.per.is_none();
         let is_exclusivity_unchanged = (start.on == Distribution::All) == (base.on == Distribution::All);
         start.when_lost = update.when_lost;
-        let when_lost = if is_exclusivity_unchanged && update.when_lost.is_none() {
+        let when_lost = if is_exclusivity_unchanged && !adds_per && update.when_lost.is_none() {
             base.when_lost
         } else {
             resolve_when_lost(&start, flow)?
         };
         let selector = update.selector.clone().unwrap_or(base.selector);
         Selector::parse_for_flow(&selector)?;
-        Ok(Specification { version, args, on: start.on, selector, when_lost, ..instance.base_spec() })
+        Ok(Specification { version, args, on: start.on, per: start.per, selector, when_lost, ..instance.base_spec() })
     }
 
     /// Checks that the instance can be rolled out to the specification with this number.
@@ -91,6 +100,25 @@ impl Flows {
         Ok(())
     }
 
+    /// Checks that the tasks that stay have room for what the specification with this number reserves.
+    pub(super) fn check_room(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
+        let target = instance.specification(number);
+        let version = target.version;
+        if self.declared_reservation(instance, version).is_zero() {
+            return Ok(());
+        }
+        let leaving = BTreeSet::from_iter(self.workers_leaving(instance, number));
+        let changing = self
+            .placed_tasks(instance)
+            .filter(|(task, node)| !leaving.contains(&node.id) && self.needs_restart(instance, task, &target));
+        let Some(shortfall) = self.growth_shortfall(instance, version, changing) else { return Ok(()) };
+        let message = format!(
+            "version {version} does not fit: {shortfall}; lower `reserve`, stop another instance there, or choose other workers with `longshore flow update {} --app-version {version} --where SELECTOR`",
+            instance.name
+        );
+        Err(Failure::new(Code::Conflict, message))
+    }
+
     /// The reason why moving to the target would stop tasks without replacing them, if it would.
     fn move_rejection_reason(
         &self,
@@ -100,7 +128,7 @@ impl Flows {
     ) -> Option<String> {
         let name = &instance.name;
         let selector = &target.selector;
-        if instance.adopt_after.is_some() {
+        if self.awaits_adoption(instance) {
             return Some(format!(
                 "cannot move the tasks of '{name}': the instance is waiting for its workers to report after a restore; see `longshore flow show {name}`"
             ));
@@ -113,13 +141,24 @@ impl Flows {
                 task.id, node.name
             ));
         }
-        let desired_count = target.on.task_count().unwrap_or(1);
-        if instance.on != Distribution::All
+        let mut desired_count = target.on.task_count().unwrap_or(1);
+        if let Some(label) = &target.per {
+            let groups = self.groups_with_workers(&placement.target);
+            if let Some(reason) = groups.iter().find_map(|group| self.group_rejection_reason(group, label, placement)) {
+                return Some(reason);
+            }
+            if !self.workers().any(|node| node.group(label).is_some()) {
+                return Some(format!(
+                    "the cluster has set the label `{label}` on no worker, so '{name}' would run nowhere; set it with `longshore node label NODE {label}=VALUE`"
+                ));
+            }
+            desired_count = 1;
+        } else if instance.on != Distribution::All
             && target.on != Distribution::All
             && self.data_policy(instance) == DataPolicy::Pinned
         {
-            let vacant = self.vacant_locations(instance).into_iter().take(self.remaining_task_count(instance));
-            let vacant = vacant.filter(|location| location.pinned).filter_map(|location| self.node(location.node));
+            let groups = self.groups(instance);
+            let vacant = groups.iter().flat_map(Group::pins).filter_map(|location| self.node(location.node));
             let pins = self.placed_tasks(instance).map(|(_, node)| node).chain(vacant);
             let (inside, outside): (Vec<_>, Vec<_>) = pins.partition(|node| placement.matches(node));
             if let Some(node) = outside.first()
@@ -132,7 +171,7 @@ impl Flows {
             }
         }
         let staying = self.placed_tasks(instance).filter(|(_, node)| placement.matches(node)).count();
-        let usable = staying + placement.available_workers(self, instance).count();
+        let usable = staying + placement.available_workers(self).count();
         let placed = self.placed_tasks(instance).count();
         if usable >= desired_count.min(placed) {
             return None;
@@ -143,6 +182,35 @@ impl Flows {
                 "'{name}' needs {desired_count} workers, but only {usable} that match `{selector}` can take a task"
             ),
         })
+    }
+
+    /// The reason why one group of a target with `--per label` would lose a task or its data. A selector may exclude a
+    /// whole group, which then ends.
+    fn group_rejection_reason(&self, group: &Group, label: &str, placement: &TargetPlacement) -> Option<String> {
+        let Instance { name, selector, .. } = group.instance;
+        let placed = group.tasks.iter().filter(|task| task.should_run());
+        let (staying, leaving): (Vec<_>, Vec<_>) = placed
+            .filter_map(|task| Some((*task, self.node(task.node)?)))
+            .partition(|(task, node)| placement.keeps(self, task, node));
+        let (task, node) = leaving.first()?;
+        let worker = &node.name;
+        let is_pinned = task.exclusive && self.data_policy(group.instance) == DataPolicy::Pinned;
+        let Some(value) = group.value else {
+            return is_pinned.then(|| format!(
+"the data of '{name}' is pinned to '{worker}', which lacks the label `{label}`; set it with `longshore node label {worker} {label}=VALUE`"
+));
+        };
+        let to_replace = group.instance.desired_count(group.value).saturating_sub(staying.len()).min(leaving.len());
+        if group.workers.is_empty() || to_replace == 0 {
+            return None;
+        }
+        if is_pinned {
+            return Some(format!(
+                "the data of '{name}' for {label}={value} is pinned to '{worker}', which would no longer match; to give up that data, stop the instance and run `longshore data remove {name} {worker}`"
+            ));
+        }
+        let available = group.workers.iter().filter(|node| placement.is_available(self, node)).count();
+        (available < to_replace).then(|| format!("{label}={value} would lose its task on '{worker}': too few workers there match `{selector}` and can take one"))
     }
 
     /// Looks up the instance's flow in an app version. Fails with `NotFound` if either is missing.

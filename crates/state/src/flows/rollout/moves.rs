@@ -7,6 +7,7 @@ use super::Rollout;
 use crate::flows::Flows;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
+use crate::flows::reservations::RoomCheck;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
@@ -14,7 +15,7 @@ use longshore_wire::NodeId;
 use longshore_wire::task::TaskState;
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The placement requirements of a specification.
 pub(super) struct TargetPlacement<'a> {
@@ -26,6 +27,9 @@ pub(super) struct TargetPlacement<'a> {
     /// The number of tasks or partitions.
     on: Distribution,
     when_lost: WhenLost,
+    /// The instance as it is once it has this specification.
+    pub(super) target: Instance,
+    room: RoomCheck<'a>,
 }
 
 impl<'a> TargetPlacement<'a> {
@@ -35,18 +39,28 @@ impl<'a> TargetPlacement<'a> {
         let spec = instance.specification(number);
         let manifest = &flows.flow_of(instance, spec.version)?.0.manifest;
         let selector = Selector::parse_for_flow(&spec.selector).ok()?;
+        let mut target = instance.clone();
+        target.set_spec(number);
         Some(Self {
             selector,
             runtime: &manifest.runtime,
             level: manifest.level().max(instance.lease_level(spec.when_lost)),
             on: spec.on,
             when_lost: spec.when_lost,
+            target,
+            room: flows.room_check(instance, flows.declared_reservation(instance, spec.version)),
         })
     }
 
-    /// Whether the target's selector matches this worker.
+    /// Whether the target's selector matches this worker, and the worker has the label of `--per`.
     pub(super) fn matches(&self, node: &Node) -> bool {
         self.selector.matches(node, node.state)
+            && self.target.per.as_ref().is_none_or(|label| node.group(label).is_some())
+    }
+
+    /// Whether a task's worker matches, and is still in the task's group.
+    pub(super) fn keeps(&self, flows: &Flows, task: &Task, node: &Node) -> bool {
+        self.matches(node) && flows.task_group(&self.target, task) == self.target.group_of(node)
     }
 
     /// Whether a task is exclusive and leased as the target requires. Both are fixed for a task's lifetime, so an
@@ -56,14 +70,18 @@ impl<'a> TargetPlacement<'a> {
     }
 
     /// The eligible workers that have no task of the instance and could accept one now.
-    pub(super) fn available_workers(&self, flows: &'a Flows, instance: &Instance) -> impl Iterator<Item = &'a Node> {
-        flows.workers().filter(|node| {
-            node.accepts_tasks()
-                && node.runtimes.contains(self.runtime)
-                && self.level <= node.supported_level()
-                && self.matches(node)
-                && flows.task_at(&instance.name, node.id).is_none()
-        })
+    pub(super) fn available_workers(&self, flows: &'a Flows) -> impl Iterator<Item = &'a Node> {
+        flows.workers().filter(|node| self.is_available(flows, node))
+    }
+
+    pub(super) fn is_available(&self, flows: &Flows, node: &Node) -> bool {
+        node.accepts_tasks()
+            && node.runtimes.contains(self.runtime)
+            && self.level <= node.supported_level()
+            && self.matches(node)
+            && flows.task_at(&self.target.name, node.id).is_none()
+            && !flows.is_pinned_to_other_group(&self.target, node)
+            && self.room.fits(node)
     }
 }
 
@@ -102,7 +120,7 @@ impl Flows {
     /// Whether a worker is available to which the rollout can move a task.
     pub(super) fn can_move(&self, instance: &Instance, rollout: &Rollout) -> bool {
         let placement = rollout.limit.and_then(|_| TargetPlacement::for_spec(self, instance, rollout.spec()));
-        placement.is_some_and(|placement| placement.available_workers(self, instance).next().is_some())
+        placement.is_some_and(|placement| placement.available_workers(self).next().is_some())
     }
 
     /// A task whose exit the wave is waiting for. Ignores tasks without a lease on disconnected workers, since their
@@ -129,15 +147,28 @@ impl Flows {
 
     /// The workers on which the target's missing tasks can be placed now, one per task.
     pub(super) fn workers_to_add(&self, instance: &Instance, placement: &TargetPlacement) -> Vec<NodeId> {
+        if placement.target.per.is_some() {
+            return self.workers_to_add_by_group(placement);
+        }
+        let mut available: Vec<&Node> = placement.available_workers(self).collect();
+        available.sort_by_key(|node| node.short_id);
         let tasks = || self.tasks_of_instance(&instance.name);
+        let exclusive = || tasks().filter(|task| task.exclusive && task.revision > instance.revision);
         let missing = match placement.on {
+            // Each group changes as soon as its own exclusive tasks have exited.
+            Distribution::All if instance.per.is_some() => {
+                let occupied: BTreeSet<_> = exclusive().map(|task| self.task_group(instance, task)).collect();
+                available.retain(|node| !occupied.contains(&instance.group_of(node)));
+                usize::MAX
+            }
             // While exclusive tasks remain, their task count still applies.
-            Distribution::All => tasks()
-                .filter(|task| task.exclusive && task.revision > instance.revision)
+            Distribution::All => exclusive()
                 .map(|task| instance.specification(task.spec()).on.task_count().unwrap_or(1))
                 .min()
                 .map_or(usize::MAX, |count| count.saturating_sub(tasks().count())),
-            Distribution::One | Distribution::Count(_) => self.remaining_task_count(&instance.for_placement()),
+            Distribution::One | Distribution::Count(_) => {
+                self.groups(&instance.for_placement()).entry(None).remaining()
+            }
             Distribution::Partitions(_) => {
                 let active =
                     self.placed_tasks(instance).filter(|(task, node)| node.accepts_tasks() && !task.state().is_final());
@@ -146,9 +177,21 @@ impl Flows {
                 (held + self.free_partitions(instance).len()).saturating_sub(count)
             }
         };
-        let mut available: Vec<&Node> = placement.available_workers(self, instance).collect();
-        available.sort_by_key(|node| node.short_id);
         available.into_iter().take(missing).map(|node| node.id).collect()
+    }
+
+    /// [`Self::workers_to_add`] under `--per`. A group that waits for its pinned worker does not hold up the rollout.
+    fn workers_to_add_by_group(&self, placement: &TargetPlacement) -> Vec<NodeId> {
+        let mut added = Vec::new();
+        let groups = self.groups_with_workers(&placement.target);
+        for group in groups.iter().filter(|group| !placement.target.is_adopting(group.value)) {
+            let pins: BTreeSet<NodeId> = group.pins().map(|pin| pin.node).collect();
+            let available = group.workers.iter().filter(|node| placement.is_available(self, node));
+            let (pinned, others): (Vec<_>, Vec<_>) = available.map(|node| node.id).partition(|id| pins.contains(id));
+            added.extend(pinned);
+            added.extend(others.into_iter().take(group.remaining() - pins.len()));
+        }
+        added
     }
 
     /// The workers whose tasks must be removed to reach the target. If there are too many tasks, completed ones are
@@ -161,7 +204,7 @@ impl Flows {
             .assigned_tasks(instance)
             .filter_map(|task| Some((task, self.node(task.node).filter(|node| !node.is_draining())?)))
             .partition(|(task, node)| {
-                !placement.is_compatible(task) || !(placement.matches(node) || is_finished(task))
+                !placement.is_compatible(task) || !(placement.keeps(self, task, node) || is_finished(task))
             });
         let is_healthy = |task: &Task, node: &Node| {
             (task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_disconnected()
@@ -169,10 +212,17 @@ impl Flows {
         staying.sort_by_key(|(task, node)| {
             (!is_finished(task), !is_healthy(task, node), task.oldest_revision, node.short_id)
         });
-        let count = placement.on.task_count().map_or(usize::MAX, |count| count.saturating_sub(instance.completed));
         // Surplus completed tasks are removed too. Otherwise the next rollout would rerun them all, exceeding the
         // count.
-        leaving.extend(staying.into_iter().skip(count));
+        let mut counts = BTreeMap::<_, usize>::new();
+        for (task, node) in staying {
+            let group = self.task_group(&placement.target, task);
+            let count = counts.entry(group).or_default();
+            *count += 1;
+            if *count > placement.target.desired_count(group) {
+                leaving.push((task, node));
+            }
+        }
         leaving.sort_by_key(|(task, node)| {
             (is_healthy(task, node), task.spec() == instance.spec(), Reverse(node.short_id))
         });

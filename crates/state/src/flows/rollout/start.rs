@@ -33,6 +33,9 @@ pub struct Update {
     pub unset_args: Vec<String>,
     /// The value of `--on`, in text form.
     pub on: Option<String>,
+    /// The label for each of whose values `on` applies; empty to remove it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per: Option<String>,
     /// The selector of eligible workers.
     pub selector: Option<String>,
     /// What happens to a task whose worker is lost.
@@ -60,7 +63,8 @@ impl Update {
 
     /// Whether the update sets any field of the specification.
     fn changes_spec(&self) -> bool {
-        let changes_placement = self.on.is_some() || self.selector.is_some() || self.when_lost.is_some();
+        let changes_placement =
+            self.on.is_some() || self.per.is_some() || self.selector.is_some() || self.when_lost.is_some();
         changes_placement || self.version.is_some() || !self.args.is_empty() || !self.unset_args.is_empty()
     }
 }
@@ -213,6 +217,10 @@ impl Flows {
             self.record_protection(&mut instance, &rollout);
         } else if instance.unfinished_rollout().is_some() || to != instance.spec() || has_tasks_to_retry {
             self.check_target(&instance, to)?;
+            // A rollback may overcommit a worker: refusing it would leave a faulty version running.
+            if !is_rollback {
+                self.check_room(&instance, to)?;
+            }
             let canary = if is_rollback { None } else { self.choose_canary(&instance, to, gates.canary.as_ref())? };
             let canary_phase = canary.as_ref().map(|_| CanaryPhase::Testing);
             let rollout = self.new_rollout(ctx, &instance, to, options);
@@ -285,6 +293,12 @@ impl Flows {
     /// Stores a rollout in its instance, and starts the first wave.
     pub(crate) fn start_rollout(&mut self, ctx: ApplyContext, mut instance: Instance, rollout: Rollout) -> Outcome {
         self.mark_rolled_back(&instance, rollout.to);
+        let per = instance.specification(rollout.spec()).per.clone();
+        self.record_groups(&instance.name, per.as_deref());
+        if per != instance.per && !self.awaits_adoption(&instance) {
+            // No task from before a restore can belong to the new groups.
+            instance.adopt_after = None;
+        }
         let start =
             WaveResult { instance: instance.name.clone(), wave_revision: rollout.revision, ..WaveResult::default() };
         instance.rollout = Some(rollout);

@@ -43,6 +43,7 @@ impl Flows {
         if rollout.state == RolloutState::Complete && to != from {
             if self.work_differs(&instance, &instance.specification(from), &instance.specification(to)) {
                 instance.completed = 0;
+                instance.completed_by_group.clear();
                 instance.completed_partitions.clear();
             }
             instance.previous = Some(instance.version);

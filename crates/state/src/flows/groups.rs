@@ -1,0 +1,196 @@
+//! The groups of an instance. Under `--per LABEL`, each value of the label has its own task count and pins. Any other
+//! instance is a single group without a value.
+//!
+//! **Invariant:** a task, and the data that it leaves, stay in their group when the worker is relabelled.
+
+use crate::flows::Flows;
+use crate::flows::data::Location;
+use crate::flows::options::{Distribution, InstanceSpec};
+use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use crate::outcome::Outcome;
+use longshore_wire::{Code, Failure, Labels, NodeId};
+use std::collections::BTreeMap;
+
+/// The tasks and data that count toward one value of an instance's label.
+pub(crate) struct Group<'a> {
+    pub(crate) instance: &'a Instance,
+    /// `None` without `--per`, and for what is left on workers without the label.
+    pub(crate) value: Option<&'a str>,
+    /// Includes the tasks that must stop.
+    pub(crate) tasks: Vec<&'a Task>,
+    /// The data locations that have no task, in order of preference.
+    pub(crate) vacant: Vec<&'a Location>,
+    /// The workers that match the selector. Only [`Flows::groups_with_workers`] lists them.
+    pub(crate) workers: Vec<&'a Node>,
+}
+
+impl<'a> Group<'a> {
+    pub(crate) const fn new(instance: &'a Instance, value: Option<&'a str>) -> Self {
+        Self { instance, value, tasks: Vec::new(), vacant: Vec::new(), workers: Vec::new() }
+    }
+
+    /// How many more tasks the group may get. An unassigned exclusive task still counts until it has exited.
+    pub(crate) fn remaining(&self) -> usize {
+        let instance = self.instance;
+        // So does a task from before an update made the instance exclusive.
+        let is_of_this_instance = |task: &Task| instance.spec.is_some() && task.revision > instance.revision;
+        let is_counted =
+            |task: &Task| task.assigned || ((task.exclusive || is_of_this_instance(task)) && !task.state().is_final());
+        instance.desired_count(self.value).saturating_sub(self.tasks.iter().filter(|task| is_counted(task)).count())
+    }
+
+    /// The locations for which the missing tasks are reserved.
+    pub(crate) fn pins(&self) -> impl Iterator<Item = &'a Location> {
+        self.vacant.iter().copied().take(self.remaining()).filter(|location| location.pinned)
+    }
+}
+
+/// An instance's groups by value.
+pub(crate) struct Groups<'a> {
+    instance: &'a Instance,
+    by_value: BTreeMap<Option<&'a str>, Group<'a>>,
+}
+
+impl<'a> Groups<'a> {
+    /// The group with this value, which is created if necessary.
+    pub(crate) fn entry(&mut self, value: Option<&'a str>) -> &mut Group<'a> {
+        self.by_value.entry(value).or_insert_with(|| Group::new(self.instance, value))
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Group<'a>> {
+        self.by_value.values()
+    }
+}
+
+impl Instance {
+    /// The group that a new task on this worker would belong to.
+    pub fn group_of<'a>(&self, node: &'a Node) -> Option<&'a str> {
+        node.group(self.per.as_ref()?)
+    }
+
+    /// How many tasks a group should have, not counting those that completed on removed workers.
+    pub(crate) fn desired_count(&self, group: Option<&str>) -> usize {
+        let Some(count) = self.on.task_count() else { return usize::MAX };
+        match group {
+            Some(value) => count.saturating_sub(self.completed_by_group.get(value).copied().unwrap_or(0)),
+            None if self.per.is_some() => 0,
+            None => count.saturating_sub(self.completed),
+        }
+    }
+
+    /// Whether `--on one` applies to the whole cluster.
+    pub(crate) fn is_singleton(&self) -> bool {
+        self.on == Distribution::One && self.per.is_none()
+    }
+}
+
+impl Flows {
+    /// The groups that have tasks or data.
+    pub(crate) fn groups<'a>(&'a self, instance: &'a Instance) -> Groups<'a> {
+        let mut groups = Groups { instance, by_value: BTreeMap::new() };
+        if instance.per.is_none() {
+            let group = groups.entry(None);
+            group.tasks.extend(self.tasks_of_instance(&instance.name));
+            group.vacant = self.vacant_locations(instance);
+            return groups;
+        }
+        for task in self.tasks_of_instance(&instance.name) {
+            groups.entry(self.task_group(instance, task)).tasks.push(task);
+        }
+        for location in self.vacant_locations(instance) {
+            groups.entry(self.location_group(instance, location)).vacant.push(location);
+        }
+        groups
+    }
+
+    /// The groups that have tasks, data, or workers that match the selector.
+    pub(crate) fn groups_with_workers<'a>(&'a self, instance: &'a Instance) -> Groups<'a> {
+        let mut groups = self.groups(instance);
+        if let Ok(selector) = Selector::parse_for_flow(&instance.selector) {
+            for node in self.workers().filter(|node| selector.matches(node, node.state)) {
+                groups.entry(instance.group_of(node)).workers.push(node);
+            }
+        }
+        groups
+    }
+
+    pub(crate) fn task_group<'a>(&'a self, instance: &Instance, task: &'a Task) -> Option<&'a str> {
+        self.recorded_group(instance, &task.group, task.node)
+    }
+
+    pub(crate) fn location_group<'a>(&'a self, instance: &Instance, location: &'a Location) -> Option<&'a str> {
+        self.recorded_group(instance, &location.group, location.node)
+    }
+
+    /// A task or location from before its worker had the label belongs to the worker's current group.
+    fn recorded_group<'a>(&'a self, instance: &Instance, recorded: &'a Labels, node: NodeId) -> Option<&'a str> {
+        let label = instance.per.as_ref()?;
+        recorded.get(label).flatten().or_else(|| self.node(node)?.group(label))
+    }
+
+    /// Whether a worker has the pinned data of a group that it has left.
+    pub(crate) fn is_pinned_to_other_group(&self, instance: &Instance, node: &Node) -> bool {
+        instance.per.is_some()
+            && self.location_at(instance, node.id).is_some_and(|location| {
+                location.pinned && self.location_group(instance, location) != instance.group_of(node)
+            })
+    }
+
+    /// Whether a task's worker no longer has the label value that the task was placed for.
+    pub(crate) fn has_left_group(&self, task: &Task) -> bool {
+        let Some(label) = self.stored_spec(task).and_then(|spec| spec.per.as_ref()) else { return false };
+        task.group.get(label).is_some_and(|value| value != self.node(task.node).and_then(|node| node.group(label)))
+    }
+
+    /// Changes labels, and unassigns the tasks whose workers leave their groups. The placer would do that a moment
+    /// later, but in between one site's task would get the secrets and connections of another.
+    pub(crate) fn relabel(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
+        let reply = self.set_labels(nodes, set, removed)?;
+        let tasks = nodes.iter().flat_map(|node| self.tasks_on(*node));
+        let leaving = tasks.filter(|task| self.has_left_group(task) && !task.is_done() && !self.is_failed_job(task));
+        for task in leaving.cloned().collect::<Vec<_>>() {
+            self.insert_task(Task { assigned: false, ..task });
+        }
+        Ok(reply)
+    }
+
+    /// Binds the tasks and data from before an instance had `--per` to the current groups of their workers.
+    pub(crate) fn record_groups(&mut self, name: &str, per: Option<&str>) {
+        let (Some(instance), Some(label)) = (self.instance(name), per) else { return };
+        let unbound = self.vacant_locations(instance).into_iter().filter(|it| it.group.get(label).is_none());
+        for location in unbound.cloned().collect::<Vec<_>>() {
+            let group = with_group(&location.group, per, self.node(location.node));
+            self.locations.insert(Location { group, ..location });
+        }
+        let unbound = self.tasks_of_instance(name).filter(|task| task.group.get(label).is_none());
+        for task in unbound.cloned().collect::<Vec<_>>() {
+            let group = with_group(&task.group, per, self.node(task.node));
+            self.insert_task(Task { group, ..task });
+        }
+    }
+}
+
+/// Adds a worker's label `per` to `recorded`, unless that has a value for it. Earlier labels stay, for a rollback.
+pub(super) fn with_group(recorded: &Labels, per: Option<&str>, node: Option<&Node>) -> Labels {
+    let current = per.and_then(|label| format!("{label}={}", node?.group(label)?).parse::<Labels>().ok());
+    match current {
+        Some(current) => current.with_changes(recorded, &[]).unwrap_or(current),
+        None => recorded.clone(),
+    }
+}
+
+/// Checks that `per` is the name of a label, and comes with a task count.
+pub(super) fn check_per(spec: &InstanceSpec) -> Result<(), Failure> {
+    let Some(label) = &spec.per else { return Ok(()) };
+    let message = if !Labels::is_name(label) {
+        format!("`--per` takes the name of one label, such as `site`, not '{label:.80}'")
+    } else if spec.on.task_count().is_none() {
+        format!("`--per` needs a number of tasks, as in `--on 1 --per {label}`")
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(Code::Invalid, message))
+}

@@ -1,0 +1,88 @@
+//! The placer's running totals of tasks and reservations for each worker.
+
+use super::entry_mut;
+use crate::flows::reservations::Reservations;
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use crate::nodes::record::Node;
+use longshore_wire::ShortId;
+use longshore_wire::resources::Resources;
+use std::collections::BTreeMap;
+
+#[derive(Debug, Clone, Default)]
+struct WorkerLoad {
+    tasks: u32,
+    reserved: Resources,
+    capacity: Resources,
+}
+
+/// The load of each worker, indexed by short id.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Loads(Vec<WorkerLoad>);
+
+impl Loads {
+    pub(super) fn task_count(&self, worker: ShortId) -> u32 {
+        self.0.get(worker.0 as usize).map_or(0, |load| load.tasks)
+    }
+
+    pub(super) fn has_room(&self, worker: ShortId, needed: Resources) -> bool {
+        let fits = |load: &WorkerLoad| needed.fits_in(load.capacity.saturating_sub(load.reserved));
+        needed.is_zero() || self.0.get(worker.0 as usize).is_some_and(fits)
+    }
+
+    pub(super) fn set_capacity(&mut self, node: &Node) {
+        entry_mut(&mut self.0, node.short_id).capacity = node.capacity;
+    }
+
+    pub(super) fn add(&mut self, node: Option<&Node>, reserved: Resources) {
+        if let Some(node) = node {
+            let load = entry_mut(&mut self.0, node.short_id);
+            load.tasks += 1;
+            load.reserved = load.reserved.saturating_add(reserved);
+        }
+    }
+
+    fn remove(&mut self, node: Option<&Node>, reserved: Resources) {
+        if let Some(node) = node {
+            let load = entry_mut(&mut self.0, node.short_id);
+            load.tasks = load.tasks.saturating_sub(1);
+            load.reserved = load.reserved.saturating_sub(reserved);
+        }
+    }
+}
+
+/// Keeps the loads of the committed tasks current.
+#[derive(Debug, Default)]
+pub(super) struct LoadTracker {
+    pub(super) loads: Loads,
+    /// The reservations with which each instance's tasks are counted.
+    reservations: BTreeMap<String, Reservations>,
+}
+
+impl LoadTracker {
+    pub(super) fn add_task(&mut self, state: &State, task: &Task) {
+        self.loads.add(state.node(task.node), reserved(self.reservations.get(&task.instance), task));
+    }
+
+    pub(super) fn remove_task(&mut self, state: &State, task: &Task) {
+        self.loads.remove(state.node(task.node), reserved(self.reservations.get(&task.instance), task));
+    }
+
+    /// Recounts an instance's tasks in `last_state`, if what they reserve differs in `state`.
+    pub(super) fn update_instance(&mut self, last_state: &State, state: &State, name: &str) {
+        let old = self.reservations.remove(name);
+        let new = state.instance(name).and_then(|instance| state.reservations(instance));
+        if old != new {
+            for task in last_state.tasks_of_instance(name) {
+                let node = last_state.node(task.node);
+                self.loads.remove(node, reserved(old.as_ref(), task));
+                self.loads.add(node, reserved(new.as_ref(), task));
+            }
+        }
+        self.reservations.extend(new.map(|new| (name.to_owned(), new)));
+    }
+}
+
+fn reserved(reservations: Option<&Reservations>, task: &Task) -> Resources {
+    reservations.map(|reservations| reservations.of_task(task)).unwrap_or_default()
+}
