@@ -21,6 +21,7 @@ pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod shell;
 pub(crate) mod snapshot;
+pub(crate) mod status;
 pub(crate) mod task;
 pub(crate) mod token;
 pub(crate) mod topic;
@@ -127,6 +128,8 @@ pub(crate) enum Command {
     Discover(local::Discover),
     /// Check that a node can reach and join its cluster, without changing anything
     Doctor(local::ConfigFile),
+    /// Show what needs attention, and what to do about it; exits with 1 if anything does
+    Status(status::Status),
     /// Manage the cluster's control nodes and limits
     #[command(subcommand)]
     Cluster(cluster::Cluster),

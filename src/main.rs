@@ -61,6 +61,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Doctor(args) => local::doctor(&args, globals.format()).await,
         Command::Dashboard { read_only } => commands::dashboard(&remote().await?, &NewLink { read_only }).await,
         Command::Events(args) => commands::events::run(&remote().await?, &args).await,
+        Command::Status(args) => commands::status(&remote().await?, args).await,
         Command::Cluster(args) => commands::cluster(&remote().await?, &args).await,
         Command::Node(args) => commands::node(&remote().await?, args).await,
         Command::Drain(args) => commands::drain_local(&globals, &args).await,

@@ -39,6 +39,7 @@ pub mod secrets;
 pub mod services;
 pub mod snapshots;
 pub mod socket;
+pub mod status;
 pub mod tasks;
 pub mod tokens;
 pub mod topics;
@@ -82,6 +83,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     services::ROUTES,
     snapshots::ROUTES,
     socket::ROUTES,
+    status::ROUTES,
     tasks::ROUTES,
     tokens::ROUTES,
     topics::ROUTES,

@@ -36,6 +36,7 @@ mod services;
 mod shell;
 mod site;
 mod snapshot;
+mod status;
 mod streams;
 mod summary;
 mod tasks;
@@ -50,9 +51,11 @@ pub(crate) use events::EventReaders;
 pub(crate) use metrics::{ApiMetrics, RequestMetrics};
 pub use serve::ApiError;
 pub(crate) use serve::ApiListener;
+pub(crate) use status::StatusCache;
 pub(crate) use watch::LargeEventCache;
 
 use crate::consensus::Group;
+use crate::diagnostics::DiagnosticsCollector;
 use crate::lifecycle::Lifecycle;
 use crate::peers::Peers;
 use crate::resources::blobs::{Blobs, Replication};
@@ -116,6 +119,9 @@ pub(crate) struct Context {
     pub(crate) credential_usage: CredentialUsage,
     /// The dashboard's base URL and unused sign-in links.
     pub(crate) dashboard: Dashboard,
+    /// Gathers the faults that are not replicated from all control nodes.
+    pub(crate) diagnostics: DiagnosticsCollector,
+    pub(crate) status_cache: StatusCache,
     pub(crate) request_metrics: RequestMetrics,
     /// Limits the number of concurrent event streams.
     pub(crate) event_readers: EventReaders,
@@ -157,6 +163,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
         .with(secret_key::routes)
         .with(services::routes)
         .with(snapshot::routes)
+        .with(status::routes)
         .with(streams::routes)
         .with(shell::routes)
         .with(tasks::routes)

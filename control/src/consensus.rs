@@ -48,6 +48,7 @@ pub(crate) use engine::CompactionLimits;
 pub(crate) use follow::persist_members;
 pub(crate) use freshness::MAX_STATE_AGE;
 pub(crate) use group::Group;
+pub(crate) use health::MAX_LAG_ENTRIES;
 pub(crate) use join::maintain_registration;
 pub use start::GroupError;
 pub(crate) use start::GroupOptions;

@@ -20,6 +20,7 @@
 mod api;
 mod clock;
 mod consensus;
+mod diagnostics;
 mod leader;
 mod lifecycle;
 mod metrics;

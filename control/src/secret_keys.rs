@@ -203,7 +203,7 @@ impl SecretKeys {
     }
 
     /// Returns the ids of the keys that the state refers to and this node lacks.
-    fn missing_ids(&self) -> Vec<u64> {
+    pub(crate) fn missing_ids(&self) -> Vec<u64> {
         self.0.group.state().secrets().keys().iter().copied().filter(|id| self.get(*id).is_none()).collect()
     }
 

@@ -15,3 +15,4 @@ mod queue;
 mod replacement;
 mod requests;
 mod services;
+mod status;

@@ -99,7 +99,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "control/src",
-        "lib node api sessions services workers resources leader webhooks secret_keys consensus peers lifecycle options clock metrics",
+        "lib node api sessions diagnostics services workers resources leader webhooks secret_keys consensus peers lifecycle options clock metrics",
     ),
     ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
     ("src", "main local commands run client running args output logging legacy error"),

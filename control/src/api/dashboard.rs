@@ -35,7 +35,7 @@ const MAX_SIGN_IN_BYTES: usize = 256;
 /// The dashboard state of one control node.
 pub(crate) struct Dashboard {
     /// The URL at which a browser reaches this node, such as `http://127.0.0.1:8138`. `None` without a TCP listener.
-    base_url: Option<String>,
+    pub(crate) base_url: Option<String>,
     /// The one-time sign-in links that this node has issued.
     links: SignInLinks,
     /// The key that encrypts dashboard session tokens until the cluster has created its admission ticket key.

@@ -3,6 +3,8 @@
 mod change;
 mod describe;
 
+pub(super) use describe::disconnect_reason;
+
 use super::read::parse_selector;
 use super::site::Site;
 use super::{Api, Routes};

@@ -6,6 +6,7 @@ mod outlook;
 mod streams;
 
 pub(super) use metrics::ServiceMetrics;
+pub(super) use outlook::Outlook;
 
 use super::read::parse_selector;
 use super::site::Site;

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 const HEALTH_REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A node with more unapplied committed entries than this is still catching up.
-const MAX_LAG_ENTRIES: u64 = 10_000;
+pub(crate) const MAX_LAG_ENTRIES: u64 = 10_000;
 
 /// The memory of the machine in bytes, or the limit of this process's control group if that is lower.
 static MEMORY_TOTAL: LazyLock<Option<u64>> = LazyLock::new(|| {

@@ -3,6 +3,7 @@
 use super::{MIN_STOP_TIMEOUT, StartError, leave};
 use crate::api::{self, ApiListener};
 use crate::consensus::{self, Group, GroupError};
+use crate::diagnostics::DiagnosticsCollector;
 use crate::leader::LeaderContext;
 use crate::lifecycle::{LeaveRequest, Lifecycle};
 use crate::options::{ApiListen, Bootstrap, Listen, Timers, default_advertise_uri};
@@ -176,6 +177,8 @@ struct DependentComponents {
     live_sessions: LiveSessions,
     /// Reports which credentials are in use, and rotates and revokes them.
     credential_usage: CredentialUsage,
+    /// Gathers the faults that are not replicated.
+    diagnostics: DiagnosticsCollector,
 }
 
 impl CoreComponents {
@@ -188,7 +191,7 @@ impl CoreComponents {
         mut sockets: Sockets,
         leave_requests: mpsc::Receiver<LeaveRequest>,
     ) -> Result<WorkerHandover, GroupError> {
-        let dependents = self.create_dependents();
+        let dependents = self.create_dependents(&sockets);
         let acceptor = self.create_acceptor(&dependents);
         self.serve_peers(&dependents, &acceptor);
         for listener in sockets.listeners.drain(..) {
@@ -272,6 +275,8 @@ impl CoreComponents {
             control_upgrader: dependents.control_upgrader,
             credential_usage: dependents.credential_usage,
             dashboard,
+            diagnostics: dependents.diagnostics,
+            status_cache: api::StatusCache::default(),
             request_metrics: api::RequestMetrics::new(&mut metrics, api_metrics),
             event_readers: readers,
             large_event_cache: api::LargeEventCache::default(),
@@ -294,6 +299,7 @@ impl CoreComponents {
             upgrader: dependents.control_upgrader.clone(),
             acceptor: Arc::clone(acceptor),
             credentials: dependents.credential_usage.clone(),
+            diagnostics: dependents.diagnostics.clone(),
         }));
     }
 
@@ -309,7 +315,7 @@ impl CoreComponents {
         metrics
     }
 
-    fn create_dependents(&self) -> DependentComponents {
+    fn create_dependents(&self, sockets: &Sockets) -> DependentComponents {
         let node = self.registration.node;
         let group = &self.group;
         let peers = &self.peers;
@@ -329,6 +335,16 @@ impl CoreComponents {
         let files = Files::new(node, peers.clone(), &self.dir, self.disk.clone());
         DependentComponents {
             replication,
+            diagnostics: DiagnosticsCollector {
+                me: node,
+                group: group.clone(),
+                peers: peers.clone(),
+                proxies: proxies.clone(),
+                secret_keys: secret_keys.clone(),
+                snapshot_schedule: self.snapshot_schedule.clone(),
+                tls: sockets.tls.clone(),
+                dashboard_url: sockets.dashboard(node).base_url,
+            },
             control_upgrader: ControlUpgrader {
                 me: node,
                 group: group.clone(),

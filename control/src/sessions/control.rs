@@ -4,6 +4,7 @@
 //! Nothing is forwarded to a third control node.
 
 use super::{Acceptor, CredentialUsage};
+use crate::diagnostics::DiagnosticsCollector;
 use crate::resources::blobs::Replication;
 use crate::resources::files::Files;
 use crate::resources::upgrade::ControlUpgrader;
@@ -28,6 +29,7 @@ pub(crate) struct ControlHandler {
     pub(crate) acceptor: Arc<Acceptor>,
     /// Reports which credentials are in use on this node.
     pub(crate) credentials: CredentialUsage,
+    pub(crate) diagnostics: DiagnosticsCollector,
 }
 
 /// A decoded request to open a stream.
@@ -55,6 +57,9 @@ impl SessionHandler for ControlHandler {
         if request.class == class::NODE_SUMMARIES {
             let machines = self.acceptor.workers.machines();
             return request.reply(Ok(encode(&machines).into()));
+        }
+        if request.class == class::DIAGNOSTICS {
+            return request.reply(Ok(encode(&self.diagnostics.local()).into()));
         }
         if request.class == class::SERVICE_SUMMARIES {
             let page = decode(&request.body).map(|after| self.acceptor.workers.services.usage_page(after));

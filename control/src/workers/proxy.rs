@@ -31,6 +31,7 @@ use crate::resources::blobs::{Blobs, Replication};
 use crate::secret_keys::SecretKeys;
 use longshore_state::State;
 use longshore_transport::Session;
+use longshore_wire::diagnostics::Diagnostics;
 use longshore_wire::info::NodeSummary;
 use longshore_wire::service::UpstreamUsage;
 use longshore_wire::task::NodeState;
@@ -133,6 +134,13 @@ impl Proxies {
     /// The machine summaries of this node's workers.
     pub(crate) fn machine_summaries(&self) -> Vec<Arc<NodeSummary>> {
         self.read().values().filter_map(|connection| connection.summary()).collect()
+    }
+
+    /// Adds this node's workers that are short of disk space or have a wrong clock to `report`.
+    pub(crate) fn add_machine_faults(&self, report: &mut Diagnostics) {
+        for connection in self.read().values() {
+            connection.add_machine_faults(report);
+        }
     }
 
     /// The index of services that the proxies share.

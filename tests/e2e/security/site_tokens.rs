@@ -19,6 +19,7 @@ put /v1/files
 post /v1/dashboard/links {}
 get /v1/nodes ?machines=true
 get /v1/summary/nodes ?by=label:site
+get /v1/status ?by=site
 get /v1/tasks
 get /v1/usage/tasks
 get /v1/summary/tasks ?by=node
@@ -208,7 +209,10 @@ impl Fixture {
             assert!(["theirs", HIDDEN_ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{context}");
             let is_list = method == "get" && !targets_node;
             assert!(
-                !is_list || ["ours", r#""north":1"#, r#""openapi""#].iter().any(|own| body.contains(own)),
+                !is_list
+                    || ["ours", r#""north":1"#, r#""workers":{"ready":1}"#, r#""openapi""#]
+                        .iter()
+                        .any(|own| body.contains(own)),
                 "{context}"
             );
         }

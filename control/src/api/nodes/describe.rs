@@ -98,7 +98,11 @@ impl Context {
 }
 
 /// Explains why a node cannot connect, if the cluster knows.
-fn disconnect_reason(state: &State, node: &Node, api_state: nodes::NodeState) -> Option<&'static str> {
+pub(in crate::api) fn disconnect_reason(
+    state: &State,
+    node: &Node,
+    api_state: nodes::NodeState,
+) -> Option<&'static str> {
     if state.replaced_worker(node.id).is_some() {
         return Some("a new machine has joined to replace it");
     }

@@ -18,7 +18,7 @@ enum Place<'a> {
 
 /// The ready providers of one service, indexed so that a prediction takes constant time.
 #[derive(Debug)]
-pub(super) struct Outlook<'a> {
+pub(in crate::api) struct Outlook<'a> {
     /// The apps that the newest version allows; `None` if it does not declare the service.
     rights: Option<&'a BTreeSet<String>>,
     /// The apps that some ready provider allows, by place and by instance. `None` stands for any instance.
@@ -26,7 +26,7 @@ pub(super) struct Outlook<'a> {
 }
 
 impl<'a> Outlook<'a> {
-    pub(super) fn new(rights: Option<&'a BTreeSet<String>>, providers: &[ServiceProvider<'a>]) -> Self {
+    pub(in crate::api) fn new(rights: Option<&'a BTreeSet<String>>, providers: &[ServiceProvider<'a>]) -> Self {
         let mut allowed = HashMap::<_, BTreeSet<_>>::new();
         for provider in providers.iter().filter(|provider| provider.not_ready.is_none()) {
             let listeners = provider.site.filter(|_| !provider.node.site_addresses.is_empty());
@@ -44,7 +44,7 @@ impl<'a> Outlook<'a> {
     }
 
     /// Returns the path of the user's next connection, or why it is expected to fail.
-    pub(super) fn predict(&self, user: &ServiceUser<'a>) -> Result<ServicePath, String> {
+    pub(in crate::api) fn predict(&self, user: &ServiceUser<'a>) -> Result<ServicePath, String> {
         let app = user.task.app.as_str();
         let rights = self.rights.ok_or("no deployed app declares the service in its newest version")?;
         if !rights.contains(app) {

@@ -3,10 +3,12 @@
 //! The lock is held only briefly. A session is removed only when it closes itself, or when a newer one replaces it.
 
 use super::clones::ALARM_TTL;
+use crate::clock::now_ms;
 use longshore_state::CloneAlarm;
 use longshore_transport::{CloseInfo, Session};
+use longshore_wire::diagnostics::{Diagnostics, clock_skew_ms};
 use longshore_wire::heartbeat::ReportChanges;
-use longshore_wire::info::{NodeInfo, NodeSummary};
+use longshore_wire::info::{DiskLevel, NodeInfo, NodeSummary};
 use longshore_wire::resources::Resources;
 use longshore_wire::service::UpstreamUsage;
 use longshore_wire::worker::{LEASE_WAIT_MS, Report};
@@ -71,6 +73,9 @@ struct ConnectionState {
     summary: Option<Arc<NodeSummary>>,
     /// Free bytes in the worker's data directory, as it last reported.
     free_space: Option<u64>,
+    disk_level: Option<DiskLevel>,
+    /// How far the worker's clock was ahead at its last report, if it was wrong.
+    clock_skew_ms: Option<i64>,
     /// The machine's totals, once the worker has reported them.
     capacity: Option<Resources>,
     /// The site addresses that the worker has announced in its current session.
@@ -128,6 +133,8 @@ impl WorkerConnection {
             clone_attached_at: None,
             summary: None,
             free_space: None,
+            disk_level: None,
+            clock_skew_ms: None,
             capacity: None,
             site_addresses: None,
             usage: None,
@@ -253,6 +260,8 @@ impl WorkerConnection {
     pub(crate) fn store_node_info(&self, info: &NodeInfo) {
         let mut state = self.state();
         state.summary = Some(Arc::new(info.summary(self.worker)));
+        state.disk_level = info.disk_level();
+        state.clock_skew_ms = info.time_ms.and_then(|time_ms| clock_skew_ms(time_ms, now_ms()));
         state.free_space = info.disks.first().filter(|disk| disk.total > 0).map(|disk| disk.available);
         if state.capacity.replace(info.capacity()) != Some(info.capacity()) {
             self.changed.notify_one();
@@ -262,6 +271,15 @@ impl WorkerConnection {
     /// Free bytes in the worker's data directory, as it last reported.
     pub(super) fn free_space(&self) -> Option<u64> {
         self.state().free_space
+    }
+
+    /// Adds a full disk or a wrong clock to `report`, if the worker is connected.
+    pub(super) fn add_machine_faults(&self, report: &mut Diagnostics) {
+        let state = self.state();
+        if state.attached.is_some() {
+            report.disks.extend(state.disk_level.map(|level| (self.worker, level, state.free_space.unwrap_or(0))));
+            report.clocks.extend(state.clock_skew_ms.map(|skew_ms| (self.worker, skew_ms)));
+        }
     }
 
     /// The worker's machine summary, if it is connected and has sent one.

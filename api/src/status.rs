@@ -1,0 +1,210 @@
+//! The overall status: what needs an operator's attention.
+
+use std::collections::BTreeMap;
+
+routes! {
+    /// Lists the current problems, and counts nodes and tasks. Works without a quorum.
+    SHOW: GET "/v1/status", Read, (StatusQuery, ()) -> Json<Status>, site();
+}
+
+requests! {
+    /// Selects what a status covers.
+    pub struct StatusQuery {
+        /// Only the workers that match this selector, and their tasks. Problems of the whole cluster are still listed.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// A label by whose values `groups` counts the problems.
+        pub by: Option<String>,
+        /// The maximum number of listed problems, from 1 to 1,000; 100 by default.
+        pub limit: Option<u32>,
+    }
+}
+
+responses! {
+    /// The current problems, and totals. Anything that could not be checked is listed as a problem.
+    pub struct Status {
+        /// Whether this control node is in contact with a majority of the voters.
+        pub quorum: bool,
+        /// The number of control nodes that are `connected`, `not_connected` and `unknown`. Empty for a site token.
+        pub control_nodes: BTreeMap<String, u64>,
+        /// The number of workers in each state.
+        pub workers: BTreeMap<String, u64>,
+        /// The number of tasks in each state. Blocked tasks count as `blocked` instead of `running`.
+        pub tasks: BTreeMap<String, u64>,
+        /// The problems, most severe first.
+        pub problems: Vec<StatusProblem>,
+        /// The number of critical problems, including those beyond `limit`.
+        pub critical: usize,
+        /// The number of warnings, including those beyond `limit`.
+        pub warnings: usize,
+        /// With `by`: the 200 worst label values that have problems. Workers without a value are under the empty key.
+        pub groups: BTreeMap<String, StatusGroup>,
+        /// The number of further label values that have problems.
+        pub more_groups: usize,
+        /// The dashboards of the other control nodes that respond.
+        pub dashboards: Vec<DashboardUrl>,
+    }
+
+    /// Something that needs attention. Like cases on several tasks or workers form one problem.
+    pub struct StatusProblem {
+        /// What is wrong.
+        pub kind: ProblemKind,
+        /// How urgent it is.
+        pub severity: Severity,
+        /// The type of the affected object.
+        pub subject: ProblemSubject,
+        /// The object's name. Unset for the cluster, and for several workers.
+        pub name: Option<String>,
+        /// The number of affected tasks or workers, or else 1.
+        pub count: usize,
+        /// A one-line description.
+        pub message: String,
+        /// The cause, or that of one example.
+        pub detail: Option<String>,
+        /// What to do next.
+        pub advice: String,
+        /// The id of one affected worker.
+        pub node: Option<String>,
+        /// The id of one affected task.
+        pub task: Option<String>,
+        /// What selects the affected tasks or workers in a list: a state, `blocked`, `unhealthy` or `outdated`.
+        pub state: Option<String>,
+        /// When the problem began, or the last loss occurred, in Unix milliseconds, if known.
+        pub since: Option<u64>,
+    }
+
+    /// The problems of the workers that share a label value, and of their tasks.
+    pub struct StatusGroup {
+        /// The severity of the worst problem.
+        pub severity: Severity,
+        /// The number of affected tasks or workers for each kind of problem.
+        pub problems: BTreeMap<String, u64>,
+        /// The number of the group's workers in each state.
+        pub workers: BTreeMap<String, u64>,
+    }
+
+    /// Where a control node serves the dashboard.
+    pub struct DashboardUrl {
+        /// The control node's name. A site token gets the URL instead.
+        pub name: String,
+        /// The address of the page, without credentials.
+        pub url: String,
+    }
+}
+
+enums! {
+    /// How urgent a problem is.
+    pub enum Severity {
+        /// Something does not work, or data is being lost.
+        Critical,
+        /// Something will fail, awaits a decision, or could not be checked.
+        Warning,
+    }
+
+    /// The type of object that a problem is about.
+    pub enum ProblemSubject {
+        /// The cluster as a whole.
+        Cluster,
+        /// A control node.
+        ControlNode,
+        /// One or more workers.
+        Worker,
+        /// An instance, or some of its tasks.
+        Instance,
+        /// A webhook.
+        Webhook,
+        /// A topic.
+        Topic,
+        /// The secrets of apps.
+        Secret,
+        /// An entry of the queue.
+        Queue,
+        /// A service.
+        Service,
+    }
+
+    /// What is wrong. Later releases add kinds.
+    pub enum ProblemKind {
+        /// The control node cannot reach a majority of the voters.
+        NoQuorum,
+        /// Something could not be checked, such as the workers of a control node that does not respond.
+        Unchecked,
+        /// A control node is not connected, or cannot write its log.
+        ControlNodeDown,
+        /// A control node is over 10,000 log entries behind.
+        ControlNodeLagging,
+        /// A control node's release holds the feature level back.
+        ControlNodeOutdated,
+        /// A data directory's disk is 98% full with under 256 MiB free, or a control node rejects writes for lack of
+        /// space.
+        DiskFull,
+        /// A data directory's disk is 90% full with under 5 GiB free.
+        DiskLow,
+        /// A node's clock is over a minute off.
+        ClockSkew,
+        /// A control node's certificate expires within 14 days.
+        CertificateExpiring,
+        /// An API token that was issued for at least 28 days expires within 7.
+        TokenExpiring,
+        /// A control node's last scheduled snapshot failed.
+        BackupFailed,
+        /// A control node lacks the key of a stored secret.
+        SecretKeyMissing,
+        /// Deliveries to a webhook fail or have stopped.
+        WebhookFailing,
+        /// Keys use 90% of their quota.
+        KeyQuota,
+        /// Topics use 90% of their quota.
+        TopicQuota,
+        /// A consumer group is over 10,000 records behind.
+        ConsumerLag,
+        /// A worker is not connected.
+        WorkerOffline,
+        /// Two machines share a node id.
+        WorkerCloned,
+        /// Workers wait for admission.
+        AdmissionWaiting,
+        /// An instance has no task on any worker, or none for one value of its `per` label.
+        InstanceDown,
+        /// Some tasks or partitions have no worker, or do not fit.
+        TaskUnplaced,
+        /// A task or job has failed, or the last scheduled run has.
+        TaskFailed,
+        /// A task is restarting after a crash, or has crashed repeatedly and not yet run for a minute.
+        TaskCrashing,
+        /// A task fails its health check.
+        TaskUnhealthy,
+        /// A task makes no progress with its events.
+        TaskBlocked,
+        /// A task's worker has been offline for a minute.
+        TaskLost,
+        /// A task is out of contact, or its health check cannot run.
+        TaskUnknown,
+        /// A task was stopped, or has exited although it has a health check or serves a service.
+        TaskStopped,
+        /// A task cannot start, has waited for 30 s, or is not ready after 10 minutes.
+        TaskPending,
+        /// An instance has dropped events in the last 24 hours.
+        EventsDropped,
+        /// An outbox cannot be delivered, and no running task shows that.
+        OutboxBlocked,
+        /// An instance's last rollout has failed.
+        RolloutFailed,
+        /// A rollout waits to be promoted.
+        RolloutHeld,
+        /// A rollout cannot proceed, or a change cannot be delivered.
+        RolloutStalled,
+        /// A worker cannot prepare a change, has rolled it back, or fails with it.
+        ChangeFailed,
+        /// A secret has no value for a task, or only the worker has it after a restore.
+        SecretMissing,
+        /// A task has an older value of a secret, and no rollout is replacing it.
+        SecretOutdated,
+        /// A task uses a service without a ready provider in reach, or without the right.
+        ServiceUnavailable,
+        /// A task's latest connection to a service failed.
+        ServiceFailing,
+        /// A queued command or file failed, expired, or ended with an unknown outcome in the last 24 hours.
+        QueueFailed,
+    }
+}

@@ -1,0 +1,132 @@
+//! Checks the placement, the rollouts and the lost events of instances that are not stopped.
+
+use super::finding::{Finding, Headline, Scope};
+use super::scan::{DAY_MS, Inputs};
+use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
+use longshore_state::placement::UnplacedCause;
+use longshore_state::{
+    DesiredInstanceState, Distribution, Instance, LossHistory, Node, Rollout, RolloutState, SecretRollout,
+    SecretRolloutKind, Selector, SkipReason, State,
+};
+use std::collections::HashMap;
+
+pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
+    let state = &*inputs.state;
+    for instance in state.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped) {
+        let mut found = check_placement(inputs, instance);
+        if let Some(rollout) = &instance.rollout {
+            found.extend(check_rollout(state, instance, rollout, &format!("version {}", rollout.to)));
+        }
+        if let Some(secrets) = &instance.secret_rollout {
+            found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secrets(secrets)));
+        }
+        for task in state.tasks_of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
+            found.extend(check_losses(inputs, instance, &task.losses()).map(|finding| finding.on_task(task)));
+        }
+        // Removed tasks belong to no worker, so a filtered report omits their losses.
+        let removed = check_losses(inputs, instance, instance.losses_of_removed_tasks());
+        found.extend(removed.map(|finding| finding.scope(Scope::Placed(Vec::new()))));
+        findings.extend(found.into_iter().map(|finding| finding.about(Subject::Instance, &instance.name)));
+    }
+}
+
+fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
+    let state = &*inputs.state;
+    let name = &instance.name;
+    let Some(unplaced) = state.unplaced(instance, inputs.now_ms) else { return Vec::new() };
+    let advice = format!("See which workers are excluded, and why: `longshore flow show {name}`");
+    if instance.on == Distribution::All
+        && unplaced.cause == UnplacedCause::InsufficientResources
+        && let Some(workers) = state.skipped_workers(instance).get(&SkipReason::InsufficientResources)
+    {
+        let headline = || Headline::counted(name, "worker", "without enough memory or CPU for its reservation");
+        let finding =
+            |node: &&Node| Finding::new(Kind::TaskUnplaced, headline(), &advice).scope(Scope::Worker(node.id));
+        return workers.iter().map(finding).collect();
+    }
+    let selector = Selector::parse_for_flow(&instance.selector).unwrap_or_default();
+    let tasks: HashMap<_, _> = state.tasks_of_instance(name).map(|task| (task.node, task)).collect();
+    let candidates = state.workers().filter(|node| tasks.contains_key(&node.id) || selector.matches(node, node.state));
+    let describe = |workers: Vec<_>, count: usize, cause, reason: &str| {
+        let present = || workers.iter().filter_map(|worker| tasks.get(worker));
+        // A handover between connected workers ends by itself.
+        let is_handover =
+            cause == UnplacedCause::PreviousTask && present().all(|task| inputs.is_worker_connected(task.node));
+        if count == 0 || cause == UnplacedCause::Placing || is_handover {
+            return None;
+        }
+        let noun = if matches!(instance.on, Distribution::Partitions(_)) { "partition" } else { "task" };
+        let is_down = instance.desired_state == DesiredInstanceState::Running && !present().any(|task| task.assigned);
+        let prefix = match &instance.per {
+            _ if !is_down => name.clone(),
+            Some(label) if !unplaced.groups.is_empty() => format!("{name} does not run for every {label}"),
+            _ => format!("{name} runs nowhere"),
+        };
+        let kind = if is_down { Kind::InstanceDown } else { Kind::TaskUnplaced };
+        let finding = Finding::new(kind, Headline::counted(&prefix, noun, "without a worker"), &advice);
+        let finding = finding.critical_if(is_down).detail(reason.to_owned());
+        Some(Finding { amount: count, scope: Scope::Candidates(workers), ..finding })
+    };
+    let Some(label) = instance.per.as_ref().filter(|_| !unplaced.groups.is_empty()) else {
+        let workers = candidates.map(|node| node.id).collect();
+        return Vec::from_iter(describe(workers, unplaced.count, unplaced.cause, &unplaced.reason));
+    };
+    let mut by_value = HashMap::<_, Vec<_>>::new();
+    for node in candidates {
+        by_value.entry(node.group(label)).or_default().push(node.id);
+    }
+    let groups = unplaced.groups.iter().filter_map(|group| {
+        let workers = by_value.remove(&Some(group.value.as_str())).unwrap_or_default();
+        describe(workers, group.count, group.cause, &format!("{label}={}: {}", group.value, group.reason))
+    });
+    groups.collect()
+}
+
+/// `target` names what is rolled out, such as `version 2`.
+fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: &str) -> Option<Finding> {
+    let name = &instance.name;
+    let title = format!("{name}: the rollout of {target}");
+    let is_latest = instance.latest_rollout().is_some_and(|latest| latest.revision == rollout.revision);
+    let finding = if rollout.state == RolloutState::Failed {
+        let advice = format!("Fix the cause and repeat the change, or run `longshore flow rollback {name}`");
+        Finding::fixed(Kind::RolloutFailed, format!("{title} failed"), advice).critical().detail(rollout.reason.clone())
+    } else if rollout.state == RolloutState::Running && rollout.is_held() {
+        let advice = format!("Run `longshore flow promote {name}` or `longshore flow rollback {name}`");
+        let finding = Finding::fixed(Kind::RolloutHeld, format!("{title} is held until it is promoted"), advice);
+        finding.detail(state.canary_problem(instance, rollout))
+    } else if let Some(reason) = state.rollout_wait_reason(instance, rollout) {
+        let advice = format!("It continues once the cause is removed; see `longshore flow show {name}`");
+        Finding::fixed(Kind::RolloutStalled, format!("{title} cannot proceed"), advice).detail(reason.to_owned())
+    } else if is_latest && let Some(failed) = &rollout.undoes {
+        let is_of_spec = instance.rollout.as_ref().is_some_and(|it| it.revision == rollout.revision);
+        let target = if is_of_spec { format!("version {}", failed.to) } else { "new secret values".to_owned() };
+        let progress = crate::api::instances::rollout_state(rollout);
+        let message = format!("{name}: the rollout of {target} failed; automatic rollback: {progress}");
+        let advice = format!("Fix the cause and repeat the change; see `longshore task logs {name}`");
+        Finding::fixed(Kind::RolloutFailed, message, advice).detail(failed.reason.clone())
+    } else {
+        return None;
+    };
+    let task = rollout.failed_task.clone().or_else(|| rollout.undoes.as_ref()?.failed_task.clone());
+    let workers = state.tasks_of_instance(name).map(|task| task.node).collect();
+    Some(Finding { task, scope: Scope::Placed(workers), ..finding })
+}
+
+fn describe_secrets(rollout: &SecretRollout) -> String {
+    let names: Vec<&str> = rollout.secrets.iter().map(String::as_str).collect();
+    let operation = match rollout.kind {
+        SecretRolloutKind::Rollback => "an older value of ",
+        SecretRolloutKind::Remove => "the removal of ",
+        SecretRolloutKind::Put | SecretRolloutKind::Revoke => "",
+    };
+    format!("{operation}{} {}", if names.len() == 1 { "secret" } else { "secrets" }, names.join(", "))
+}
+
+/// The count of dropped events never returns to zero, so a loss needs attention only for a day.
+fn check_losses(inputs: &Inputs, instance: &Instance, losses: &LossHistory) -> Option<Finding> {
+    let last_ms = losses.last_dropped_ms.filter(|time_ms| inputs.age_ms(*time_ms) < DAY_MS)?;
+    let advice = format!("See which, and why: `longshore task logs {}`", instance.name);
+    let finding = Finding::new(Kind::EventsDropped, Headline::counted(&instance.name, "event", "dropped"), advice);
+    let finding = finding.critical().detail(losses.cause.as_ref().map(ToString::to_string)).since(last_ms);
+    Some(Finding { amount: usize::try_from(losses.counts.dropped).unwrap_or(usize::MAX), ..finding })
+}

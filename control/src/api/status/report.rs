@@ -1,0 +1,240 @@
+//! Turns the shared findings into one caller's response: filters them, merges like cases, and counts them by label.
+
+use super::finding::{Finding, Headline, Scope, format_count};
+use super::scan::Scan;
+use crate::api::site::Site;
+use longshore_api::status::{DashboardUrl, ProblemKind, Severity, Status, StatusGroup, StatusProblem};
+use longshore_state::{Node, Selector, list_names};
+use longshore_wire::{NodeId, shorten};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+/// Up to this many workers with the same fault are listed one by one.
+const MAX_SEPARATE_WORKERS: usize = 5;
+const MAX_GROUPS: usize = 200;
+const MAX_DETAIL_BYTES: usize = 1024;
+
+/// A scan as one caller sees it.
+pub(super) struct Viewer<'a> {
+    scan: &'a Scan,
+    site: &'a Site,
+    /// The workers that the token covers and the selector matches.
+    workers: HashMap<NodeId, &'a Node>,
+    has_selector: bool,
+}
+
+impl<'a> Viewer<'a> {
+    pub(super) fn new(scan: &'a Scan, site: &'a Site, selector: Option<&Selector>) -> Self {
+        let state = &scan.inputs.state;
+        let workers = state.workers().filter(|node| {
+            site.contains(state, node.id)
+                && selector.is_none_or(|selector| selector.matches(node, state.node_state(node)))
+        });
+        Self { scan, site, workers: workers.map(|node| (node.id, node)).collect(), has_selector: selector.is_some() }
+    }
+
+    pub(super) fn report(&self, by: Option<&str>, limit: usize) -> Status {
+        let inputs = &self.scan.inputs;
+        let findings: Vec<_> = self.scan.findings.iter().filter(|finding| self.sees(&finding.scope)).collect();
+        let merged = merge(&findings);
+        let critical = merged.iter().filter(|cases| is_critical(cases[0])).count();
+        let mut groups = by.map(|label| self.group_by(label, &findings)).unwrap_or_default();
+        let more_groups = groups.len().saturating_sub(MAX_GROUPS);
+        groups.truncate(MAX_GROUPS);
+        let down = if inputs.quorum { "not_connected" } else { "unknown" };
+        let controls =
+            inputs.controls.iter().map(|id| if inputs.is_control_connected(*id) { "connected" } else { down });
+        let tasks = self.scan.task_states.iter().filter(|(worker, _)| self.workers.contains_key(worker));
+        Status {
+            quorum: inputs.quorum,
+            control_nodes: if self.is_site() { BTreeMap::new() } else { tally(controls) },
+            workers: tally(self.workers.keys().map(|worker| self.state_name(*worker))),
+            tasks: tally(tasks.map(|(_, state)| state)),
+            problems: merged.iter().take(limit).map(|cases| self.describe(cases)).collect(),
+            critical,
+            warnings: merged.len() - critical,
+            groups: groups.into_iter().collect(),
+            more_groups,
+            dashboards: self.dashboards(),
+        }
+    }
+
+    fn is_site(&self) -> bool {
+        self.site.selector().is_some()
+    }
+
+    fn sees(&self, scope: &Scope) -> bool {
+        let is_selected = || scope.workers().iter().any(|worker| self.workers.contains_key(worker));
+        match scope {
+            Scope::Public => true,
+            Scope::Cluster => !self.is_site(),
+            Scope::Placed(_) | Scope::Candidates(_) if !self.is_site() && !self.has_selector => true,
+            Scope::Worker(_) | Scope::Placed(_) => is_selected(),
+            Scope::Candidates(workers) => {
+                is_selected() && workers.iter().all(|worker| self.site.contains(&self.scan.inputs.state, *worker))
+            }
+        }
+    }
+
+    fn state_name(&self, worker: NodeId) -> String {
+        self.scan.inputs.worker_state(worker).map_or_else(|| "unknown".to_owned(), |state| state.to_string())
+    }
+
+    /// Describes like cases as one problem, with the first as its example.
+    fn describe(&self, cases: &[&Finding]) -> StatusProblem {
+        let state = &self.scan.inputs.state;
+        let example = cases[0];
+        let amount = cases.iter().map(|case| case.amount).fold(0, usize::saturating_add);
+        let worker = if let Scope::Worker(worker) = example.scope { Some(worker) } else { None };
+        let workers = cases.iter().flat_map(|case| case.scope.workers());
+        let names = || list_names(&workers.clone().map(|worker| state.node_name(*worker)).collect::<Vec<_>>());
+        let mut name = example.name.clone();
+        let mut detail = match (&example.scope, &example.detail) {
+            (Scope::Placed(_) | Scope::Candidates(_), _) if self.is_site() => None,
+            (Scope::Worker(worker), Some(cause)) => Some(format!("On {}: {cause}", state.node_name(*worker))),
+            (Scope::Worker(_), None) => Some(format!("On {}", names())),
+            (_, detail) => detail.clone(),
+        };
+        let message = match &example.headline {
+            Headline::Fixed(message) => message.clone(),
+            Headline::Counted { prefix, noun, predicate } => {
+                format!("{prefix}: {} {predicate}", format_count(amount, noun))
+            }
+            Headline::Workers { singular, .. } if cases.len() == 1 => {
+                name = Some(names());
+                detail.clone_from(&example.detail);
+                format!("{} {singular}", names())
+            }
+            Headline::Workers { plural, .. } => {
+                detail = Some(names());
+                format!("{amount} workers {plural}")
+            }
+        };
+        let task = example.task.as_ref().and_then(|id| state.task(id));
+        let times = cases.iter().filter_map(|case| case.since_ms);
+        let is_uniform = cases.iter().all(|case| case.list_filter == example.list_filter);
+        StatusProblem {
+            kind: example.kind,
+            severity: example.severity,
+            subject: example.subject,
+            name,
+            count: cases.iter().copied().map(affected).sum(),
+            message,
+            detail: detail.map(|detail| shorten(detail, MAX_DETAIL_BYTES)),
+            advice: example.advice.clone(),
+            node: worker.map(|worker| worker.to_string()),
+            task: task.filter(|task| self.workers.contains_key(&task.node)).map(|task| task.id.to_string()),
+            state: if is_uniform { example.list_filter.clone() } else { None },
+            since: if example.kind == ProblemKind::EventsDropped { times.max() } else { times.min() },
+        }
+    }
+
+    /// Returns the label values that have problems, worst first. A finding that spans several values counts for none.
+    fn group_by(&self, label: &str, findings: &[&Finding]) -> Vec<(String, StatusGroup)> {
+        let value_of = |worker: &NodeId| {
+            let state = &self.scan.inputs.state;
+            let node = state.node(*worker).filter(|node| self.site.contains(state, node.id))?;
+            Some(node.label(label).flatten().unwrap_or_default())
+        };
+        let mut groups = BTreeMap::<&str, StatusGroup>::new();
+        for finding in findings {
+            let mut values = finding.scope.workers().iter().map(value_of);
+            if let Some(value) = values.next().flatten()
+                && values.all(|other| other == Some(value))
+            {
+                let group = groups.entry(value).or_default();
+                if group.severity != Severity::Critical {
+                    group.severity = finding.severity;
+                }
+                *group.problems.entry(finding.kind.to_string()).or_default() += affected(finding) as u64;
+            }
+        }
+        for worker in self.workers.keys() {
+            if let Some(group) = value_of(worker).and_then(|value| groups.get_mut(value)) {
+                *group.workers.entry(self.state_name(*worker)).or_default() += 1;
+            }
+        }
+        let mut groups: Vec<_> = groups.into_iter().map(|(value, group)| (value.to_owned(), group)).collect();
+        groups.sort_by_cached_key(|(_, group)| {
+            Reverse((group.severity == Severity::Critical, group.problems.values().sum::<u64>()))
+        });
+        groups
+    }
+
+    /// Omits this node's own URL, which the others also have if each listens on its loopback address.
+    fn dashboards(&self) -> Vec<DashboardUrl> {
+        let inputs = &self.scan.inputs;
+        let urls = || inputs.reports().filter_map(|(id, report)| Some((id, report.dashboard.as_ref()?)));
+        let own = urls().find(|(id, _)| *id == inputs.me).map(|(_, url)| url);
+        let others = urls().filter(|(_, url)| Some(*url) != own).map(|(id, url)| DashboardUrl {
+            name: if self.is_site() { url.clone() } else { inputs.state.node_name(id) },
+            url: format!("{url}/ui/"),
+        });
+        let mut others: Vec<_> = others.collect();
+        others.sort_by(|one, other| one.name.cmp(&other.name));
+        others
+    }
+}
+
+/// Collects like cases into non-empty lists, critical ones first.
+fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
+    let mut positions = HashMap::new();
+    let mut lists: Vec<Vec<&Finding>> = Vec::new();
+    for finding in findings {
+        let position =
+            *positions.entry((&finding.name, &finding.headline, is_critical(finding))).or_insert(lists.len());
+        match lists.get_mut(position) {
+            Some(cases) => cases.push(finding),
+            None => lists.push(vec![finding]),
+        }
+    }
+    let mut merged = Vec::new();
+    for mut cases in lists {
+        if matches!(cases[0].headline, Headline::Workers { .. }) {
+            // Two owners may report a worker while it moves between them.
+            cases.sort_by_key(|case| case.scope.workers());
+            cases.dedup_by_key(|case| case.scope.workers());
+            if cases.len() <= MAX_SEPARATE_WORKERS {
+                merged.extend(cases.into_iter().map(|case| vec![case]));
+                continue;
+            }
+        }
+        merged.push(cases);
+    }
+    merged.sort_by_key(|cases| !is_critical(cases[0]));
+    merged
+}
+
+fn is_critical(finding: &Finding) -> bool {
+    finding.severity == Severity::Critical
+}
+
+/// The number of tasks or workers that a finding stands for.
+fn affected(finding: &Finding) -> usize {
+    if finding.kind == ProblemKind::EventsDropped { 1 } else { finding.amount }
+}
+
+fn tally<T: Ord + ToString>(values: impl Iterator<Item = T>) -> BTreeMap<String, u64> {
+    let mut counts = BTreeMap::<T, u64>::new();
+    for value in values {
+        *counts.entry(value).or_default() += 1;
+    }
+    counts.into_iter().map(|(value, count)| (value.to_string(), count)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_workers_are_listed_singly_and_many_as_one_problem() {
+        let offline = |id| {
+            let headline = Headline::Workers { singular: "is away", plural: "are away" };
+            Finding::new(ProblemKind::WorkerOffline, headline, "").scope(Scope::Worker(NodeId::from_u128(id)))
+        };
+        let mut findings = vec![offline(1), offline(2), offline(1)];
+        findings.extend((3..10_003).map(|id| offline(id).critical()));
+        let sizes: Vec<_> = merge(&Vec::from_iter(&findings)).iter().map(Vec::len).collect();
+        assert_eq!(sizes, [10_000, 1, 1]);
+    }
+}

@@ -1,0 +1,92 @@
+//! Checks the workers' connections, disks, clocks and outboxes.
+
+use super::finding::{Finding, Headline, Scope, format_free_space, format_skew};
+use super::scan::Inputs;
+use crate::api::nodes::disconnect_reason;
+use crate::api::outbox;
+use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
+use longshore_state::{Node, Task};
+use longshore_wire::NodeId;
+use longshore_wire::info::DiskLevel;
+use longshore_wire::task::{DesiredNodeState, NodeState};
+
+/// The time that a new worker may take to attach to its owner.
+const LAUNCH_GRACE_MS: u64 = 15_000;
+
+pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
+    for node in inputs.state.workers() {
+        findings.extend(check_connection(inputs, node));
+        if let Some(clone) = &node.clone {
+            let texts = ["shares its node id with another machine", "share their node ids with other machines"];
+            let advice = "Its data directory was copied. Stop the copy, and join it with a new data directory";
+            let address = clone.remote.as_ref().map(|address| format!("The copy connects from {address}"));
+            findings.push(warning(Kind::WorkerCloned, node.id, texts, advice).detail(address));
+        }
+    }
+    for (_, report) in inputs.reports() {
+        for &(worker, level, free) in &report.disks {
+            let (kind, texts) = match level {
+                DiskLevel::Full => (Kind::DiskFull, ["is out of disk space", "are out of disk space"]),
+                DiskLevel::Low => (Kind::DiskLow, ["is low on disk space", "are low on disk space"]),
+            };
+            let finding = warning(kind, worker, texts, "Free some space; `longshore data list` shows what apps store");
+            findings.push(finding.critical_if(level == DiskLevel::Full).detail(format_free_space(free)));
+        }
+        for &(worker, offset_ms) in &report.clocks {
+            let advice = "Check the time synchronization (NTP): schedules and windows follow the worker's clock";
+            let finding = warning(Kind::ClockSkew, worker, ["has a wrong clock", "have wrong clocks"], advice);
+            findings.push(finding.detail(format_skew(offset_ms)));
+        }
+    }
+    check_outboxes(inputs, findings);
+}
+
+fn check_connection(inputs: &Inputs, node: &Node) -> Option<Finding> {
+    let unchecked =
+        |texts| warning(Kind::Unchecked, node.id, texts, "Check the control nodes: `longshore cluster status`");
+    let offline = |texts, state: NodeState| {
+        let advice = "Check the machine's power and network; `longshore doctor` tests the connection from there";
+        warning(Kind::WorkerOffline, node.id, texts, advice).listed_as(state).since(node.since_ms)
+    };
+    match inputs.worker_state(node.id) {
+        None | Some(NodeState::Connecting) => Some(unchecked(["is in an unknown state", "are in an unknown state"])),
+        Some(state @ NodeState::Launching) => {
+            (inputs.age_ms(node.since_ms) >= LAUNCH_GRACE_MS).then(|| offline(["never connected"; 2], state))
+        }
+        Some(state @ NodeState::NotConnected) => {
+            let is_expected = node.ephemeral || node.desired_state == DesiredNodeState::Drained;
+            let reason = disconnect_reason(&inputs.state, node, longshore_http::convert::node_state(state));
+            let labels = node.labels.merged(&node.set_labels, &[]).to_string();
+            let parts: Vec<_> = reason.into_iter().chain([labels.as_str()]).filter(|part| !part.is_empty()).collect();
+            let finding = offline(["is not connected", "are not connected"], state).critical_if(!is_expected);
+            Some(finding.detail((!parts.is_empty()).then(|| parts.join(" · "))))
+        }
+        Some(_) => {
+            let report = inputs.state.owner_of(node.id).and_then(|(owner, _)| inputs.diagnostics.get(&owner));
+            let text = "could not be checked for disk space, clock and connections";
+            report.is_none_or(Result::is_err).then(|| unchecked([text; 2]))
+        }
+    }
+}
+
+/// Reports the blocked outboxes that do not appear as a blocked task, such as that of a stopped flow.
+fn check_outboxes(inputs: &Inputs, findings: &mut Vec<Finding>) {
+    let state = &*inputs.state;
+    for (worker, backlog) in state.outboxes().iter() {
+        let Some(blockage) = outbox::describe(state, worker, backlog).blocked else { continue };
+        let shows_it = |task: &Task| {
+            outbox::of_task(state, task).any(|other| other.is_same_queue(backlog))
+                && outbox::blockage(state, task, inputs.now_ms).is_some()
+        };
+        if !state.desired_tasks_on(worker).any(shows_it) {
+            let texts = ["cannot deliver its outbox", "cannot deliver their outboxes"];
+            let finding = warning(Kind::OutboxBlocked, worker, texts, &blockage.advice).critical();
+            findings.push(finding.detail(format!("{}: {}", backlog.data_name(), blockage.cause)).since(blockage.since));
+        }
+    }
+}
+
+fn warning(kind: Kind, worker: NodeId, [singular, plural]: [&'static str; 2], advice: &str) -> Finding {
+    let finding = Finding::new(kind, Headline::Workers { singular, plural }, advice);
+    Finding { subject: Subject::Worker, scope: Scope::Worker(worker), ..finding }
+}

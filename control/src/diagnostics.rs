@@ -1,0 +1,77 @@
+//! Reports this node's unreplicated faults, and collects those of the other control nodes. Sends nothing to workers.
+
+use crate::clock::now_ms;
+use crate::consensus::Group;
+use crate::peers::Peers;
+use crate::resources::snapshot_schedule::Schedule;
+use crate::secret_keys::SecretKeys;
+use crate::workers::Proxies;
+use futures_util::future::join_all;
+use longshore_transport::ServerTls;
+use longshore_wire::diagnostics::Diagnostics;
+use longshore_wire::{Code, Failure, NodeId, class, decode};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Short, because the status matters most while some nodes are unresponsive.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The limits of a report's lists, with which it fits into one message.
+const MAX_WORKERS: usize = 10_000;
+const MAX_CONNECTIONS: usize = 500;
+
+/// The sources of this node's [`Diagnostics`]. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct DiagnosticsCollector {
+    pub(crate) me: NodeId,
+    pub(crate) group: Group,
+    pub(crate) peers: Peers,
+    pub(crate) proxies: Proxies,
+    pub(crate) secret_keys: SecretKeys,
+    pub(crate) snapshot_schedule: Schedule,
+    pub(crate) tls: Option<ServerTls>,
+    pub(crate) dashboard_url: Option<String>,
+}
+
+impl DiagnosticsCollector {
+    pub(crate) fn local(&self) -> Diagnostics {
+        let expiry_s = self.tls.as_ref().and_then(ServerTls::not_after);
+        let mut report = Diagnostics {
+            time_ms: now_ms(),
+            dashboard: self.dashboard_url.clone(),
+            certificate_expiry_ms: expiry_s.map(|seconds| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)),
+            backup_error: self.snapshot_schedule.describe().and_then(|schedule| schedule.failure).map(Into::into),
+            log_error: self.group.storage_status().log_error().map(Into::into),
+            missing_keys: self.secret_keys.missing_ids(),
+            ..Diagnostics::default()
+        };
+        self.proxies.add_machine_faults(&mut report);
+        for (_, usage) in self.proxies.service_usage() {
+            for entry in usage.iter() {
+                if let Some(failure) = &entry.failure {
+                    report.connections.push((
+                        entry.task.clone(),
+                        entry.service.clone(),
+                        failure.message.clone().into(),
+                    ));
+                }
+            }
+        }
+        report.truncated =
+            report.disks.len().max(report.clocks.len()) > MAX_WORKERS || report.connections.len() > MAX_CONNECTIONS;
+        report.disks.truncate(MAX_WORKERS);
+        report.clocks.truncate(MAX_WORKERS);
+        report.connections.truncate(MAX_CONNECTIONS);
+        report
+    }
+
+    /// The reports of this node and of all control nodes that are connected to it.
+    pub(crate) async fn collect(&self) -> BTreeMap<NodeId, Result<Diagnostics, Failure>> {
+        let requests = self.peers.connected().into_iter().map(|peer| async move { (peer, self.fetch(peer).await) });
+        join_all(requests).await.into_iter().chain([(self.me, Ok(self.local()))]).collect()
+    }
+
+    async fn fetch(&self, peer: NodeId) -> Result<Diagnostics, Failure> {
+        let reply = self.peers.request(peer, class::DIAGNOSTICS, "", REQUEST_TIMEOUT).await?;
+        decode(&reply).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
+    }
+}

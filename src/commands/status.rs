@@ -1,0 +1,67 @@
+//! `longshore status`: totals, and everything that needs attention.
+
+use super::Remote;
+use crate::args::status::Status as Args;
+use crate::error::{CliError, Exit};
+use crate::output::{self, sanitize};
+use longshore_api::Code;
+use longshore_api::status::{self, Status, StatusQuery};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// Prints the status. Succeeds only if nothing needs attention.
+pub(crate) async fn status(remote: &Remote, args: Args) -> anyhow::Result<()> {
+    let query = StatusQuery { selector: args.selector, by: None, limit: args.limit };
+    let status = match remote.api.call(status::SHOW, []).query(&query).await {
+        Err(error) if error.code() == Code::NotFound => {
+            let message = "this control node is older than 0.5.0; upgrade it, or use `longshore cluster status`";
+            return Err(CliError::new(Exit::Failed, message).into());
+        }
+        result => result?,
+    };
+    if let Some(selector) = &query.selector
+        && status.quorum
+        && status.workers.is_empty()
+    {
+        return Err(CliError::new(Exit::NotFound, format!("no worker matches `{selector}`")).into());
+    }
+    remote.print(&status, print)?;
+    if status.problems.is_empty() {
+        return Ok(());
+    }
+    let exit = if status.quorum { Exit::Failed } else { Exit::Unreachable };
+    Err(CliError::with_code(exit as u8).into())
+}
+
+fn print(status: &Status) -> anyhow::Result<()> {
+    if !status.control_nodes.is_empty() {
+        output::line(&format!("control nodes  {}", format_states(&status.control_nodes)))?;
+    }
+    output::line(&format!("workers        {}", format_states(&status.workers)))?;
+    output::line(&format!("tasks          {}", format_states(&status.tasks)))?;
+    if status.problems.is_empty() {
+        return output::line("\nNothing needs attention.");
+    }
+    let warnings = output::format_count(status.warnings, "warning");
+    output::line(&format!("problems       {} critical, {warnings}", status.critical))?;
+    for problem in &status.problems {
+        let age = problem.since.map(|since| format!(" ({})", output::format_age(since))).unwrap_or_default();
+        output::line(&format!("\n{:<10}{}{age}", problem.severity.to_string(), sanitize(&problem.message)))?;
+        for text in problem.detail.iter().chain([&problem.advice]) {
+            output::line(&format!("{:<10}{}", "", sanitize(text)))?;
+        }
+    }
+    let omitted = (status.critical + status.warnings).saturating_sub(status.problems.len());
+    if omitted > 0 {
+        output::line(&format!("\nand {omitted} more; use --where or --limit"))?;
+    }
+    Ok(())
+}
+
+/// Formats counts by state, the most common first.
+fn format_states(counts: &BTreeMap<String, u64>) -> String {
+    let mut counts = Vec::from_iter(counts);
+    counts.sort_by_key(|(_, count)| Reverse(**count));
+    let parts: Vec<_> = counts.iter().map(|(state, count)| format!("{count} {}", state.replace('_', " "))).collect();
+    if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
+}
