@@ -9,6 +9,7 @@ mod leases;
 mod lists;
 mod log_growth;
 mod partitions;
+mod placement;
 mod reports;
 mod rollout;
 mod schedules;

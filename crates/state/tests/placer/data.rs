@@ -80,7 +80,7 @@ fn only_explicit_command_releases_pin() {
 }
 
 /// Restores the cluster from its current state.
-fn restore(state: &mut State) {
+pub(super) fn restore(state: &mut State) {
     let node = NodeId::from_u128(99);
     let boot = RequestId::default();
     let level = LEVEL;

@@ -1,8 +1,8 @@
 //! A small cluster in which the placer and the workers react to each command.
 
 use super::{EPOCH, cluster, commit, connected, id};
-use longshore_state::placement::Placer;
-use longshore_state::{Command, ControlNode, DesiredInstanceState, LEVEL, State, snapshot};
+use longshore_state::placement::{Placer, Unplaced};
+use longshore_state::{Command, ControlNode, DesiredInstanceState, LEVEL, RolloutState, State, WaveResult, snapshot};
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskState, TaskStatus};
 use longshore_wire::{Digest, NodeId, RequestId};
 use serde_json::{Value, json};
@@ -85,6 +85,28 @@ impl Fixture {
             grace_ms: None,
         });
         self.run(connected(worker, NodeState::Stopped));
+    }
+
+    pub(super) fn unplaced(&self, instance: &str) -> Option<Unplaced> {
+        self.state.unplaced(self.state.instance(instance).unwrap(), 0)
+    }
+
+    /// Lets every remaining wave of an instance's rollout succeed.
+    pub(super) fn finish_rollout(&mut self, instance: &str) {
+        for _ in 0..10 {
+            let rollout = self.state.instance(instance).unwrap().rollout.clone().unwrap();
+            if rollout.state == RolloutState::Complete {
+                return;
+            }
+            let wave_revision = rollout.wave_revision;
+            self.run(Command::EndWave(WaveResult {
+                instance: instance.into(),
+                wave_revision,
+                succeeded: 1,
+                ..WaveResult::default()
+            }));
+        }
+        panic!("the rollout did not complete");
     }
 
     /// Round-trips the state through a snapshot.

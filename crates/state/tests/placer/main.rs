@@ -6,13 +6,16 @@ mod data;
 mod delivery;
 mod failed_jobs;
 mod fixture;
+mod groups;
 mod outbox;
 mod replacement;
+mod reservations;
 mod scale;
 mod schedules;
 mod topics;
 
 use longshore_state::{Command, ControlNode, InstanceSpec, Outcome, Proposal, State, WorkerNode};
+use longshore_wire::resources::Resources;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
 use serde_json::json;
@@ -90,4 +93,15 @@ fn start(instance: &str, on: &str, selector: &str) -> Command {
         selector: selector.into(),
         ..InstanceSpec::default()
     })
+}
+
+/// Like [`start`], with `--per site`.
+fn start_per_site(instance: &str, on: &str, selector: &str) -> Command {
+    let Command::StartInstance(spec) = start(instance, on, selector) else { unreachable!() };
+    Command::StartInstance(InstanceSpec { per: Some("site".into()), ..spec })
+}
+
+/// The command that gives a worker this much memory, and two CPUs.
+fn capacity(worker: usize, memory_mib: u64) -> Command {
+    Command::SetCapacity { node: id(worker), capacity: Resources { memory: memory_mib << 20, cpu: 2000 } }
 }

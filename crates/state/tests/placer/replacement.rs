@@ -213,3 +213,18 @@ fn replaced_worker_keeps_the_secret_from_its_rotation() {
     fixture.connect_spare(9);
     assert_eq!(fixture.state.own_secrets(fixture.state.credential(&spare(1)).unwrap(), id(1))[0].verifier, own);
 }
+
+#[test]
+fn new_machine_takes_over_the_task_of_its_site() {
+    let mut fixture = Fixture::new("pinned");
+    fixture.label(1, "site=ulm");
+    fixture.label(2, "site=bonn");
+    fixture.run(super::start_per_site("db", "1", ""));
+    fixture.label(0, "site=ulm");
+    fixture.run(connected(1, NodeState::NotConnected));
+    fixture.join_spare(9, 1);
+    fixture.connect_spare(9);
+    assert_eq!(fixture.tasks(), ["db@w2"]);
+    fixture.set_state(9, DesiredNodeState::Ready);
+    assert_eq!(fixture.tasks(), ["db@w2", "db@w1"]);
+}

@@ -1,0 +1,197 @@
+//! Tests of `--per`: counts and pins belong to a label's value.
+
+use super::fixture::Fixture;
+use super::{commit, connected, id, start, start_per_site};
+use longshore_state::placement::UnplacedCause::{
+    self, MissingLabel, NoWorker, NotConnected, PinnedData, PreviousTask, Restored,
+};
+use longshore_state::{Assignment, Command, InstanceSpec, Move, Update, UpgradeOptions, UpgradeTarget, WhenLost};
+use longshore_wire::Code;
+use longshore_wire::schedule::TickClaim;
+use longshore_wire::task::{NodeState, TaskState};
+
+/// Workers 0 and 1 are at site `a`, and worker 2 is at site `b`.
+fn sites(policy: &str) -> Fixture {
+    let mut fixture = Fixture::new(policy);
+    for (worker, label) in ["site=a", "site=a", "site=b"].into_iter().enumerate() {
+        fixture.label(worker, label);
+    }
+    fixture
+}
+
+fn one_per_site(policy: &str) -> Fixture {
+    let mut fixture = sites(policy);
+    fixture.run(start_per_site("db", "1", ""));
+    assert_eq!(fixture.tasks(), ["db@w0", "db@w2"]);
+    fixture
+}
+
+#[track_caller]
+fn assert_pending(fixture: &Fixture, expected: &[(&str, UnplacedCause)]) {
+    let groups = fixture.unplaced("db").map(|unplaced| unplaced.groups).unwrap_or_default();
+    assert_eq!(Vec::from_iter(groups.iter().map(|group| (group.value.as_str(), group.cause))), expected, "{groups:?}");
+}
+
+fn update(on: &str, per: &str, selector: &str) -> Command {
+    let [on, per, selector] = [on, per, selector].map(|text| Some(text.to_owned()));
+    Command::Update(Box::new(Update { instance: "db".into(), on, per, selector, ..Update::default() }))
+}
+
+#[test]
+fn sites_get_a_task_when_they_appear_and_lose_it_when_they_vanish() {
+    let mut fixture = one_per_site("scratch");
+    assert_eq!(fixture.state.instance("db").unwrap().when_lost, WhenLost::Wait);
+    fixture.run(connected(1, NodeState::NotConnected));
+    fixture.label(1, "site=c");
+    assert_pending(&fixture, &[("c", NotConnected)]);
+    fixture.run(connected(1, NodeState::Ready));
+    fixture.label(2, "site=a");
+    assert_eq!(fixture.tasks(), ["db@w0", "db@w1"]);
+    assert_pending(&fixture, &[]);
+
+    fixture.drain(0);
+    fixture.drain(1);
+    assert_eq!(fixture.tasks(), ["db@w2"]);
+    let stranded = |worker| fixture.state.shortages(0).for_worker(fixture.state.node(id(worker)).unwrap()).len();
+    assert_eq!([stranded(0), stranded(1)], [0, 1]);
+}
+
+#[test]
+fn only_valid_labels_that_the_cluster_has_set_count() {
+    let mut fixture = Fixture::new("keep");
+    let start_per = |on: &str, label: &str| {
+        let Command::StartInstance(spec) = start("db", on, "") else { unreachable!() };
+        Command::StartInstance(InstanceSpec { per: Some(label.into()), ..spec })
+    };
+    for (on, label) in [("all", "a"), ("partitions:2", "a"), ("1", ""), ("1", "a=b"), ("1", "a,b"), ("1", "a;b")] {
+        assert_eq!(commit(&mut fixture.state, start_per(on, label)).unwrap_err().code, Code::Invalid, "{on} {label}");
+    }
+    fixture.run(start_per("1", "rack"));
+    let unplaced = fixture.unplaced("db").unwrap();
+    assert_eq!(unplaced.cause, MissingLabel);
+    assert!(unplaced.reason.contains("'w0' reports rack=0 itself"), "{unplaced:?}");
+    fixture.label(1, "rack=1");
+    assert_eq!(fixture.tasks(), ["db@w1"]);
+}
+
+#[test]
+fn relabelled_pinned_worker_leaves_its_site_pending_and_serves_no_other() {
+    let mut fixture = one_per_site("pinned");
+    let relabel = Command::SetLabels { nodes: vec![id(0)], set: "site=c".parse().unwrap(), removed: vec![] };
+    let (after, plans) = fixture.state.plan_change(&relabel, 0).unwrap();
+    assert_eq!((after.desired_tasks_on(id(0)).count(), &plans[0].end), (0, &vec![id(0)]));
+    fixture.run(relabel);
+    fixture.stop("db");
+    fixture.reload();
+    fixture.run(start_per_site("db", "1", ""));
+    assert_eq!(fixture.tasks(), ["db@w2"]);
+    assert_pending(&fixture, &[("a", PinnedData), ("c", NoWorker)]);
+    for worker in [0, 1] {
+        let revision = fixture.state.instance("db").unwrap().revision;
+        let stale = Assignment { instance: "db".into(), revision, moves: vec![(id(worker), Move::Add)] };
+        assert_eq!(commit(&mut fixture.state, Command::Assign(stale)).unwrap_err().code, Code::Conflict);
+    }
+
+    fixture.label(0, "site=a");
+    fixture.label(2, "site=d");
+    assert_eq!(fixture.tasks(), ["db@w0"]);
+    assert_pending(&fixture, &[("b", PinnedData), ("d", NoWorker)]);
+    fixture.run(Command::SetDataLocation { instance: "db".into(), app: "app".into(), node: id(2), present: false });
+    assert_eq!(fixture.tasks(), ["db@w0", "db@w2"]);
+    assert_pending(&fixture, &[]);
+}
+
+#[test]
+fn task_of_a_relabelled_offline_worker_counts_until_it_has_exited() {
+    let mut fixture = one_per_site("keep");
+    fixture.run(connected(0, NodeState::NotConnected));
+    fixture.label(0, "site=c");
+    assert_pending(&fixture, &[("a", PreviousTask), ("c", NotConnected)]);
+    fixture.run(connected(0, NodeState::Ready));
+    let tasks = fixture.tasks();
+    assert_eq!(tasks[0], "db@w0 started with the data that this worker wrote for site=a");
+    assert_eq!(tasks[1], "db@w1 started empty; earlier data is on 'w0'");
+}
+
+#[test]
+fn updates_and_rollbacks_regroup_without_restarting_the_tasks_that_stay() {
+    let mut fixture = sites("pinned");
+    fixture.run(start("db", "one", ""));
+    let revision = |fixture: &Fixture| fixture.state.tasks().next().unwrap().revision;
+    let first = revision(&fixture);
+    assert_eq!(fixture.state.plan_change(&update("1", "site", ""), 0).unwrap().1[0].start, [id(2)]);
+    let rollback = Command::Upgrade {
+        instance: "db".into(),
+        to: UpgradeTarget::Previous,
+        options: UpgradeOptions::default(),
+        gates: Default::default(),
+    };
+    for (change, expected) in [
+        (update("1", "site", ""), "db@w0 db@w2"),
+        (rollback, "db@w0"),
+        (update("2", "site", ""), "db@w0 db@w1 db@w2"),
+        (update("1", "site", "site=a"), "db@w0"),
+    ] {
+        fixture.run(change);
+        fixture.finish_rollout("db");
+        assert_eq!((fixture.tasks().join(" ").as_str(), revision(&fixture)), (expected, first));
+    }
+    assert_pending(&fixture, &[]);
+    for change in [update("1", "site", "name=w1"), update("1", "floor", "")] {
+        assert!(commit(&mut fixture.state, change).unwrap_err().message.contains("pinned to 'w0'"));
+    }
+    fixture.label(0, "site=c");
+    assert_pending(&fixture, &[("a", PinnedData)]);
+}
+
+#[test]
+fn changing_between_all_and_per_site_stops_one_site_at_a_time() {
+    let mut fixture = one_per_site("scratch");
+    fixture.run(update("all", "", ""));
+    assert_eq!(fixture.tasks(), ["db@w0"]);
+    fixture.finish_rollout("db");
+    assert_eq!(fixture.tasks().len(), 3);
+    fixture.run(update("1", "site", ""));
+    fixture.finish_rollout("db");
+    assert_eq!(fixture.tasks(), ["db@w0", "db@w2"]);
+}
+
+#[test]
+fn completed_job_counts_only_for_its_site_after_its_worker_is_removed() {
+    let mut fixture = one_per_site("scratch");
+    fixture.reported_state = TaskState::Complete;
+    fixture.settle();
+    fixture.run(Command::RemoveNode { node: id(0) });
+    assert_eq!(fixture.tasks(), ["db@w2"]);
+    fixture.label(1, "site=c");
+    assert_eq!(fixture.tasks(), ["db@w1", "db@w2"]);
+}
+
+#[test]
+fn scheduled_run_is_granted_once_for_each_site() {
+    let mut fixture = one_per_site("scratch");
+    let claim = |fixture: &mut Fixture, worker| {
+        let task = fixture.state.tasks_on(id(worker)).next().unwrap();
+        let claim = TickClaim { task: task.id.clone(), revision: task.revision, tick_ms: 1000, token: 1 };
+        commit(&mut fixture.state, Command::ClaimTick { node: id(worker), claim }).is_ok()
+    };
+    assert!(claim(&mut fixture, 0) && claim(&mut fixture, 2));
+    fixture.drain(0);
+    assert!(!claim(&mut fixture, 1));
+}
+
+#[test]
+fn after_a_restore_only_unreported_sites_wait() {
+    let mut fixture = one_per_site("scratch");
+    fixture.run(connected(2, NodeState::NotConnected));
+    super::data::restore(&mut fixture.state);
+    let epoch = fixture.state.owner_of(id(0)).unwrap().1;
+    let tasks = fixture.state.tasks_on(id(0)).map(|task| task.current_status().unwrap().clone()).collect();
+    commit(&mut fixture.state, Command::ReportTasks { node: id(0), epoch, tasks, ended: vec![] }).unwrap();
+    let relabel = Command::SetLabels { nodes: vec![id(1)], set: "site=c".parse().unwrap(), removed: vec![] };
+    commit(&mut fixture.state, relabel).unwrap();
+    assert_pending(&fixture, &[("b", Restored), ("c", Restored)]);
+    assert_eq!(fixture.placer.plan(&fixture.state), []);
+    commit(&mut fixture.state, Command::ReleaseInstance("db".into())).unwrap();
+    assert_eq!(fixture.placer.plan(&fixture.state).len(), 1);
+}

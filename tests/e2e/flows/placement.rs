@@ -1,0 +1,43 @@
+//! Placement by site and by size, through `apply` and the `flow` commands.
+
+use super::{check_instance, run, tasks, write_app};
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::process::wait_for;
+use std::fs;
+
+const SCRIPT: &str = "#!/bin/sh\nexec sleep 600\n";
+
+#[test]
+fn each_site_gets_a_task_that_fits_and_pending_sites_are_explained() {
+    let cluster = Cluster::start(2, Reachability::All);
+    let cli = cluster.cli(0);
+    let wait_text = |command: &str, expected: &str| {
+        wait_for(expected, || {
+            let text = run(&cli, command, 0);
+            if text.contains(expected) { Ok(()) } else { Err(text) }
+        });
+    };
+    cli.text(&["app", "deploy", &write_app(&cluster, "huge", SCRIPT, "reserve.memory = '100TiB'\n")]);
+    assert!(run(&cli, "flow start huge --per site", 2).contains("--on 1 --per site"));
+    run(&cli, "flow start huge --on 1 --per site", 0);
+    assert_eq!(cli.json(&["flow", "show", "huge"])["reason_code"], "missing_label");
+    run(&cli, "node label worker-1 site=a", 0);
+    run(&cli, "node label worker-2 site=b", 0);
+    wait_text("flow show huge", "MiB unreserved");
+
+    let app = write_app(&cluster, "db", SCRIPT, "data = 'pinned'\nreserve = { memory = '1MiB', cpu = 0.5 }\n");
+    let file = cluster.dir.path().join("fleet.toml");
+    fs::write(&file, format!("[flows.db]\napp = '{app}'\non = 1\nper = 'site'\n")).unwrap();
+    let apply = format!("apply -f {}", file.display());
+    run(&cli, &apply, 0);
+    let started = cli.json(&["flow", "show", "db"]);
+    assert_eq!(tasks(&started).len(), 2);
+    run(&cli, &apply, 0);
+    assert_eq!(cli.json(&["flow", "show", "db"])["revision"], started["revision"]);
+    assert!(cli.json(&["flow", "update", "db", "--no-per", "--dry-run"])["specifications"][1]["per"].is_null());
+
+    run(&cli, "node label worker-2 site=c", 0);
+    wait_text("flow show db", "1 task for site=b: its data is pinned to 'worker-2'");
+    run(&cli, "data remove db worker-2 --yes", 0);
+    wait_for("site c's task", || check_instance(&cli, "db", |db| db["pending"] == 0 && tasks(db).len() == 2));
+}
