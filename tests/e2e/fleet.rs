@@ -15,4 +15,5 @@ mod queue;
 mod replacement;
 mod requests;
 mod services;
+mod shell;
 mod status;

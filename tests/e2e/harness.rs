@@ -22,6 +22,7 @@ pub(crate) mod rng;
 pub(crate) mod scale;
 pub(crate) mod schedule;
 pub(crate) mod secrets;
+pub(crate) mod shell;
 pub(crate) mod single;
 pub(crate) mod small_disk;
 pub(crate) mod workers;

@@ -14,7 +14,7 @@ use longshore_api::{Raw, nodes, tasks};
 use longshore_http::{ClientConnection, Input, Problem, Reply, upgrade};
 use longshore_state::Node;
 use longshore_wire::client::UPGRADE_PROTOCOL;
-use longshore_wire::{Code, Failure, TaskId, level};
+use longshore_wire::{Code, Failure, TaskId};
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(nodes::SHELL, open_on_node).add(tasks::EXEC, open_in_task)
@@ -39,14 +39,6 @@ async fn open_in_task(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> 
 
 /// Upgrades the connection. The session lasts while the caller has access to the worker.
 fn open(api: &Api, input: Input<1>, worker: &Node, task: Option<TaskId>) -> Result<Reply<Raw>, Problem> {
-    // Below `WORKER_LEVELS` the cluster does not know the worker's level, and an old worker rejects the stream itself.
-    if worker.level < level::SHELL && api.group.state().level() >= level::WORKER_LEVELS {
-        let message = format!(
-            "worker '{}' needs release 0.5.0 or later for `shell` and `task exec`; see `longshore node upgrade`",
-            worker.name
-        );
-        return Err(Failure::new(Code::Unsupported, message).into());
-    }
     let CallerName(caller) = input.extension();
     let connection = input.extension::<ClientConnection>();
     let revoked = access_revoked(api.group.clone(), input.extension::<CallerToken>(), input.extension(), worker.id);

@@ -11,7 +11,7 @@ use longshore_transport::{
     Stream,
 };
 use longshore_wire::shell::{ShellInput, ShellOutput, ShellRequest};
-use longshore_wire::{Code, Failure, NodeId, Role, TaskId, class, decode, encode, shorten};
+use longshore_wire::{Code, Failure, NodeId, Role, TaskId, class, decode, encode, level, shorten};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -72,7 +72,7 @@ impl ShellRelay {
         let (mut from_worker, mut to_worker) = worker_stream.messages();
         let code = tokio::select! {
             biased;
-            code = relay_output(&mut from_worker, &mut to_caller) => code?,
+            code = relay_output(&mut from_worker, &mut to_caller) => code.map_err(|failure| self.explain(failure))?,
             failure = relay_input(&mut from_caller, &mut to_worker) => return Err(failure),
         };
         drop((from_worker, to_worker));
@@ -81,6 +81,21 @@ impl ShellRelay {
         to_caller.send(&ShellOutput::Exit(code)).await?;
         from_caller.discard_until_closed().await;
         Ok(())
+    }
+
+    /// Replaces an old worker's rejection of the stream with advice. The level is not checked in advance, because it is
+    /// recorded only some time after a worker has connected.
+    fn explain(&self, failure: Failure) -> Failure {
+        match self.group.state().node(self.worker) {
+            Some(worker) if failure.code == Code::Unsupported && worker.supported_level() < level::SHELL => {
+                let message = format!(
+                    "worker '{}' needs release 0.5.0 or later for `shell` and `task exec`; see `longshore node upgrade`",
+                    worker.name
+                );
+                Failure::new(Code::Unsupported, message)
+            }
+            _ => failure,
+        }
     }
 }
 
@@ -139,11 +154,14 @@ impl ShellAudit<'_> {
     fn record_start(&mut self, request: &ShellRequest) {
         let ShellRelay { group, caller, worker, task, .. } = self.relay;
         let action_id = Ulid::generate().to_string();
-        let command = shorten(request.command.join(" "), MAX_RECORDED_BYTES);
-        let mut event = NewEvent::action("shell.started", format!("requested {}", self.subject()));
-        if !command.is_empty() {
-            event = event.with("command", command);
-        }
+        let line = request.command.join(" ");
+        let quoted = if line.is_empty() { String::new() } else { format!(" (`{line}`)") };
+        let event = NewEvent::action("shell.started", format!("requested {}{quoted}", self.subject()));
+        let event = if line.len() > MAX_RECORDED_BYTES {
+            event.with("command", [shorten(line, MAX_RECORDED_BYTES)]).with("truncated", true)
+        } else {
+            event.with("command", &request.command)
+        };
         let event = event.with("action", &action_id).with("task", task).with("terminal", request.terminal.is_some());
         group.record_request(caller, &event, &[*worker]);
         self.started = Some((action_id, Instant::now()));

@@ -7,6 +7,8 @@ mod outbox;
 mod peers;
 #[path = "document/services.rs"]
 mod services;
+#[path = "document/shell.rs"]
+mod shell;
 
 use longshore_wire::client::ClientKv;
 use longshore_wire::credential::{JoinWorker, MAX_ITERATIONS, MIN_ITERATIONS, NewSecret, OwnSecret};

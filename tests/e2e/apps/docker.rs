@@ -4,6 +4,7 @@ mod registry;
 
 use crate::harness::apps::{example, wait_key, wait_logs, write};
 use crate::harness::process::{BINARY, Cli, Process, wait_for};
+use crate::harness::shell;
 use crate::harness::single::{PeerIdentity, SingleNode};
 use longshore_testkit::{has_executables, has_root, or_skip};
 use rustix::process::{Pid, Signal, kill_process};
@@ -102,7 +103,10 @@ fn start() -> Option<(Engine, SingleNode, Process)> {
     let single = SingleNode::start();
     let secret = single.dir.path().join("made/worker.secret");
     let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let mut worker = single.peer("worker-1", identity, &single.wss_uri()).with_env("DOCKER_HOST", &engine.host);
+    let mut worker = single
+        .peer("worker-1", identity, &single.wss_uri())
+        .with_env("DOCKER_HOST", &engine.host)
+        .with_env("LONGSHORE_WORKER__SHELL", "true");
     worker.start(&[]);
     let example = example("container");
     let api = single.cli().api;
@@ -161,6 +165,26 @@ fn a_container_supports_the_full_task_lifecycle() {
     wait_logs(&cli, &[task, "--run", "3"], "goodbye\n");
     wait_for("the app's removal", || cli.try_json(&["app", "remove", "container"]));
     engine.wait_output("docker images -q", "");
+}
+
+#[test]
+fn task_exec_runs_inside_the_container() {
+    let Some((engine, single, _worker)) = start() else { return };
+    let cli = single.cli();
+    cli.text(&["flow", "start", "container", "--name", "container", "--wait"]);
+    wait_start(&cli, "1");
+    let tasks = cli.json(&["task", "list"]);
+    let task = tasks[0]["task"].as_str().unwrap();
+    assert_eq!(cli.text(&["task", "exec", task, "--", "cat", "/longshore/data/starts"]), "1\n");
+    shell::check_pipes(&cli, task);
+    shell::check_disconnect(&cli, task);
+    if has_executables(&["tmux"]) {
+        shell::check_terminal(&cli, task);
+    }
+    let command = shell::start_until_hangup(&cli, &[], task, "unused");
+    cli.text(&["flow", "stop", "container"]);
+    assert!(!command.wait_with_output().unwrap().status.success());
+    engine.wait_containers("");
 }
 
 /// Checks privileges, the exit code, templates, running out of memory, and an unusable image.
