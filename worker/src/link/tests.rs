@@ -136,9 +136,9 @@ async fn log_of_stopped_task_is_readable() {
     wait_until_attached(&worker, &control).await;
     let spec = run_script(&control, "trap 'echo bye; exit 0' TERM; echo hi; while :; do sleep 0.02; done").await;
     wait_for_log(&control, &spec, None, "F hi\n").await;
-    let stop = WorkerCommand::Stop { task: spec.task.clone(), grace_ms: None, recorded_losses: None };
-    control.send_command(1, stop.clone()).await.unwrap();
-    control.send_command(1, stop).await.unwrap();
+    let command = WorkerCommand::Stop { task: spec.task.clone(), grace_ms: None, recorded_losses: None };
+    control.send_command(1, command.clone()).await.unwrap();
+    control.send_command(1, command).await.unwrap();
     let log = wait_for_log(&control, &spec, None, "exited with code").await;
     assert!(log.contains("bye\n"), "{log}");
     let has_no_tasks = || control.reports.lock().unwrap().last()?.tasks.is_empty().then_some(());
