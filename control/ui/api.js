@@ -8,7 +8,7 @@ const READ_TIMEOUT_MS = 6000;
 /** Longer than the server's own deadlines, so that its more precise error arrives first. */
 const WRITE_TIMEOUT_MS = 45000;
 /** A link is valid only on the node that created it, and a load balancer may pick another node first. */
-const MAX_SIGN_IN_ATTEMPTS = 8;
+const MAX_SIGN_IN_ATTEMPTS = 30;
 const SCOPES = ["read", "operate", "admin"];
 
 export class ApiError extends Error {
@@ -48,6 +48,15 @@ export async function signIn(code) {
   }
 }
 
+/**
+ * Exchanges an API token for a session, through a link that is redeemed at once.
+ * @param {string} token
+ */
+export async function signInWithToken(token) {
+  const response = await send("dashboard/links", { method: "POST", body: {}, token, signal: AbortSignal.timeout(WRITE_TIMEOUT_MS) });
+  await signIn((await response.json()).code);
+}
+
 export function signOut(reason = "") {
   localStorage.removeItem(SESSION_STORAGE_KEY);
   dispatchEvent(new CustomEvent("signedout", { detail: reason }));
@@ -61,10 +70,10 @@ export function queryString(query) {
 
 /**
  * @param {string} path Relative to `/v1/`.
- * @param {{method?: string, body?: unknown, signal: AbortSignal}} options
+ * @param {{method?: string, body?: unknown, token?: string, signal: AbortSignal}} options
  */
-async function send(path, { method = "GET", body, signal }) {
-  const token = path === "dashboard/sessions" ? undefined : currentSession()?.token;
+async function send(path, { method = "GET", body, token: givenToken, signal }) {
+  const token = path === "dashboard/sessions" ? undefined : (givenToken ?? currentSession()?.token);
   const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) };
   const response = await fetch(`../v1/${path}`, { method, headers, body: JSON.stringify(body), signal, cache: "no-store" });
   if (response.ok) return response;
@@ -100,6 +109,20 @@ const read = (path, query) =>
  * @param {Query} query
  */
 export const get = async (path, query = {}) => parseJson(await (await read(path, query)).text());
+
+/**
+ * @param {Query} query
+ * @returns {Promise<import("api").Status>}
+ */
+export const getStatus = (query) => get("status", { ...query, consistency: null });
+
+/**
+ * Reads from a route that waits for workers, which can take as long as a write.
+ * @param {string} path
+ * @param {Query} query
+ */
+export const getFromWorkers = async (path, query) =>
+  (await send(path + queryString(query), { signal: AbortSignal.timeout(WRITE_TIMEOUT_MS) })).json();
 
 /** Checks for a quorum through the public readiness probe, for a session that may not read the cluster's status. */
 export async function probeQuorum() {

@@ -3,11 +3,12 @@
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { ConfirmationHost } from "./actions.js";
-import { SESSION_STORAGE_KEY, asApiError, currentSession, get, isSiteLimited, probeQuorum, signIn, signOut } from "./api.js";
+import { SESSION_STORAGE_KEY, asApiError, currentSession, signIn, signOut } from "./api.js";
+import { ConnectionBanner, loadContact } from "./connection.js";
 import { formatDateTime, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { useEvent, useLive } from "./live.js";
-import { Heading, Note, renderMessage } from "./parts.js";
+import { Heading, Note } from "./parts.js";
 import { currentRoute, link } from "./route.js";
 import { State } from "./states.js";
 import { Control } from "./views/control.js";
@@ -19,19 +20,24 @@ import { NodeView } from "./views/node.js";
 import { Nodes } from "./views/nodes.js";
 import { Overview } from "./views/overview.js";
 import { Queue, QueueView } from "./views/queue.js";
+import { Search } from "./views/search.js";
+import { Secrets } from "./views/secrets.js";
 import { ServiceView, Services } from "./views/services.js";
+import { SignIn } from "./views/signin.js";
 import { Tasks } from "./views/tasks.js";
 import { TopicView, Topics } from "./views/topics.js";
+import { Webhooks } from "./views/webhooks.js";
 
-/** @import { ClusterStatus, Session } from "api" */
+/** @import { Session } from "api" */
+/** @import { Contact } from "./connection.js" */
 /** @import { Live } from "./live.js" */
 /** @import { Route } from "./route.js" */
-/** @typedef {{quorum: boolean, cluster?: ClusterStatus}} Contact */
 /** @typedef {Route & {contact: Live<Contact>}} ViewProps */
 /** @typedef {(props: ViewProps) => import("./html.js").Content} View */
 
-/** @type {{path: string, title: string, list: View, item?: View, byNode?: boolean}[]} */
-// The sections with `byNode` share the node selector, and are available to site-limited sessions.
+/** @type {{path: string, title?: string, list: View, item?: View, byNode?: boolean}[]} */
+// The sections with `byNode` share the node selector, and are available to site-limited sessions. Those with a
+// title appear in the navigation.
 const SECTIONS = [
   { path: "", title: "Overview", list: Overview, byNode: true },
   { path: "nodes", title: "Nodes", list: Nodes, item: NodeView, byNode: true },
@@ -42,7 +48,10 @@ const SECTIONS = [
   { path: "events", title: "Events", list: Events, byNode: true },
   { path: "topics", title: "Topics", list: Topics, item: TopicView },
   { path: "keys", title: "Keys", list: Keys },
+  { path: "secrets", title: "Secrets", list: Secrets },
+  { path: "webhooks", title: "Webhooks", list: Webhooks },
   { path: "control", title: "Control", list: Control },
+  { path: "search", list: Search, byNode: true },
 ];
 const THEME_STORAGE_KEY = "longshore.theme";
 /** The default cluster name is hidden, because it would only repeat the product name next to it. */
@@ -51,17 +60,10 @@ const DEFAULT_CLUSTER_NAME = "longshore";
 /** @param {Session} session */
 const scopeLabel = ({ scope }) => (scope === "read" ? "read-only" : scope);
 
-/** @returns {Promise<Contact>} */
-async function loadConnectionStatus() {
-  if (isSiteLimited()) return { quorum: await probeQuorum() };
-  const cluster = await get("cluster");
-  return { quorum: cluster.quorum, cluster };
-}
-
 /** @param {{session: Session, replaced?: boolean}} props */
 function Shell({ session, replaced }) {
   const route = currentRoute();
-  const contact = useLive(loadConnectionStatus, []);
+  const contact = useLive(loadContact, []);
   const section = SECTIONS.find(({ path }) => path === route.section);
   const view = session.where && section && !section.byNode ? NotAvailable : ((route.name ? section?.item : section?.list) ?? NotFound);
   const name = contact.data?.cluster?.cluster;
@@ -79,7 +81,7 @@ function Shell({ session, replaced }) {
       <button class="skip" onClick=${() => main()?.focus()}>Skip to content</button>
       <a class="brand" href="#/"><img src="icon.svg" alt="" />Longshore <span>${session.where ?? (name !== DEFAULT_CLUSTER_NAME && name)}</span></a>
       <nav aria-label="Views">
-        ${SECTIONS.filter(({ byNode }) => byNode || !session.where).map(({ path, title, byNode }) => html`
+        ${SECTIONS.filter(({ title, byNode }) => title && (byNode || !session.where)).map(({ path, title, byNode }) => html`
           <a href=${link(path, "", { where: byNode ? route.query.where : "" })} aria-current=${path === route.section ? "page" : null}>${title}</a>`)}
       </nav>
       <div class="session">
@@ -94,11 +96,7 @@ function Shell({ session, replaced }) {
         ${replaced && html`
           <p class="banner warn"><strong>This tab is now signed in as ${session.who} (${scopeLabel(session)}).</strong>
             ${" "}A link was opened in another tab, and all tabs share one session. Use a private window for a second one.</p>`}
-        ${connectionError ? html`
-          <p class="banner"><strong>No contact with this control node.</strong>
-            ${contact.updatedAt ? ` What you see is from ${formatDateTime(contact.updatedAt)}.` : ""} The page keeps trying; other control nodes may still respond.</p>`
-        : noQuorum && html`
-          <p class="banner"><strong>The cluster has no quorum.</strong> What you see may be outdated, and changes fail until a majority of the control nodes is back.</p>`}
+        <${ConnectionBanner} contact=${contact} />
       </div>
       <${view} key=${link(route.section, route.name)} ...${route} contact=${contact} />
       <${ConfirmationHost} />
@@ -109,16 +107,6 @@ const NotAvailable = () => html`
   <${Heading} title="Not available" /><${Note}>This view covers the whole cluster, but this session is limited to some nodes.<//>`;
 
 const NotFound = () => html`<${Heading} title="Not found" /><${Note}>There is no view at this address.<//>`;
-
-/** @param {{reason: string}} props */
-const SignedOut = ({ reason }) => html`
-  <main class="signed-out">
-    <img src="icon.svg" alt="" />
-    <${Heading} title="Sign in" />
-    ${reason && html`<p class="error" role="alert">${renderMessage(toSentence(reason))}</p>`}
-    <p>Run this in a terminal, and open the link that it prints.</p>
-    <pre>longshore dashboard</pre>
-  </main>`;
 
 function switchTheme() {
   const isDark = (localStorage.getItem(THEME_STORAGE_KEY) ?? (matchMedia("(prefers-color-scheme: dark)").matches && "dark")) === "dark";
@@ -151,7 +139,7 @@ function App({ signInError }) {
   });
   useEvent("signedout", (event) => setSignInState({ reason: /** @type {CustomEvent} */ (event).detail }));
   const session = currentSession();
-  if (!session) return html`<${SignedOut} reason=${reason} />`;
+  if (!session) return html`<${SignIn} key=${reason} reason=${reason} onSignIn=${() => setSignInState({ reason: "" })} />`;
   return html`
     <${Shell} key=${session.token} session=${session} replaced=${replaced} />
     ${reason && html`<div class="toast" role="status">${toSentence(reason)} Your previous session is still active.</div>`}`;

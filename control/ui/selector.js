@@ -1,10 +1,10 @@
-// The selector search box, and helpers that build selectors.
+// The search box, which takes words or a selector, and helpers that build selectors.
 
 import { useEffect, useState } from "preact/hooks";
 import { asApiError, get } from "./api.js";
 import { html } from "./html.js";
 import { submitHandler } from "./parts.js";
-import { currentRoute, setQuery } from "./route.js";
+import { currentRoute, link, setQuery } from "./route.js";
 
 const BUILT_IN_FIELDS = ["name", "id", "short_id", "role", "state", "wanted", "version"];
 
@@ -29,36 +29,50 @@ export function hasLabel(label, value) {
   return value === "true" ? `${name}=true || ${name} && ${name}!~"?*"` : `${name}=${quoteIfNeeded(value)}`;
 }
 
+/** @param {string} text */
+const hasOperator = (text) => /[=!~<>|()";*]|&&|^'/.test(text);
+
 /**
- * Returns an error message for a selector, or "" if there is nothing to report.
- * @param {string} where
+ * Tells a selector from plain words. A single word is a selector only if some node has a label of that name.
+ * @param {string} text
+ * @returns {Promise<{isSelector: boolean, error?: string}>}
  */
-async function validateSelector(where) {
+async function classify(text) {
   try {
-    const { total } = await get("summary/nodes", { where });
-    return !total && /^[\w.-]+$/.test(where) ? `No node has the label ${where}. To find a node by its name, write name=${where}` : "";
+    const { total } = await get("summary/nodes", { where: text });
+    return { isSelector: hasOperator(text) || total > 0 };
   } catch (error) {
     const { status, message } = asApiError(error);
-    return status === 400 ? message : "";
+    return { isSelector: hasOperator(text), error: status === 400 && hasOperator(text) ? message : "" };
   }
 }
 
+/** A selector filters the current view, and plain words open the search results. */
 export function SelectorBox() {
-  const where = currentRoute().query.where ?? "";
+  const { section, query: { where = "", text: words = "" } } = currentRoute();
+  const isSearchView = section === "search";
+  const value = isSearchView ? words : where;
   const [error, setError] = useState("");
-  useEffect(() => setError(""), [where]);
+  useEffect(() => setError(""), [value]);
   const apply = submitHandler(async (fields) => {
     const text = fields.where.trim();
-    const message = await validateSelector(text);
-    setError(message);
-    if (!message) setQuery({ where: text });
+    const { isSelector, error = "" } = text ? await classify(text) : { isSelector: true };
+    setError(error);
+    if (error) return;
+    if (isSelector && !isSearchView) setQuery({ where: text });
+    else location.assign(hasOperator(text) ? link("nodes", "", { where: text }) : link("search", "", { text }));
   });
-  return html`<${SearchBox} name="where" label="Selector" value=${where} error=${error} onSubmit=${apply}
-    placeholder='Filter nodes: site=berlin && name~"till-*"' />`;
+  return html`
+    ${where && !hasOperator(where) && html`<p class="muted">Filtered by this label. <a href=${link("search", "", { text: where })}>Search for the word</a></p>`}
+    <${SearchBox} name="where" label="Words or a selector" value=${value} error=${error} onSubmit=${apply}
+      placeholder="Search by name, or filter: site=berlin" />`;
 }
 
-/** @param {{name: string, label: string, value: string, placeholder: string, error?: string, onSubmit: unknown}} props */
-export function SearchBox({ name, label, value, placeholder, error, onSubmit }) {
+/**
+ * @param {{id?: string, name: string, label: string, value: string, placeholder: string, error?: string, onSubmit: unknown}} props
+ * The key `/` focuses the box with the default id.
+ */
+export function SearchBox({ id = "search", name, label, value, placeholder, error, onSubmit }) {
   const [text, setText] = useState(value);
   useEffect(() => setText(value), [value]);
   const onInput = (/** @type {{currentTarget: HTMLInputElement}} */ { currentTarget: input }) => {
@@ -66,9 +80,9 @@ export function SearchBox({ name, label, value, placeholder, error, onSubmit }) 
     if (!input.value) input.form?.requestSubmit();
   };
   return html`
-    <form class="search" role="search" onSubmit=${onSubmit}>
-      <input id="search" type="search" name=${name} aria-label=${label} placeholder=${placeholder} value=${text} onInput=${onInput}
-        aria-invalid=${Boolean(error)} aria-keyshortcuts="/" autocomplete="off" autocapitalize="off" spellcheck=${false} />
+    <form class="search" role="search" aria-label=${label} onSubmit=${onSubmit}>
+      <input id=${id} type="search" name=${name} aria-label=${label} placeholder=${placeholder} value=${text} onInput=${onInput}
+        aria-invalid=${Boolean(error)} aria-keyshortcuts=${id === "search" ? "/" : null} autocomplete="off" autocapitalize="off" spellcheck=${false} />
       ${error && html`<pre class="error" role="alert">${error}</pre>`}
     </form>`;
 }

@@ -26,10 +26,6 @@ export const isOffline = (state) => state === "not_connected" || state === "laun
 /** @param {Counts} counts */
 export const total = (counts) => Object.values(counts).reduce((sum, count) => sum + count, 0);
 
-/** @param {Counts} counts */
-export const problemCount = (counts) =>
-  Object.entries(counts).reduce((sum, [state, count]) => sum + (["warn", "bad"].includes(toneOf(state)) ? count : 0), 0);
-
 /**
  * Shows blocked tasks as a state of their own. The API counts them as running.
  * @param {import("api").Summary} summary

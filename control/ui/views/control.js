@@ -12,7 +12,7 @@ import { Meter, State } from "../states.js";
  * @param {Member} member
  * @param {boolean} quorum Without a quorum, the node that serves this page may itself be the partitioned one.
  */
-export const memberState = (member, quorum) => (member.alive && member.answers !== false ? "connected" : quorum ? "not_connected" : "unknown");
+const memberState = (member, quorum) => (member.alive && member.answers !== false ? "connected" : quorum ? "not_connected" : "unknown");
 
 /** @param {import("../app.js").ViewProps} props */
 export const Control = ({ contact }) => html`

@@ -23,7 +23,7 @@ export const describeBacklog = ({ backlog_bytes: bytes, lag, outbox }) =>
 export const hasRecentLoss = (delivery) => Date.now() - (delivery?.last_dropped ?? 0) < RECENT_LOSS_MS;
 
 /** @param {InstanceDelivery} delivery */
-export const describeLastDrop = ({ last_dropped: time, drop_cause: cause }) =>
+const describeLastDrop = ({ last_dropped: time, drop_cause: cause }) =>
   time ? `The last ${formatAgo(time)}${cause ? `: ${cause}` : ""}` : null;
 
 /** @param {{delivery: InstanceDelivery}} props */

@@ -2,14 +2,15 @@
 
 import { Action } from "../actions.js";
 import { get, isSiteLimited } from "../api.js";
-import { formatCount, formatExactDuration, formatNumber, humanize, toSentence } from "../format.js";
+import { formatCount, formatExactDuration, humanize, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Panel, definitionList, detail, relativeTime, renderLive, renderMessage, table } from "../parts.js";
+import { Heading, Panel, definitionList, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, total, withBlockedState } from "../states.js";
 import { Delivery } from "./delivery.js";
+import { UnplacedTasks, describePlacement, describeReservation } from "./placement.js";
 import { RollBack, Upgrade, getInstance, postToInstance } from "./plans.js";
 import { FailedChanges, MissingProtections, OutdatedSecrets, RolloutProgress, currentRollouts } from "./rollout.js";
 import { TasksAndLogs } from "./tasks.js";
@@ -46,9 +47,9 @@ export function InstanceView({ name, query }) {
       ${instance && instance.wanted !== "stopped" && !isSiteLimited() && html`<${Actions} instance=${instance} app=${app.data} />`}
     <//>
     ${renderLive(live, ({ instance, versions }) => html`
-      ${instance.pending > 0 && html`<p class="banner warn">${formatCount(instance.pending, "task")} without a worker: ${renderMessage(instance.reason ?? "")}</p>`}
       <div class="columns">
         <div>
+          <${UnplacedTasks} instance=${instance} />
           ${currentRollouts(instance).map((rollout) => html`<${RolloutProgress} name=${name} rollout=${rollout} />`)}
           ${instance.wanted !== "stopped" && html`<${FailedChanges} instance=${instance} /><${OutdatedSecrets} secrets=${instance.outdated_secrets} />`}
           ${instance.delivery && html`<${Delivery} delivery=${instance.delivery} />`}
@@ -97,7 +98,7 @@ const specificationTable = ({ specifications = [], specification: current }) =>
   table(specifications.toReversed(), { key: (spec) => spec.number, empty: "" }, [
     ["Number", (spec) => html`${spec.number} ${spec.number === current && html`<span class="tag">current</span>`}`],
     ["Version", (spec) => spec.version],
-    ["Runs on", (spec) => html`${spec.on} ${spec.where && html`<code>${spec.where}</code>`}${argumentChips(spec.args)}`],
+    ["Runs on", (spec) => html`${describePlacement(spec)} ${spec.where && html`<code>${spec.where}</code>`}${argumentChips(spec.args)}`],
   ]);
 
 /** @param {RolloutOptions} options */
@@ -116,7 +117,8 @@ const describeWindow = ({ cron, length_ms: length, time_zone: zone }) =>
 /** @param {Instance} instance */
 const details = (instance) => definitionList([
   ["Flow", `${instance.app}/${instance.flow}`],
-  ["Runs on", instance.on],
+  ["Runs on", describePlacement(instance)],
+  ["Reserves", describeReservation(instance)],
   ["Where", instance.where && html`<a href=${link("nodes", "", { where: instance.where })}><code>${instance.where}</code></a>`],
   ["Runtime", instance.runtime],
   ["When lost", instance.when_lost],
@@ -126,7 +128,7 @@ const details = (instance) => definitionList([
   ["Started", relativeTime(instance.started)],
   ["Arguments", argumentChips(instance.args)],
   ["Skipped", instance.skipped?.length ? instance.skipped.map((group) => html`
-    <div>${formatNumber(group.count)} ${humanize(group.reason)}${detail(group.nodes.join(", ") + (group.count > group.nodes.length ? ", …" : ""))}</div>`) : null],
+    <div>${formatCount(group.count, "worker")}: ${humanize(group.reason)}${detail(group.nodes.join(", ") + (group.count > group.nodes.length ? ", …" : ""))}</div>`) : null],
 ]);
 
 /** @param {{instance: Instance, app?: AppDetails}} props */

@@ -9,6 +9,7 @@ import { link } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, total, withBlockedState } from "../states.js";
 import { describeBacklog, hasRecentLoss } from "./delivery.js";
+import { describePlacement } from "./placement.js";
 import { currentRollouts } from "./rollout.js";
 
 /** @import { Instance, Summary } from "api" */
@@ -60,7 +61,7 @@ export function instanceTable(instances, tasks, { where, brief }) {
     ["Name", (row) => html`<a href=${link("instances", row.instance, { where })}>${row.instance}</a>`],
     !brief && ["Flow", (row) => `${row.app}/${row.flow}`, "wide"],
     ["Version", version],
-    !brief && ["Runs on", (row) => html`${row.on} ${row.where && html`<code>${row.where}</code>`}`, "wide"],
+    !brief && ["Runs on", (row) => html`${describePlacement(row)} ${row.where && html`<code>${row.where}</code>`}`, "wide"],
     !brief && ["Wanted", (row) => row.wanted, "wide"],
     ["Tasks", counts, "counts"],
     !brief && ["Started", (row) => relativeTime(row.started), "wide"],

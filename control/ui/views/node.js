@@ -5,11 +5,12 @@ import { ApiError, get, getLines, getPage, hasScope, isSiteLimited, write } from
 import { formatCount, formatSize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Note, Panel, chips, definitionList, detail, relativeTime, renderLive, renderMessage, table } from "../parts.js";
+import { Heading, Note, Panel, definitionList, detail, relativeTime, renderLive, renderMessage, table } from "../parts.js";
 import { link } from "../route.js";
 import { Meter, State, isOffline } from "../states.js";
 import { RecentEvents } from "./events.js";
 import { Exec } from "./exec.js";
+import { Labels } from "./labels.js";
 import { loadMeter, nodeNote } from "./nodes.js";
 import { TasksAndLogs } from "./tasks.js";
 
@@ -54,7 +55,9 @@ export function NodeView({ name, query }) {
           ${!isWorker && html`<${Panel} title="Details">${details(node)}<//>`}
         </div>
         <div>
-          ${isWorker && html`<${Panel} title="Details">${details(node)}<//><${DataDirs} node=${node} />`}
+          ${isWorker && html`<${Panel} title="Details">${details(node)}<//>`}
+          <${Labels} node=${node} />
+          ${isWorker && html`<${DataDirs} node=${node} />`}
           <${RecentEvents} where="id=${node.id}" />
         </div>
       </div>`)}`;
@@ -64,7 +67,6 @@ export function NodeView({ name, query }) {
 const details = (node) => definitionList([
   ["Note", nodeNote(node)],
   ["State since", relativeTime(node.since)],
-  ["Labels", chips(node.labels)],
   ["Role", node.roles.join(", ")],
   ["Other role", node.other_role && html`<a href=${link("nodes", node.other_role.id)}>${node.other_role.role}</a>`],
   ["System", node.machine?.system],

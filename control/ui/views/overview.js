@@ -1,98 +1,100 @@
 // The overview of current problems. The server does all the counting, so the responses do not grow with the fleet.
 
-import { get, getPage, isSiteLimited } from "../api.js";
-import { formatCount, formatNumber } from "../format.js";
+import { get, getStatus, isSiteLimited } from "../api.js";
+import { formatCount, formatNumber, humanize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, Note, Panel, Select, renderLive } from "../parts.js";
-import { link, setQuery } from "../route.js";
+import { link, setQuery, withQuery } from "../route.js";
 import { SelectorBox, allOf, hasLabel } from "../selector.js";
-import { Bar, Legend, problemCount, total, withBlockedState } from "../states.js";
-import { memberState } from "./control.js";
+import { Bar, Legend, State, total, withBlockedState } from "../states.js";
 import { RecentEvents } from "./events.js";
 import { instanceTable } from "./instances.js";
-import { Problems } from "./problems.js";
+import { Problems, severityTone } from "./problems.js";
 
-/** @import { Admission, ClusterStatus, Instance, Node, Summary, Task } from "api" */
-/** @import { Page } from "../api.js" */
+/** @import { Instance, Status, Summary } from "api" */
 /** @import { Live } from "../live.js" */
 /** @import { Counts } from "../states.js" */
 /**
  * @typedef {object} Fleet
- * @property {Summary} workers
- * @property {Page<Node>} offline The first few disconnected workers.
- * @property {Summary} tasks Grouped by instance, with states.
- * @property {Summary} unhealthy Tasks that fail their health check, grouped by instance.
- * @property {Task[]} stuck A sample of failed, pending and blocked tasks, whose reasons serve as examples.
- * @property {Page<Instance>} instances
- * @property {Admission[]} admissions
+ * @property {Status} status
+ * @property {string[]} labels The most common labels of workers.
+ * @property {string} by The label that groups the workers.
+ * @property {Summary} groups Unlike the groups of `status`, these include healthy ones.
  */
 
 const MAX_GROUPS = 48;
-const MAX_LISTED_WORKERS = 5;
-const MAX_SAMPLE_TASKS = 20;
-const MAX_CHECKED_INSTANCES = 100;
+const MAX_LISTED_PROBLEMS = 8;
+/** The server's limit. */
+const MAX_EXPANDED_PROBLEMS = 1000;
+const MAX_LOADED_INSTANCES = 100;
 const MAX_LISTED_INSTANCES = 8;
 /** The default labels to group by, in order of preference. If none exists, the most common label is used. */
 const DEFAULT_GROUP_LABELS = ["site", "dc", "datacenter", "region", "zone", "location"];
 
 /**
- * @param {string} [where]
+ * Loads groups and problems together, so that no group looks healthy while its problems are unknown.
+ * @param {import("../route.js").Route["query"]} query
  * @returns {Promise<Fleet>}
  */
-async function loadFleet(where) {
-  const [workers, offline, tasks, unhealthy, stuck, blocked, instances, admissions] = await Promise.all([
-    get("summary/nodes", { where: allOf(where, "role=worker") }),
-    getPage("nodes", { where: allOf(where, "role=worker && state=not_connected"), limit: MAX_LISTED_WORKERS }),
-    get("summary/tasks", { where, by: "instance", states: true }).then(withBlockedState),
-    get("summary/tasks", { where, by: "instance", health: "unhealthy" }),
-    get("tasks", { where, state: "failed,pending", limit: MAX_SAMPLE_TASKS }),
-    get("tasks", { where, blocked: true, limit: MAX_SAMPLE_TASKS }),
-    getPage("instances", { brief: true, limit: MAX_CHECKED_INSTANCES }),
-    isSiteLimited() ? [] : get("admissions"),
+async function loadFleet({ where, by: selectedLabel, problems }) {
+  const workers = allOf(where, "role=worker");
+  /** @type {Summary} */
+  const { counts } = await get("summary/nodes", { where: workers, by: "labels", limit: 30 });
+  const labels = Object.keys(counts).sort((a, b) => counts[b] - counts[a]);
+  const by = selectedLabel || (DEFAULT_GROUP_LABELS.find((name) => labels.includes(name)) ?? labels.at(0) ?? DEFAULT_GROUP_LABELS[0]);
+  const [status, groups] = await Promise.all([
+    getStatus({ where, by, limit: problems ? MAX_EXPANDED_PROBLEMS : MAX_LISTED_PROBLEMS }),
+    get("summary/nodes", { where: workers, by: `label:${by}`, states: true, limit: MAX_GROUPS }),
   ]);
-  return { workers, offline, tasks, unhealthy, stuck: [...stuck, ...blocked], instances, admissions };
+  return { status, labels, by, groups };
 }
 
 /** @param {import("../app.js").ViewProps} props */
-export function Overview({ query: { where, by }, contact }) {
-  const fleet = useLive(() => loadFleet(where), [where]);
+export function Overview({ query, contact }) {
+  const { where } = query;
+  const fleet = useLive(() => loadFleet(query), [query]);
+  const isCurrent = !fleet.stale && !contact.stale && Boolean(contact.data?.quorum);
   return html`
     <${Heading} title="Overview"><${SelectorBox} /><//>
-    ${renderLive(fleet, (data) => html`<${Totals} fleet=${data} cluster=${contact.data?.cluster} where=${where} />`)}
+    ${fleet.data && renderLive({ ...fleet, error: undefined }, ({ status }) => html`<${Totals} status=${status} where=${where} />`)}
     <div class="columns">
       <div>
-        <${Panel} title="Needs attention" id="problems">
-          ${renderLive(fleet, (data) => html`<${Problems} fleet=${data} contact=${contact} stale=${fleet.stale} where=${where} />`)}
+        <${Panel} title="Needs attention" id="problems" tools=${fleet.error && html`<${State} tone="warn">could not be checked<//>`}>
+          ${renderLive(fleet, ({ status }) => html`<${Problems} status=${status} isCurrent=${isCurrent} isExpanded=${Boolean(query.problems)} where=${where} />`)}
         <//>
-        <${Groups} where=${where} by=${by} />
+        <${Groups} fleet=${fleet} where=${where} />
       </div>
       <div>
-        <${Panel} title="Instances" tools=${html`<a href=${link("instances", "", { where })}>All instances</a>`}>
-          ${renderLive(fleet, ({ instances, tasks }) => {
-            const problems = (/** @type {Instance} */ item) => problemCount(tasks.states?.[item.instance] ?? {}) + item.pending + (item.failed_changes?.count ?? 0);
-            const listed = instances.items.filter((item) => item.wanted !== "stopped").sort((a, b) => problems(b) - problems(a));
-            return instanceTable(listed.slice(0, MAX_LISTED_INSTANCES), tasks, { where, brief: true });
-          })}
-        <//>
+        <${TopInstances} status=${fleet.data?.status} where=${where} />
         <${RecentEvents} where=${where} />
       </div>
     </div>`;
 }
 
-/** @param {Counts[]} all */
-function mergeCounts(all) {
-  /** @type {Counts} */
-  const sums = {};
-  for (const [state, count] of all.flatMap(Object.entries)) sums[state] = (sums[state] ?? 0) + count;
-  return sums;
+/** @param {{status?: Status, where?: string}} props Instances with problems come first. */
+function TopInstances({ status, where }) {
+  /** @type {Live<[Instance[], Summary]>} */
+  const live = useLive(() => Promise.all([
+    get("instances", { brief: true, limit: MAX_LOADED_INSTANCES }),
+    get("summary/tasks", { where, by: "instance", states: true }).then(withBlockedState),
+  ]), [where]);
+  const affected = new Set(status?.problems.filter(({ subject }) => subject === "instance").map(({ name }) => name));
+  const rank = (/** @type {Instance} */ { instance }) => (affected.has(instance) ? 0 : 1);
+  return html`
+    <${Panel} title="Instances" tools=${html`<a href=${link("instances", "", { where })}>All instances</a>`}>
+      ${renderLive(live, ([instances, tasks]) => {
+        const listed = instances.filter((item) => item.wanted !== "stopped").sort((a, b) => rank(a) - rank(b));
+        return instanceTable(listed.slice(0, MAX_LISTED_INSTANCES), tasks, { where, brief: true });
+      })}
+    <//>`;
 }
 
 /** @param {Counts} counts Scheduled and completed tasks are not expected to be running. */
 const expectedTotal = (counts) => total(counts) - (counts.scheduled ?? 0) - (counts.complete ?? 0);
 
-/** @param {{fleet: Fleet, cluster?: ClusterStatus, where?: string}} props */
-function Totals({ fleet, cluster, where }) {
+/** @param {{status: Status, where?: string}} props */
+function Totals({ status, where }) {
   /** @type {(title: string, counts: Counts, good: string, href: (state: string) => string) => unknown} */
   const card = (title, counts, healthyState, href) => html`
     <section class="panel total">
@@ -100,57 +102,65 @@ function Totals({ fleet, cluster, where }) {
       <p class="figure"><strong>${formatNumber(counts[healthyState] ?? 0)}</strong> of ${formatNumber(expectedTotal(counts))} ${healthyState}</p>
       <${Bar} counts=${counts} /><${Legend} counts=${counts} href=${href} />
     </section>`;
-  const controls = cluster && mergeCounts(cluster.members.map((member) => ({ [memberState(member, cluster.quorum)]: 1 })));
   return html`
     <div class="totals">
-      ${card("Workers", fleet.workers.counts, "ready", (state) =>
+      ${card("Workers", status.workers, "ready", (state) =>
         link("nodes", "", { where: allOf(where, "role=worker", state === "unknown" ? "" : `state=${state}`) }))}
-      ${card("Tasks", mergeCounts(Object.values(fleet.tasks.states ?? {})), "running", (state) => link("tasks", "", { where, state }))}
-      ${controls && card("Control nodes", controls, "connected", () => link("control"))}
+      ${card("Tasks", status.tasks, "running", (state) => link("tasks", "", { where, state }))}
+      ${!isSiteLimited() && card("Control nodes", status.control_nodes, "connected", () => link("control"))}
     </div>`;
 }
 
 /**
- * @param {string} [where]
- * @param {string} [selectedLabel]
- * @returns {Promise<{labels: string[], by?: string, groups?: Summary}>}
+ * Returns the groups to show, those with the worst problems first.
+ * @param {Fleet} fleet
  */
-async function loadGroups(where, selectedLabel) {
-  const workers = allOf(where, "role=worker");
-  /** @type {Summary} */
-  const { counts } = await get("summary/nodes", { where: workers, by: "labels", limit: 30 });
-  const labels = Object.keys(counts).sort((a, b) => counts[b] - counts[a]);
-  const by = selectedLabel ?? DEFAULT_GROUP_LABELS.find((name) => labels.includes(name)) ?? labels.at(0);
-  const groups = await get("summary/nodes", { where: workers, by: by ? `label:${by}` : "version", states: true, limit: MAX_GROUPS });
-  return { labels, by, groups };
+function sortedGroups({ status, groups }) {
+  const affected = new Map(Object.entries(status.groups ?? {}));
+  const others = Object.entries(groups.states ?? {}).filter(([value]) => !affected.has(value));
+  const all = [
+    ...[...affected].map(([value, { workers, severity, problems }]) => ({ value, workers, problems, tone: severityTone(severity) })),
+    ...others.map(([value, workers]) => ({ value, workers, problems: {}, tone: "" })),
+  ];
+  const rank = (/** @type {{tone: string}} */ { tone }) => ["bad", "warn", ""].indexOf(tone);
+  return all.sort((a, b) => rank(a) - rank(b) || a.value.localeCompare(b.value, "en", { numeric: true })).slice(0, MAX_GROUPS);
 }
 
-/** @param {{where?: string, by?: string}} props */
-function Groups({ where, by: selectedLabel }) {
-  const live = useLive(() => loadGroups(where, selectedLabel), [where, selectedLabel]);
-  const { labels = [], by = selectedLabel } = live.data ?? {};
-  const options = by && [...new Set([by, ...labels])].sort().map((name) => [name, name]);
-  const labelSelect = options && html`<${Select} label="Group by" value=${by} options=${options} onChange=${(/** @type {string} */ by) => setQuery({ by })} />`;
-  const tile = (/** @type {[string, Counts]} */ [value, counts]) => html`
-    <li key=${value}>
-      <a class=${problemCount(counts) ? "tile has-problems" : "tile"} href=${link("nodes", "", { where: allOf(where, by ? hasLabel(by, value) : `version=${value}`) })}>
-        <strong>${!by ? `Version ${value}` : value === "true" ? by : value || `no ${by}`}</strong>
-        <${Bar} counts=${counts} /><${Legend} counts=${counts} />
+/** @param {{group: ReturnType<typeof sortedGroups>[number], by: string, where?: string}} props */
+function Tile({ group: { value, workers, problems, tone }, by, where }) {
+  const selector = hasLabel(by, value);
+  const query = { where: where === selector ? where : allOf(where, selector) };
+  return html`
+    <li class="tile ${tone}">
+      <a href=${link("nodes", "", query)}>
+        <strong>${value === "true" ? by : value || `no ${by}`}</strong>
+        <${Bar} counts=${workers} /><${Legend} counts=${workers} />
       </a>
+      ${tone && html`
+        <a class="tile-problems" href=${withQuery(query)} onClick=${() => scrollTo(0, 0)}>
+          ${Object.entries(problems).map(([kind, count]) => html`<${State} tone=${tone}>${humanize(kind)}${count > 1 && ` (${formatNumber(count)})`}<//>`)}
+        </a>`}
     </li>`;
+}
+
+/** @param {{fleet: Live<Fleet>, where?: string}} props */
+function Groups({ fleet, where }) {
+  const { labels = [], by } = fleet.data ?? {};
+  const options = [...new Set([by, ...labels])].sort().map((name) => [name, name]);
+  const labelSelect = labels.length > 0 && html`<${Select} label="Group by" value=${by} options=${options} onChange=${(/** @type {string} */ by) => setQuery({ by })} />`;
   return html`
     <${Panel} title="Fleet" id="fleet" tools=${labelSelect}>
-      ${renderLive(live, ({ groups }) => {
-        const sorted = Object.entries(groups?.states ?? {}).sort(
-          ([a, first], [b, second]) => problemCount(second) - problemCount(first) || a.localeCompare(b, "en", { numeric: true }));
-        if (!sorted.length) {
-          return where ? html`<${Note}>No worker matches.<//>`
+      ${renderLive(fleet, (data) => {
+        const groups = sortedGroups(data);
+        if (!groups.length) {
+          return where || isSiteLimited() ? html`<${Note}>No worker matches.<//>`
             : html`<${Note}>No workers yet. To add one: <code>longshore token create NAME --scope join</code><//>`;
         }
+        const isIncomplete = data.status.problems.some(({ kind }) => kind === "unchecked");
         return html`
-          <ul class="tiles">${sorted.map(tile)}</ul>
-          ${groups?.omitted && html`<${Note}>And ${formatCount(groups.omitted, "more group")}, none with more workers offline. Filter to see them.<//>`}
-          ${!by && html`<${Note}>Label workers to group them: <code>longshore node label NODE site=berlin</code><//>`}`;
+          <ul class=${isIncomplete ? "tiles stale" : "tiles"}>${groups.map((group) => html`<${Tile} key=${group.value} group=${group} by=${by} where=${where} />`)}</ul>
+          ${data.groups.omitted && html`<${Note}>And ${formatCount(data.groups.omitted, "more group")}, none with worse problems. Search or filter to see them.<//>`}
+          ${!labels.length && html`<${Note}>To group workers, set a label such as <code>site=berlin</code> on the page of each.<//>`}`;
       })}
     <//>`;
 }

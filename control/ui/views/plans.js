@@ -5,6 +5,7 @@ import { ApiError, get, write } from "../api.js";
 import { formatCount, formatNames, formatSize, humanize } from "../format.js";
 import { html } from "../html.js";
 import { definitionList, detail } from "../parts.js";
+import { describePlacement } from "./placement.js";
 
 /** @import { AppDetails, Instance, InstancePlan, Rollout, RollbackPreview } from "api" */
 /** @import { Preview } from "../actions.js" */
@@ -55,8 +56,12 @@ async function previewRequest(name, verb, body, render) {
 /** @type {(from: Content, to: Content) => Content} */
 const transition = (from, to) => (from === to ? html`${to} (unchanged)` : html`${from} → ${to}`);
 
+/** @param {InstancePlan} plan */
+export const secretChanges = ({ secrets }) => secrets.length > 0 && secrets.map(({ secret, tasks, older }) => html`
+  <div><code>${secret}</code>: ${older ? "older" : "newer"} value for ${formatCount(tasks, "task")}</div>`);
+
 /** @param {string[]} workers */
-const workerList = (workers) => workers.length > 0 && html`${formatCount(workers.length, "task")}${detail(formatNames(workers))}`;
+export const workerList = (workers) => workers.length > 0 && html`${formatCount(workers.length, "task")}${detail(formatNames(workers))}`;
 
 /**
  * @param {InstancePlan} plan
@@ -65,8 +70,7 @@ const workerList = (workers) => workers.length > 0 && html`${formatCount(workers
 const planList = (plan, settings = []) => definitionList([
   ["Version", transition(plan.from_version, plan.to_version)],
   ...settings,
-  ["Secrets", plan.secrets.length > 0 && plan.secrets.map(({ secret, tasks, older }) => html`
-    <div><code>${secret}</code>: ${older ? "older" : "newer"} value for ${formatCount(tasks, "task")}</div>`)],
+  ["Secrets", secretChanges(plan)],
   ["Restarts", workerList(plan.restart) || "no task"],
   ["Ends", workerList(plan.end)],
   ["Starts", workerList(plan.start)],
@@ -87,7 +91,7 @@ function changedSettings({ from, to }) {
   return [
     ["Arguments", changedArgs.length === 0 ? "unchanged" : changedArgs.sort().map((name) => html`
       <div><code>${name}: ${transition(argument(from.args, name), argument(to.args, name))}</code></div>`)],
-    ["Runs on", ifChanged(from.on, to.on)],
+    ["Runs on", ifChanged(describePlacement(from), describePlacement(to))],
     ["Where", ifChanged(from.where || "any worker", to.where || "any worker")],
     ["When lost", ifChanged(from.when_lost, to.when_lost)],
   ];

@@ -29,7 +29,7 @@ export function currentRollouts({ upgrade, secret_rollout: secrets, wanted }) {
 }
 
 /** @param {Rollout} rollout Names what is rolled out, such as `version 2` or `secret shop/db`. */
-export function rolloutSubject({ kind, to, secrets = [], secret_operation: operation }) {
+function rolloutSubject({ kind, to, secrets = [], secret_operation: operation }) {
   if (kind !== "secrets") return `version ${to}`;
   const names = `${secrets.length === 1 ? "secret" : "secrets"} ${secrets.join(", ")}`.trim();
   if (operation === "rollback") return `an older value of ${names}`;
@@ -37,15 +37,15 @@ export function rolloutSubject({ kind, to, secrets = [], secret_operation: opera
 }
 
 /** @param {FailedChange} failure */
-export const describeFailedChange = ({ node, version, rolled_back: rolledBack }) =>
+const describeFailedChange = ({ node, version, rolled_back: rolledBack }) =>
   (rolledBack ? `${node} went back to version ${version}` : `the change failed on ${node}, which has version ${version}`);
 
 /** @param {OutdatedSecret} outdated */
-export const describeOutdatedSecret = ({ secret, tasks }) =>
+const describeOutdatedSecret = ({ secret, tasks }) =>
   `${formatCount(tasks, "task")} ${tasks === 1 ? "has" : "have"} an older value of secret ${secret}`;
 
 /** @param {OutdatedSecret} outdated */
-export const withdrawalAdvice = ({ secret, withdrawn }) =>
+const withdrawalAdvice = ({ secret, withdrawn }) =>
   (withdrawn ? `A rollback withdrew the newest value. To replace the older one: \`longshore secret put ${secret}\`` : null);
 
 /** @param {Rollout} rollout */

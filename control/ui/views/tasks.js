@@ -12,6 +12,7 @@ import { SelectorBox } from "../selector.js";
 import { Bar, State, isOffline } from "../states.js";
 import { describeBacklog } from "./delivery.js";
 import { Logs } from "./logs.js";
+import { Usage } from "./usage.js";
 
 /** @import { Task, TaskChange } from "api" */
 /** @import { Route } from "../route.js" */
@@ -26,7 +27,10 @@ const PAGE_SIZE_WITH_LOGS = 10;
 /** @param {import("../app.js").ViewProps} props */
 export function Tasks({ query }) {
   const live = useTasks({ query }, PAGE_SIZE);
-  return html`<${Heading} title="Tasks"><${SelectorBox} /><//>${tasksPanel(live, { query })}`;
+  return html`
+    <${Heading} title="Tasks"><${SelectorBox} /><//>
+    <${Usage} key=${query.where} where=${query.where} />
+    ${tasksPanel(live, { query })}`;
 }
 
 /** @param {Scope & {defaultTask?: string | null}} scope Unless the URL names a task, the logs are those of `defaultTask`, or of the first. */
@@ -44,7 +48,8 @@ export function TasksAndLogs(scope) {
   }, [scope.query.task]);
   return html`
     ${tasksPanel(live, scope, id)}
-    ${id && html`<${Logs} key=${id} task=${id} title=${task ? describe(task) : id} />`}`;
+    ${id && html`<${Logs} key=${id} task=${id} title=${task ? describe(task) : id} query=${scope.query} />`}
+    ${id && html`<${Usage} key="usage ${scope.query.where}" instance=${scope.instance} node=${scope.node} where=${scope.query.where} />`}`;
 }
 
 /**

@@ -17,12 +17,14 @@ macro_rules! embed {
 const INDEX: &str = include_str!("../../../ui/index.html");
 /// The path and content of every dashboard file except the index page.
 const FILES: &[(&str, &str)] = embed! {
-    "actions.js" "api.js" "app.js" "format.js" "html.js" "icon.svg" "live.js" "parts.js" "route.js" "selector.js"
-    "states.js" "style.css"
+    "actions.js" "api.js" "app.js" "connection.js" "format.js" "html.js" "icon.svg" "live.js" "parts.js" "route.js"
+    "selector.js" "states.js" "style.css"
     "vendor/hooks.mjs" "vendor/htm.mjs" "vendor/preact.mjs" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
     "views/control.js" "views/delivery.js" "views/events.js" "views/exec.js" "views/instance.js" "views/instances.js"
-    "views/keys.js" "views/logs.js" "views/node.js" "views/nodes.js" "views/overview.js" "views/plans.js"
-    "views/problems.js" "views/queue.js" "views/rollout.js" "views/services.js" "views/tasks.js" "views/topics.js"
+    "views/keys.js" "views/labels.js" "views/logs.js" "views/node.js" "views/nodes.js" "views/overview.js"
+    "views/placement.js" "views/plans.js" "views/problems.js" "views/queue.js" "views/rollout.js" "views/search.js"
+    "views/secrets.js" "views/services.js" "views/signin.js" "views/tasks.js" "views/topics.js" "views/usage.js"
+    "views/webhooks.js"
 };
 
 /// Builds the router that serves the dashboard's static files.
