@@ -147,6 +147,11 @@ fn a_container_supports_the_full_task_lifecycle() {
     let task = tasks[0]["task"].as_str().unwrap();
     cli.text(&["task", "restart", task]);
     wait_start(&cli, "2");
+    let usage = wait_for("the container's usage", || cli.try_json(&["task", "top", task]))[0].take();
+    assert!(usage["memory_bytes"].as_u64() > Some(0) && usage["memory_limit_bytes"] == 64 << 20, "{usage}");
+    let init = engine.shell("docker inspect -f '{{.State.Pid}}' $(docker ps -q)");
+    let process_status = fs::read_to_string(format!("/proc/{}/status", usage["pid"])).unwrap();
+    assert!(process_status.contains(&format!("PPid:\t{init}\n")), "the pid must be the app's: {process_status}");
 
     // The container does not outlive its guard.
     worker.kill();
