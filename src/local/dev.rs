@@ -48,6 +48,9 @@ pub(crate) async fn dev(mut args: Dev, timeout: Duration) -> anyhow::Result<()> 
         ));
         args.labels.push((SITE_LABEL.to_owned(), DEFAULT_SITE.to_owned()));
     }
+    if let Some((file, _)) = &apply_file {
+        sites::add_per_labels(file.flows.values().filter_map(|flow| flow.per.as_ref()), &mut args.labels);
+    }
     let mut signals = Signals::new()?;
     let nodes = tokio::select! {
         nodes = DevCluster::start(&args) => nodes?,

@@ -49,7 +49,7 @@ pub(crate) struct Flow {
     /// The placement: how many workers run the flow, or how it is partitioned.
     pub(super) on: Spanned<PlacementSpec>,
     /// The label for each of whose values `on` applies.
-    pub(super) per: Option<String>,
+    pub(crate) per: Option<String>,
     /// The `where` selector, which restricts the workers that run the flow.
     pub(crate) selector: Spanned<String>,
     /// What happens to a task when its worker is lost; `None` for the default.

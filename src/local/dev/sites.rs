@@ -35,3 +35,15 @@ pub(super) async fn create_credentials(client: &Client, workers: &[String], secr
     }
     Ok(())
 }
+
+/// Adds the labels that flows name in `per` and that `--label` has not set. Without them those flows would run nowhere.
+pub(super) fn add_per_labels<'a>(names: impl Iterator<Item = &'a String>, labels: &mut Vec<(String, String)>) {
+    for name in names {
+        if labels.iter().all(|(existing, _)| existing != name) {
+            crate::output::message(&format!(
+                "All workers have the label {name}={DEFAULT_SITE}; use --label {name}=… to change that."
+            ));
+            labels.push((name.clone(), DEFAULT_SITE.to_owned()));
+        }
+    }
+}

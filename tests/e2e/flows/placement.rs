@@ -38,6 +38,6 @@ fn each_site_gets_a_task_that_fits_and_pending_sites_are_explained() {
 
     run(&cli, "node label worker-2 site=c", 0);
     wait_text("flow show db", "1 task for site=b: its data is pinned to 'worker-2'");
-    run(&cli, "data remove db worker-2 --yes", 0);
+    run(&cli, "data remove db worker-2", 0);
     wait_for("site c's task", || check_instance(&cli, "db", |db| db["pending"] == 0 && tasks(db).len() == 2));
 }

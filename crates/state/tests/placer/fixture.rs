@@ -98,13 +98,11 @@ impl Fixture {
             if rollout.state == RolloutState::Complete {
                 return;
             }
-            let wave_revision = rollout.wave_revision;
-            self.run(Command::EndWave(WaveResult {
-                instance: instance.into(),
-                wave_revision,
-                succeeded: 1,
-                ..WaveResult::default()
-            }));
+            // Only the leader can construct a result, so this goes through the stored form.
+            let mut result = json!(WaveResult::default());
+            result["instance"] = json!(instance);
+            result["wave_revision"] = json!(rollout)["wave_revision"].take();
+            self.run(Command::EndWave(serde_json::from_value(result).unwrap()));
         }
         panic!("the rollout did not complete");
     }
