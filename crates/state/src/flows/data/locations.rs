@@ -31,7 +31,7 @@ pub(crate) struct Location {
     /// Stored so that messages can name the worker after its removal.
     pub(crate) node_name: String,
     /// The log index at which the data was last used.
-    index: u64,
+    pub(in crate::flows) index: u64,
     /// Whether one of the instance's tasks is reserved for this worker.
     pub(crate) pinned: bool,
     /// Under `--per`, the label for whose value the data was written.
