@@ -111,12 +111,6 @@ const read = (path, query) =>
 export const get = async (path, query = {}) => parseJson(await (await read(path, query)).text());
 
 /**
- * @param {Query} query
- * @returns {Promise<import("api").Status>}
- */
-export const getStatus = (query) => get("status", { ...query, consistency: null });
-
-/**
  * Reads from a route that waits for workers, which can take as long as a write.
  * @param {string} path
  * @param {Query} query

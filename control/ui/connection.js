@@ -1,7 +1,6 @@
 // The connection to the control node that serves this page, and the way to the others when it fails.
 
-import { useRef } from "preact/hooks";
-import { get, getStatus, isSiteLimited, probeQuorum } from "./api.js";
+import { get, isSiteLimited, probeQuorum } from "./api.js";
 import { formatDateTime } from "./format.js";
 import { html } from "./html.js";
 import { useLive } from "./live.js";
@@ -10,6 +9,17 @@ import { useLive } from "./live.js";
 
 /** Control nodes rarely come or go. */
 const DASHBOARDS_POLL_INTERVAL_MS = 30000;
+
+/** @type {Map<string, import("api").DashboardUrl>} By name. A node that is cut off no longer lists the others. */
+const knownDashboards = new Map();
+
+/** @param {import("./api.js").Query} query */
+export async function loadStatus(query) {
+  /** @type {import("api").Status} */
+  const status = await get("status", { ...query, consistency: null });
+  for (const dashboard of status.dashboards) knownDashboards.set(dashboard.name, dashboard);
+  return status;
+}
 
 /** @returns {Promise<Contact>} */
 export async function loadContact() {
@@ -27,13 +37,11 @@ const isUsable = (url) =>
 
 /** Returns the names of the other control nodes, and the URL of the current view on each. */
 function useOtherDashboards() {
-  const { data } = useLive(() => getStatus({ limit: 1 }), [], DASHBOARDS_POLL_INTERVAL_MS);
-  // A node that is cut off cannot list the others, just when they are needed.
-  const known = useRef(/** @type {import("api").Status["dashboards"]} */ ([]));
-  if (data?.dashboards.length) known.current = data.dashboards;
-  return known.current
+  useLive(() => loadStatus({ limit: 1 }), [], DASHBOARDS_POLL_INTERVAL_MS);
+  return [...knownDashboards.values()]
+    .sort((a, b) => a.name.localeCompare(b.name))
     .filter(({ url }) => URL.canParse(url) && isUsable(new URL(url)))
-    .map(({ name, url }) => ({ name, href: new URL(`/ui/${location.hash}`, url).href }));
+    .map(({ name, url }) => ({ name: name === new URL(url).origin ? new URL(url).host : name, href: new URL(`/ui/${location.hash}`, url).href }));
 }
 
 /** @param {{contact: import("./live.js").Live<Contact>}} props */

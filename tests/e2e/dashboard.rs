@@ -2,6 +2,7 @@
 
 mod changes;
 mod delivery;
+mod inspect;
 mod operate;
 mod queries;
 mod sessions;
@@ -18,6 +19,10 @@ use std::path::Path;
 
 /// Text that looks like HTML, which the dashboard must display literally.
 const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
+/// Selects the headlines of the overview's problems, except those about the test machine's own disk.
+const PROBLEMS: &str = "#problems li:not([data-kind^=disk_]) .state";
+/// Selects the headlines of the overview's problems that are about offline workers.
+const OFFLINE_WORKERS: &str = "#problems [data-kind=worker_offline] .state";
 
 /// Starts three control nodes and two workers that allow any `exec` command. Both workers run version 1 of the app
 /// `shop`, which prints `greeting`.

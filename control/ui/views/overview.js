@@ -1,6 +1,7 @@
 // The overview of current problems. The server does all the counting, so the responses do not grow with the fleet.
 
-import { get, getStatus, isSiteLimited } from "../api.js";
+import { get, isSiteLimited } from "../api.js";
+import { loadStatus } from "../connection.js";
 import { formatCount, formatNumber, humanize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
@@ -44,7 +45,7 @@ async function loadFleet({ where, by: selectedLabel, problems }) {
   const labels = Object.keys(counts).sort((a, b) => counts[b] - counts[a]);
   const by = selectedLabel || (DEFAULT_GROUP_LABELS.find((name) => labels.includes(name)) ?? labels.at(0) ?? DEFAULT_GROUP_LABELS[0]);
   const [status, groups] = await Promise.all([
-    getStatus({ where, by, limit: problems ? MAX_EXPANDED_PROBLEMS : MAX_LISTED_PROBLEMS }),
+    loadStatus({ where, by, limit: problems ? MAX_EXPANDED_PROBLEMS : MAX_LISTED_PROBLEMS }),
     get("summary/nodes", { where: workers, by: `label:${by}`, states: true, limit: MAX_GROUPS }),
   ]);
   return { status, labels, by, groups };

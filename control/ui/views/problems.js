@@ -43,7 +43,7 @@ export function Problems({ status: { problems, critical, warnings }, isCurrent, 
   return html`
     <ul class="problems">
       ${problems.map((problem) => html`
-        <li>
+        <li data-kind=${problem.kind}>
           <a href=${problemLink(problem, where)}>
             ${relativeTime(problem.since)}
             <${State} tone=${severityTone(problem.severity)}>${problem.message}<//>${detail(problem.detail)}

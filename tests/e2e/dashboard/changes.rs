@@ -1,6 +1,6 @@
 //! Canaries, windows, rollbacks and failed changes in Chromium.
 
-use super::{MARKUP, audit_page, axe_script, link, link_with_scope, link_with_token};
+use super::{MARKUP, OFFLINE_WORKERS, PROBLEMS, audit_page, axe_script, link, link_with_scope, link_with_token};
 use crate::harness::browser::{Browser, Page};
 use crate::harness::cluster::Cluster;
 use crate::harness::{apps, secrets};
@@ -60,7 +60,7 @@ fn the_page_promotes_a_canary_overrides_a_window_and_previews_rollbacks() {
     let site_token = ["koeln", "--scope", "admin", "--where", "site=koeln"];
     for limited_link in [link_with_scope(&cluster, "read"), link_with_token(&cluster, &site_token)] {
         let page = browser.open(&limited_link);
-        page.click("#problems .state", "shop: the rollout of version 2 is held until it is promoted");
+        page.click(PROBLEMS, "shop: the rollout of version 2 is held until it is promoted");
         page.wait_texts(ROLLOUT_HEADER, &["Rollout of version 2", "held"]);
         page.wait_texts(".heading button", &[]);
     }
@@ -109,7 +109,7 @@ fn roll_back_a_secret(page: &Page<'_>, cluster: &Cluster) {
     page.wait_texts("#outdated-secrets .state", &["2 tasks have an older value of secret shop/db"]);
     audit_page(page, "older-secret");
     page.navigate("#/");
-    page.wait_texts("#problems .state", &["shop: 2 tasks have an older value of secret shop/db"]);
+    page.wait_texts(PROBLEMS, &["shop: 2 tasks with an older value of secret shop/db"]);
 }
 
 #[test]
@@ -137,12 +137,12 @@ fn the_page_shows_failed_changes_and_opens_the_failed_tasks_log() {
     deploy(&cluster, "third", &format!("[ $WORKER = worker-1 ] || {{ echo '{MARKUP}'; exit 7; }}"), "");
     page.navigate("#/");
     cluster.workers[1].kill();
-    page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
+    page.wait_texts(OFFLINE_WORKERS, &["worker-2 is not connected"]);
     cli.text(&["flow", "upgrade", "shop", "--auto-rollback"]);
     cluster.workers[1].start(&[]);
-    page.wait_texts("#problems .state", &["shop: worker-2 went back to version 1"]);
+    page.wait_texts(PROBLEMS, &["shop: 1 task went back to version 1"]);
     audit_page(&page, "overview-went-back");
-    page.click("#problems .state", "shop: worker-2 went back to version 1");
+    page.click(PROBLEMS, "shop: 1 task went back to version 1");
     page.wait_texts("#tasks .change .state, #logs h2", &["went back from version 3", "Logs of shop on worker-2"]);
     wait_containing(&page, "#logs .line", MARKUP);
     page.wait_texts("main :is(b, script)", &[]);

@@ -1,6 +1,6 @@
 //! A task that reports being blocked and dropping events: what the CLI, the metrics and the dashboard show.
 
-use super::{audit_page, axe_script};
+use super::{PROBLEMS, audit_page, axe_script};
 use crate::harness::apps;
 use crate::harness::browser::Browser;
 use crate::harness::http;
@@ -59,7 +59,7 @@ fn blocked_task_shows_everywhere_until_its_worker_is_lost_and_its_losses_remain(
 
     if let Some((browser, axe)) = Browser::start().zip(axe_script()) {
         let page = browser.open(cli.text(&["dashboard"]).trim());
-        page.wait_texts("#problems .state", &["logs: 6 events dropped", "logs: 1 task blocked"]);
+        page.wait_texts(PROBLEMS, &["logs: 6 events dropped", "logs: 1 task blocked"]);
         page.run(&axe);
         audit_page(&page, "blocked-overview");
         page.navigate("#/instances/logs?state=blocked");

@@ -1,6 +1,6 @@
 //! Operating a cluster from Chromium: commands, rollouts, and failures while the page is open.
 
-use super::{deploy, link};
+use super::{OFFLINE_WORKERS, PROBLEMS, deploy, link};
 use crate::harness::browser::{Browser, Page};
 use crate::harness::cluster::Cluster;
 use crate::harness::process::{BINARY, TaskReaper, wait_for};
@@ -28,7 +28,8 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = super::start_cluster("version one");
     let page = browser.open(&link(&cluster));
-    page.wait_texts(".all-clear", &["Nothing needs attention."]);
+    page.wait_script("return document.querySelector('.all-clear .ok, #problems [data-kind^=disk_]') !== null");
+    page.wait_texts(PROBLEMS, &[]);
     page.wait_script("return location.hash === '#/'");
 
     // Keyboard navigation: `/` focuses the selector box.
@@ -36,11 +37,9 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
     page.type_into(":focus", "name=(\n");
     page.wait_script("return document.querySelector('[aria-invalid=true]') !== null");
     page.type_into(":focus", &format!("{}worker-1\n", "\u{e003}".repeat(6)));
-    page.wait_texts(
-        ".search .error",
-        &["No node has the label worker-1. To find a node by its name, write name=worker-1"],
-    );
-    page.type_into(":focus", "\u{e011}name=\n");
+    page.wait_texts("h1, td a", &["Search", "worker-1"]);
+    page.navigate("#/");
+    page.type_into("#search", "name=worker-1\n");
     page.wait_texts("#fleet .legend", &["1 ready"]);
     page.click("#fleet .tile strong", "edge");
     page.wait_texts("td a", &["worker-1"]);
@@ -76,7 +75,7 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
     page.wait_texts("#fleet .legend .state", &["1 ready", "1 stopped"]);
     cluster.workers[1].kill();
     page.wait_texts("#fleet .legend .state", &["1 stopped", "1 not connected"]);
-    page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
+    page.wait_texts(OFFLINE_WORKERS, &["worker-2 is not connected"]);
     page.navigate("#/nodes/worker-2");
     for (button, action) in [("Restart", "restart"), ("Drain", "drain")] {
         page.click("main button", button);

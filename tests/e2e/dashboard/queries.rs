@@ -21,7 +21,13 @@ fn api_supports_the_dashboards_filter_summary_and_tail_queries() {
     assert_eq!(get("tasks?unhealthy=true"), json!([]));
     assert_eq!(get("instances?instance=shop&brief=true")[0]["tasks"], json!([]));
     assert_eq!(get("instances?instance=other"), json!([]));
-    for invalid in ["tasks?state=asleep", "summary/nodes?limit=0", "events/history?before=9&follow=true"] {
+    assert_eq!(get("search?text=EU")["labels"], json!([{"name": "dc", "value": "eu", "nodes": 1}]));
+    assert_eq!(get("search?text=sho")["apps"], json!([{"name": "shop", "instances": 1}]));
+    assert_eq!(get("search?text=shop+main")["instances"][0]["instance"], "shop");
+    assert_eq!(get("search?text=worker&limit=1")["omitted"], 1);
+    for invalid in
+        ["search?text=+", "tasks?state=asleep", "summary/nodes?limit=0", "events/history?before=9&follow=true"]
+    {
         assert_eq!(request(invalid).status, 400, "{invalid}");
     }
     tokio::runtime::Runtime::new().unwrap().block_on(tails_match_the_whole_history(&cluster));

@@ -1,13 +1,13 @@
 //! Renders every view in Chromium, with data that looks like HTML markup.
 
-use super::{MARKUP, audit_page, axe_script, link, link_with_scope, link_with_token};
+use super::{MARKUP, OFFLINE_WORKERS, audit_page, axe_script, link, link_with_scope, link_with_token};
 use crate::harness::browser::{Browser, Page};
 use crate::harness::cluster::Cluster;
 use crate::harness::http;
 use serde_json::json;
 
 /// Each view's URL fragment, and the selector of the element in which the markup must appear as text.
-const VIEWS: [(&str, Option<&str>); 13] = [
+const VIEWS: [(&str, Option<&str>); 14] = [
     ("#/?by=note", Some("#fleet")),
     ("#/nodes", Some(".chips")),
     ("#/nodes/worker-1", Some("#logs")),
@@ -16,6 +16,7 @@ const VIEWS: [(&str, Option<&str>); 13] = [
     ("#/tasks", None),
     ("#/queue", Some("#queue")),
     ("#/events?kind=exec", Some("#events")),
+    ("#/search?text=o", Some("#found-labels")),
     ("#/topics", None),
     ("#/topics/orders", Some("#records")),
     ("#/keys?key=plain", Some("#value")),
@@ -59,7 +60,7 @@ fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
     page.wait_texts("#who", &["read · read-only"]);
     for view in VIEWS {
         open_view(&page, view);
-        page.wait_texts("main :is(b, script, button, #exec)", &[]);
+        page.wait_texts("main :is(b, script, button:not(#logs *, #usage *), #exec)", &[]);
     }
     page.navigate("#/topics");
     page.wait_texts("#topics .state", &["1 behind"]);
@@ -85,7 +86,7 @@ fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
     earlier_tab.wait_texts(".banner strong", &["This tab is now signed in as shop (admin)."]);
     page.navigate("#/keys");
     page.wait_texts("main :is(h1, button)", &["Not available"]);
-    for view in &VIEWS[..8] {
+    for view in &VIEWS[..9] {
         open_view(&page, *view);
         assert_eq!(page.run("return document.querySelector('main').textContent.includes('worker-2')"), false);
     }
@@ -127,7 +128,7 @@ fn every_view_passes_axe_and_fits_the_screen() {
     let mut cluster = start_cluster_with_markup();
     cluster.workers[1].kill();
     let page = browser.open(&link(&cluster));
-    page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
+    page.wait_texts(OFFLINE_WORKERS, &["worker-2 is not connected"]);
     page.run(&axe);
     for (number, view) in VIEWS.into_iter().enumerate() {
         open_view(&page, view);
