@@ -134,7 +134,7 @@ impl<'a> Viewer<'a> {
         let value_of = |worker: &NodeId| {
             let state = &self.scan.inputs.state;
             let node = state.node(*worker).filter(|node| self.site.contains(state, node.id))?;
-            Some(node.label(label).flatten().unwrap_or_default())
+            Some(node.label(label).map_or("", |value| value.unwrap_or("true")))
         };
         let mut groups = BTreeMap::<&str, StatusGroup>::new();
         for finding in findings {
