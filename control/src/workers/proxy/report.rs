@@ -89,6 +89,7 @@ mod tests {
             labels: Default::default(),
             set_labels: Default::default(),
             platform: Default::default(),
+            capacity: Default::default(),
             release: String::new(),
             level: 0,
             credential: Default::default(),
