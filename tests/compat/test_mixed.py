@@ -329,6 +329,21 @@ class Changes(unittest.TestCase):
             self.assertEqual(running(cluster), ["2", "2"])
 
     @unittest.skipIf(OLD_LEVEL < SECRETS_LEVEL, "the old release has no secrets")
+    def test_old_workers_are_named_by_top_and_by_log_filters(self) -> None:
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW], [OLD, NEW])
+            cluster.deploy("first")
+            cluster.text("flow start ledger --name ledger --wait")
+            old, new = cluster.json("task top --sort name")
+            self.assertIsNone(old["memory_bytes"])
+            self.assertIn("0.5.0", old["error"])
+            self.assertGreater(new["memory_bytes"], 0)
+            logs = cluster.run("task logs ledger --since 1h")
+            self.assertEqual(logs.returncode, 1)
+            self.assertIn("omitting w1", logs.stderr)
+            self.assertNotIn("w1 |", logs.stdout)
+            self.assertIn("w2 |", logs.stdout)
+
     def test_old_workers_get_new_secret_values(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, OLD])
