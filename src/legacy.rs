@@ -22,6 +22,11 @@ pub(crate) fn is_unknown_field(error: &Error) -> bool {
     error.code() == Code::Invalid && error.message().contains("unknown field")
 }
 
+/// Whether an older control node does not know the route.
+pub(crate) fn is_unknown_route(error: &Error) -> bool {
+    error.code() == Code::NotFound && error.message() == "API path not found"
+}
+
 /// Whether a 0.1.0 control node rejected the manifest of an archive.
 pub(crate) fn is_manifest_rejected(error: &Error) -> bool {
     error.message().contains("app.json")

@@ -117,6 +117,9 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
         if error.downcast_ref().is_some_and(legacy::is_unknown_field) {
             text += "; the control node may run an older release, which lacks this option";
         }
+        if error.downcast_ref().is_some_and(legacy::is_unknown_route) {
+            text += "; the control node may run an older release, which lacks this command";
+        }
         output::message(&format!("longshore: {text}"));
     }
     ExitCode::from(failed.map_or(Exit::Failed as u8, CliError::exit_code))
