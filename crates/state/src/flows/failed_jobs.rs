@@ -57,14 +57,17 @@ impl Flows {
     /// Whether a failed task is to run again, but its worker no longer matches. The placer is about to move it, so it
     /// must not start there first.
     pub(crate) fn must_retry_elsewhere(&self, task: &Task) -> bool {
+        // Under `--per`, that also holds for a task that had completed or was stopped.
+        if task.current_status().is_none() && self.has_left_group(task) {
+            return true;
+        }
         let has_failed = task.status.as_ref().is_some_and(|status| has_ended_early(status.state));
         if !has_failed || task.current_status().is_some() || self.is_failed_job(task) {
             return false;
         }
         let (Some(instance), Some(node)) = (self.instance(&task.instance), self.node(task.node)) else { return false };
         let matches = |text: &str| Selector::parse_for_flow(text).is_ok_and(|parsed| parsed.matches(node, node.state));
-        self.has_left_group(task)
-            || (!matches(&instance.for_placement().selector) && !matches(&instance.specification(task.spec()).selector))
+        !matches(&instance.for_placement().selector) && !matches(&instance.specification(task.spec()).selector)
     }
 }
 

@@ -1,14 +1,21 @@
 //! Tests of `--per`: counts and pins belong to a label's value.
 
 use super::fixture::Fixture;
-use super::{commit, connected, id, start, start_per_site};
+use super::{capacity, commit, connected, id, register, start, start_per_site};
+use longshore_state::placement::Placer;
 use longshore_state::placement::UnplacedCause::{
     self, MissingLabel, NoWorker, NotConnected, PinnedData, PreviousTask, Restored,
 };
-use longshore_state::{Assignment, Command, InstanceSpec, Move, Update, UpgradeOptions, UpgradeTarget, WhenLost};
-use longshore_wire::Code;
+use longshore_state::{
+    Assignment, Command, DesiredInstanceState, InstanceSpec, LEVEL, Move, Update, UpgradeOptions, UpgradeTarget,
+    WhenLost,
+};
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::task::{NodeState, TaskState};
+use longshore_wire::{Code, Digest, RequestId};
+use proptest::prelude::*;
+use serde_json::json;
+use std::collections::BTreeSet;
 
 /// Workers 0 and 1 are at site `a`, and worker 2 is at site `b`.
 fn sites(policy: &str) -> Fixture {
@@ -194,4 +201,66 @@ fn after_a_restore_only_unreported_sites_wait() {
     assert_eq!(fixture.placer.plan(&fixture.state), []);
     commit(&mut fixture.state, Command::ReleaseInstance("db".into())).unwrap();
     assert_eq!(fixture.placer.plan(&fixture.state).len(), 1);
+}
+
+/// The commands of one random step of an operator or a worker.
+fn random_step(action: u8, worker: usize, random: usize) -> Vec<Command> {
+    let node = id(worker);
+    let instance = ["a", "b", "c"][random % 3].to_owned();
+    match action {
+        0 | 1 => vec![Command::SetLabels {
+            nodes: vec![node],
+            set: format!("site={}", random % 3).parse().unwrap(),
+            removed: vec![],
+        }],
+        2 => vec![connected(worker, NodeState::NotConnected)],
+        3 => vec![Command::RemoveNode { node }],
+        4 => vec![Command::SetInstance { instance, desired: DesiredInstanceState::Stopped }],
+        5 => vec![Command::SetDataLocation { instance, app: "app".into(), node, present: false }],
+        6 | 7 => vec![start_per_site(&instance, "1", "")],
+        _ => vec![
+            register(worker),
+            Command::SetWorkerLevel { node, boot: RequestId::default(), level: LEVEL },
+            capacity(worker, 2),
+            connected(worker, NodeState::Ready),
+        ],
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 24,
+        rng_seed: prop::test_runner::RngSeed::Fixed(1),
+        failure_persistence: None,
+        max_shrink_iters: 0,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn random_changes_exceed_no_count_or_total_and_leave_nothing_placeable(
+        steps in prop::collection::vec((0..11_u8, 0..5_usize, 0..6_usize), 80),
+    ) {
+        let mut fixture = sites("keep");
+        let data = ["keep", "pinned"][steps[0].2 % 2];
+        fixture.install(Digest([9; 32]), &json!({"args": {}, "data": data, "reserve": {"memory": 1 << 20}}));
+        for (action, worker, random) in steps {
+            for command in random_step(action, worker, random) {
+                let _ = commit(&mut fixture.state, command);
+            }
+            if random < 3 {
+                continue;
+            }
+            fixture.settle();
+            let state = &fixture.state;
+            prop_assert_eq!(Placer::default().plan(state), []);
+            prop_assert!(state.workers().all(|node| state.tasks_on(node.id).count() <= 2));
+            let mut served = BTreeSet::new();
+            for task in state.tasks().filter(|task| task.assigned) {
+                prop_assert!(served.insert((&task.instance, state.node(task.node).unwrap().group("site").unwrap())));
+            }
+            for group in state.instances().filter_map(|it| state.unplaced(it, 0)).flat_map(|it| it.groups) {
+                prop_assert_ne!(group.cause, UnplacedCause::Placing);
+            }
+        }
+    }
 }
