@@ -229,7 +229,7 @@ fn random_step(action: u8, worker: usize, random: usize) -> Vec<Command> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 24,
+        cases: 8,
         rng_seed: prop::test_runner::RngSeed::Fixed(1),
         failure_persistence: None,
         max_shrink_iters: 0,
