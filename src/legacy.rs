@@ -24,7 +24,7 @@ pub(crate) fn is_unknown_field(error: &Error) -> bool {
 
 /// Whether an older control node does not know the route.
 pub(crate) fn is_unknown_route(error: &Error) -> bool {
-    error.code() == Code::NotFound && error.message() == "API path not found"
+    error.code() == Code::NotFound && error.message() == "there is no such path in the API"
 }
 
 /// Whether a 0.1.0 control node rejected the manifest of an archive.

@@ -125,8 +125,8 @@ fn a_shell_is_a_real_terminal_and_restores_the_local_one() {
     tmux.run(&["resize-window", "-x", "100", "-y", "30"]);
     tmux.wait_text("first-5>");
     for (key, code) in [("C-c", 130), ("C-z", 148)] {
-        tmux.type_line(&format!("sed s/ping/pong-/\nping{code}"));
-        tmux.wait_text(&format!("pong-{code}"));
+        tmux.type_line(&format!("sh -c 'echo waiting-$0; exec cat' {code}"));
+        tmux.wait_text(&format!("waiting-{code}"));
         tmux.run(&["send-keys", key]);
         tmux.wait_text(&format!("first-{code}>"));
     }
