@@ -61,7 +61,7 @@ fn problems_stay_within_their_site_and_clear_when_fixed() {
         let dir = single.dir.path().join(app);
         apps::write(&dir, app, &format!("#!/bin/sh\n{script}\n"));
         cli.text(&["app", "deploy", dir.to_str().unwrap()]);
-        cli.text(&["flow", "start", app, "--on", "one", "--where", selector]);
+        cli.text(&["flow", "start", app, "--on", "one", "--per", "site", "--where", selector]);
     }
     wait_problems(&cli, &["task_crashing till"]);
     cli.text(&["node", "drain", "south"]);
@@ -72,7 +72,7 @@ fn problems_stay_within_their_site_and_clear_when_fixed() {
     let south = wait_site_problems(&single, "south", &["instance_down ledger"]);
     assert_eq!(south["groups"]["south"]["problems"]["instance_down"], 1, "{south}");
     let text = String::from_utf8(cli.run(&["status", "--where", "site=south"]).stdout).unwrap();
-    assert!(text.contains("ledger runs nowhere") && !text.contains("till:"), "{text}");
+    assert!(text.contains("ledger does not run for every site") && !text.contains("till:"), "{text}");
 
     cli.text(&["flow", "stop", "till"]);
     cli.text(&["node", "ready", "south"]);

@@ -37,6 +37,7 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
     let advice = format!("See which workers are excluded, and why: `longshore flow show {name}`");
     if instance.on == Distribution::All
         && unplaced.cause == UnplacedCause::InsufficientResources
+        && state.tasks_of_instance(name).any(|task| task.assigned)
         && let Some(workers) = state.skipped_workers(instance).get(&SkipReason::InsufficientResources)
     {
         let headline = || Headline::counted(name, "worker", "without enough memory or CPU for its reservation");
