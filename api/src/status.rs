@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 routes! {
     /// Lists the current problems, and counts nodes and tasks. Works without a quorum.
-    SHOW: GET "/v1/status", Read, (StatusQuery, ()) -> Json<Status>, site();
+    SHOW: GET "/v1/problems", Read, (StatusQuery, ()) -> Json<Status>, site();
 }
 
 requests! {

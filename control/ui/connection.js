@@ -16,7 +16,7 @@ const knownDashboards = new Map();
 /** @param {import("./api.js").Query} query */
 export async function loadStatus(query) {
   /** @type {import("api").Status} */
-  const status = await get("status", { ...query, consistency: null });
+  const status = await get("problems", { ...query, consistency: null });
   for (const dashboard of status.dashboards) knownDashboards.set(dashboard.name, dashboard);
   return status;
 }

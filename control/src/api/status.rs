@@ -1,4 +1,4 @@
-//! `/v1/status`: everything that needs an operator's attention.
+//! `/v1/problems`: everything that needs an operator's attention.
 //!
 //! ```text
 //! state + diagnostics ──checks──▶ findings, shared by all callers ──report──▶ one caller's problems

@@ -35,7 +35,7 @@ fn wait_problems(cli: &Cli, expected: &[&str]) -> Value {
 /// Waits for the problems that a new token of a site sees, and returns its status by site.
 fn wait_site_problems(single: &SingleNode, site: &str, expected: &[&str]) -> Value {
     let token = single.cli().text(&["token", "create", site, "--scope", "read", "--where", &format!("site={site}")]);
-    let url = format!("http://{}:8138/v1/status?by=site", single.subnet.host(1));
+    let url = format!("http://{}:8138/v1/problems?by=site", single.subnet.host(1));
     wait_for("the site's problems", || {
         let arguments = ["-sf", "--noproxy", "*", "-m", "60", "--oauth2-bearer", token.trim(), &url];
         let output = Command::new("curl").args(arguments).output().unwrap();

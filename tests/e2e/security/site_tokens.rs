@@ -19,7 +19,7 @@ put /v1/files
 post /v1/dashboard/links {}
 get /v1/nodes ?machines=true
 get /v1/summary/nodes ?by=label:site
-get /v1/status ?by=site
+get /v1/problems ?by=site
 get /v1/tasks
 get /v1/usage/tasks
 get /v1/summary/tasks ?by=node
