@@ -1,5 +1,6 @@
 //! Apps' data directories on workers: retention policies, and the operations that operators run on them.
 
+use crate::Labels;
 use crate::outbox::OutboxBacklog;
 use serde::{Deserialize, Serialize};
 
@@ -20,13 +21,16 @@ pub enum DataPolicy {
 }
 
 /// The data directory settings in a task's spec.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataSpec {
     /// The flow's policy.
     pub policy: DataPolicy,
     /// The revision at which an app of this name was last removed, or 0. Older data does not belong to this task.
     pub app_removed: u64,
+    /// Under `--per`, the label that the task was placed for. Data written for another value is set aside.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub group: Labels,
 }
 
 /// The removal of an app by an operator, as it affects the app's data on workers.

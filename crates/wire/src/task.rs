@@ -349,7 +349,8 @@ impl TaskSpec {
             // A run request has no effect without a schedule, which has its own level.
             run_request: _,
             secrets,
-            data,
+            // Older workers ignore the group, which the task's data note then says.
+            data: DataSpec { policy, app_removed, group: _ },
             paused: _,
             exclusive: _,
             partitions: _,
@@ -357,7 +358,7 @@ impl TaskSpec {
         } = self;
         let is_outside_archive = |command: &String| is_installed(command) || is_template(command);
         settings.level().max(level::required([
-            (!is_default(data), level::DURABLE_WORKERS),
+            (!is_default(policy) || *app_removed > 0, level::DURABLE_WORKERS),
             (topic.is_some(), level::TOPICS),
             (!secrets.is_empty(), level::TASK_CONFIG),
             (secrets.keys().any(|name| secret::is_of_other_app(name)), level::SAFE_CHANGES),

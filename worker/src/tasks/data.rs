@@ -24,7 +24,7 @@ use super::{log, request};
 use crate::data_dir::{DataDir, create_private_dir};
 use crate::users::{AppUser, AppUsers};
 use entry::{DataEntry, Record, file_name, instance_of, list_dir, touch};
-use longshore_wire::data::{Removal, RemovalAction};
+use longshore_wire::data::{DataSpec, Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeSet;
 use std::io;
@@ -67,22 +67,23 @@ impl DataStore {
         let record = Record {
             policy: workload.data.policy,
             revision: workload.revision.max(workload.data.app_removed),
+            group: workload.data.group.clone(),
             ..Record::default()
         };
         target.remove_redirect()?;
         let entries = self.scan(Some(target.instance()))?;
         let (mut redirects, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(DataEntry::is_redirect);
-        if let Some(source) = self.select(&target, entries, workload.data.app_removed)?
+        if let Some(source) = self.select(&target, entries, &workload.data)?
             && source != target
         {
             tracing::info!(task = %workload.task, from = %source.path().display(), "moving the instance's data into the task's directory");
-            source.move_to(&target, record)?;
+            source.move_to(&target, record.clone())?;
             if source.copy_id().is_none() {
                 redirects.push(source);
             }
         }
         let user = self.users.create_task_data_dir(&workload.task, &workload.app, workload.user.as_deref())?;
-        target.write_record(record)?;
+        target.write_record(&record)?;
         for redirect in redirects.iter().filter(|redirect| redirect.app == target.app) {
             if let Err(error) = redirect.redirect_to(&target) {
                 tracing::warn!(path = %redirect.path().display(), %error, "cannot link an old data path to the new one");
@@ -92,24 +93,29 @@ impl DataStore {
     }
 
     /// Selects which of an instance's data directories its task will use. Moves to `aside/` the directories of a
-    /// removed app, and those that release 0.1.0 left under other short ids.
-    fn select(&self, target: &DataEntry, entries: Vec<DataEntry>, app_removed: u64) -> io::Result<Option<DataEntry>> {
+    /// removed app or another group, and those that release 0.1.0 left under other short ids.
+    fn select(&self, target: &DataEntry, entries: Vec<DataEntry>, data: &DataSpec) -> io::Result<Option<DataEntry>> {
+        let app_removed = data.app_removed;
         let mut current = Vec::new();
         let mut fallbacks = Vec::new();
         for entry in entries.into_iter().filter(|entry| [&*target.app, UNKNOWN_APP].contains(&&*entry.app)) {
             let record = entry.read_record()?;
+            let is_of_this_app = record.revision >= app_removed;
+            let is_of_this_group = !data.group.is_empty() && record.group == data.group;
             match entry.copy_id() {
+                Some(_) if record.is_of_other_group(&data.group) => {}
+                // The worker has its earlier label back.
+                Some(_) if is_of_this_app && is_of_this_group && record.removal.is_none() => fallbacks.push(entry),
                 // The cluster was restored from a snapshot that predates this removal.
-                Some(_) if record.removal > Some(app_removed) && record.revision >= app_removed => {
-                    fallbacks.push(entry)
-                }
+                Some(_) if record.removal > Some(app_removed) && is_of_this_app => fallbacks.push(entry),
                 Some(_) => {}
                 None if entry.app != target.app => fallbacks.push(entry),
-                None if record.revision >= app_removed || entry.lacks_revision()? => current.push(entry),
+                None if is_of_this_app && record.is_of_other_group(&data.group) => self.set_aside(&entry, None)?,
+                None if is_of_this_app || entry.lacks_revision()? => current.push(entry),
                 // Release 0.1.0 may have used it since without updating the record, so this removal must not delete
                 // the directory.
                 None if entry.is_for_requests() => {
-                    entry.write_record(Record { revision: app_removed, ..record })?;
+                    entry.write_record(&Record { revision: app_removed, ..record })?;
                     self.set_aside(&entry, None)?;
                 }
                 None => self.set_aside(&entry, Some(app_removed))?,

@@ -31,7 +31,7 @@ impl From<&TaskSpec> for Workload {
             app: spec.app.clone(),
             version: spec.version,
             digest: spec.digest,
-            data: spec.data,
+            data: spec.data.clone(),
             user: spec.settings.user.clone(),
         }
     }

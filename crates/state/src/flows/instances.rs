@@ -197,7 +197,11 @@ impl Flows {
             args: fill_args(&instance.specification(task.spec()).args, flow),
             run_request: task.run_request,
             secrets: self.task_secrets(task),
-            data: DataSpec { policy: flow.data, app_removed: self.last_removal(&instance.app) },
+            data: DataSpec {
+                policy: flow.data,
+                app_removed: self.last_removal(&instance.app),
+                group: task.group.clone(),
+            },
             paused: instance.desired_state == DesiredInstanceState::Paused,
             exclusive: task.leased,
             partitions: task.partitions.clone(),

@@ -116,7 +116,7 @@ fn task_of_a_relabelled_offline_worker_counts_until_it_has_exited() {
     assert_pending(&fixture, &[("a", PreviousTask), ("c", NotConnected)]);
     fixture.run(connected(0, NodeState::Ready));
     let tasks = fixture.tasks();
-    assert_eq!(tasks[0], "db@w0 started with the data that this worker wrote for site=a");
+    assert_eq!(tasks[0], "db@w0 this worker also has data of site=a; see `longshore data list`");
     assert_eq!(tasks[1], "db@w1 started empty; earlier data is on 'w0'");
 }
 

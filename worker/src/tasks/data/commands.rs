@@ -4,7 +4,7 @@ use super::entry::{DataEntry, Record};
 use super::{DataStore, unix_ms};
 use crate::tasks::{Supervisor, blocking, janitor, request};
 use longshore_wire::data::{DataCopy, DataFilter, DataRequest};
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, Labels};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -90,7 +90,9 @@ impl DataStore {
             instance => format!("{instance}-{}", record.short_id),
         };
         let destination = DataEntry { parent: self.data_dir.tasks_dir().join(parent), app: copy.app.clone() };
-        copy.move_to(&destination, Record { revision, removal: None, restored: true, ..record })?;
+        // The operator has chosen this copy, so it serves the worker's current group.
+        let group = Labels::default();
+        copy.move_to(&destination, Record { revision, removal: None, restored: true, group, ..record })?;
         Ok(destination)
     }
 

@@ -6,8 +6,8 @@
 use crate::data_dir::{create_traversable_dir, replace_file};
 use crate::reserve;
 use crate::tasks::clock::millis;
-use longshore_wire::RequestId;
 use longshore_wire::data::DataPolicy;
+use longshore_wire::{Labels, RequestId};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The metadata stored next to a data directory. Release 0.1.0 neither writes nor reads it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
     /// The flow's retention policy for the data.
@@ -33,6 +33,16 @@ pub(super) struct Record {
     /// Set if `data load` has created the directory and no task has used it since.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) load: Option<LoadReceipt>,
+    /// Under `--per`, the label for which the data was written. Data without one serves any group.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub(super) group: Labels,
+}
+
+impl Record {
+    /// Whether the data was written for another value of one of these labels.
+    pub(super) fn is_of_other_group(&self, group: &Labels) -> bool {
+        group.pairs().any(|(name, value)| self.group.get(&name).is_some_and(|recorded| recorded != value))
+    }
 }
 
 /// The result of a `data load`, for a retry whose first response was lost.
@@ -123,7 +133,7 @@ impl DataEntry {
             read_if_exists(&self.parent.join("run.json"))?.and_then(|plan| self.revision_from_plan(&plan))
             && revision > record.revision
         {
-            record = Record { revision, ..Record::default() };
+            record = Record { revision, group: record.group, ..Record::default() };
         }
         Ok(record)
     }
@@ -148,9 +158,9 @@ impl DataEntry {
         variable("LONGSHORE_LEASE")?.parse().ok()
     }
 
-    pub(super) fn write_record(&self, record: Record) -> io::Result<()> {
+    pub(super) fn write_record(&self, record: &Record) -> io::Result<()> {
         let path = self.record_path();
-        let content = serde_json::to_vec(&record)?;
+        let content = serde_json::to_vec(record)?;
         if read_if_exists(&path)?.is_some_and(|existing| existing.trim_ascii_end() == content) {
             return touch(&path);
         }
@@ -172,7 +182,7 @@ impl DataEntry {
         create_traversable_dir(&destination.parent)?;
         create_traversable_dir(&data_root)?;
         destination.remove_redirect()?;
-        destination.write_record(Record { used_ms: Some(self.last_used()), ..record })?;
+        destination.write_record(&Record { used_ms: Some(self.last_used()), ..record })?;
         reserve::retry_on_full_disk(&data_root, || fs::rename(self.path(), destination.path()))
             .map_err(|error| io::Error::new(error.kind(), format!("cannot move {}: {error}", self.path().display())))?;
         data_root.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all())?;

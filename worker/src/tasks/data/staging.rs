@@ -102,7 +102,7 @@ impl DataStore {
             return self.delete(entry).map(|()| None);
         }
         let record = entry.read_record()?;
-        entry.write_record(Record { policy: retained(record.policy), used_ms: Some(entry.last_used()), ..record })?;
+        entry.write_record(&Record { policy: retained(record.policy), used_ms: Some(entry.last_used()), ..record })?;
         self.set_aside(entry, None)?;
         Ok(self.scan(Some(entry.instance()))?.iter().filter_map(DataEntry::copy_id).max())
     }

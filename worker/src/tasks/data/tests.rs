@@ -82,7 +82,7 @@ fn directories_of_earlier_releases_are_adopted_without_loss() {
 fn garbage_collection_deletes_only_logs_scratch_and_empty_directories() {
     let (dir, store) = new_store();
     for (task, policy) in [("a-1", DataPolicy::Keep), ("b-1", DataPolicy::Pinned), ("c-1", DataPolicy::Scratch)] {
-        append(&store, &TaskSpec { data: DataSpec { policy, app_removed: 0 }, ..spec(task, 1, 0) }, task);
+        append(&store, &TaskSpec { data: DataSpec { policy, ..DataSpec::default() }, ..spec(task, 1, 0) }, task);
     }
     append(&store, &spec("requests", 0, 0), "requests");
     store.prepare(&Workload::from(&spec("empty-1", 1, 0))).unwrap();
@@ -152,6 +152,26 @@ fn data_is_reused_after_cluster_restore_to_before_its_removal() {
 }
 
 #[test]
+fn data_serves_only_its_group_until_an_operator_restores_it() {
+    let (_dir, store) = new_store();
+    let run = |group: &str, app_removed, text| {
+        let mut task = spec("db-1", 5, app_removed);
+        task.data.group = group.parse().unwrap();
+        append(&store, &task, text)
+    };
+    run("", 0, "a");
+    assert_eq!(run("site=a", 0, "a"), "aa");
+    assert_eq!(run("site=b", 0, "b"), "b");
+    assert_eq!(run("site=a", 0, "a"), "aaa");
+    assert_eq!(contents(&store), ["(b)", "aaa"]);
+
+    store.restore(&DataFilter { copy: store.list().unwrap()[0].copy, ..db_filter() }, 5).unwrap();
+    assert_eq!(run("site=c", 0, "c"), "bc");
+    assert_eq!(run("rack=1, site=c", 0, "c"), "bcc");
+    assert_eq!(run("site=a", 10, "new app"), "new app");
+}
+
+#[test]
 fn restore_sets_current_data_aside_and_is_idempotent() {
     for removed in [0, 10] {
         let (_dir, store) = new_store();
@@ -197,7 +217,7 @@ fn stage(store: &DataStore, text: &str) -> (Staging, DataLoad) {
 #[test]
 fn loaded_data_outlasts_collection_and_earlier_removals() {
     let (dir, store) = new_store();
-    let scratch = DataSpec { policy: DataPolicy::Scratch, app_removed: 5 };
+    let scratch = DataSpec { policy: DataPolicy::Scratch, app_removed: 5, ..DataSpec::default() };
     append(&store, &TaskSpec { data: scratch, ..spec("db-1", 6, 5) }, "old");
     let (staging, request) = stage(&store, "new");
     let loaded = store.install(&staging, &request).unwrap();

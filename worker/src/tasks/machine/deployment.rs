@@ -357,7 +357,7 @@ pub(super) fn copy_assignment(from: &TaskSpec, to: &mut TaskSpec) {
     to.paused = from.paused;
     to.partitions.clone_from(&from.partitions);
     to.run_request = from.run_request;
-    to.data = from.data;
+    to.data.clone_from(&from.data);
 }
 
 /// Returns why a specification cannot start, if one of its secrets has no value.

@@ -11,6 +11,7 @@ use crate::flows::tasks::Task;
 use crate::outcome::{Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::data::DataPolicy;
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::{DesiredNodeState, TaskState};
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::{Deserialize, Serialize};
@@ -265,7 +266,11 @@ impl Flows {
         if let Some(own) = self.location_at(group.instance, node)
             && self.location_group(group.instance, own) != group.value
         {
-            return Some(format!("started with the data that this worker wrote for {}", own.group));
+            return Some(if self.node(node)?.supported_level() < SAFE_CHANGES {
+                format!("started with the data that this worker wrote for {}", own.group)
+            } else {
+                format!("this worker also has data of {}; see `longshore data list`", own.group)
+            });
         }
         let skipped = skipped?;
         let name = &skipped.node_name;
