@@ -6,14 +6,14 @@ use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
 use longshore_state::placement::UnplacedCause;
 use longshore_state::{
     DesiredInstanceState, Distribution, Instance, LossHistory, Node, Rollout, RolloutState, SecretRollout,
-    SecretRolloutKind, Selector, SkipReason, State,
+    SecretRolloutKind, Selector, SkipReason, State, Task,
 };
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     let state = &*inputs.state;
     for instance in state.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped) {
-        let mut found = check_placement(inputs, instance);
+        let mut found = check_placement(inputs, &instance.for_placement());
         if let Some(rollout) = &instance.rollout {
             found.extend(check_rollout(state, instance, rollout, &format!("version {}", rollout.to)));
         }
@@ -46,10 +46,16 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
         return workers.iter().map(finding).collect();
     }
     let selector = Selector::parse_for_flow(&instance.selector).unwrap_or_default();
-    let tasks: HashMap<_, _> = state.tasks_of_instance(name).map(|task| (task.node, task)).collect();
-    let candidates = state.workers().filter(|node| tasks.contains_key(&node.id) || selector.matches(node, node.state));
-    let describe = |workers: Vec<_>, count: usize, cause, reason: &str| {
-        let present = || workers.iter().filter_map(|worker| tasks.get(worker));
+    let mut holders = HashSet::new();
+    // A relabelled worker's task still holds up its old group.
+    let mut tasks = HashMap::<_, Vec<&Task>>::new();
+    for task in state.tasks_of_instance(name) {
+        holders.insert(task.node);
+        tasks.entry(state.task_group(instance, task)).or_default().push(task);
+    }
+    let candidates = state.workers().filter(|node| holders.contains(&node.id) || selector.matches(node, node.state));
+    let describe = |value, workers: Vec<_>, count: usize, cause, reason: &str| {
+        let present = || tasks.get(&value).into_iter().flatten();
         // A handover between connected workers ends by itself.
         let is_handover =
             cause == UnplacedCause::PreviousTask && present().all(|task| inputs.is_worker_connected(task.node));
@@ -70,15 +76,16 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
     };
     let Some(label) = instance.per.as_ref().filter(|_| !unplaced.groups.is_empty()) else {
         let workers = candidates.map(|node| node.id).collect();
-        return Vec::from_iter(describe(workers, unplaced.count, unplaced.cause, &unplaced.reason));
+        return Vec::from_iter(describe(None, workers, unplaced.count, unplaced.cause, &unplaced.reason));
     };
     let mut by_value = HashMap::<_, Vec<_>>::new();
     for node in candidates {
         by_value.entry(node.group(label)).or_default().push(node.id);
     }
     let groups = unplaced.groups.iter().filter_map(|group| {
-        let workers = by_value.remove(&Some(group.value.as_str())).unwrap_or_default();
-        describe(workers, group.count, group.cause, &format!("{label}={}: {}", group.value, group.reason))
+        let value = Some(group.value.as_str());
+        let workers = by_value.remove(&value).unwrap_or_default();
+        describe(value, workers, group.count, group.cause, &format!("{label}={}: {}", group.value, group.reason))
     });
     groups.collect()
 }

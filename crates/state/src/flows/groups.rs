@@ -117,7 +117,8 @@ impl Flows {
         groups
     }
 
-    pub(crate) fn task_group<'a>(&'a self, instance: &Instance, task: &'a Task) -> Option<&'a str> {
+    /// The group that a task counts toward, whatever labels its worker has now.
+    pub fn task_group<'a>(&'a self, instance: &Instance, task: &'a Task) -> Option<&'a str> {
         self.recorded_group(instance, &task.group, task.node)
     }
 

@@ -88,7 +88,7 @@ impl<'a> TargetPlacement<'a> {
 impl Instance {
     /// The instance as the placer sees it. While a rollout moves tasks, it has the rollout's target as its
     /// specification.
-    pub(crate) fn for_placement(&self) -> Cow<'_, Self> {
+    pub fn for_placement(&self) -> Cow<'_, Self> {
         let Some(rollout) = self.moving_rollout() else { return Cow::Borrowed(self) };
         let mut target = self.clone();
         target.set_spec(rollout.spec());
