@@ -5,6 +5,7 @@ use crate::commands::Remote;
 use crate::commands::flow::{plan, warn};
 use crate::error::CliError;
 use crate::output::{self, cell, sanitize};
+use longshore_api::instances::{self, Instance, InstancePlan, InstanceQuery};
 use longshore_api::nodes::{self, LabelTarget, Node, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
 use longshore_wire::service::SITE_LABEL;
@@ -65,18 +66,11 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     if dry_run {
         return print_label_plan(remote, &target, &update).await;
     }
-    let mut plans = Vec::new();
     // Older control nodes cannot plan, and the update reports any other error itself.
-    if labels.contains_key(SITE_LABEL)
-        && let Ok(planned) = remote.api.call(nodes::PLAN_LABELS, []).query(&target).body(&update).await
-    {
-        plans = planned.plan;
-    }
+    let warnings = label_warnings(remote, &target, &update, &labels).await.unwrap_or_default();
     let changed = update_nodes(remote, &Targets { nodes, selector }, &update).await?;
-    for plan in &plans {
-        for separation in plan::describe_separations(plan) {
-            warn(Some(&format!("instance {}: this {separation}", plan.instance)));
-        }
+    for warning in &warnings {
+        warn(Some(warning));
     }
     remote.print(&changed, |nodes| {
         for node in nodes {
@@ -85,6 +79,50 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
         warn_of_remaining_labels(nodes, &labels);
         Ok(())
     })
+}
+
+/// Returns warnings about the side effects of a change of labels. Must be called before the change.
+async fn label_warnings(
+    remote: &Remote,
+    target: &LabelTarget,
+    update: &NodeUpdate,
+    labels: &BTreeMap<&str, LabelEdit<'_>>,
+) -> anyhow::Result<Vec<String>> {
+    let query = InstanceQuery { brief: true, ..InstanceQuery::default() };
+    let instances = remote.api.call(instances::LIST, []).query(&query).await?;
+    let may_warn = |instance: &Instance| instance.window.is_some() || instance.per.is_some();
+    // Planning is expensive in a large cluster.
+    if !labels.contains_key(SITE_LABEL) && !instances.iter().any(may_warn) {
+        return Ok(Vec::new());
+    }
+    let mut warnings = Vec::new();
+    for plan in remote.api.call(nodes::PLAN_LABELS, []).query(target).body(update).await?.plan {
+        let Some(instance) = instances.iter().find(|instance| instance.instance == plan.instance) else { continue };
+        for effect in describe_side_effects(instance, &plan) {
+            warnings.push(format!("instance {}: this {effect}", plan.instance));
+        }
+    }
+    Ok(warnings)
+}
+
+fn describe_side_effects(instance: &Instance, plan: &InstancePlan) -> Vec<String> {
+    let tasks_on = |workers: &[String]| {
+        format!("{} on {}", output::format_count(workers.len(), "task"), output::format_names(workers))
+    };
+    let mut effects: Vec<_> = plan::describe_separations(plan).collect();
+    if instance.window.is_some() {
+        for (verb, workers) in [("restarts", &plan.restart), ("may restart", &plan.may_restart)] {
+            if !workers.is_empty() {
+                effects.push(format!("{verb} {} without waiting for the maintenance window", tasks_on(workers)));
+            }
+        }
+    }
+    if let Some(label) = &instance.per
+        && !plan.end.is_empty()
+    {
+        effects.push(format!("ends {}; the data stays with the {label} that it was written for", tasks_on(&plan.end)));
+    }
+    effects
 }
 
 /// Prints what a change of labels would do to tasks.
