@@ -210,7 +210,7 @@ pub(crate) enum Command {
     Recover(snapshot::Recover),
     /// Benchmark this binary with longshore-bench, which must be in the same directory or on the PATH
     Bench {
-        /// The benchmark (rpc, push, workers, fanout, kv, apply or edge), followed by its options
+        /// The benchmark, followed by its options; `longshore bench help` lists the benchmarks
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
