@@ -16,7 +16,7 @@ export const describePlacement = ({ on, per }) => (per ? `${on} per ${per}` : on
 
 /** @param {Instance} instance */
 export const describeReservation = ({ reserve }) => reserve &&
-  `${[reserve.memory && `${formatSize(reserve.memory)} of memory`, reserve.cpu && formatCount(reserve.cpu, "CPU")].filter(Boolean).join(" and ")} per task`;
+  `${[reserve.memory && `${formatSize(reserve.memory)} of memory`, reserve.cpu && formatCount(reserve.cpu / 1000, "CPU")].filter(Boolean).join(" and ")} per task`;
 
 /** @param {{instance: Instance}} props */
 export function UnplacedTasks({ instance: { pending, reason, per, pending_groups: groups = [] } }) {
