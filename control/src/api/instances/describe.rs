@@ -81,8 +81,10 @@ pub(super) fn redact_for_site(site: &Site, cluster: &State, full: api::Instance)
     if site.selector().is_none() {
         return full;
     }
+    let pending_groups = pending_groups_of_site(site, cluster, &full.instance).unwrap_or_default();
     api::Instance {
-        pending_groups: pending_groups_of_site(site, cluster, &full.instance).unwrap_or_default(),
+        pending: pending_groups.iter().map(|group| group.pending).sum(),
+        pending_groups,
         instance: full.instance,
         app: full.app,
         version: full.version,
