@@ -37,12 +37,9 @@ async fn measure(remote: &Remote, args: Top) -> anyhow::Result<UsageReport> {
         SortColumn::Restarts => UsageOrder::Restarts,
         SortColumn::Name => UsageOrder::Name,
     };
-    if !exists(remote, UsageQuery::default()).await? {
-        return Err(CliError::new(Exit::Failed, "`task top` needs a control node of release 0.5.0 or later").into());
-    }
     let mut query = UsageQuery { instance, task: None, node, selector, sort: Some(sort), limit };
     if let Some(name) = name {
-        if exists(remote, UsageQuery { instance: Some(name.clone()), ..UsageQuery::default() }).await? {
+        if is_instance(remote, &name).await? {
             query.instance = Some(name);
         } else {
             query.task = Some(name);
@@ -51,9 +48,10 @@ async fn measure(remote: &Remote, args: Top) -> anyhow::Result<UsageReport> {
     Ok(remote.api.call(usage::TASKS, []).query(&query).await?)
 }
 
-/// Whether the control node knows the route and what the query names. No worker is contacted.
-async fn exists(remote: &Remote, query: UsageQuery) -> Result<bool, Error> {
-    match remote.api.call(usage::TASKS, []).query(&UsageQuery { limit: Some(0), ..query }).await {
+/// Whether an instance has this name. It needs no quorum, and contacts no worker.
+async fn is_instance(remote: &Remote, name: &str) -> Result<bool, Error> {
+    let query = UsageQuery { instance: Some(name.to_owned()), limit: Some(0), ..UsageQuery::default() };
+    match remote.api.call(usage::TASKS, []).query(&query).await {
         Ok(_) => Ok(true),
         Err(error) if error.code() == Code::NotFound => Ok(false),
         Err(error) => Err(error),

@@ -187,6 +187,10 @@ fn task_exec_runs_inside_the_container() {
         shell::check_terminal(&cli, task);
     }
     let command = shell::start_until_hangup(&cli, &[], task, "unused");
+    cli.text(&["flow", "pause", "container"]);
+    engine.wait_containers("paused");
+    let paused = cli.run(&["task", "exec", task, "--", "true"]);
+    assert_eq!(paused.status.code(), Some(4), "{paused:?}");
     cli.text(&["flow", "stop", "container"]);
     assert!(!command.wait_with_output().unwrap().status.success());
     engine.wait_containers("");

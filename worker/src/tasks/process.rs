@@ -218,8 +218,13 @@ pub(super) fn oldest(pids: impl IntoIterator<Item = i32>) -> Option<Process> {
 
 /// Returns the pids of the processes whose environment contains the given `NAME=VALUE`.
 pub(super) fn pids_with_env(variable: &str) -> Vec<i32> {
-    let has_variable = |environ: Vec<u8>| environ.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes());
-    pids().filter(|pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_variable)).collect()
+    pids().filter(|pid| has_env(*pid, variable)).collect()
+}
+
+/// Whether the environment of a process contains the given `NAME=VALUE`.
+pub(super) fn has_env(pid: i32, variable: &str) -> bool {
+    let environ = fs::read(format!("/proc/{pid}/environ"));
+    environ.is_ok_and(|environ| environ.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes()))
 }
 
 /// Returns the state letter (field 3 of `/proc/PID/stat`) of each live process in a group.

@@ -2,7 +2,8 @@
 
 mod pty;
 
-use super::docker::{Container, ContainerExec};
+use super::docker::ContainerExec;
+use super::guard::handle::LiveRun;
 use super::guard::hangup::{HangupGuard, HangupTarget};
 use super::guard::shell::{node_command, task_command};
 use super::process::{Process, exit_code};
@@ -55,10 +56,13 @@ impl Supervisor {
         }
         let guard = self.context.guard(task);
         let dir = guard.dir.clone();
-        let plan = blocking(move || Ok(super::guard::shell::running_plan(&guard.dir))).await.map_err(start_failure)?;
-        let plan = plan.ok_or_else(not_running)?;
+        let run = blocking(move || Ok(LiveRun::read(&guard.dir)?.filter(|run| run.task.is_alive()))).await;
+        let plan = run.map_err(start_failure)?.ok_or_else(not_running)?.plan;
         match &plan.container {
-            Some(container) => ShellProcess::start_in_container(container, request).await,
+            Some(container) => {
+                let exec = container.create_exec(request).await.map_err(start_failure)?.ok_or_else(not_running)?;
+                ShellProcess::start_in_container(exec, request).await
+            }
             None => ShellProcess::spawn(task_command(&dir, &plan, &request.command).into(), request),
         }
     }
@@ -99,8 +103,7 @@ impl ShellProcess {
         Ok(Self { hangup, child: ChildHandle::Process { child, pty_slave }, input, output })
     }
 
-    async fn start_in_container(container: &Container, request: &ShellRequest) -> Result<Self, Failure> {
-        let exec = container.create_exec(request).await.map_err(start_failure)?;
+    async fn start_in_container(exec: ContainerExec, request: &ShellRequest) -> Result<Self, Failure> {
         let hangup = HangupGuard::spawn(&HangupTarget::Container(exec.clone())).map_err(start_failure)?;
         let (stdin, output) = exec
             .start()

@@ -64,7 +64,7 @@ impl Supervisor {
             // The thread holds the permit, because it keeps running if the request is cancelled.
             let _permit = permit;
             // The runs are read first, so that the tree has the processes of each.
-            let runs: Vec<_> = guards.iter().map(GuardHandle::read_live_run).collect();
+            let runs: Vec<_> = guards.iter().map(|guard| LiveRun::read(&guard.dir)).collect();
             let mut tree = ProcessTree::read();
             let mut results = BTreeMap::new();
             for (task, run) in known.into_iter().zip(runs) {

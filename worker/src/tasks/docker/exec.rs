@@ -1,7 +1,7 @@
 //! Runs the command of `longshore task exec` inside a running container.
 
 use super::{Container, ENGINE_TIMEOUT_SECS, Engine, block_on, describe_error, is_not_found};
-use crate::tasks::process::{Process, pids_with_env};
+use crate::tasks::process::{Process, has_env};
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
@@ -9,6 +9,7 @@ use bollard::exec::{ResizeExecOptions, StartExecResults};
 use bollard::models::ExecConfig;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use longshore_transport::Backoff;
 use longshore_wire::shell::{ShellOutput, ShellRequest, WindowSize};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -20,6 +21,8 @@ use ulid::Ulid;
 
 /// How often the engine is asked for a command's pid or exit code.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A command that the worker cannot see is polled until it exits. Docker discards its unread output 2 s later.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Detaching cannot be turned off, and the default sequence would delay Ctrl-P. Nobody types this one.
 const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-_,ctrl-],ctrl-@,ctrl-_,ctrl-],ctrl-@";
 /// The exit code of a command whose container is gone, which killed it with SIGKILL.
@@ -45,8 +48,9 @@ enum ExecState {
 }
 
 impl Container {
-    /// Prepares a command with the container's user, directory and environment.
-    pub(in crate::tasks) async fn create_exec(&self, request: &ShellRequest) -> io::Result<ContainerExec> {
+    /// Prepares a command with the container's user, directory and environment. Returns `None` if the container is
+    /// paused or not running, as while its image is pulled.
+    pub(in crate::tasks) async fn create_exec(&self, request: &ShellRequest) -> io::Result<Option<ContainerExec>> {
         let marker = format!("LONGSHORE_EXEC_ID={}", Ulid::generate());
         let terminal = request.terminal.as_ref();
         let term = terminal.map(|terminal| format!("TERM={}", terminal.term));
@@ -62,8 +66,11 @@ impl Container {
             ..Default::default()
         };
         let docker = self.engine.client().map_err(engine_error)?;
-        let id = docker.create_exec(&self.name, config).await.map_err(engine_error)?.id;
-        Ok(ContainerExec { engine: self.engine.clone(), id, marker })
+        match docker.create_exec(&self.name, config).await {
+            Ok(created) => Ok(Some(ContainerExec { engine: self.engine.clone(), id: created.id, marker })),
+            Err(Error::DockerResponseServerError { status_code: 404 | 409, .. }) => Ok(None),
+            Err(error) => Err(engine_error(error)),
+        }
     }
 }
 
@@ -124,9 +131,10 @@ impl ContainerExec {
 
     /// Waits for the command's process to appear. Returns `None` if it has exited.
     async fn find_process(&self) -> io::Result<Option<Process>> {
+        let mut backoff = Backoff::new(POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             match self.inspect().await? {
-                ExecState::Unknown => sleep(POLL_INTERVAL).await,
+                ExecState::Unknown => sleep(backoff.next()).await,
                 ExecState::Running(process) => return Ok(Some(process)),
                 ExecState::Exited(_) => return Ok(None),
             }
@@ -157,8 +165,7 @@ impl ContainerExec {
     /// command can clear its environment, and a rootless container may have no cgroup, so either proof is accepted.
     fn owns(&self, pid: i32, container_id: Option<&str>) -> bool {
         let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        container_id.is_some_and(|id| !id.is_empty() && cgroups.contains(id))
-            || pids_with_env(&self.marker).contains(&pid)
+        container_id.is_some_and(|id| !id.is_empty() && cgroups.contains(id)) || has_env(pid, &self.marker)
     }
 
     fn client(&self) -> io::Result<Docker> {

@@ -14,7 +14,7 @@ use crate::tasks::log::LogWriter;
 use crate::tasks::process::Process;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -47,18 +47,20 @@ pub(in crate::tasks) struct LiveRun {
     pub(in crate::tasks) task: Process,
 }
 
-impl GuardHandle {
-    /// Returns the current run, if it has spawned its process. Blocks.
-    pub(in crate::tasks) fn read_live_run(&self) -> io::Result<Option<LiveRun>> {
-        match read_json(&self.dir.join(STATUS_FILE)) {
+impl LiveRun {
+    /// Returns a task's current run, if it has spawned its process. Blocks.
+    pub(in crate::tasks) fn read(task_dir: &Path) -> io::Result<Option<Self>> {
+        match read_json(&task_dir.join(STATUS_FILE)) {
             Ok(GuardStatus { guard, task: Some(task), end: None, .. }) if guard.is_alive() => {
-                Ok(Some(LiveRun { plan: read_json(&self.dir.join(PLAN_FILE))?, guard, task }))
+                Ok(Some(Self { plan: read_json(&task_dir.join(PLAN_FILE))?, guard, task }))
             }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(None),
         }
     }
+}
 
+impl GuardHandle {
     /// Removes the previous guard's status file, and returns the number of the next run. Blocks.
     pub(crate) fn prepare_next_run(&self) -> io::Result<u32> {
         match crate::reserve::remove_file(&self.dir.join(STATUS_FILE)) {

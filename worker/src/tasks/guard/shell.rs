@@ -1,13 +1,10 @@
 //! The launcher of interactive commands. It starts a session, takes on a task's environment if there is one, and then
 //! execs the command. As a shell does, it reports a failure on stderr and exits with 126 or 127.
 
+use super::handle::LiveRun;
 use super::launch::{apply_limits, restore_open_files};
-use super::{
-    GuardStatus, NODE_SHELL_SUBCOMMAND, PLAN_FILE, RUN_ID_VAR, RenderedEnv, RunPlan, STATUS_FILE,
-    TASK_SHELL_SUBCOMMAND, read_json, self_command,
-};
+use super::{NODE_SHELL_SUBCOMMAND, RUN_ID_VAR, RenderedEnv, RunPlan, TASK_SHELL_SUBCOMMAND, self_command};
 use crate::descriptors::ORIGINAL_SOFT_LIMIT;
-use crate::tasks::process::Process;
 use rustix::process::{Signal, ioctl_tiocsctty, setsid};
 use rustix::stdio::{stderr, stdin, stdout};
 use std::convert::Infallible;
@@ -33,11 +30,6 @@ pub(in crate::tasks) fn task_command(task_dir: &Path, plan: &RunPlan, argv: &[St
     let mut command = self_command(TASK_SHELL_SUBCOMMAND, task_dir);
     command.args(argv).env(RUN_ID_VAR, &plan.id);
     command
-}
-
-/// Returns the plan of a task's run, provided that its process is alive. Blocks.
-pub(in crate::tasks) fn running_plan(task_dir: &Path) -> Option<RunPlan> {
-    read_run(task_dir).map(|(plan, _)| plan)
 }
 
 /// The entry point of [`node_command`].
@@ -86,12 +78,12 @@ fn reset_job_control_signals() -> io::Result<()> {
 /// Gives this process the cgroup, mounts, limits and user of a run, and the command its directory and variables.
 fn enter_run(task_dir: &Path, command: &mut Command) -> io::Result<()> {
     let exited = || io::Error::other("the task has exited");
-    let (mut plan, status) = read_run(task_dir).ok_or_else(exited)?;
+    let LiveRun { mut plan, guard, task } = LiveRun::read(task_dir)?.ok_or_else(exited)?;
     // Rendering the templates again could give other values than the task has, for example during a secret's rollout.
-    plan.launch.variables = RenderedEnv::from_process(&status.guard)?;
+    plan.launch.variables = RenderedEnv::from_process(&guard)?;
     let enforced = plan.cgroup.join_running()?;
     // From here on the run's cleaner finds this process, so it cannot outlive the run.
-    if !is_running(&status) || env::var(RUN_ID_VAR).as_ref() != Ok(&plan.id) {
+    if !task.is_alive() || env::var(RUN_ID_VAR).as_ref() != Ok(&plan.id) {
         return Err(exited());
     }
     plan.launch.args.clear();
@@ -109,15 +101,4 @@ fn enter_run(task_dir: &Path, command: &mut Command) -> io::Result<()> {
     plan.launch.mount()?;
     apply_limits(&plan, enforced)?;
     plan.launch.switch_user()
-}
-
-fn read_run(task_dir: &Path) -> Option<(RunPlan, GuardStatus)> {
-    let status = read_json(&task_dir.join(STATUS_FILE)).ok()?;
-    let plan = read_json(&task_dir.join(PLAN_FILE)).ok()?;
-    // Checking last proves that both files belong to the same run.
-    is_running(&status).then_some((plan, status))
-}
-
-fn is_running(status: &GuardStatus) -> bool {
-    status.task.as_ref().is_some_and(Process::is_alive)
 }
