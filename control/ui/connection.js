@@ -10,14 +10,14 @@ import { useLive } from "./live.js";
 /** Control nodes rarely come or go. */
 const DASHBOARDS_POLL_INTERVAL_MS = 30000;
 
-/** @type {Map<string, import("api").DashboardUrl>} By name. A node that is cut off no longer lists the others. */
+/** @type {Map<string, import("api").DashboardUrl>} By URL. A node that is cut off no longer lists the others. */
 const knownDashboards = new Map();
 
 /** @param {import("./api.js").Query} query */
 export async function loadStatus(query) {
   /** @type {import("api").Status} */
   const status = await get("problems", { ...query, consistency: null });
-  for (const dashboard of status.dashboards) knownDashboards.set(dashboard.name, dashboard);
+  for (const dashboard of status.dashboards) knownDashboards.set(dashboard.url, dashboard);
   return status;
 }
 

@@ -62,7 +62,7 @@ export const formatAgo = (time) => `${formatDuration(Date.now() - new Date(time)
  * Local time, as `2030-01-31 08:14:02 CET`.
  * @param {number | string} time
  */
-export const formatDateTime = (time) => new Date(time).toLocaleString("sv", { timeZoneName: "short" });
+export const formatDateTime = (time) => new Date(time).toLocaleString("sv", { dateStyle: "short", timeStyle: "long" });
 
 /** @param {number | string} time */
 export const formatTime = (time) => new Date(time).toLocaleTimeString("sv");

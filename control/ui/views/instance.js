@@ -98,7 +98,7 @@ const specificationTable = ({ specifications = [], specification: current }) =>
   table(specifications.toReversed(), { key: (spec) => spec.number, empty: "" }, [
     ["Number", (spec) => html`${spec.number} ${spec.number === current && html`<span class="tag">current</span>`}`],
     ["Version", (spec) => spec.version],
-    ["Runs on", (spec) => html`${describePlacement(spec)} ${spec.where && html`<code>${spec.where}</code>`}${argumentChips(spec.args)}`],
+    ["Runs on", (spec) => html`${describePlacement(spec)} ${spec.where && html`where <code>${spec.where}</code>`}${argumentChips(spec.args)}`],
   ]);
 
 /** @param {RolloutOptions} options */

@@ -51,7 +51,7 @@ export function instanceTable(instances, tasks, { where, brief }) {
     const taskCounts = states.get(instance) ?? {};
     const backlog = describeBacklog(delivery ?? {});
     return html`
-      ${total(taskCounts) ? html`<${Bar} counts=${taskCounts} /><${Legend} counts=${taskCounts} />` : html`<span class="muted">${wanted === "stopped" ? "stopped" : "none"}</span>`}
+      ${total(taskCounts) ? html`<${Bar} counts=${taskCounts} /><${Legend} counts=${taskCounts} />` : !pending && html`<span class="muted">${wanted === "stopped" ? "stopped" : "none"}</span>`}
       ${failed && wanted !== "stopped" && html`<div><${State} tone="bad">change failed on ${formatCount(failed.count, "task")}<//></div>`}
       ${delivery?.dropped ? html`<div><${State} tone=${hasRecentLoss(delivery) ? "bad" : "idle"}>${formatCount(delivery.dropped, "event")} dropped<//></div>` : null}
       ${backlog && detail(`backlog ${backlog}`)}
@@ -61,7 +61,7 @@ export function instanceTable(instances, tasks, { where, brief }) {
     ["Name", (row) => html`<a href=${link("instances", row.instance, { where })}>${row.instance}</a>`],
     !brief && ["Flow", (row) => `${row.app}/${row.flow}`, "wide"],
     ["Version", version],
-    !brief && ["Runs on", (row) => html`${describePlacement(row)} ${row.where && html`<code>${row.where}</code>`}`, "wide"],
+    !brief && ["Runs on", (row) => html`${describePlacement(row)} ${row.where && html`where <code>${row.where}</code>`}`, "wide"],
     !brief && ["Wanted", (row) => row.wanted, "wide"],
     ["Tasks", counts, "counts"],
     !brief && ["Started", (row) => relativeTime(row.started), "wide"],

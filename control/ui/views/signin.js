@@ -1,6 +1,6 @@
 // The sign-in form. A pasted token is exchanged for a session, and is never stored.
 
-import { useState } from "preact/hooks";
+import { useRef, useState } from "preact/hooks";
 import { asApiError, signInWithToken } from "../api.js";
 import { toSentence } from "../format.js";
 import { html } from "../html.js";
@@ -30,7 +30,10 @@ function checkFormat(token) {
 /** @param {{reason: string, onSignIn: () => void}} props `reason` says why the last session ended, or a link failed. */
 export function SignIn({ reason, onSignIn }) {
   const [{ busy, error }, setProgress] = useState({ busy: false, error: reason });
+  const input = useRef(/** @type {HTMLInputElement | null} */ (null));
   const handleSubmit = submitHandler(async (fields) => {
+    // The next paste then replaces a rejected token.
+    input.current?.select();
     const token = cleanToken(fields.token);
     const formatError = checkFormat(token);
     setProgress({ busy: !formatError, error: formatError });
@@ -43,8 +46,7 @@ export function SignIn({ reason, onSignIn }) {
       <${Heading} title="Sign in" />
       <form onSubmit=${handleSubmit}>
         <label for="token">Paste the token that your administrator gave you.</label>
-        <input id="token" name="token" type="password" placeholder="lst_…" autocomplete="current-password" autofocus
-          onFocus=${(/** @type {{currentTarget: HTMLInputElement}} */ event) => event.currentTarget.select()} />
+        <input id="token" name="token" type="password" placeholder="lst_…" autocomplete="current-password" autofocus ref=${input} />
         ${error && html`<p class="error" role="alert">${renderMessage(toSentence(error))}</p>`}
         <button class="primary" disabled=${busy}>Sign in</button>
       </form>

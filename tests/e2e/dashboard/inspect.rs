@@ -89,8 +89,11 @@ fn check_logs_and_usage(page: &Page<'_>) {
     page.wait_script(r"return window.downloaded?.text().then((text) => /^\S+ stdout Printer .* jammed\n$/.test(text))");
 
     page.wait_texts("#usage td", &[]);
-    page.click("#usage button", "Measure");
-    page.wait_script(r"return /\d [KM]iB/.test(document.querySelector('#usage').textContent)");
+    // A measurement can time out on a busy machine, so it is repeated until it has a result.
+    page.wait_script(
+        r"const panel = document.querySelector('#usage');
+          return /\d [KM]iB/.test(panel.textContent) || panel.querySelector('button').click()",
+    );
     audit_page(page, "logs-and-usage");
 }
 
