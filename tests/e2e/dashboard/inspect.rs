@@ -104,12 +104,15 @@ fn check_labels_and_tiles(page: &Page<'_>, cluster: &Cluster) {
     apps::write(&dir, "till", "#!/bin/sh\nexit 1\n");
     cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     cli.text(&["flow", "start", "till", "--on", "all", "--where", "till"]);
-    page.wait_texts("#labels td:not(.actions)", &["edge", "node's configuration", "site=Köln", "cluster"]);
+    page.wait_texts(
+        "#labels td:not(.actions)",
+        &["edge;site=worker-1", "node's configuration", "site=Köln", "cluster"],
+    );
     submit(page, "#labels input", "till");
     page.wait_texts("dialog :is(dt, dd)", &["Instance", "till", "Starts", "1 taskworker-1"]);
     assert_eq!(cli.json(&["node", "show", "worker-1"])["labels_set"], "site=Köln");
     page.click("dialog[open] button:enabled", "Set");
-    page.wait_texts("dialog, #labels code", &["edge", "site=Köln", "till"]);
+    page.wait_texts("dialog, #labels code", &["edge;site=worker-1", "site=Köln", "till"]);
     page.navigate("#/?by=till");
     page.wait_script("return /^till1 ready.*task crashing/.test(document.querySelector('.tile.bad')?.textContent)");
 }
