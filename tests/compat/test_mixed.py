@@ -344,6 +344,15 @@ class Changes(unittest.TestCase):
             self.assertNotIn("w1 |", logs.stdout)
             self.assertIn("w2 |", logs.stdout)
 
+    def test_shell_names_the_old_control_node_of_a_worker(self) -> None:
+        with Cluster(NEW) as cluster:
+            cluster.start([OLD, NEW], [NEW, NEW, NEW])
+            advice = "control node 'c1', which needs release 0.5.0"
+            wait_for(
+                "a worker of the old control node",
+                lambda: any(advice in cluster.run(f"shell {name}", at="c2").stderr for name in ("w1", "w2", "w3")),
+            )
+
     def test_old_workers_get_new_secret_values(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, OLD])

@@ -83,19 +83,23 @@ impl ShellRelay {
         Ok(())
     }
 
-    /// Replaces an old worker's rejection of the stream with advice. The level is not checked in advance, because it is
-    /// recorded only some time after a worker has connected.
+    /// Replaces the stream's rejection by an old worker, or by its old owner, with advice. Levels are not checked in
+    /// advance, because a worker's is recorded only some time after it has connected.
     fn explain(&self, failure: Failure) -> Failure {
-        match self.group.state().node(self.worker) {
-            Some(worker) if failure.code == Code::Unsupported && worker.supported_level() < level::SHELL => {
-                let message = format!(
-                    "worker '{}' needs release 0.5.0 or later for `shell` and `task exec`; see `longshore node upgrade`",
-                    worker.name
-                );
-                Failure::new(Code::Unsupported, message)
-            }
-            _ => failure,
+        if failure.code != Code::Unsupported {
+            return failure;
         }
+        let state = self.group.state();
+        let Some(worker) = state.node(self.worker) else { return failure };
+        let outdated = match state.owner_of(self.worker).and_then(|(owner, _)| state.node(owner)) {
+            Some(owner) if owner.level < level::SHELL => {
+                format!("worker '{}' is connected to control node '{}', which", worker.name, owner.name)
+            }
+            _ if worker.supported_level() < level::SHELL => format!("worker '{}'", worker.name),
+            _ => return failure,
+        };
+        let advice = "needs release 0.5.0 or later for `shell` and `task exec`; see `longshore node upgrade`";
+        Failure::new(Code::Unsupported, format!("{outdated} {advice}"))
     }
 }
 

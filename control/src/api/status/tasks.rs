@@ -8,7 +8,8 @@ use longshore_api::tasks::TaskHealth;
 use longshore_state::{DesiredInstanceState, Instance, RolloutState, State, Task, TaskView};
 use longshore_wire::NodeId;
 use longshore_wire::deployment::Phase;
-use longshore_wire::task::{TaskState, TaskStatus};
+use longshore_wire::settings::TaskSettings;
+use longshore_wire::task::{RestartPolicy, TaskState, TaskStatus};
 use std::collections::HashMap;
 
 /// Every task is pending for a moment, for example until its first lease.
@@ -84,6 +85,9 @@ fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_ms: u64) -> 
         TaskState::Starting if age_ms >= STARTING_GRACE_MS => {
             finding(Kind::TaskPending, "still not ready", "Read its log", "logs").critical_if(task.exclusive)
         }
+        TaskState::Starting if keeps_exiting(status?, flow_settings(state, task)?.restart) => {
+            finding(Kind::TaskPending, "restarting repeatedly", "Read its log", "logs").critical_if(task.exclusive)
+        }
         _ => return None,
     };
     Some(found.listed_as(view.state).since(view.since_ms))
@@ -91,9 +95,18 @@ fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_ms: u64) -> 
 
 /// Whether the task is meant to keep running. For any other, exit code 0 is the normal end of a job.
 fn is_server(state: &State, task: &Task) -> bool {
-    let version = state.app(&task.app).and_then(|app| app.versions.get(&task.running_version()));
-    let flow = version.and_then(|version| version.manifest.flows.get(&state.instance(&task.instance)?.flow));
-    flow.is_some_and(|flow| flow.settings.health.is_some() || !flow.settings.serves.is_empty())
+    flow_settings(state, task).is_some_and(|settings| settings.health.is_some() || !settings.serves.is_empty())
+}
+
+fn flow_settings<'a>(state: &'a State, task: &Task) -> Option<&'a TaskSettings> {
+    let version = state.app(&task.app)?.versions.get(&task.running_version())?;
+    Some(&version.manifest.flows.get(&state.instance(&task.instance)?.flow)?.settings)
+}
+
+/// A program that exits with code 0 at once, such as one that daemonizes, must not look healthy during each attempt.
+/// Under the other policies, a restart after code 0 follows an ordered stop.
+fn keeps_exiting(status: &TaskStatus, policy: RestartPolicy) -> bool {
+    policy == RestartPolicy::Always && status.exit_code == Some(0) && status.restarts > 1
 }
 
 /// A task in a crash loop runs for part of the time, and must not look healthy then.
@@ -174,6 +187,21 @@ fn check_secrets(state: &State, instance: &Instance, task: &Task, findings: &mut
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn repeated_clean_exits_are_a_loop_only_if_they_cause_the_restarts() {
+        for (policy, restarts, code, expected) in [
+            (RestartPolicy::Always, 2, 0, true),
+            (RestartPolicy::Always, 1, 0, false),
+            (RestartPolicy::Always, 5, 143, false),
+            (RestartPolicy::OnFailure, 5, 0, false),
+        ] {
+            let status = json!({
+                "task": "a-1", "revision": 1, "state": "starting", "restarts": restarts, "exit_code": code, "since_ms": 0
+            });
+            assert_eq!(keeps_exiting(&serde_json::from_value(status.clone()).unwrap(), policy), expected, "{status}");
+        }
+    }
 
     #[test]
     fn crash_loop_lasts_until_a_stable_run_and_excludes_ordered_stops() {
