@@ -37,7 +37,7 @@ responses! {
         pub critical: usize,
         /// The number of warnings, including those beyond `limit`.
         pub warnings: usize,
-        /// With `by`: the 200 worst label values that have problems. Workers without a value are under the empty key.
+        /// With `by`: the 200 worst label values with problems. The key is empty for no label, and `true` for a flag.
         pub groups: BTreeMap<String, StatusGroup>,
         /// The number of further label values that have problems.
         pub more_groups: usize,

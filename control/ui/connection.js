@@ -35,12 +35,24 @@ const isLoopback = ({ hostname }) => /^(localhost|127\.[\d.]+|\[::1\])$/.test(ho
 const isUsable = (url) =>
   ["http:", "https:"].includes(url.protocol) && url.origin !== location.origin && (!isLoopback(url) || isLoopback(location));
 
+/**
+ * Safari has `URL.canParse` only from version 17.
+ * @param {string} text
+ */
+function isUrl(text) {
+  try {
+    return Boolean(new URL(text));
+  } catch {
+    return false;
+  }
+}
+
 /** Returns the names of the other control nodes, and the URL of the current view on each. */
 function useOtherDashboards() {
   useLive(() => loadStatus({ limit: 1 }), [], DASHBOARDS_POLL_INTERVAL_MS);
   return [...knownDashboards.values()]
     .sort((a, b) => a.name.localeCompare(b.name))
-    .filter(({ url }) => URL.canParse(url) && isUsable(new URL(url)))
+    .filter(({ url }) => isUrl(url) && isUsable(new URL(url)))
     .map(({ name, url }) => ({ name: name === new URL(url).origin ? new URL(url).host : name, href: new URL(`/ui/${location.hash}`, url).href }));
 }
 

@@ -221,6 +221,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("messages", messages()),
         ("middle", vec![vec![], vec![0, 0, 1], vec![0x80, 9, 0x40], vec![1, 2, 0, 0x81, 3, 0xff], vec![5; 6]]),
         ("migration", vec![vec![0, 0, 0, 1, 0xc0]]),
+        ("procfs", vec![b"7 (a) S 1 7 7 0 -1 0 9 9 9 9 1 2 18446744073709551615 1".into(), b"RssAnon: 120 kB".into()]),
         ("proxy", proxies()),
         ("selector", selectors.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("session", sessions()),

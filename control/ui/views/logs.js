@@ -109,11 +109,14 @@ function highlight(line, search) {
  * @param {(lines: number) => void} onProgress
  */
 async function readLog(path, signal, onProgress) {
-  const idle = new AbortController();
-  const startTimer = () => setTimeout(() => idle.abort(), DOWNLOAD_IDLE_TIMEOUT_MS);
+  const request = new AbortController();
+  // Safari has `AbortSignal.any` only from version 17.4.
+  signal.throwIfAborted();
+  signal.addEventListener("abort", () => request.abort(), { once: true });
+  const startTimer = () => setTimeout(() => request.abort(), DOWNLOAD_IDLE_TIMEOUT_MS);
   let timer = startTimer();
   const lines = [];
-  for await (const batch of stream(path, { signal: AbortSignal.any([signal, idle.signal]) })) {
+  for await (const batch of stream(path, { signal: request.signal })) {
     clearTimeout(timer);
     timer = startTimer();
     for (const entry of batch) {

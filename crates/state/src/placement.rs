@@ -246,7 +246,7 @@ impl InstanceTracker {
                 }
                 None if is_free && adds_all => moves.push((node.id, Move::Add)),
                 Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
-                Some(task) if !fits && !node.is_draining() && state.is_failed_job(task) => (),
+                Some(task) if !fits && !node.is_draining() && state.is_ended_job(task) => (),
                 Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((node.id, Move::Drop)),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
                 Some(task) if state.must_catch_up_secrets(instance, task, node) => moves.push((node.id, Move::CatchUp)),

@@ -88,6 +88,12 @@ impl<'a> Reconciliation<'a> {
         if status_of(self.report, &task.id).is_some_and(|status| task.would_inherit_losses(status)) {
             return self.stop_step(spec.task);
         }
+        // A new task would start with the labels of the worker's old group.
+        if status_of(self.report, &task.id).is_none()
+            && self.state.must_withhold_labels(self.worker, &self.report.tasks)
+        {
+            return None;
+        }
         let lacks_secret = self.state.secret_error(task).is_some();
         if !self.desired.uses_deployments {
             // A start command takes effect at once, so it would bypass the task's rollout wave.

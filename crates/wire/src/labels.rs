@@ -71,7 +71,8 @@ impl Labels {
         if item.is_empty() {
             return None;
         }
-        self.0.split(", ").find_map(|text| {
+        // The placer calls this for every task. Splitting at a character avoids the setup of a substring search.
+        self.0.split(',').map(str::trim_ascii_start).filter(|text| text.starts_with(item)).find_map(|text| {
             let mut parts = text.split(';').map(split_name_value);
             let (_, value) = parts.next().filter(|(found, _)| *found == item)?;
             match key {

@@ -179,6 +179,24 @@ impl Fixture {
         assert_eq!(self.call(admin, ("post", &format!("{path}/cancel")), "").0, 403);
     }
 
+    /// Checks that `token` sees only its own site among the pending ones, and no message that could name a worker.
+    fn check_pending_groups(&self, token: &str) {
+        let cli = self.single.cli();
+        cli.text(&["node", "label", "theirs", "site=south"]);
+        cli.text(&["flow", "start", "web", "--name", "pairs", "--on", "2", "--per", "site"]);
+        wait_for("one pending task at each site", || {
+            let instance = cli.json(&["flow", "show", "pairs"]);
+            let is_placed = instance["pending"] == 2 && instance["pending_groups"][1]["value"] == "south";
+            if is_placed { Ok(()) } else { Err(instance.to_string()) }
+        });
+        let (_, body) = self.call(token, ("get", "/v1/instances/pairs"), "");
+        assert!(!body.contains("south") && !body.contains("theirs"), "{body}");
+        let instance: Value = serde_json::from_str(&body).unwrap();
+        let group = &instance["pending_groups"][0];
+        assert!(instance["pending"] == 1 && group["value"] == "north", "{body}");
+        assert_eq!(group["reason"], group["reason_code"].as_str().unwrap().replace('_', " "));
+    }
+
     /// Sends one request of `CASES` for each of the two workers, and checks that `token` can see only the worker
     /// `ours`. In `words`, one that starts with `?` is the query, and one that starts with `{` is the body.
     fn check_case(&self, token: &str, (method, path): (&str, &str), words: &[&str]) {
@@ -278,6 +296,7 @@ fn every_route_enforces_token_restrictions() {
         let line = format!("token create wrong --scope {wrong}");
         assert_eq!(fixture.single.cli().run(&line.split(' ').collect::<Vec<_>>()).status.code(), Some(2), "{wrong}");
     }
+    fixture.check_pending_groups(&site);
 }
 
 impl Fixture {

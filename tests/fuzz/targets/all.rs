@@ -11,6 +11,7 @@ pub(crate) mod messages;
 pub(crate) mod middle;
 pub(crate) mod migration;
 pub(crate) mod pair;
+pub(crate) mod procfs;
 pub(crate) mod proxy;
 pub(crate) mod selector;
 pub(crate) mod server;
@@ -33,6 +34,7 @@ pub(crate) const ALL: &[Target] = &[
     ("middle", middle::run),
     ("migration", migration::run),
     ("pair", pair::run),
+    ("procfs", procfs::run),
     ("proxy", proxy::run),
     ("selector", selector::run),
     ("server", server::run),

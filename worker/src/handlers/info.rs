@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use sysinfo::{DiskRefreshKind, Disks, Networks, System};
+use sysinfo::{DiskRefreshKind, Disks, Networks, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -111,10 +111,6 @@ fn has_changed(previous: &NodeInfo, current: &NodeInfo, elapsed: Duration) -> bo
 
 /// Queries the operating system. Blocking.
 fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
-    let memory = System::new().map_or(MemoryInfo::default(), |mut system| {
-        system.refresh_memory();
-        MemoryInfo { total: system.total_memory(), available: system.available_memory() }
-    });
     let name = System::long_os_version().unwrap_or_else(|_| "unknown".to_owned());
     let kernel = System::kernel_version().unwrap_or_default();
     NodeInfo {
@@ -122,13 +118,38 @@ fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
         architecture: System::cpu_arch(),
         cpus: std::thread::available_parallelism().map_or(0, |count| u32::try_from(count.get()).unwrap_or(u32::MAX)),
         load: System::load_average().map_or([0.0; 3], |load| [load.one, load.five, load.fifteen]),
-        memory,
+        memory: memory().unwrap_or_default(),
         disks: disks(data_dir),
         addresses: addresses(),
         uptime_s: System::uptime().unwrap_or_default(),
         release,
         time_ms: None,
     }
+}
+
+/// Returns the memory of the machine, or that of the worker's cgroup if it has a lower limit, as in a container.
+fn memory() -> Option<MemoryInfo> {
+    let mut system = System::new().ok()?;
+    system.refresh_memory();
+    let host = MemoryInfo { total: system.total_memory(), available: system.available_memory() };
+    let pid = sysinfo::get_current_pid().ok()?;
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, ProcessRefreshKind::nothing());
+    // A container's root cgroup comes first, because its usage includes that of the tasks' cgroups.
+    let cgroups = [system.cgroup_limits(), system.process(pid).and_then(Process::cgroup_limits)];
+    Some(
+        cgroups
+            .into_iter()
+            .flatten()
+            .fold(host, |memory, cgroup| limit_memory(memory, cgroup.total_memory, cgroup.rss)),
+    )
+}
+
+/// Applies a cgroup's limit. Only anonymous memory counts as used, because the kernel can reclaim the page cache.
+fn limit_memory(memory: MemoryInfo, limit: u64, anonymous: u64) -> MemoryInfo {
+    if limit == 0 || limit >= memory.total {
+        return memory;
+    }
+    MemoryInfo { total: limit, available: limit.saturating_sub(anonymous).min(memory.available) }
 }
 
 /// Lists the size and free space of this machine's disks, starting with the one that holds the data directory.
@@ -160,6 +181,14 @@ fn addresses() -> Vec<IpAddr> {
 mod tests {
     use super::*;
     use longshore_wire::info::MAX_NODE_INFO_BYTES;
+
+    #[test]
+    fn only_a_lower_cgroup_limit_replaces_the_memory_of_the_host() {
+        for (limit, expected) in [(40, (40, 30)), (90, (90, 60)), (5, (5, 0)), (200, (100, 60)), (0, (100, 60))] {
+            let memory = limit_memory(MemoryInfo { total: 100, available: 60 }, limit, 10);
+            assert_eq!((memory.total, memory.available), expected, "{limit}");
+        }
+    }
 
     #[test]
     fn full_disk_and_clock_step_are_reported_early() {

@@ -2,6 +2,7 @@
 //! from a guard, which may be of an older release.
 
 mod counters;
+mod procfs;
 
 use super::guard::handle::{GuardHandle, LiveRun};
 use super::guard::{RUN_ID_VAR, is_cleaner};

@@ -215,7 +215,8 @@ impl Actor {
     /// receives the labels again.
     fn send_labels(&mut self, state: &State, view: &ConnectionView) {
         let (Some(attached), Some(node)) = (&view.attached, state.node(self.worker())) else { return };
-        if attached.level >= TOPICS && self.sent_labels.as_ref() != Some(&node.set_labels) {
+        let is_withheld = || view.report.as_ref().is_some_and(|it| state.must_withhold_labels(node.id, &it.tasks));
+        if attached.level >= TOPICS && self.sent_labels.as_ref() != Some(&node.set_labels) && !is_withheld() {
             let session = attached.session.clone();
             let body = encode(&node.set_labels);
             if self.try_start_job(Job::SendLabels, async move { session.notify(class::LABELS, body).await }) {

@@ -16,8 +16,13 @@ impl Flows {
 
     /// Whether a task has failed or was cut short by its worker's shutdown, and its policy forbids a restart.
     pub(crate) fn is_failed_job(&self, task: &Task) -> bool {
-        let has_failed = |status: &TaskStatus| has_ended_early(status.state) && self.is_latest_run(task, status);
-        task.should_run() && task.status.as_ref().is_some_and(has_failed) && self.is_job(task)
+        task.status.as_ref().is_some_and(|status| has_ended_early(status.state)) && self.is_ended_job(task)
+    }
+
+    /// Whether a job has failed or completed, even if its worker has yet to confirm a revision with other secret values.
+    pub(crate) fn is_ended_job(&self, task: &Task) -> bool {
+        let has_ended = |status: &TaskStatus| status.state.is_final() && self.is_latest_run(task, status);
+        task.should_run() && task.status.as_ref().is_some_and(has_ended) && self.is_job(task)
     }
 
     /// Whether a job was unassigned by a relabel, but `reported` shows that it ended before its worker heard of that.

@@ -11,6 +11,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::outcome::Outcome;
+use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use std::collections::BTreeMap;
 
@@ -146,12 +147,23 @@ impl Flows {
         task.group.get(label).is_some_and(|value| value != self.node(task.node).and_then(|node| node.group(label)))
     }
 
+    /// Whether a worker has yet to begin stopping a task of a group that it has left. Until then it must not get its
+    /// new labels, or the task would restart with them on the old group's data.
+    pub fn must_withhold_labels(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
+        let Some(node) = self.node(worker) else { return false };
+        // An unassigned task has no specification any more, so only its recorded labels tell its group.
+        let has_left = |task: &Task| task.group.pairs().any(|(label, value)| value != node.group(&label));
+        let live = reported.iter().filter(|status| status.state != TaskState::Stopping && !status.state.is_final());
+        live.filter_map(|status| self.task(&status.task))
+            .any(|task| task.node == worker && task.must_stop() && has_left(task))
+    }
+
     /// Changes labels, and unassigns the tasks whose workers leave their groups. The placer would do that a moment
     /// later, but in between one site's task would get the secrets and connections of another.
     pub(crate) fn relabel(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
         let reply = self.set_labels(nodes, set, removed)?;
         let tasks = nodes.iter().flat_map(|node| self.tasks_on(*node));
-        let leaving = tasks.filter(|task| self.has_left_group(task) && !task.is_done() && !self.is_failed_job(task));
+        let leaving = tasks.filter(|task| self.has_left_group(task) && !task.is_done() && !self.is_ended_job(task));
         for task in leaving.cloned().collect::<Vec<_>>() {
             self.insert_task(Task { assigned: false, ..task });
         }

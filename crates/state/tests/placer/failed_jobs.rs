@@ -3,7 +3,7 @@
 use super::fixture::Fixture;
 use super::{EPOCH, commit, id, start};
 use longshore_state::reconcile::{Reconciliation, Step};
-use longshore_state::{Command, LEVEL};
+use longshore_state::{Command, LEVEL, Sealed, SecretCommand, SecretName};
 use longshore_wire::Digest;
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::worker::Report;
@@ -82,5 +82,33 @@ fn job_that_ended_unnoticed_before_a_relabel_does_not_run_again() {
         fixture.settle();
         let tasks = fixture.state.tasks().map(|task| (task.assigned, task.revision, task.state()));
         assert_eq!(Vec::from_iter(tasks), [(true, revision, result)], "{on} {last_label}");
+    }
+}
+
+#[test]
+fn job_that_completed_unnoticed_stays_after_a_relabel_that_changes_its_secret() {
+    let mut fixture = Fixture::new("scratch");
+    fixture.install(Digest([9; 32]), &json!({"args": {}, "data": "scratch", "restart": "never", "secrets": ["key"]}));
+    fixture.label(1, "site=a");
+    fixture.run(Command::Secret(SecretCommand::UseKey { key: 1, replaces: None }));
+    for selector in ["", "site=a"] {
+        let secret = SecretName { app: "app".into(), name: "key".into(), selector: selector.into() };
+        fixture.run(Command::Secret(SecretCommand::Put { secret, value: Sealed { key: 1, bytes: "value".into() } }));
+    }
+    fixture.run(start("job", "all", "site=a"));
+    let Fixture { state, placer, .. } = &mut fixture;
+    let mut status = state.tasks().next().unwrap().current_status().unwrap().clone();
+    status.state = TaskState::Complete;
+    let revision = status.revision;
+    let relabel = Command::SetLabels { nodes: vec![id(1)], set: "site=b".parse().unwrap(), removed: vec![] };
+    let report = Command::ReportTasks { node: id(1), epoch: EPOCH, tasks: vec![status], ended: vec![] };
+    for (change, is_assigned) in [(relabel, false), (report, true)] {
+        commit(state, change).unwrap();
+        for command in placer.plan(state) {
+            commit(state, command).unwrap();
+        }
+        let task = state.tasks().next().unwrap();
+        assert!(task.revision > revision);
+        assert_eq!(task.assigned, is_assigned);
     }
 }

@@ -6,12 +6,14 @@ use longshore_state::placement::Placer;
 use longshore_state::placement::UnplacedCause::{
     self, MissingLabel, NoWorker, NotConnected, PinnedData, PreviousTask, Restored,
 };
+use longshore_state::reconcile::{Reconciliation, Step};
 use longshore_state::{
     Assignment, Command, DesiredInstanceState, InstanceSpec, LEVEL, Move, Update, UpgradeOptions, UpgradeTarget,
     WhenLost,
 };
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::task::{NodeState, TaskState};
+use longshore_wire::worker::Report;
 use longshore_wire::{Code, Digest, RequestId};
 use proptest::prelude::*;
 use serde_json::json;
@@ -118,6 +120,27 @@ fn task_of_a_relabelled_offline_worker_counts_until_it_has_exited() {
     let tasks = fixture.tasks();
     assert_eq!(tasks[0], "db@w0 this worker also has data of site=a; see `longshore data list`");
     assert_eq!(tasks[1], "db@w1 started empty; earlier data is on 'w0'");
+}
+
+#[test]
+fn new_labels_and_new_tasks_wait_until_the_task_of_the_old_site_is_stopping() {
+    let mut fixture = one_per_site("keep");
+    fixture.run(start("web", "all", "site=c"));
+    let Fixture { state, placer, .. } = &mut fixture;
+    let status = state.tasks_on(id(0)).next().unwrap().current_status().unwrap().clone();
+    let mut report = Report { state: NodeState::Ready, tasks: vec![status], archives: vec![] };
+    assert!(!state.must_withhold_labels(id(0), &report.tasks));
+    commit(state, Command::SetLabels { nodes: vec![id(0)], set: "site=c".parse().unwrap(), removed: vec![] }).unwrap();
+    for command in placer.plan(state) {
+        commit(state, command).unwrap();
+    }
+    for (reported, is_withheld) in [(TaskState::Running, true), (TaskState::Stopping, false)] {
+        report.tasks[0].state = reported;
+        assert_eq!(state.must_withhold_labels(id(0), &report.tasks), is_withheld);
+        let steps = Reconciliation::new(state, id(0), LEVEL, &report).unwrap().steps(|_| false);
+        assert!(steps.iter().any(|step| matches!(step, Step::Stop(..))));
+        assert_eq!(steps.iter().any(|step| matches!(step, Step::Deploy(_))), !is_withheld);
+    }
 }
 
 #[test]

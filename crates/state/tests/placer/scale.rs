@@ -102,6 +102,7 @@ fn measure(workload: Workload) -> Vec<(&'static str, Duration)> {
 }
 
 #[test]
+#[ignore = "compares timings, which needs an idle machine"]
 fn incremental_plan_is_faster_than_full_plan() {
     let times = measure(Workload::Plain);
     let limit = if cfg!(debug_assertions) { times[0].1 / 3 } else { Duration::from_millis(50) };

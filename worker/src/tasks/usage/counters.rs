@@ -1,5 +1,6 @@
 //! Adds up the kernel's CPU and memory counters for a set of processes. All functions block.
 
+use super::procfs::{CpuTicks, size_field};
 use crate::tasks::process::stat;
 use std::time::Duration;
 
@@ -40,29 +41,6 @@ fn sum_memory(pids: &[i32], read: impl Fn(i32, &str) -> String) -> Option<u64> {
         }
     }
     total_anonymous.map(|anonymous: u64| anonymous + u64::max(proportional_shared, largest_shared))
-}
-
-/// Returns the bytes of a line such as `RssAnon:   120 kB`.
-fn size_field(text: &str, name: &str) -> Option<u64> {
-    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-    value.strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
-}
-
-/// User and system time in clock ticks.
-#[derive(Debug, PartialEq, Eq)]
-struct CpuTicks {
-    own: u64,
-    /// The time of the children that the process has waited for.
-    children: u64,
-}
-
-impl CpuTicks {
-    /// Reads fields 14 to 17 of `/proc/PID/stat`.
-    fn parse(stat: &str) -> Option<Self> {
-        let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
-        let mut next = || fields.next()?.parse::<u64>().ok();
-        Some(Self { own: next()? + next()?, children: next()? + next()? })
-    }
 }
 
 #[cfg(test)]
