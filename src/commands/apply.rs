@@ -217,7 +217,9 @@ fn warn_if_incomplete(instance: &Instance) {
         )));
     }
     if let Some(reason) = &instance.reason {
-        warn(Some(&format!("{name} is not running on any worker: {reason}")));
+        let has_tasks = instance.tasks.iter().any(|task| task.assigned);
+        let problem = if has_tasks { "has too few tasks" } else { "is not running on any worker" };
+        warn(Some(&format!("{name} {problem}: {reason}")));
     }
     if instance.wanted == InstanceState::Paused {
         warn(Some(&format!("{name} is paused; resume it with `longshore flow resume {name}`")));

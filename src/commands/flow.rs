@@ -148,7 +148,7 @@ fn describe_pending(instance: &Instance) -> Option<String> {
 }
 
 /// Like [`describe_pending`], but with one line for each label value of `--per` that lacks tasks.
-fn describe_pending_groups(instance: &Instance) -> Vec<String> {
+pub(super) fn describe_pending_groups(instance: &Instance) -> Vec<String> {
     let label = instance.base_specification().map_or(&instance.per, |spec| &spec.per);
     let mut lines = Vec::new();
     let mut unlisted = instance.pending;

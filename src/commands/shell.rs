@@ -27,6 +27,8 @@ use tokio::sync::mpsc;
 const INPUT_CHUNK_BYTES: usize = 16 * 1024;
 /// Input is read ahead by this many chunks, so that the escape sequence is seen while the connection hangs.
 const INPUT_QUEUE_CAPACITY: usize = 256;
+/// The exit code of a command that died of SIGKILL.
+const KILLED_EXIT_CODE: u8 = 137;
 
 /// Runs `longshore shell`.
 pub(crate) async fn shell(remote: &Remote, args: &Shell) -> anyhow::Result<()> {
@@ -41,7 +43,11 @@ pub(super) async fn task_exec(remote: &Remote, args: TaskExec) -> anyhow::Result
         output::message("standard input is not a terminal, so the command gets pipes instead");
     }
     let request = ShellRequest { command: args.command, terminal, ..ShellRequest::default() };
-    run(remote, tasks::EXEC, &args.task, &request).await
+    run(remote, tasks::EXEC, &args.task, &request).await.inspect_err(|error| {
+        if CliError::from_anyhow(error).is_some_and(|error| error.exit_code() == KILLED_EXIT_CODE) {
+            output::message(&format!("the command was killed; its task may have stopped, restarted or run out of memory: see `longshore task logs {}`", output::sanitize(&args.task)));
+        }
+    })
 }
 
 /// Runs a remote command. Succeeds only if the worker reports the exit code 0.

@@ -236,7 +236,12 @@ impl Plan {
             window: entry.window().cloned(),
             ..StartFlow::default()
         };
-        let plan = preview::start(client, entry, &request).await;
+        let mut warnings = Vec::new();
+        let plan = preview::start(client, entry, &request, &mut warnings).await;
+        // A real run reports pending tasks while it waits.
+        if self.report.dry_run {
+            self.warnings.extend(warnings);
+        }
         self.record_instance_change("start", name, changed_fields(fields), plan);
         self.flows.push(FlowStep::Start { archive: resolved.archive, flow: flow.flow.get_ref().clone(), request });
         Ok(())
@@ -399,7 +404,13 @@ impl FlowEntry<'_> {
             dry_run: true,
             ..UpdateInstance::default()
         };
-        let offset = if count == base.on { selector.span().start } else { on.span().start };
+        let offset = if self.flow.per != base.per {
+            self.flow.offset
+        } else if count == base.on {
+            selector.span().start
+        } else {
+            on.span().start
+        };
         let planned = client.call(instances::UPDATE, [self.name]).body(&request).await;
         let planned = planned.map_err(|error| anyhow::Error::from(error).context(self.file.location(offset)))?;
         Ok((count, planned.base_specification().map_or(selector.get_ref(), |spec| &spec.selector).clone()))

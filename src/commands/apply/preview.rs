@@ -1,23 +1,34 @@
 //! Determines which tasks the steps of `apply` restart, end and start, by dry runs where the cluster has the archive.
 
 use super::plan::FlowEntry;
-use crate::commands::flow::plan;
+use crate::commands::flow::{describe_pending_groups, plan};
 use longshore_api::instances::{self, Instance, InstancePlan, StartFlow, StartRollout, UpdateInstance};
 use longshore_api::{Client, Code};
 use longshore_control::PlacementSpec;
 
-/// Plans the start of an instance. Returns `None` if its workers are not known in advance.
-pub(super) async fn start(client: &Client, entry: &FlowEntry<'_>, request: &StartFlow) -> Option<InstancePlan> {
+/// Plans the start of an instance. Returns `None` if its workers are not known in advance. Adds a warning for
+/// tasks that would be pending, or whose placement cannot be checked.
+pub(super) async fn start(
+    client: &Client,
+    entry: &FlowEntry<'_>,
+    request: &StartFlow,
+    warnings: &mut Vec<String>,
+) -> Option<InstancePlan> {
     let archive = entry.archive();
     let mut plan = InstancePlan { instance: entry.name.clone(), ..InstancePlan::default() };
     if let Some(&version) = archive.versions.last() {
         let request = StartFlow { version: Some(version), dry_run: true, ..request.clone() };
         let path = [archive.manifest.name.as_str(), entry.flow.flow.get_ref()];
         // The start may depend on an earlier step, such as the creation of a topic, so a rejection is no error yet.
-        plan.start = plan::assigned_workers(&client.call(instances::START, path).body(&request).await.ok()?);
+        let planned = client.call(instances::START, path).body(&request).await.ok()?;
+        warnings
+            .extend(describe_pending_groups(&planned).iter().map(|tasks| format!("{}: pending: {tasks}", entry.name)));
+        plan.start = plan::assigned_workers(&planned);
         plan.to_version = version;
     } else if *entry.flow.on.get_ref() == PlacementSpec::ALL {
         plan.start = plan::ready_workers(client, entry.flow.selector.get_ref()).await.ok()?;
+    } else {
+        warnings.push(format!("{}: its placement is not checked, because this version is not deployed; run `longshore app deploy` first to check it", entry.name));
     }
     (!plan.start.is_empty()).then_some(plan)
 }

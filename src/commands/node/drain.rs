@@ -170,7 +170,7 @@ impl DrainSummary {
 impl std::fmt::Display for DrainSummary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} of {} workers drained", self.drained, self.drained + self.draining + self.disconnected.len())?;
-        if self.draining > 0 { write!(f, ", {} tasks left", self.tasks) } else { Ok(()) }
+        if self.draining > 0 { write!(f, ", {} left", output::format_count(self.tasks, "task")) } else { Ok(()) }
     }
 }
 
@@ -185,7 +185,7 @@ pub(crate) async fn drain_local(globals: &Globals, args: &DrainLocal) -> anyhow:
     while progress.worker.state != NodeState::Stopped || progress.committed == Some(false) {
         let remaining = progress.worker.tasks.len();
         if remaining != last_remaining {
-            output::message(&format!("{remaining} tasks left"));
+            output::message(&format!("{} left", output::format_count(remaining, "task")));
             last_remaining = remaining;
         }
         if Instant::now() > give_up_at {

@@ -29,6 +29,9 @@ fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
     assert!(["app", "flow", "topic"].into_iter().all(is_empty));
 
     apply(&web("Sale"), "", 0);
+    let per_site = "[flows.db]\napp = \"app-web\"\non = 1\nper = \"stie\"\n";
+    assert!(apply(per_site, "--dry-run", 0).contains("db: pending: 1 task"));
+    assert!(run(&cli, "task exec web -- true", 3).contains("'web' is an instance"));
     let first = cli.json(&["flow", "show", "web"]);
     assert!(tasks(&first).len() == 2 && tasks(&first).iter().all(|task| task["state"] == "running"));
     assert!(apply(&web("Sale"), "", 0).contains("no changes"));

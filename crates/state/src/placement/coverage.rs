@@ -122,9 +122,9 @@ impl State {
         let mut by_value = BTreeMap::new();
         let placing = instance.for_placement();
         let label = placing.per.as_ref()?;
+        let remaining = self.active_workers(instance).count();
         for group in self.unplaced(instance, now_ms)?.groups {
             if group.cause != super::UnplacedCause::Placing {
-                let remaining = placing.desired_count(Some(&group.value)).saturating_sub(group.count);
                 let reason = format!("{label}={}: {}", group.value, group.reason);
                 by_value.insert(group.value, StrandedInstance { instance: instance.name.clone(), remaining, reason });
             }
@@ -134,12 +134,11 @@ impl State {
 
     /// Describes an instance that lacks workers; `None` if its work is running or about to be placed.
     fn stranded(&self, instance: &Instance, now_ms: u64) -> Option<StrandedInstance> {
-        let active =
-            || self.placed_tasks(instance).filter(|(task, node)| !task.state().is_final() && !node.is_disconnected());
-        if matches!(instance.on, Distribution::Partitions(_)) && active().any(|(_, node)| node.accepts_tasks()) {
+        if matches!(instance.on, Distribution::Partitions(_)) && self.active_workers(instance).any(Node::accepts_tasks)
+        {
             return None;
         }
-        let remaining = active().count();
+        let remaining = self.active_workers(instance).count();
         let reason = match self.unplaced(instance, now_ms) {
             Some(unplaced) if unplaced.cause == super::UnplacedCause::Placing => return None,
             Some(unplaced) => unplaced.reason,
@@ -149,6 +148,13 @@ impl State {
             None => return None,
         };
         Some(StrandedInstance { instance: instance.name.clone(), remaining, reason })
+    }
+
+    /// The connected workers that have a live task of the instance.
+    fn active_workers(&self, instance: &Instance) -> impl Iterator<Item = &Node> {
+        self.placed_tasks(instance)
+            .filter(|(task, node)| !task.state().is_final() && !node.is_disconnected())
+            .map(|(_, node)| node)
     }
 
     /// The selector and runtime that an instance requires of its workers; `None` if it is stopped.
