@@ -89,8 +89,9 @@ impl<'a> Viewer<'a> {
         let workers = cases.iter().flat_map(|case| case.scope.workers());
         let names = || list_names(&workers.clone().map(|worker| state.node_name(*worker)).collect::<Vec<_>>());
         let mut name = example.name.clone();
+        let is_beyond_site = self.is_site() && matches!(example.scope, Scope::Placed(_) | Scope::Candidates(_));
         let mut detail = match (&example.scope, &example.detail) {
-            (Scope::Placed(_) | Scope::Candidates(_), _) if self.is_site() => None,
+            _ if is_beyond_site => None,
             (Scope::Worker(worker), Some(cause)) => Some(format!("On {}: {cause}", state.node_name(*worker))),
             (Scope::Worker(_), None) => Some(format!("On {}", names())),
             (_, detail) => detail.clone(),
@@ -121,7 +122,7 @@ impl<'a> Viewer<'a> {
             count: cases.iter().copied().map(affected).sum(),
             message,
             detail: detail.map(|detail| shorten(detail, MAX_DETAIL_BYTES)),
-            advice: example.advice.clone(),
+            advice: if is_beyond_site { "Ask your administrator".to_owned() } else { example.advice.clone() },
             node: worker.map(|worker| worker.to_string()),
             task: task.filter(|task| self.workers.contains_key(&task.node)).map(|task| task.id.to_string()),
             state: if is_uniform { example.list_filter.clone() } else { None },
