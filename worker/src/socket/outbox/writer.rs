@@ -12,6 +12,8 @@ use tokio_util::task::TaskTracker;
 
 /// Limit on the memory of waiting appends. The socket's budget does not cover those whose caller has left.
 const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;
+/// A fast disk syncs in less time than the callers need for their next requests.
+const MIN_LINGER: Duration = Duration::from_millis(1);
 /// The longest time that a sync is delayed for further appends.
 const MAX_LINGER: Duration = Duration::from_millis(5);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +90,7 @@ fn write_groups(queue: &Queue) {
 
         let started_at = Instant::now();
         let results = queue.write(appends);
-        linger = started_at.elapsed().min(MAX_LINGER);
+        linger = started_at.elapsed().clamp(MIN_LINGER, MAX_LINGER);
 
         let mut state = writer.lock();
         state.expected = replies.len() + state.waiting.len();
