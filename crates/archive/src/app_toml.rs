@@ -438,7 +438,7 @@ mod tests {
             ("[flows.main]\nentry = [\"x\"]\nlimits = { cpu = 0 }\n", 3, "flows.main.limits.cpu: "),
             ("[flows.main]\nentry = ['x']\ntopics = ['a b']\n", 3, "'a b' is not a topic name"),
             ("[flows.main]\nentry = ['x']\nreserve.cpu = -1\n", 3, "flows.main.reserve.cpu: "),
-            ("[flows.main]\nentry = ['x']\nreserve.memory = '512'\n", 3, "512MiB"),
+            ("[flows.main]\nentry = ['x']\nreserve.memory = '512'\n", 3, "expected a number and a unit"),
             ("\n[flows.main]\n", 2, "flows.main: entry is missing"),
             ("[requests.a]\ntimeout = \"20M\"\n", 2, "ambiguous"),
             ("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),
