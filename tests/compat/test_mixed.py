@@ -328,7 +328,6 @@ class Changes(unittest.TestCase):
             cluster.text("flow rollback ledger")
             self.assertEqual(running(cluster), ["2", "2"])
 
-    @unittest.skipIf(OLD_LEVEL < SECRETS_LEVEL, "the old release has no secrets")
     def test_old_workers_are_named_by_top_and_by_log_filters(self) -> None:
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, NEW])
@@ -353,6 +352,7 @@ class Changes(unittest.TestCase):
                 lambda: any(advice in cluster.run(f"shell {name}", at="c2").stderr for name in ("w1", "w2", "w3")),
             )
 
+    @unittest.skipIf(OLD_LEVEL < SECRETS_LEVEL, "the old release has no secrets")
     def test_old_workers_get_new_secret_values(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, OLD])
