@@ -21,8 +21,7 @@ async fn find(api: Api, input: Input<0, SearchQuery>) -> Result<SearchResults, P
     let site: Site = input.extension();
     let state = site.view(api.read(input.query.consistency).await?);
 
-    let nodes: Vec<&Node> =
-        state.nodes().filter(|node| search.matches(&[&node.name, &effective_labels(node)])).collect();
+    let nodes: Vec<&Node> = state.nodes().filter(|node| search.matches(&[&node.name, &node.format_labels()])).collect();
     let labels = matching_labels(&search, &nodes);
     let instances = matching_instances(&search, &state);
     let apps = matching_apps(&search, &state);
@@ -31,7 +30,7 @@ async fn find(api: Api, input: Input<0, SearchQuery>) -> Result<SearchResults, P
         name: node.name.clone(),
         control: node.is_control(),
         state: api.node_state(&state, node).map_or(NodeState::Unknown, convert::node_state),
-        labels: effective_labels(node),
+        labels: node.format_labels(),
     };
     Ok(SearchResults {
         nodes: search.keep_best(nodes, |node| &node.name).into_iter().map(describe).collect(),
@@ -40,10 +39,6 @@ async fn find(api: Api, input: Input<0, SearchQuery>) -> Result<SearchResults, P
         apps: search.keep_best(apps, |app| &app.name),
         omitted: search.omitted,
     })
-}
-
-fn effective_labels(node: &Node) -> String {
-    node.labels.merged(&node.set_labels, &[]).to_string()
 }
 
 /// `nodes` are the matching nodes, which include every node that has a matching label.

@@ -68,7 +68,7 @@ impl Context {
             reason: disconnect_reason(state, node, api_state).map(str::to_owned),
             last_seen,
             alive: node.is_control().then_some(node.alive),
-            labels: node.labels.merged(&node.set_labels, &[]).to_string(),
+            labels: node.format_labels(),
             labels_set: node.set_labels.to_string(),
             labels_configured: node.labels.to_string(),
             site: state.site_of(node).map(str::to_owned),

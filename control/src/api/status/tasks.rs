@@ -123,7 +123,7 @@ fn is_crashing(status: &TaskStatus, age_ms: u64) -> bool {
 }
 
 /// Whether a pending or fetching task is held up by more than the normal steps of a start.
-fn is_stuck(inputs: &Inputs, task: &Task, shown: TaskState, age_ms: u64) -> bool {
+fn is_stuck(inputs: &Inputs, task: &Task, displayed_state: TaskState, age_ms: u64) -> bool {
     let state = &inputs.state;
     if state.secret_error(task).is_some() {
         // `check_secrets` reports this.
@@ -136,7 +136,7 @@ fn is_stuck(inputs: &Inputs, task: &Task, shown: TaskState, age_ms: u64) -> bool
     let Some(status) = task.current_status() else { return has_obstacle };
     let is_slow = age_ms >= PENDING_GRACE_MS;
     // A download over a thin link, and the wait for a window, may take hours.
-    let is_waiting = match shown {
+    let is_waiting = match displayed_state {
         TaskState::Fetching => is_slow && status.message.is_some(),
         _ => status.restarts > 1 || (is_slow && task.change().is_none()),
     };

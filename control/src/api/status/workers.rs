@@ -56,7 +56,7 @@ fn check_connection(inputs: &Inputs, node: &Node) -> Option<Finding> {
         Some(state @ NodeState::NotConnected) => {
             let is_expected = node.ephemeral || node.desired_state == DesiredNodeState::Drained;
             let reason = disconnect_reason(&inputs.state, node, longshore_http::convert::node_state(state));
-            let labels = node.labels.merged(&node.set_labels, &[]).to_string();
+            let labels = node.format_labels();
             let parts: Vec<_> = reason.into_iter().chain([labels.as_str()]).filter(|part| !part.is_empty()).collect();
             let finding = offline(["is not connected", "are not connected"], state).critical_if(!is_expected);
             Some(finding.detail((!parts.is_empty()).then(|| parts.join(" · "))))

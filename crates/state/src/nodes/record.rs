@@ -124,6 +124,11 @@ impl Node {
         self.set_labels.get(name).or_else(|| self.labels.get(name)).or_else(|| self.platform.get(name))
     }
 
+    /// Lists the configured labels, overridden by those that the cluster has set.
+    pub fn format_labels(&self) -> String {
+        self.labels.merged(&self.set_labels, &[]).to_string()
+    }
+
     /// The worker's group under `--per label`. Its own labels do not count, or it could claim another site's task.
     pub fn group(&self, label: &str) -> Option<&str> {
         self.set_labels.get(label).flatten()
