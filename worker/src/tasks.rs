@@ -37,7 +37,7 @@ mod spawn;
 mod usage;
 mod workload;
 
-pub(crate) use clock::boot_ms;
+pub(crate) use clock::{boot_ms, unix_ms};
 pub(crate) use data::{DataStore, transfer_failure};
 pub use guard::run_guard;
 pub(crate) use guard::{ExecGuard, ExecPlan, TasksUnit};

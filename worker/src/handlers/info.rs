@@ -2,6 +2,7 @@
 //! itself changes.
 
 use crate::socket::CurrentSession;
+use crate::tasks::unix_ms;
 use longshore_wire::diagnostics::clock_skew_ms;
 use longshore_wire::info::{Disk, MemoryInfo, NodeInfo};
 use longshore_wire::{Code, Failure, class, encode, shorten};
@@ -9,7 +10,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use sysinfo::{DiskRefreshKind, Disks, Networks, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -96,8 +97,7 @@ impl MachineMonitor {
 /// otherwise make the traffic grow with the number of tasks.
 fn summarize(mut info: NodeInfo) -> NodeInfo {
     info.disks.truncate(1);
-    let time_ms = u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).ok();
-    NodeInfo { addresses: Vec::new(), time_ms, ..info }
+    NodeInfo { addresses: Vec::new(), time_ms: Some(unix_ms()), ..info }
 }
 
 /// Whether the owner needs a report early: the machine has changed, its disk has filled up or recovered, or its clock

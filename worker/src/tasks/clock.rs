@@ -17,7 +17,7 @@ pub(crate) fn boot_ms() -> u64 {
 }
 
 /// Returns the wall-clock time in Unix milliseconds, for schedules, maintenance windows and reports.
-pub(super) fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
