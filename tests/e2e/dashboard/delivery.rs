@@ -88,8 +88,11 @@ fn stop_counts_the_last_losses_and_warns_of_the_backlog_as_does_removal() {
     let task = cli.json(&["task", "list"])[0]["task"].as_str().unwrap().to_owned();
     let warning = stderr(&cli.run(&["task", "stop", &task]));
     assert!(warning.contains("about 3.0 MiB of events are undelivered"), "{warning}");
-    wait_output(&cli, &["task", "list"], &["stopped"]);
-    assert_eq!(cli.json(&["task", "show", &task])["dropped"], 5);
+    let stopped = wait_for("the task to stop", || {
+        let shown = cli.json(&["task", "show", &task]);
+        if shown["state"] == "stopped" { Ok(shown) } else { Err(shown.to_string()) }
+    });
+    assert_eq!(stopped["dropped"], 5);
     cli.text(&["flow", "stop", "logs", "--wait"]);
     let warning = stderr(&cli.run(&["app", "remove", "logs"]));
     assert!(warning.contains("about 3.0 MiB of events were undelivered"), "{warning}");

@@ -180,6 +180,7 @@ fn secrets_change_reason(task: &Task) -> Option<String> {
 /// The reason why a task on a connected worker is not running.
 fn not_running_reason(task: &Task) -> Option<String> {
     match (task.current_status(), &task.start_error) {
+        _ if task.assigned && task.must_stop() => Some("an operator has asked it to stop".to_owned()),
         _ if task.assigned && task.stop.is_some() => {
             Some(format!("stopped by an operator; `longshore task restart {}` starts it again", task.id))
         }
