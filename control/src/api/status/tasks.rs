@@ -85,7 +85,9 @@ fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_ms: u64) -> 
         TaskState::Starting if age_ms >= STARTING_GRACE_MS => {
             finding(Kind::TaskPending, "still not ready", "Read its log", "logs").critical_if(task.exclusive)
         }
-        TaskState::Starting if keeps_exiting(status?, flow_settings(state, task)?.restart) => {
+        TaskState::Starting | TaskState::Running
+            if keeps_exiting(status?, flow_settings(state, task)?.restart, age_ms) =>
+        {
             finding(Kind::TaskPending, "restarting repeatedly", "Read its log", "logs").critical_if(task.exclusive)
         }
         _ => return None,
@@ -105,8 +107,9 @@ fn flow_settings<'a>(state: &'a State, task: &Task) -> Option<&'a TaskSettings> 
 
 /// A program that exits with code 0 at once, such as one that daemonizes, must not look healthy during each attempt.
 /// Under the other policies, a restart after code 0 follows an ordered stop.
-fn keeps_exiting(status: &TaskStatus, policy: RestartPolicy) -> bool {
-    policy == RestartPolicy::Always && status.exit_code == Some(0) && status.restarts > 1
+fn keeps_exiting(status: &TaskStatus, policy: RestartPolicy, age_ms: u64) -> bool {
+    let is_stable = status.state == TaskState::Running && age_ms >= STABLE_RUN_MS;
+    policy == RestartPolicy::Always && status.exit_code == Some(0) && status.restarts > 1 && !is_stable
 }
 
 /// A task in a crash loop runs for part of the time, and must not look healthy then.
@@ -190,16 +193,22 @@ mod tests {
 
     #[test]
     fn repeated_clean_exits_are_a_loop_only_if_they_cause_the_restarts() {
-        for (policy, restarts, code, expected) in [
-            (RestartPolicy::Always, 2, 0, true),
-            (RestartPolicy::Always, 1, 0, false),
-            (RestartPolicy::Always, 5, 143, false),
-            (RestartPolicy::OnFailure, 5, 0, false),
+        for (policy, state, restarts, code, age_ms, expected) in [
+            (RestartPolicy::Always, "starting", 2, 0, 60_000, true),
+            (RestartPolicy::Always, "running", 2, 0, 59_000, true),
+            (RestartPolicy::Always, "running", 2, 0, 60_000, false),
+            (RestartPolicy::Always, "starting", 1, 0, 0, false),
+            (RestartPolicy::Always, "starting", 5, 143, 0, false),
+            (RestartPolicy::OnFailure, "starting", 5, 0, 0, false),
         ] {
             let status = json!({
-                "task": "a-1", "revision": 1, "state": "starting", "restarts": restarts, "exit_code": code, "since_ms": 0
+                "task": "a-1", "revision": 1, "state": state, "restarts": restarts, "exit_code": code, "since_ms": 0
             });
-            assert_eq!(keeps_exiting(&serde_json::from_value(status.clone()).unwrap(), policy), expected, "{status}");
+            assert_eq!(
+                keeps_exiting(&serde_json::from_value(status.clone()).unwrap(), policy, age_ms),
+                expected,
+                "{status}"
+            );
         }
     }
 
