@@ -40,7 +40,7 @@ mod workload;
 pub(crate) use clock::{boot_ms, unix_ms};
 pub(crate) use data::{DataStore, transfer_failure};
 pub use guard::run_guard;
-pub(crate) use guard::{ExecGuard, ExecPlan, TasksUnit};
+pub(crate) use guard::{Cgroup, ExecGuard, ExecPlan, TasksUnit};
 pub(crate) use process::Process;
 pub(crate) use runtimes::Runtimes;
 pub(crate) use spawn::inherited_env;

@@ -14,6 +14,9 @@ responses! {
         pub load: Vec<f64>,
         /// The total and available memory.
         pub memory: Option<Space>,
+        /// A lower limit on the memory of all tasks, such as that of the worker's container, in bytes.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub memory_limit: Option<u64>,
         /// The file systems, starting with the one that holds the data directory.
         pub disks: Vec<DiskSpace>,
         /// The machine's IP addresses, excluding loopback.

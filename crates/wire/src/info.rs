@@ -21,6 +21,9 @@ pub struct NodeInfo {
     /// Load average over 1, 5 and 15 minutes.
     pub load: [f64; 3],
     pub memory: MemoryInfo,
+    /// A lower limit on the memory of all tasks, such as that of the worker's container, in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_limit: Option<u64>,
     /// The file systems, starting with the one that holds the worker's data directory.
     pub disks: Vec<Disk>,
     /// The addresses of the network interfaces, excluding loopback.
@@ -93,8 +96,8 @@ pub struct NodeSummary {
 
 impl NodeInfo {
     /// The totals against which reservations are counted.
-    pub const fn capacity(&self) -> Resources {
-        Resources { memory: self.memory.total, cpu: self.cpus.saturating_mul(1000) }
+    pub fn capacity(&self) -> Resources {
+        Resources { memory: self.memory_limit.unwrap_or(self.memory.total), cpu: self.cpus.saturating_mul(1000) }
     }
 
     /// Returns the compact form of this information, for the given node's row in a listing.
@@ -123,7 +126,7 @@ impl NodeInfo {
             let disks: Vec<_> = info.disks.iter().map(|disk| (disk.path.clone(), disk.total)).collect();
             (info.system.clone(), info.cpus, info.memory.total, disks, info.addresses.clone(), info.release.clone())
         };
-        stable_fields(self) == stable_fields(other)
+        stable_fields(self) == stable_fields(other) && self.memory_limit == other.memory_limit
     }
 }
 

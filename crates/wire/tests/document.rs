@@ -178,7 +178,10 @@ fn worker_message_fields_are_documented() {
         index: 1,
     };
     assert_fields_documented("### Accepted", &accepted);
-    assert_fields_documented("### NodeInfo", &NodeInfo { time_ms: Some(1), ..NodeInfo::default() });
+    assert_fields_documented(
+        "### NodeInfo",
+        &NodeInfo { time_ms: Some(1), memory_limit: Some(1), ..NodeInfo::default() },
+    );
     assert_fields_documented("### Report", &report());
     assert_fields_documented("### ReportReply", &ReportReply { index: 1, same_name: Vec::new(), number: Some(1) });
     let status = TaskStatus {

@@ -71,6 +71,7 @@ fn print_details(name: &str, machine: &MachineInfo) -> anyhow::Result<()> {
         ("load".to_owned(), format!("{} (1, 5 and 15 minutes)", load.join(" "))),
         ("memory".to_owned(), cell(&machine.memory.as_ref().map(format_usage))),
     ];
+    fields.extend(machine.memory_limit.map(|limit| ("memory limit".to_owned(), output::format_size(limit))));
     fields.extend(machine.disks.iter().map(|disk| (format!("disk {}", cell(&disk.path)), format_usage(&disk.space))));
     fields.extend([
         ("addresses".to_owned(), cell(&machine.addresses)),

@@ -2,7 +2,7 @@
 //! itself changes.
 
 use crate::socket::CurrentSession;
-use crate::tasks::unix_ms;
+use crate::tasks::{Cgroup, unix_ms};
 use longshore_wire::diagnostics::clock_skew_ms;
 use longshore_wire::info::{Disk, MemoryInfo, NodeInfo};
 use longshore_wire::{Code, Failure, class, encode, shorten};
@@ -111,6 +111,11 @@ fn has_changed(previous: &NodeInfo, current: &NodeInfo, elapsed: Duration) -> bo
 
 /// Queries the operating system. Blocking.
 fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
+    let mut system = System::new().ok();
+    let memory = system.as_mut().map_or(MemoryInfo::default(), |system| {
+        system.refresh_memory();
+        MemoryInfo { total: system.total_memory(), available: system.available_memory() }
+    });
     let name = System::long_os_version().unwrap_or_else(|_| "unknown".to_owned());
     let kernel = System::kernel_version().unwrap_or_default();
     NodeInfo {
@@ -118,7 +123,8 @@ fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
         architecture: System::cpu_arch(),
         cpus: std::thread::available_parallelism().map_or(0, |count| u32::try_from(count.get()).unwrap_or(u32::MAX)),
         load: System::load_average().map_or([0.0; 3], |load| [load.one, load.five, load.fifteen]),
-        memory: memory().unwrap_or_default(),
+        memory,
+        memory_limit: system.as_mut().and_then(memory_limit),
         disks: disks(data_dir),
         addresses: addresses(),
         uptime_s: System::uptime().unwrap_or_default(),
@@ -127,29 +133,17 @@ fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
     }
 }
 
-/// Returns the memory of the machine, or that of the worker's cgroup if it has a lower limit, as in a container.
-fn memory() -> Option<MemoryInfo> {
-    let mut system = System::new().ok()?;
-    system.refresh_memory();
-    let host = MemoryInfo { total: system.total_memory(), available: system.available_memory() };
+/// Returns the lowest cgroup limit that binds the tasks, as in a container, if it is below the machine's memory.
+fn memory_limit(system: &mut System) -> Option<u64> {
     let pid = sysinfo::get_current_pid().ok()?;
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, ProcessRefreshKind::nothing());
-    // A container's root cgroup comes first, because its usage includes that of the tasks' cgroups.
-    let cgroups = [system.cgroup_limits(), system.process(pid).and_then(Process::cgroup_limits)];
-    Some(
-        cgroups
-            .into_iter()
-            .flatten()
-            .fold(host, |memory, cgroup| limit_memory(memory, cgroup.total_memory, cgroup.rss)),
-    )
+    let worker = system.process(pid).filter(|_| Cgroup::inherits_worker_limits());
+    let cgroups = [system.cgroup_limits(), worker.and_then(Process::cgroup_limits)];
+    lowest_limit(cgroups.into_iter().flatten().map(|cgroup| cgroup.total_memory), system.total_memory())
 }
 
-/// Applies a cgroup's limit. Only anonymous memory counts as used, because the kernel can reclaim the page cache.
-fn limit_memory(memory: MemoryInfo, limit: u64, anonymous: u64) -> MemoryInfo {
-    if limit == 0 || limit >= memory.total {
-        return memory;
-    }
-    MemoryInfo { total: limit, available: limit.saturating_sub(anonymous).min(memory.available) }
+fn lowest_limit(limits: impl IntoIterator<Item = u64>, total: u64) -> Option<u64> {
+    limits.into_iter().filter(|limit| (1..total).contains(limit)).min()
 }
 
 /// Lists the size and free space of this machine's disks, starting with the one that holds the data directory.
@@ -183,10 +177,11 @@ mod tests {
     use longshore_wire::info::MAX_NODE_INFO_BYTES;
 
     #[test]
-    fn only_a_lower_cgroup_limit_replaces_the_memory_of_the_host() {
-        for (limit, expected) in [(40, (40, 30)), (90, (90, 60)), (5, (5, 0)), (200, (100, 60)), (0, (100, 60))] {
-            let memory = limit_memory(MemoryInfo { total: 100, available: 60 }, limit, 10);
-            assert_eq!((memory.total, memory.available), expected, "{limit}");
+    fn only_a_cgroup_limit_below_the_memory_of_the_host_lowers_the_capacity() {
+        for (limits, expected) in [([90, 40], 40), ([100, 90], 90), ([200, 0], 100)] {
+            let memory = MemoryInfo { total: 100, available: 60 };
+            let info = NodeInfo { memory, memory_limit: lowest_limit(limits, memory.total), ..NodeInfo::default() };
+            assert_eq!(info.capacity().memory, expected, "{limits:?}");
         }
     }
 

@@ -23,7 +23,7 @@ pub(super) mod shell;
 mod systemd;
 mod tar_job;
 
-pub(super) use cgroup::Cgroup;
+pub(crate) use cgroup::Cgroup;
 pub(super) use cleaner::is_cleaner;
 pub(crate) use exec::{ExecGuard, ExecPlan};
 pub(super) use launch::{LaunchSpec, RenderedEnv};

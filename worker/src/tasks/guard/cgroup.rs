@@ -40,9 +40,19 @@ pub(super) struct EnforcedLimits {
 }
 
 impl Cgroup {
+    /// Whether the machine has cgroup v2.
+    fn is_unified() -> bool {
+        Path::new(CGROUP_ROOT).join("cgroup.controllers").exists()
+    }
+
+    /// Whether the limits of the worker's cgroup apply to its tasks. With v2, a root worker moves them out of it.
+    pub(crate) fn inherits_worker_limits() -> bool {
+        !(Self::is_unified() && rustix::process::geteuid().is_root())
+    }
+
     /// Chooses the location for the run with this id, without creating anything.
     pub(crate) fn for_run(id: &str) -> Self {
-        if Path::new(CGROUP_ROOT).join("cgroup.controllers").exists() {
+        if Self::is_unified() {
             return Self::V2(TasksUnit::get().map_or_else(|| FALLBACK_PARENT.into(), TasksUnit::cgroup).join(id));
         }
         let proc_cgroup = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
