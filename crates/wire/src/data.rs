@@ -31,6 +31,9 @@ pub struct DataSpec {
     /// Under `--per`, the label that the task was placed for. Data written for another value is set aside.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub group: Labels,
+    /// The other value that the worker's data has served. The worker lacks it if no process has started under `--per`.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub previous_group: Labels,
 }
 
 /// The removal of an app by an operator, as it affects the app's data on workers.

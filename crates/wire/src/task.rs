@@ -350,7 +350,7 @@ impl TaskSpec {
             run_request: _,
             secrets,
             // Older workers ignore the group, which the task's data note then says.
-            data: DataSpec { policy, app_removed, group: _ },
+            data: DataSpec { policy, app_removed, group: _, previous_group: _ },
             paused: _,
             exclusive: _,
             partitions: _,

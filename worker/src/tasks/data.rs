@@ -99,8 +99,13 @@ impl DataStore {
         let mut current = Vec::new();
         let mut fallbacks = Vec::new();
         for entry in entries.into_iter().filter(|entry| [&*target.app, UNKNOWN_APP].contains(&&*entry.app)) {
-            let record = entry.read_record()?;
+            let mut record = entry.read_record()?;
             let is_of_this_app = record.revision >= app_removed;
+            let is_current = is_of_this_app && entry.app == target.app && entry.copy_id().is_none();
+            if is_current && record.lacks_group() && !data.previous_group.is_empty() {
+                record.group = data.previous_group.clone();
+                entry.write_record(&record)?;
+            }
             let is_of_this_group = !data.group.is_empty() && record.group == data.group;
             match entry.copy_id() {
                 Some(_) if record.is_of_other_group(&data.group) => {}

@@ -59,7 +59,12 @@ impl Flows {
             let mut task = match self.task_at(name, node.id) {
                 Some(task) if task.should_run() => task.clone(),
                 None if *change == Move::Add => {
-                    Task { data_note: data_notes.remove(&node.id), ..Task::new(&placing, node, new_revision) }
+                    let other_data = self.data_of_other_group(&placing, placing.group_of(node), node.id);
+                    Task {
+                        data_note: data_notes.remove(&node.id),
+                        previous_group: other_data.map(|location| location.group.clone()).unwrap_or_default(),
+                        ..Task::new(&placing, node, new_revision)
+                    }
                 }
                 _ => continue,
             };

@@ -201,6 +201,7 @@ impl Flows {
                 policy: flow.data,
                 app_removed: self.last_removal(&instance.app),
                 group: task.group.clone(),
+                previous_group: task.previous_group.clone(),
             },
             paused: instance.desired_state == DesiredInstanceState::Paused,
             exclusive: task.leased,

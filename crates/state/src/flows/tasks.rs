@@ -36,6 +36,9 @@ pub struct Task {
     /// Under `--per`, the label that the worker had when the task was placed.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub(crate) group: Labels,
+    /// Set if the worker had data of another group when the task was placed.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub(crate) previous_group: Labels,
     /// The revision of the assignment. It increases when the task gets another specification or other secret
     /// values, or must restart.
     pub revision: u64,
@@ -122,6 +125,7 @@ impl Task {
             spec: instance.spec,
             node: node.id,
             group: with_group(&Labels::default(), instance.per.as_deref(), Some(node)),
+            previous_group: Labels::default(),
             revision,
             oldest_revision: revision,
             update: 0,

@@ -120,6 +120,9 @@ fn task_of_a_relabelled_offline_worker_counts_until_it_has_exited() {
     let tasks = fixture.tasks();
     assert_eq!(tasks[0], "db@w0 this worker also has data of site=a; see `longshore data list`");
     assert_eq!(tasks[1], "db@w1 started empty; earlier data is on 'w0'");
+    fixture.reload();
+    let specs = fixture.state.tasks().map(|task| fixture.state.task_spec(task).unwrap());
+    assert_eq!(Vec::from_iter(specs.map(|spec| spec.data.previous_group.to_string())), ["site=a", "", ""]);
 }
 
 #[test]

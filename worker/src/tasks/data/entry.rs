@@ -39,6 +39,11 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Whether a task has used the data without `--per`. Loaded and restored data has no group on purpose.
+    pub(super) fn lacks_group(&self) -> bool {
+        self.group.is_empty() && !self.restored && self.load.is_none()
+    }
+
     /// Whether the data was written for another value of one of these labels.
     pub(super) fn is_of_other_group(&self, group: &Labels) -> bool {
         group.pairs().any(|(name, value)| self.group.get(&name).is_some_and(|recorded| recorded != value))

@@ -152,6 +152,24 @@ fn data_is_reused_after_cluster_restore_to_before_its_removal() {
 }
 
 #[test]
+fn data_from_before_its_group_was_known_does_not_serve_the_next_group() {
+    let (_dir, store) = new_store();
+    let run = |group: &str, previous_group: &str, text| {
+        let mut task = spec("db-1", 5, 0);
+        task.data.group = group.parse().unwrap();
+        task.data.previous_group = previous_group.parse().unwrap();
+        append(&store, &task, text)
+    };
+    run("", "", "a");
+    assert_eq!(run("site=b", "site=a", "b"), "b");
+    assert_eq!(run("site=b", "site=a", "b"), "bb");
+    assert_eq!(run("site=a", "site=b", "a"), "aa");
+
+    store.restore(&DataFilter { copy: store.list().unwrap()[0].copy, ..db_filter() }, 5).unwrap();
+    assert_eq!(run("site=c", "site=a", "c"), "bbc");
+}
+
+#[test]
 fn data_serves_only_its_group_until_an_operator_restores_it() {
     let (_dir, store) = new_store();
     let run = |group: &str, app_removed, text| {

@@ -260,12 +260,20 @@ impl Flows {
         Ok(Reply::Done)
     }
 
+    /// The instance's data on `node`, if it does not belong to the group `value`.
+    pub(crate) fn data_of_other_group(
+        &self,
+        instance: &Instance,
+        value: Option<&str>,
+        node: NodeId,
+    ) -> Option<&Location> {
+        self.location_at(instance, node).filter(|location| self.location_group(instance, location) != value)
+    }
+
     /// The note that tells the operator that a new task on `node` finds another group's data, or does not use its own
     /// group's newer data at `skipped`.
     pub(crate) fn data_note(&self, group: &Group, skipped: Option<&Location>, node: NodeId) -> Option<String> {
-        if let Some(own) = self.location_at(group.instance, node)
-            && self.location_group(group.instance, own) != group.value
-        {
+        if let Some(own) = self.data_of_other_group(group.instance, group.value, node) {
             return Some(if self.node(node)?.supported_level() < SAFE_CHANGES {
                 format!("started with the data that this worker wrote for {}", own.group)
             } else {
