@@ -40,6 +40,9 @@ pub(in crate::local) fn print_next_steps(group: &NewGroup, dir: &ControlDir, clu
           every secret that has changed since again: until then, new tasks and workers before 0.5.0 get its old value.",
     )?;
     line(
+        "\nApps may connect to the services that this state allows them. Repeat every later deploy that withdrew a right.",
+    )?;
+    line(
         "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
           wait for its workers, and check `longshore data list`: the cluster does not know where the newest data is.",
     )?;
