@@ -114,7 +114,15 @@ fn keeps_exiting(status: &TaskStatus, policy: RestartPolicy, age_ms: u64) -> boo
 
 /// A task in a crash loop runs for part of the time, and must not look healthy then.
 fn is_crashing(status: &TaskStatus, age_ms: u64) -> bool {
-    if status.schedule.is_some() || matches!(status.exit_code, None | Some(0 | TERMINATED_EXIT_CODE)) {
+    // Only the worker can tell an ordered stop from a failed health check or another process's SIGTERM.
+    let is_failing = status.deployment.as_ref().is_some_and(|deployment| deployment.is_failing);
+    let has_crashed = match status.exit_code {
+        None => false,
+        Some(0) => is_failing && status.health.as_ref().is_some_and(|health| health.failures > 0),
+        Some(TERMINATED_EXIT_CODE) => is_failing,
+        Some(_) => true,
+    };
+    if status.schedule.is_some() || !has_crashed {
         return false;
     }
     match status.state {
@@ -189,6 +197,7 @@ fn check_secrets(state: &State, instance: &Instance, task: &Task, findings: &mut
 #[cfg(test)]
 mod tests {
     use super::*;
+    use longshore_wire::health::HealthStatus;
     use serde_json::json;
 
     #[test]
@@ -209,6 +218,24 @@ mod tests {
                 expected,
                 "{status}"
             );
+        }
+    }
+
+    #[test]
+    fn exits_after_sigterm_are_a_crash_loop_if_the_worker_counts_them_as_failures() {
+        for (code, is_failing, health_failures, expected) in [
+            (143, true, 0, true),
+            (143, false, 3, false),
+            (0, true, 3, true),
+            (0, true, 0, false),
+            (0, false, 3, false),
+        ] {
+            let status = json!({
+                "task": "a-1", "revision": 1, "state": "running", "restarts": 3, "exit_code": code, "since_ms": 0,
+                "health": HealthStatus { failures: health_failures, ..HealthStatus::default() },
+                "deployment": {"version": 1, "started_revision": 1, "is_failing": is_failing}
+            });
+            assert_eq!(is_crashing(&serde_json::from_value(status.clone()).unwrap(), 0), expected, "{status}");
         }
     }
 
