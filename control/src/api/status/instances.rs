@@ -110,7 +110,9 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
         let target = if is_of_spec { format!("version {}", failed.to) } else { "new secret values".to_owned() };
         let progress = crate::api::instances::rollout_state(rollout);
         let message = format!("{name}: the rollout of {target} failed; automatic rollback: {progress}");
-        let advice = format!("Fix the cause and repeat the change; see `longshore task logs {name}`");
+        let advice = format!(
+            "Fix the cause and repeat the change; see `longshore task logs {name}`. This warning ends with the next rollout"
+        );
         Finding::fixed(Kind::RolloutFailed, message, advice).detail(failed.reason.clone())
     } else {
         return None;

@@ -229,6 +229,9 @@ impl Task {
         let reason = change.reason.as_ref().map_or_else(|| "no reason was reported".to_owned(), ToString::to_string);
         match change.phase {
             Phase::PrepareFailed => Some(format!("cannot prepare version {version}: {reason}")),
+            Phase::RolledBack if self.running_version() == version => {
+                Some(format!("rolled back because the change failed: {reason}"))
+            }
             Phase::RolledBack => Some(format!(
                 "rolled back to version {} because version {version} failed: {reason}",
                 self.running_version()
