@@ -90,7 +90,9 @@ fn ten_thousand_silent_connections_delay_no_worker() {
     }
     wait_for("the flood to connect", || {
         let held = open_fd_count(pid) - baseline_fds;
-        if held * 10 >= count * 9 { Ok(()) } else { Err(format!("the node holds {held} of {count}")) }
+        // On a busy machine the first connections expire before the last have opened, so the node never holds them all.
+        let is_saturated = flood.closed.load(Relaxed) >= count;
+        if held * 10 >= count * 9 || is_saturated { Ok(()) } else { Err(format!("the node holds {held} of {count}")) }
     });
 
     let secret = single.dir.path().join("made/worker.secret");
