@@ -69,7 +69,7 @@ fn a_context_fails_over_between_control_nodes() {
     user.run_ok("kv put a 1");
     user.assert_fails("cluster leave", 2, "exactly one API address");
 
-    cluster.controls[0].signal(Signal::STOP);
+    cluster.controls[0].suspend();
     user.run_ok("kv put a 2");
     cluster.controls[0].kill();
     assert_eq!(user.run_ok("kv get a"), "2");

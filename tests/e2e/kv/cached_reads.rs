@@ -8,7 +8,6 @@ use crate::harness::single::SingleNode;
 use crate::harness::small_disk::SmallDisk;
 use crate::harness::workers::{control, wait_responsive, worker};
 use longshore_testkit::or_skip;
-use rustix::process::Signal;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -100,7 +99,7 @@ fn cached_keys_survive_an_unresponsive_cluster_and_a_power_cut() {
         }
     };
 
-    single.control.signal(Signal::STOP);
+    single.control.suspend();
     check(&data);
     assert_eq!(call(&socket, "GET", "/v1/self", b"").and_then(HttpResponse::success_json).unwrap()["connected"], true);
 
