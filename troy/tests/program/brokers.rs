@@ -46,9 +46,11 @@ impl Server {
 
     /// Waits until the broker has logged `text` at least `count` times. Panics if `flow` exits first.
     fn wait_log(&self, flow: &mut FlowProcess, text: &str, count: usize) {
-        flow.wait(|_| {
-            (fs::read_to_string(self.dir.path().join("log")).unwrap().matches(text).count() >= count).then_some(())
-        });
+        flow.wait(|_| (self.count_log(text) >= count).then_some(()));
+    }
+
+    fn count_log(&self, text: &str) -> usize {
+        fs::read_to_string(self.dir.path().join("log")).unwrap().matches(text).count()
     }
 }
 

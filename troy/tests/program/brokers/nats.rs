@@ -64,11 +64,15 @@ impl Fixture {
         kill_process(Pid::from_child(&self.server.child), signal).unwrap();
     }
 
-    /// Replaces text in the server's configuration, and has the server reload it.
-    fn reconfigure(&self, from: &str, to: &str) {
+    /// Replaces text in the server's configuration, and waits until the server has reloaded it. JetStream's API has no
+    /// responders during a reload.
+    fn reconfigure(&self, flow: &mut FlowProcess, from: &str, to: &str) {
+        const RELOADED: &str = "Reloaded server configuration";
+        let reloads = self.server.count_log(RELOADED);
         let path = self.server.dir.path().join("config");
         fs::write(&path, fs::read_to_string(&path).unwrap().replace(from, to)).unwrap();
         self.signal(Signal::HUP);
+        self.server.wait_log(flow, RELOADED, reloads + 1);
     }
 
     async fn publish(&self, numbers: std::ops::Range<u64>) {
@@ -125,8 +129,7 @@ async fn core_nats_retries_events_that_a_slow_server_denies_late() {
     let mut flow = sink("nats", &config);
     flow.send("0");
     nats.wait_numbers("LOGS", 1).await;
-    nats.reconfigure("logs.allowed", "logs.other");
-    nats.server.wait_log(&mut flow, "Reloaded server configuration", 1);
+    nats.reconfigure(&mut flow, "logs.allowed", "logs.other");
 
     // The kernel receives the messages for the stopped server, for longer than the sink waits for a denial.
     nats.signal(Signal::STOP);
@@ -134,7 +137,7 @@ async fn core_nats_retries_events_that_a_slow_server_denies_late() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     nats.signal(Signal::CONT);
     wait_log(&mut flow, "no permission to publish");
-    nats.reconfigure("logs.other", "logs.allowed");
+    nats.reconfigure(&mut flow, "logs.other", "logs.allowed");
 
     let expected = BTreeSet::from_iter(0..20);
     poll(async || (BTreeSet::from_iter(nats.wait_numbers("LOGS", 20).await) == expected).then_some(())).await;
