@@ -33,7 +33,7 @@ pub(crate) use queue::Queue;
 pub(crate) use retry::{Reconnect, Retry};
 pub(crate) use stall::StallTimer;
 pub(crate) use ticket::{Delivery, Ticket};
-pub(crate) use traffic::Traffic;
+pub(crate) use traffic::{SentBytes, Traffic};
 pub(crate) use unacked::{SendQueueGauge, TicketBatch, UnackedEvents, attach_gauge};
 pub(crate) use vnode::{Clock, Vnode};
 

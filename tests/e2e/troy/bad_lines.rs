@@ -11,7 +11,7 @@ use super::deployment::is_built;
 use crate::harness::netns::Net;
 use crate::harness::scale::scaled;
 use longshore_testkit::{has_executables, has_root};
-use site::{EVENT_BYTES, Peer, Site};
+use site::{EVENT_BYTES, Peer, SITE_HOST, Site};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::process::Command;
@@ -23,13 +23,15 @@ enum Fault {
     ThinLine,
     /// All connections are reset in the middle of the transfer, and new ones are refused for a while.
     PeerAway,
+    /// The line drops all packets while events trickle in, and then the connections are reset.
+    DeadLine,
     /// The peer is reachable, but refuses every event for a while.
     RefusesAll,
     /// One event can never be delivered.
     OneBadEvent,
 }
 
-use Fault::{OneBadEvent, PeerAway, RefusesAll, ThinLine};
+use Fault::{DeadLine, OneBadEvent, PeerAway, RefusesAll, ThinLine};
 
 /// One connector in one role.
 struct Row {
@@ -100,6 +102,20 @@ fn no_connector_loses_or_multiplies_events_on_a_bad_line() {
     assert!(failed.is_empty(), "these rows failed: {failed:?}");
 }
 
+/// With a full socket, the client library reports flushes that have not happened.
+#[test]
+fn core_nats_keeps_the_events_that_overflow_its_socket_on_a_dead_line() {
+    if !is_built() || !has_root() || !has_executables(&["nats-server"]) {
+        return;
+    }
+    let Some(net) = Net::new(2) else { return };
+    net.run_on(SITE_HOST, || std::fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 4096 4096").unwrap());
+    let row =
+        Row { connector: "nats", role: "core sink", start_peer: brokers::nats_sink, faults: &[ThinLine, DeadLine] };
+    // The row moves its thread to another namespace.
+    std::thread::spawn(move || run_row(&row, net)).join().unwrap();
+}
+
 #[test]
 fn the_table_has_every_connector() {
     if !is_built() {
@@ -162,6 +178,21 @@ fn send_under_fault(site: &Site, peer: &mut dyn Peer, fault: Fault, numbers: &Ra
             wait_received(peer, count / 4);
             site.net.set_rules("meta l4proto tcp reject with tcp reset");
             std::thread::sleep(Duration::from_secs(scaled(2, 45)));
+            site.net.heal();
+        }
+        DeadLine => {
+            site.net.set_rules("drop");
+            let (first, rest) = events.split_at(15);
+            for event in first.chunks(1) {
+                peer.publish(site, event);
+                // Longer than the poll interval of the followed file, so that the sink writes each event by itself.
+                std::thread::sleep(Duration::from_millis(150));
+            }
+            peer.publish(site, rest);
+            site.net.set_rules("meta l4proto tcp reject with tcp reset");
+            site.wait("the sink to disconnect", || {
+                if site.read("flow.log").contains("retrying") { Ok(()) } else { Err("it is connected".to_owned()) }
+            });
             site.net.heal();
         }
         RefusesAll => {

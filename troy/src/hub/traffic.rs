@@ -19,6 +19,20 @@ const OPEN_STATES: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 8;
 /// The kernel sends a dump in parts of at most this size.
 const REPLY_BYTES: usize = 32 << 10;
 
+/// The bytes that were written to a socket, by whether the peer's kernel has acknowledged them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SentBytes {
+    pub(crate) acknowledged: u64,
+    pub(crate) unacknowledged: u64,
+}
+
+impl SentBytes {
+    /// Returns a lower bound on the transferred part of `flushed_bytes`. Protocol overhead and later writes lower it.
+    pub(crate) fn transferred(self, flushed_bytes: u64) -> u64 {
+        flushed_bytes.saturating_sub(self.unacknowledged)
+    }
+}
+
 /// Selects a TCP connection by its ports.
 pub(crate) struct Traffic {
     local_port: u16,
@@ -31,9 +45,13 @@ impl Traffic {
         Self { local_port, peer_port, last_reading: RefCell::default() }
     }
 
-    /// The written bytes that the peer has not acknowledged. `None` without an open connection or socket diagnostics.
-    pub(crate) fn unacknowledged_bytes(&self) -> Option<u64> {
-        self.read().values().map(|counters| counters.unacknowledged).reduce(|sum, bytes| sum + bytes)
+    /// Returns `None` without an open connection or socket diagnostics.
+    pub(crate) fn sent_bytes(&self) -> Option<SentBytes> {
+        let totals = self.read();
+        (!totals.is_empty()).then(|| SentBytes {
+            acknowledged: totals.values().map(|counters| counters.acknowledged).sum(),
+            unacknowledged: totals.values().map(|counters| counters.unacknowledged).sum(),
+        })
     }
 
     /// Whether data has moved since the previous call. False for the first call, and without socket diagnostics.

@@ -160,7 +160,8 @@ impl Sink<'_> {
             publishes.in_flight.wait_until_busy().await;
             // The pause also gives the broker time to refuse a message by disconnecting.
             sleep(SEND_QUEUE_POLL_INTERVAL).await;
-            let transferred = send_queue.transferred(publishes.written_bytes());
+            let Some(sent) = send_queue.read() else { continue };
+            let transferred = sent.transferred(publishes.written_bytes());
             if publishes.ack_all(|published| published.end_offset <= transferred) > 0 {
                 self.suspects.set(0);
             }

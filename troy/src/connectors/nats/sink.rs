@@ -1,6 +1,7 @@
 //! What the sinks for core NATS and JetStream share: the reconnect loop, and the message for an event.
 
 mod core_nats;
+mod flushes;
 mod jetstream;
 
 use super::connection::RARE_PING_INTERVAL;

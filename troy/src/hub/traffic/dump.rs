@@ -22,6 +22,7 @@ pub(super) type Totals = BTreeMap<u32, Counters>;
 pub(super) struct Counters {
     /// The bytes that have moved in both directions.
     pub(super) moved: u64,
+    pub(super) acknowledged: u64,
     pub(super) unacknowledged: u64,
 }
 
@@ -50,7 +51,9 @@ fn parse_socket(message: &[u8]) -> Option<(u32, Counters)> {
         let payload = attributes.get(4..length)?;
         if u16::from_ne_bytes(field(attributes, 2)?) == INET_DIAG_INFO {
             let [acked, received] = COUNTER_OFFSETS.map(|offset| field(payload, offset).map(u64::from_ne_bytes));
-            return Some((inode, Counters { moved: acked?.saturating_add(received?), unacknowledged }));
+            let acknowledged = acked?;
+            let moved = acknowledged.saturating_add(received?);
+            return Some((inode, Counters { moved, acknowledged, unacknowledged }));
         }
         attributes = attributes.get(length.next_multiple_of(4)..)?;
     }

@@ -3,6 +3,7 @@
 //! The server reports a forbidden subject asynchronously. So the first messages to each subject stay in flight a little
 //! longer, until a denial would have arrived.
 
+use super::flushes::Flushes;
 use super::mark_connected;
 use crate::connectors::nats::Nats;
 use crate::connectors::nats::connection::{Connection, MAX_DENIALS_PER_BURST, denial_error};
@@ -80,6 +81,7 @@ impl<'a> Sink<'a> {
     /// Acknowledges the events whose messages have reached the server's host, and were not denied.
     async fn ack_transferred(&self, retry: &mut Retry<'_>) -> Result<Infallible> {
         let send_queue = SendQueue::new(self.connection.traffic());
+        let mut flushes = Flushes::default();
         // The server would have denied the messages up to `undenied` by now. `next_undenied` follows at `next_at`.
         let mut undenied = 0;
         let mut next_undenied = 0;
@@ -89,7 +91,8 @@ impl<'a> Sink<'a> {
             sleep(SEND_QUEUE_POLL_INTERVAL).await;
             let written = self.publishes.written_bytes();
             self.connection.client.flush().await?;
-            let transferred = send_queue.transferred(written);
+            let Some(sent) = send_queue.read() else { continue };
+            let transferred = sent.transferred(flushes.record(written, sent));
             if Instant::now() >= next_at {
                 undenied = next_undenied;
                 next_undenied = transferred;

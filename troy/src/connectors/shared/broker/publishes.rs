@@ -1,7 +1,7 @@
 //! The messages that a sink has published on one connection, and whose outcome is not yet known.
 
 use crate::connectors::shared::net::WRITE_TIMEOUT;
-use crate::hub::{Context, Delivery, InFlight, StallTimer, Traffic};
+use crate::hub::{Context, Delivery, InFlight, SentBytes, StallTimer, Traffic};
 use anyhow::anyhow;
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -165,13 +165,11 @@ pub(crate) struct SendQueue {
 impl SendQueue {
     /// `traffic` selects the connection, which must be open.
     pub(crate) fn new(traffic: Traffic) -> Self {
-        Self { traffic: traffic.unacknowledged_bytes().is_some().then_some(traffic) }
+        Self { traffic: traffic.sent_bytes().is_some().then_some(traffic) }
     }
 
-    /// Returns a lower bound on the transferred part of `flushed_bytes`. Protocol overhead and later writes lower it.
-    pub(crate) fn transferred(&self, flushed_bytes: u64) -> u64 {
-        let Some(traffic) = &self.traffic else { return flushed_bytes };
-        // Nothing is known about a connection that has closed.
-        traffic.unacknowledged_bytes().map_or(0, |bytes| flushed_bytes.saturating_sub(bytes))
+    /// Returns the connection's counters, or `None` if it has closed.
+    pub(crate) fn read(&self) -> Option<SentBytes> {
+        self.traffic.as_ref().map_or(Some(SentBytes::default()), Traffic::sent_bytes)
     }
 }
