@@ -28,8 +28,8 @@ impl Flushes {
             self.confirmed_offset = flush.offset;
         }
         if offset > self.confirmed_offset {
-            // Linux wakes a writer when a third of the buffer is free.
-            let writable_at = sent.acknowledged + sent.unacknowledged.div_ceil(2);
+            // The kernel limits memory, not payload, so a socket can still be full after most of its bytes have left.
+            let writable_at = sent.acknowledged + sent.unacknowledged;
             let flush = self.pending.get_or_insert(PendingFlush { offset, writable_at, was_writable: false });
             // The kernel does not read its two counters atomically, so `writable_at` can be out of reach.
             flush.was_writable = sent.acknowledged >= flush.writable_at || sent.unacknowledged == 0;
@@ -52,10 +52,11 @@ mod tests {
         for offset in [1000, 2000, 3000] {
             assert_eq!(flushes.record(offset, sent(0, 1000)), 0);
         }
-        assert_eq!(flushes.record(3000, sent(500, 500)), 0);
+        assert_eq!(flushes.record(3000, sent(900, 100)), 0);
+        assert_eq!(flushes.record(3000, sent(1000, 2000)), 0);
         assert_eq!(flushes.record(3000, sent(2000, 1000)), 1000);
-        assert_eq!(flushes.record(3000, sent(2500, 500)), 1000);
-        assert_eq!(flushes.record(3000, sent(2500, 500)), 3000);
+        assert_eq!(flushes.record(3000, sent(3000, 0)), 1000);
+        assert_eq!(flushes.record(3000, sent(3000, 0)), 3000);
     }
 
     #[test]

@@ -158,18 +158,21 @@ impl<'a, T: PartialEq> Publishes<'a, T> {
 
 /// Measures how much of the data written to a connection has reached the broker's host.
 pub(crate) struct SendQueue {
-    /// `None` without socket diagnostics. A write then counts as a transfer.
-    traffic: Option<Traffic>,
+    traffic: Traffic,
+    /// Whether any reading has succeeded. Without socket diagnostics, a write counts as a transfer.
+    has_diagnostics: Cell<bool>,
 }
 
 impl SendQueue {
     /// `traffic` selects the connection, which must be open.
     pub(crate) fn new(traffic: Traffic) -> Self {
-        Self { traffic: traffic.sent_bytes().is_some().then_some(traffic) }
+        Self { has_diagnostics: Cell::new(traffic.sent_bytes().is_some()), traffic }
     }
 
     /// Returns the connection's counters, or `None` if it has closed.
     pub(crate) fn read(&self) -> Option<SentBytes> {
-        self.traffic.as_ref().map_or(Some(SentBytes::default()), Traffic::sent_bytes)
+        let sent = self.traffic.sent_bytes();
+        self.has_diagnostics.update(|has_diagnostics| has_diagnostics || sent.is_some());
+        if self.has_diagnostics.get() { sent } else { Some(SentBytes::default()) }
     }
 }
