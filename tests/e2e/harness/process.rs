@@ -1,5 +1,7 @@
 //! Runs `longshore` nodes and CLI commands under test.
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{PidfdFlags, pidfd_open};
 use serde_json::Value;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -202,13 +204,20 @@ pub(crate) struct TaskReaper(pub(crate) PathBuf);
 
 impl Drop for TaskReaper {
     fn drop(&mut self) {
+        let mut guards = Vec::new();
         for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
             let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
             let Some(pid) = pid.and_then(rustix::process::Pid::from_raw) else { continue };
             let cmdline = std::fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
             if cmdline.strip_prefix("longshore\0guard\0").is_some_and(|dir| Path::new(dir).starts_with(&self.0)) {
+                guards.extend(pidfd_open(pid, PidfdFlags::empty()));
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
+        }
+        // A task runs, and may write, until its guard has exited.
+        let timeout = Timespec { tv_sec: 10, tv_nsec: 0 };
+        for guard in guards {
+            let _ = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&guard, PollFlags::IN)], Some(&timeout)));
         }
     }
 }
