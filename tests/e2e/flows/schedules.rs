@@ -93,11 +93,13 @@ fn a_missing_local_file_delays_a_run_and_loses_no_result() {
         let run_count = site.wait_lines("runs", site.lines("runs").len() + 1).len() as u64;
         site.wait_task("new results", |task| task["schedule"]["runs"].as_u64() >= Some(run_count));
         site.run("flow pause site --wait", 0);
+        // A run can end just as it is paused, so the events must be read before the counter.
+        let reported = site.events("task.ended").len() as u64;
         let runs = site.wait_task("the task to be paused", |task| task["state"] == "paused")["schedule"]["runs"]
             .as_u64()
             .unwrap();
         assert!(runs + 1 >= site.lines("runs").len() as u64, "no result may be lost");
-        assert!(site.events("task.ended").len() as u64 <= runs, "no run may be reported twice");
+        assert!(reported <= runs, "no run may be reported twice");
         site.run("flow resume site --wait", 0);
     }
     site.run("flow stop site --wait", 0);
