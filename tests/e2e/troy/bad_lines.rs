@@ -24,14 +24,14 @@ enum Fault {
     /// All connections are reset in the middle of the transfer, and new ones are refused for a while.
     PeerAway,
     /// The line drops all packets while events trickle in, and then the connections are reset.
-    DeadLine,
+    Blackhole,
     /// The peer is reachable, but refuses every event for a while.
     RefusesAll,
     /// One event can never be delivered.
     OneBadEvent,
 }
 
-use Fault::{DeadLine, OneBadEvent, PeerAway, RefusesAll, ThinLine};
+use Fault::{Blackhole, OneBadEvent, PeerAway, RefusesAll, ThinLine};
 
 /// One connector in one role.
 struct Row {
@@ -41,7 +41,7 @@ struct Row {
     faults: &'static [Fault],
 }
 
-const ALL_FAULTS: &[Fault] = &[ThinLine, PeerAway, RefusesAll, OneBadEvent];
+const CLIENT_FAULTS: &[Fault] = &[ThinLine, PeerAway, RefusesAll, OneBadEvent];
 /// A peer on the same machine is never away, and the line must not affect it. It refuses when its disk is full.
 const LOCAL_FAULTS: &[Fault] = &[ThinLine, RefusesAll, OneBadEvent];
 /// A server cannot reconnect, so its responses end with the connection.
@@ -50,17 +50,17 @@ const SERVER_FAULTS: &[Fault] = &[ThinLine, OneBadEvent];
 /// All sinks but the servers get their events from a `wal`, which reads a followed `file`. Those rows therefore test
 /// these two sources as well.
 const ROWS: &[Row] = &[
-    Row { connector: "http_client", role: "sink", start_peer: servers::http, faults: ALL_FAULTS },
-    Row { connector: "elastic", role: "sink", start_peer: servers::elastic, faults: ALL_FAULTS },
-    Row { connector: "tcp_client", role: "sink", start_peer: servers::tcp, faults: ALL_FAULTS },
-    Row { connector: "ws_client", role: "sink", start_peer: servers::websocket, faults: ALL_FAULTS },
-    Row { connector: "mqtt", role: "sink", start_peer: brokers::mqtt_sink, faults: ALL_FAULTS },
-    Row { connector: "mqtt", role: "source", start_peer: brokers::mqtt_source, faults: ALL_FAULTS },
-    Row { connector: "nats", role: "core sink", start_peer: brokers::nats_sink, faults: ALL_FAULTS },
-    Row { connector: "nats", role: "JetStream sink", start_peer: brokers::jetstream_sink, faults: ALL_FAULTS },
-    Row { connector: "nats", role: "JetStream source", start_peer: brokers::jetstream_source, faults: ALL_FAULTS },
-    Row { connector: "cluster_kv", role: "sink", start_peer: cluster::kv_sink, faults: ALL_FAULTS },
-    Row { connector: "cluster_topic", role: "sink", start_peer: cluster::topic_sink, faults: ALL_FAULTS },
+    Row { connector: "http_client", role: "sink", start_peer: servers::http, faults: CLIENT_FAULTS },
+    Row { connector: "elastic", role: "sink", start_peer: servers::elastic, faults: CLIENT_FAULTS },
+    Row { connector: "tcp_client", role: "sink", start_peer: servers::tcp, faults: CLIENT_FAULTS },
+    Row { connector: "ws_client", role: "sink", start_peer: servers::websocket, faults: CLIENT_FAULTS },
+    Row { connector: "mqtt", role: "sink", start_peer: brokers::mqtt_sink, faults: CLIENT_FAULTS },
+    Row { connector: "mqtt", role: "source", start_peer: brokers::mqtt_source, faults: CLIENT_FAULTS },
+    Row { connector: "nats", role: "core sink", start_peer: brokers::nats_sink, faults: CLIENT_FAULTS },
+    Row { connector: "nats", role: "JetStream sink", start_peer: brokers::jetstream_sink, faults: CLIENT_FAULTS },
+    Row { connector: "nats", role: "JetStream source", start_peer: brokers::jetstream_source, faults: CLIENT_FAULTS },
+    Row { connector: "cluster_kv", role: "sink", start_peer: cluster::kv_sink, faults: CLIENT_FAULTS },
+    Row { connector: "cluster_topic", role: "sink", start_peer: cluster::topic_sink, faults: CLIENT_FAULTS },
     // The cluster never refuses to read a topic that has records.
     Row {
         connector: "cluster_topic",
@@ -104,14 +104,14 @@ fn no_connector_loses_or_multiplies_events_on_a_bad_line() {
 
 /// With a full socket, the client library reports flushes that have not happened.
 #[test]
-fn core_nats_keeps_the_events_that_overflow_its_socket_on_a_dead_line() {
+fn core_nats_keeps_the_events_that_overflow_its_socket_while_packets_are_dropped() {
     if !is_built() || !has_root() || !has_executables(&["nats-server"]) {
         return;
     }
     let Some(net) = Net::new(2) else { return };
     net.run_on(SITE_HOST, || std::fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 4096 4096").unwrap());
     let row =
-        Row { connector: "nats", role: "core sink", start_peer: brokers::nats_sink, faults: &[ThinLine, DeadLine] };
+        Row { connector: "nats", role: "core sink", start_peer: brokers::nats_sink, faults: &[ThinLine, Blackhole] };
     // The row moves its thread to another namespace.
     std::thread::spawn(move || run_row(&row, net)).join().unwrap();
 }
@@ -180,7 +180,7 @@ fn send_under_fault(site: &Site, peer: &mut dyn Peer, fault: Fault, numbers: &Ra
             std::thread::sleep(Duration::from_secs(scaled(2, 45)));
             site.net.heal();
         }
-        DeadLine => {
+        Blackhole => {
             site.net.set_rules("drop");
             let (first, rest) = events.split_at(15);
             for event in first.chunks(1) {
