@@ -17,10 +17,10 @@ test-arm64 x86="target/x86_64-unknown-linux-gnu/dist" arm64="target/aarch64-unkn
     tests/arm64/run "{{x86}}" "{{arm64}}"
 
 # Tests mixed clusters of the current build with the oldest and the latest release.
-compat *options: (compat-with "a29bf41" options) (compat-with "bcc92d44" options)
+compat *options: (compat-with "a29bf41" options) (compat-with "16bcc626" options)
 
 # Tests mixed clusters of the current build with every release.
-compat-all *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options) (compat-with "82acd390" options) (compat-with "bcc92d44" options)
+compat-all *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options) (compat-with "82acd390" options) (compat-with "bcc92d44" options) (compat-with "16bcc626" options)
 
 # Tests mixed clusters of the current build with one release. Set LONGSHORE_OLD and LONGSHORE_NEW to use prebuilt binaries.
 compat-with release *options:
@@ -28,25 +28,9 @@ compat-with release *options:
     old=$(tests/compat/build-old {{release}}) && LONGSHORE_OLD=$old LONGSHORE_NEW=${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore} \
         PYTHONPATH=tests/compat python3 -B -m unittest -v test_mixed {{options}}
 
-# Records tests/compat/a29bf41 with release 0.1.0. Parts: archives, troy, data_dirs, interface.
-fixtures *parts:
-    old=$(tests/compat/build-old a29bf41 longshore-flow) && LONGSHORE_OLD=$old python3 -B tests/compat/record.py {{parts}}
-
-# Records tests/compat/5349b65 with release 0.2.0. Parts: data_dirs, interface.
-fixtures-0-2 *parts:
-    old=$(tests/compat/build-old 5349b65) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_2.py {{parts}}
-
-# Records tests/compat/8d48eca with release 0.3.0. Parts: archives, data_dirs, interface.
-fixtures-0-3 *parts:
-    old=$(tests/compat/build-old 8d48eca) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_3.py {{parts}}
-
-# Records tests/compat/18cb03b1 with release 0.4.0.
-fixtures-0-4:
-    old=$(tests/compat/build-old 18cb03b1) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_4.py
-
-# Records tests/compat/bcc92d44 with release 0.4.2, which has the features of 0.3.0. Parts: archives, data_dirs, interface.
-fixtures-0-4-2 *parts:
-    old=$(tests/compat/build-old bcc92d44) && LONGSHORE_OLD=$old python3 -B tests/compat/record_0_3.py {{parts}}
+# Records tests/compat/COMMIT with that release, as root. Parts: archives, troy, data_dirs, interface, usage; by default all that it has.
+fixtures commit *parts:
+    PYTHONPATH=tests/compat python3 -B -m recorder {{commit}} {{parts}}
 
 # Builds in release mode and runs the README's first example.
 release:
