@@ -7,6 +7,7 @@ verify:
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     cargo test --workspace --locked
+    .ci/size --check "${CARGO_TARGET_DIR:-target}/debug/longshore"
 
 # Tests the package under real systemd in an emulated guest. Requires root and QEMU; not part of CI.
 test-systemd *scenarios:
@@ -43,11 +44,12 @@ fix:
 
 # Regenerates docs/openapi.json and the route table in docs/api.md.
 openapi:
+    WRITE_OPENAPI=1 cargo test --locked -p longshore-api --lib openapi
     WRITE_OPENAPI=1 cargo test --locked -p longshore-api --test api documents
 
 # Regenerates docs/commands.md.
 commands:
-    WRITE_COMMANDS=1 cargo test --locked --bin longshore reference
+    WRITE_COMMANDS=1 cargo test --locked --lib reference
 
 # Starts a local development cluster with the greeter app.
 dev:

@@ -140,7 +140,7 @@ impl Client {
 
     /// Prepares a call to a route with the given path parameters.
     pub fn call<const N: usize, Q, B, R>(&self, route: Route<N, Q, B, R>, path: [&str; N]) -> Call<Q, B, R> {
-        Call::new(self.clone(), route.spec(), &path)
+        Call::new(self, route.spec(), &path)
     }
 
     /// Generates an id for [`Call::request_id`].

@@ -113,7 +113,7 @@ responses! {
         pub lag: Option<u64>,
         /// The state of the node's log and disk. Present if the node responded.
         #[serde(flatten)]
-        #[schema(value_type = MemberHealth)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = MemberHealth))]
         pub health: Option<MemberHealth>,
     }
 
@@ -122,7 +122,7 @@ responses! {
         /// The last log index that the node has applied.
         pub applied: Option<u64>,
         /// The size of the Raft log, in bytes.
-        #[schema(required = false)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(required = false))]
         pub log_bytes: u64,
         /// The last log index included in the node's latest snapshot.
         pub snapshot: Option<u64>,

@@ -5,7 +5,8 @@
 macro_rules! enums {
     ($($(#[doc = $doc:literal])+ pub enum $name:ident { $($variants:tt)* })*) => {$(
         $(#[doc = $doc])+
-        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
         #[serde(rename_all = "snake_case")]
         #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
         pub enum $name {

@@ -66,7 +66,7 @@ requests! {
         pub version: Option<u32>,
         /// The flow's arguments. An integer that exceeds 64 bits is rejected rather than rounded.
         #[serde(default)]
-        #[schema(value_type = BTreeMap<String, Value>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = BTreeMap<String, Value>))]
         pub args: BTreeMap<String, Box<RawValue>>,
         /// How many workers the instance runs on; by default `all`.
         pub on: Option<Placement>,
@@ -106,7 +106,7 @@ requests! {
         pub version: Option<u32>,
         /// Arguments to set.
         #[serde(default)]
-        #[schema(value_type = BTreeMap<String, Value>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = BTreeMap<String, Value>))]
         pub args: BTreeMap<String, Box<RawValue>>,
         /// Arguments to reset to their defaults.
         #[serde(default)]
@@ -346,7 +346,8 @@ responses! {
 }
 
 /// How many workers an instance runs on.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = "invalid `on`: expected `all`, `one`, a number of workers, or `partitions:N`")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Placement {

@@ -2,7 +2,6 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// The header with the length of the longest worker name, so that a client can align its columns from the first line.
 pub const NAME_WIDTH: &str = "x-longshore-name-width";
@@ -47,7 +46,8 @@ requests! {
 }
 
 /// When a log stream ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum LogFollow {
     /// The stream ends after the existing output.
@@ -62,7 +62,8 @@ pub enum LogFollow {
 }
 
 /// The format of a log stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum LogFormat {

@@ -106,7 +106,7 @@ requests! {
         /// The labels to change. A string or number sets a label, `true` sets it without a value, and `null` removes
         /// it.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        #[schema(value_type = Object)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Object))]
         pub labels: BTreeMap<String, Box<RawValue>>,
     }
 

@@ -14,7 +14,6 @@ pub use machine::{DiskSpace, MachineInfo, Space};
 use crate::Outcome;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
 
 routes! {
     /// Sends a request to one worker.
@@ -33,7 +32,7 @@ requests! {
         /// The handler of the request: `echo`, `node`, `APP` or `APP/NAME`.
         pub class: String,
         /// The request body. A string is forwarded as text, and any other value as JSON.
-        #[schema(value_type = Option<Value>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Option<Value>))]
         pub body: Option<Box<RawValue>>,
         /// The timeout for the worker's reply.
         pub timeout_ms: Option<Timeout>,
@@ -61,7 +60,7 @@ requests! {
         /// The task that must handle the request. If no workers are selected, the request goes to this task's worker.
         pub task: Option<String>,
         /// The request body. A string is forwarded as text, and any other value as JSON.
-        #[schema(value_type = Option<Value>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Option<Value>))]
         pub body: Option<Box<RawValue>>,
         /// A binary request body in base64, instead of `body`.
         pub body_base64: Option<String>,
@@ -93,7 +92,7 @@ responses! {
         pub error: Option<NodeError>,
         /// The reply. JSON is embedded unchanged, and other text as a string.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<Value>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Option<Value>))]
         pub reply: Option<Box<RawValue>>,
         /// The reply in base64, if it is not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -115,7 +114,7 @@ responses! {
         pub error: Option<NodeError>,
         /// The reply. JSON is embedded unchanged, and other text as a string.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<Value>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Option<Value>))]
         pub reply: Option<Box<RawValue>>,
         /// The reply in base64, if it is not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -124,7 +123,8 @@ responses! {
 }
 
 /// The state of a request on a worker.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum RequestState {

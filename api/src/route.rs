@@ -1,9 +1,21 @@
 //! Route declarations, which the client, the server and the OpenAPI document all share.
 
+#[cfg(test)]
+pub(crate) mod schema;
+
+/// Outside the tests, routes do not refer to their schemas, so that no binary contains the code that builds them.
+#[cfg(not(test))]
+mod schema {
+    pub(crate) type SchemaFn = fn();
+    pub(crate) trait ToSchema {}
+    impl<T> ToSchema for T {}
+    pub(super) fn inline_schema<T>() {}
+    pub(super) fn named_schema<T>() {}
+}
+
 use http::Method;
+use schema::{SchemaFn, ToSchema, inline_schema, named_schema};
 use std::marker::PhantomData;
-use utoipa::ToSchema;
-use utoipa::openapi::{Array, Ref, RefOr, Schema};
 
 /// Declares a module's routes: `NAME: METHOD "path", access, (query, body) -> response, options…;`. The options are
 /// methods of `Spec`.
@@ -35,7 +47,8 @@ macro_rules! routes {
 /// Declares response types. They ignore unknown fields, which a newer server may send.
 macro_rules! responses {
     ($($item:item)*) => {$(
-        #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+        #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
         #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
         $item
     )*};
@@ -115,15 +128,12 @@ pub enum Access {
 
 /// Header names with their descriptions.
 pub(crate) type Headers = &'static [(&'static str, &'static str)];
-/// The named schemas of an OpenAPI document.
-pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
-/// Returns a type's schema, and registers the schemas that it refers to.
-pub(crate) type SchemaFn = fn(&mut Schemas) -> RefOr<Schema>;
 /// The media type of a body, and its schema if it holds JSON.
 pub(crate) type Content = Option<(&'static str, Option<SchemaFn>)>;
 
 /// The declaration of a route, without its types.
 #[derive(Debug, Clone, Copy)]
+#[cfg_attr(not(test), allow(dead_code, reason = "the private fields are for the OpenAPI document"))]
 pub struct Spec {
     /// The HTTP method.
     pub method: &'static Method,
@@ -286,41 +296,6 @@ impl<T: ToSchema> Format for Lines<T> {
 
 impl<T: ToSchema> Format for Events<T> {
     const CONTENT: Content = Some(("text/event-stream", Some(named_schema::<T>)));
-}
-
-/// Returns a type's full schema, and registers the schemas that it refers to.
-fn inline_schema<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
-    T::schemas(schemas);
-    T::schema()
-}
-
-/// Registers a type's schema under its name, and returns a reference to it.
-pub(crate) fn named_schema<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
-    let schema = inline_schema::<T>(schemas);
-    register(std::any::type_name::<T>(), schema, schemas)
-}
-
-/// Registers a schema under its type's name and returns a reference to it. For a `Vec` or an `Option`, the item type is
-/// registered.
-fn register(type_name: &str, schema: RefOr<Schema>, schemas: &mut Schemas) -> RefOr<Schema> {
-    use utoipa::openapi::schema::ArrayItems::RefOrSchema;
-    if let RefOr::T(Schema::Array(Array { items: RefOrSchema(item), .. })) = schema {
-        return Array::new(register(type_name, *item, schemas)).into();
-    }
-    if let RefOr::T(Schema::OneOf(choice)) = &schema
-        && let [null, item] = &choice.items[..]
-        && is_null(null)
-    {
-        return register(type_name, item.clone(), schemas);
-    }
-    let name = type_name.trim_end_matches('>').rsplit(':').next().unwrap_or_default();
-    schemas.push((name.to_owned(), schema));
-    Ref::from_schema_name(name).into()
-}
-
-/// Whether the schema is that of JSON `null`.
-pub(crate) fn is_null(schema: &RefOr<Schema>) -> bool {
-    matches!(schema, RefOr::T(Schema::Object(object)) if object.schema_type == utoipa::openapi::Type::Null.into())
 }
 
 /// Counts the `{name}` parameters in a path pattern.

@@ -121,7 +121,7 @@ responses! {
         /// The task's fencing number.
         pub lease: u64,
         /// The task's partitions, with their fencing numbers.
-        #[schema(value_type = BTreeMap<String, u64>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = BTreeMap<String, u64>))]
         pub partitions: BTreeMap<u32, u64>,
         /// The topic's name, if the instance was started with `--on partitions:TOPIC`.
         pub topic: Option<String>,
@@ -167,7 +167,7 @@ responses! {
     #[derive(PartialEq, Eq)]
     pub struct PartitionsEvent {
         /// The partitions that the task holds and may keep, with their fencing numbers.
-        #[schema(value_type = BTreeMap<String, u64>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = BTreeMap<String, u64>))]
         pub partitions: BTreeMap<u32, u64>,
         /// The partitions that the task must release.
         pub release: Vec<u32>,

@@ -2,7 +2,6 @@
 
 use crate::requests::{FAN_OUT_HEADERS, NodeResult};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 routes! {
     /// Sends an uploaded binary to nodes, or restarts them with it.
@@ -47,7 +46,8 @@ responses! {
 }
 
 /// The phase of a node's upgrade to a new binary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum UpgradePhase {

@@ -30,7 +30,8 @@ requests! {
 }
 
 /// The data of a watch event.
-#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum WatchEvent {

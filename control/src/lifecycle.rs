@@ -5,6 +5,7 @@
 //! [restarted](restart_on_panic).
 
 use futures_util::FutureExt as _;
+use longshore_spawn::TaskTracker;
 use longshore_wire::{Code, Failure};
 use std::fmt;
 use std::future::Future;
@@ -14,7 +15,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Backoff after the first panic of a restartable task. It doubles with each further panic.
 const INITIAL_RESTART_BACKOFF: Duration = Duration::from_secs(1);

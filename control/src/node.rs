@@ -23,6 +23,7 @@ use crate::peers::{Peers, PeersOptions};
 use crate::resources::blobs::Blobs;
 use crate::resources::snapshot_schedule::Schedule;
 use crate::workers::WorkerHandover;
+use futures_util::future::BoxFuture;
 use longshore_discovery::Discovery;
 use longshore_state::LEVEL;
 use longshore_storage::{DataDir, DataDirError, DiskSpace};
@@ -99,7 +100,11 @@ impl ControlNode {
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running after an error.
-    pub async fn start(options: Options) -> Result<Self, StartError> {
+    pub fn start(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_unboxed(options))
+    }
+
+    async fn start_unboxed(options: Options) -> Result<Self, StartError> {
         let dir = DataDir::open(&options.data_dir)?;
         let (lifecycle, leave_requests) = Lifecycle::new();
         let disk = DiskSpace::new(dir.path(), options.min_free_disk_bytes, lifecycle.stop_token().clone());
@@ -211,23 +216,25 @@ impl ControlNode {
     ///
     /// # Errors
     /// Fails if the cluster needs this node or cannot remove it now.
-    pub async fn leave(&self) -> Result<(), Failure> {
-        self.lifecycle.leave().await
+    pub fn leave(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { self.lifecycle.leave().await })
     }
 
     /// Shuts the node down gracefully, within about `timeout`. Calling it again has no effect.
-    pub async fn stop(&self, timeout: Duration) {
-        let WorkerHandover { group, peers, .. } = &self.handover;
-        self.handover.run(timeout / 3).await;
-        group.transfer_leadership(timeout / 4).await;
-        if !self.lifecycle.stop(timeout).await {
-            tracing::warn!(?timeout, "some control node components did not stop in time");
-        }
-        peers.stop(MIN_STOP_TIMEOUT.max(timeout / 4)).await;
-        group.stop(MIN_STOP_TIMEOUT.max(timeout / 4)).await;
-        if group.is_corrupt() {
-            longshore_storage::quarantine_after_corruption(&self.dir);
-        }
+    pub fn stop(&self, timeout: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let WorkerHandover { group, peers, .. } = &self.handover;
+            self.handover.run(timeout / 3).await;
+            group.transfer_leadership(timeout / 4).await;
+            if !self.lifecycle.stop(timeout).await {
+                tracing::warn!(?timeout, "some control node components did not stop in time");
+            }
+            peers.stop(MIN_STOP_TIMEOUT.max(timeout / 4)).await;
+            group.stop(MIN_STOP_TIMEOUT.max(timeout / 4)).await;
+            if group.is_corrupt() {
+                longshore_storage::quarantine_after_corruption(&self.dir);
+            }
+        })
     }
 }
 
@@ -270,7 +277,7 @@ async fn own_verifier(
     let name = credential.clone();
     let joined = async { while group.state().credential(&name).is_none() && changed.changed().await.is_ok() {} };
     let derivation =
-        tokio::task::spawn_blocking(move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS));
+        longshore_spawn::spawn_blocking(move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS));
     // On a slow CPU the node may become a voter before the keys are derived, and it must be listening by then.
     let derived = tokio::select! {
         derived = derivation => derived,

@@ -26,6 +26,7 @@ use crate::lifecycle::restart_on_panic;
 use crate::metrics::write_gauges;
 use bytes::Bytes;
 use longshore_discovery::Discovery;
+use longshore_spawn::{JoinSet, TaskTracker};
 use longshore_transport::{
     AuthenticatedLink, CloseInfo, DialOptions, Head, Identity, Keyring, RejectAll, Session, SessionHandler,
     SessionOptions, Stream,
@@ -38,10 +39,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// When this node stops, it asks the other control nodes to wait this long before they redial.
 const STOP_RETRY_AFTER: Duration = Duration::from_secs(1);

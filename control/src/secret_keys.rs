@@ -234,7 +234,7 @@ impl SecretKeys {
         // Move the lock guard into the blocking task, which keeps running if the caller is cancelled.
         let lock = Arc::clone(&self.0.write_lock).lock_owned().await;
         let this = self.clone();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = longshore_spawn::spawn_blocking(move || {
             if this.get(key.id()).is_none() {
                 key.store(&this.0.dir)?;
                 tracing::info!(id = format!("{:016x}", key.id()), "stored a secret key");

@@ -3,12 +3,13 @@
 use crate::dns::NameServers;
 use crate::walk::walk;
 use crate::{Resolution, Resolve, ResolverOptions, Step};
+use futures_util::future::BoxFuture;
+use longshore_spawn::JoinSet;
 use longshore_wire::ClusterUri;
 use rand::seq::SliceRandom as _;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
-use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
 /// Maximum number of URIs with a cached resolution. A node resolves only the URIs of its configuration and its peers;
@@ -82,14 +83,16 @@ impl Discovery {
     /// # Errors
     /// [`DiscoveryError::NotFound`] if DNS responds without an address, or [`DiscoveryError::Unreachable`] if DNS does
     /// not respond and no earlier resolution is cached.
-    pub async fn resolve(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
-        match self.resolve_via_dns(uri).await {
-            Err(error) if self.proxy_resolves && uri.ip().is_none() => {
-                debug!(%uri, %error, "DNS resolution failed; deferring to the outbound proxy");
-                Ok(Resolution::deferred_to_proxy(uri, error.to_string()))
+    pub fn resolve<'a>(&'a self, uri: &'a ClusterUri) -> BoxFuture<'a, Result<Resolution, DiscoveryError>> {
+        Box::pin(async move {
+            match self.resolve_via_dns(uri).await {
+                Err(error) if self.proxy_resolves && uri.ip().is_none() => {
+                    debug!(%uri, %error, "DNS resolution failed; deferring to the outbound proxy");
+                    Ok(Resolution::deferred_to_proxy(uri, error.to_string()))
+                }
+                result => result,
             }
-            result => result,
-        }
+        })
     }
 
     /// Resolves `uri` through DNS or the cache, without deferring to the outbound proxy.
@@ -112,29 +115,33 @@ impl Discovery {
     ///
     /// # Errors
     /// Fails only if no URI resolves.
-    pub async fn resolve_all(&self, uris: &[ClusterUri]) -> Result<Resolution, DiscoveryError> {
-        let mut lookups = JoinSet::new();
-        for uri in uris {
-            let discovery = self.clone();
-            let uri = uri.clone();
-            lookups.spawn(async move { discovery.resolve(&uri).await });
-        }
-        let mut results = lookups.join_all().await;
-        results.shuffle(&mut rand::rng());
-        let mut all = Resolution::default();
-        let mut errors = Vec::new();
-        for result in results {
-            match result {
-                Ok(resolution) => all.append(resolution),
-                Err(error) => errors.push(error),
+    pub fn resolve_all<'a>(&'a self, uris: &'a [ClusterUri]) -> BoxFuture<'a, Result<Resolution, DiscoveryError>> {
+        Box::pin(async move {
+            let mut lookups = JoinSet::new();
+            for uri in uris {
+                let discovery = self.clone();
+                let uri = uri.clone();
+                lookups.spawn(async move { discovery.resolve(&uri).await });
             }
-        }
-        match errors.len() {
-            _ if !all.endpoints.is_empty() => Ok(all),
-            0 => Err(DiscoveryError::NoUris),
-            1 => Err(errors.remove(0)),
-            _ => Err(DiscoveryError::AllFailed(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))),
-        }
+            let mut results = lookups.join_all().await;
+            results.shuffle(&mut rand::rng());
+            let mut all = Resolution::default();
+            let mut errors = Vec::new();
+            for result in results {
+                match result {
+                    Ok(resolution) => all.append(resolution),
+                    Err(error) => errors.push(error),
+                }
+            }
+            match errors.len() {
+                _ if !all.endpoints.is_empty() => Ok(all),
+                0 => Err(DiscoveryError::NoUris),
+                1 => Err(errors.remove(0)),
+                _ => Err(DiscoveryError::AllFailed(
+                    errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
+                )),
+            }
+        })
     }
 
     /// Caches a successful resolution. Logs if the zone newly offers plaintext transports, or if a DNS outage is over.

@@ -28,7 +28,7 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
     let remote = || Remote::new(globals);
     match args {
         App::New(args) => new::new(&args, globals.format()),
-        App::Pack(args) => tokio::task::spawn_blocking(move || pack(args)).await?,
+        App::Pack(args) => longshore_spawn::spawn_blocking(move || pack(args)).await?,
         App::Inspect { file } => inspect(&file, globals.format()),
         App::Deploy { source, upgrade, dry_run: true, waves } => {
             dry_run::run(&remote().await?, &source, upgrade.then_some(&waves)).await
@@ -220,7 +220,7 @@ async fn open_archive(args: &Deploy) -> anyhow::Result<File> {
     let archive = if is_dir {
         let dir = args.path.clone();
         let name = args.name.clone();
-        let packing = tokio::task::spawn_blocking(move || {
+        let packing = longshore_spawn::spawn_blocking(move || {
             let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
             pack_into(&dir, name, &mut file)?;
             file.rewind()?;

@@ -64,7 +64,7 @@ pub(crate) async fn load(path: PathBuf) -> anyhow::Result<(ApplyFile, Apps)> {
         let apps = Apps::pack(&file)?;
         Ok((file, apps))
     };
-    tokio::task::spawn_blocking(load).await?
+    longshore_spawn::spawn_blocking(load).await?
 }
 
 /// Prints the planned changes, and applies them unless this is a dry run.

@@ -205,7 +205,7 @@ pub(crate) async fn derive_verifier(
 ) -> anyhow::Result<credentials::Verifier> {
     let secret = secret.clone();
     let Verifier { credential, role, salt, iterations, stored_key, server_key } =
-        tokio::task::spawn_blocking(move || make(&secret))
+        longshore_spawn::spawn_blocking(move || make(&secret))
             .await
             .context("cannot derive the credential's verifier: the task was cancelled")?;
     let role = match role {

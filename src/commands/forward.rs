@@ -7,6 +7,7 @@ use crate::output::{self, Stdio};
 use crate::run::descriptors::raise_soft_limit;
 use longshore_api::services::{self, ServiceStreamsQuery};
 use longshore_api::{Client, nodes};
+use longshore_spawn::JoinSet;
 use longshore_transport::{
     AuthenticatedLink, Io, ProbedTcp, RejectAll, Session, SessionOptions, Stream, StreamBudget, set_tcp_options,
     splice_connection, splice_local, stream_failure,
@@ -18,7 +19,6 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.

@@ -153,7 +153,7 @@ async fn read_value(value: String) -> anyhow::Result<Vec<u8>> {
     if value != "-" {
         return Ok(value.into_bytes());
     }
-    let read_task = tokio::task::spawn_blocking(|| {
+    let read_task = longshore_spawn::spawn_blocking(|| {
         let mut bytes = Vec::new();
         // Read one byte past the limit to detect oversized input.
         std::io::stdin().lock().take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
@@ -171,7 +171,7 @@ async fn read_value(value: String) -> anyhow::Result<Vec<u8>> {
 /// Reads a text file as UTF-8, or standard input for `-`.
 async fn read_file(file: PathBuf) -> anyhow::Result<Vec<u8>> {
     let display_path = file.display().to_string();
-    let read_task = tokio::task::spawn_blocking(move || {
+    let read_task = longshore_spawn::spawn_blocking(move || {
         if file.as_os_str() == "-" {
             let mut bytes = Vec::new();
             std::io::stdin().lock().take(MAX_TXN_INPUT_BYTES).read_to_end(&mut bytes).map(|_| bytes)

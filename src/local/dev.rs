@@ -79,7 +79,8 @@ async fn validate_input(args: &Dev) -> anyhow::Result<Workload> {
     let Some(path) = args.app_dir.clone() else { return Ok(Workload::default()) };
     let Some(file) = ApplyFile::find(&path).filter(|file| file.is_file()) else {
         let packed =
-            tokio::task::spawn_blocking(move || pack(&path, &PackOptions::default(), &mut std::io::sink())).await??;
+            longshore_spawn::spawn_blocking(move || pack(&path, &PackOptions::default(), &mut std::io::sink()))
+                .await??;
         return Ok(Workload { apply_file: None, needs_site: packed.manifest.flows.values().any(sites::needs_site) });
     };
     if !args.args.is_empty() {

@@ -13,6 +13,7 @@ use crate::output::{self, Format, Table};
 use crate::run;
 use longshore_config::Config;
 use longshore_discovery::{Discovery, DiscoveryError, Step};
+use longshore_spawn::JoinSet;
 use longshore_transport::{
     DialError, DialOptions, HandshakeError, Identity, Keyring, Secret, Stage, client_handshake, dial_traced,
 };
@@ -20,7 +21,6 @@ use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
 use longshore_worker::{generated_secrets, stored_node_id};
 use std::time::Instant;
-use tokio::task::JoinSet;
 use ulid::Ulid;
 
 /// The probe results for one URI in `cluster.discovery`.
@@ -246,7 +246,7 @@ impl Probe {
         let other_route = options.other_route(&endpoint, &link);
         let started = Instant::now();
         let bound = link.info.exporter.is_some() && !link.info.cert_verified;
-        let handshake = Box::pin(client_handshake(link, &self.identity, &self.keyring)).await;
+        let handshake = client_handshake(link, &self.identity, &self.keyring).await;
         let (detail, result) = match handshake {
             Ok(authenticated) => {
                 let peer = &authenticated.peer;

@@ -78,7 +78,7 @@ impl Certificates {
                     tls.reload_and_log(reload);
                 }
             };
-            if let Err(error) = tokio::task::spawn_blocking(check).await {
+            if let Err(error) = longshore_spawn::spawn_blocking(check).await {
                 return format!("the task that reloads the certificate files failed: {error}");
             }
         }

@@ -18,6 +18,7 @@ use crate::output;
 use clap::ValueEnum as _;
 use longshore_config::Config;
 use longshore_control::FEATURE_LEVEL;
+use longshore_spawn::JoinSet;
 use longshore_upgrade::BinaryStore;
 use longshore_wire::lease::LeaseLength;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, wait};
@@ -30,7 +31,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 /// The line that the new binary writes to standard output once it is connected. It must be the same in all releases.

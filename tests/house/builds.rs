@@ -1,4 +1,4 @@
-//! Checks that `cargo run` and `cargo test --workspace` share their artifacts, and that there is one release build.
+//! Checks that both binaries and the tests share their artifacts, and that there is one release build.
 
 use super::root;
 use std::collections::BTreeSet;
@@ -27,10 +27,23 @@ fn tests_do_not_recompile_dependencies_of_the_binary() {
 }
 
 #[test]
+fn both_binaries_share_their_dependencies() {
+    let edges = "--edges=normal,no-proc-macro";
+    let both = packages(&[edges, "--no-default-features", "--package=longshore", "--package=longshore-flow"]);
+    for binary in ["longshore", "longshore-flow"] {
+        let alone = packages(&[edges, "--no-default-features", "--package", binary]);
+        let differing: Vec<_> = alone.difference(&both).collect();
+        assert!(
+            differing.is_empty(),
+            "{binary} lacks features; add them to crates/features/Cargo.toml: {differing:#?}"
+        );
+    }
+}
+
+#[test]
 fn installs_from_source_are_optimized_like_the_packages() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let profiles = &toml::from_str::<toml::Table>(&manifest).unwrap()["profile"];
     let alias: toml::Table = toml::from_str("inherits = 'release'").unwrap();
     assert_eq!(profiles["dist"].as_table(), Some(&alias), "put the setting in [profile.release]");
-    assert_eq!(profiles["release"]["lto"].as_str(), Some("fat"));
 }

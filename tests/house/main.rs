@@ -25,6 +25,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-http",
             "longshore-input",
             "longshore-migrate",
+            "longshore-spawn",
             "longshore-storage",
             "longshore-transport",
             "longshore-upgrade",
@@ -43,6 +44,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-http",
             "longshore-input",
             "longshore-migrate",
+            "longshore-spawn",
             "longshore-state",
             "longshore-storage",
             "longshore-transport",
@@ -61,6 +63,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-delta",
             "longshore-discovery",
             "longshore-http",
+            "longshore-spawn",
             "longshore-transport",
             "longshore-upgrade",
             "longshore-util",
@@ -75,18 +78,22 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),
     ("longshore-delta", &[]),
-    ("longshore-discovery", &["longshore-wire"]),
+    ("longshore-discovery", &["longshore-spawn", "longshore-wire"]),
     // Contains no code.
     ("longshore-features", &["longshore-transport"]),
     // A separate binary that talks to the worker like any task. No crate imports it.
-    ("longshore-flow", &["longshore-api", "longshore-input", "longshore-util", "longshore-wal"]),
-    ("longshore-http", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
+    ("longshore-flow", &["longshore-api", "longshore-features", "longshore-input", "longshore-util", "longshore-wal"]),
+    (
+        "longshore-http",
+        &["longshore-api", "longshore-input", "longshore-spawn", "longshore-transport", "longshore-wire"],
+    ),
     // A leaf, so that both binaries parse input identically.
     ("longshore-input", &[]),
+    ("longshore-spawn", &[]),
     ("longshore-state", &["longshore-wire"]),
     // Only tests import it.
     ("longshore-testkit", &[]),
-    ("longshore-transport", &["longshore-input", "longshore-util", "longshore-wire"]),
+    ("longshore-transport", &["longshore-input", "longshore-spawn", "longshore-util", "longshore-wire"]),
     ("longshore-upgrade", &["longshore-util", "longshore-wire"]),
     // A leaf. Its lib.rs says what may be added.
     ("longshore-util", &[]),
@@ -102,7 +109,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
         "lib node api sessions diagnostics services workers resources leader webhooks secret_keys consensus peers lifecycle options clock metrics",
     ),
     ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
-    ("src", "main local commands run client running args output logging legacy error"),
+    ("src", "main lib local commands run client running args output logging legacy error"),
     (
         "crates/state/src",
         "lib proposals snapshot services reconcile plan placement deadlines machine events command queue webhooks responses dedup outboxes topics kv flows secrets auth nodes outcome event history",

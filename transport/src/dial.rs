@@ -20,6 +20,7 @@ use crate::tcp;
 use crate::tls::{self, ClientTls, Connector, TlsError};
 use crate::trace::{self, Stage};
 use crate::ws;
+use futures_util::future::BoxFuture;
 use longshore_wire::{Endpoint, Transport};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -85,11 +86,13 @@ impl DialOptions {
 ///
 /// # Errors
 /// Fails if TCP, the proxy, TLS or the WebSocket fails, or if the connect timeout expires.
-pub async fn dial(endpoint: &Endpoint, options: &DialOptions) -> Result<Link, DialError> {
-    match options.fallback_proxy(endpoint) {
-        Some(proxy) => dial_with_fallback(endpoint, options, proxy).await,
-        None => dial_route(endpoint, options, options.proxy.as_ref()).await,
-    }
+pub fn dial<'a>(endpoint: &'a Endpoint, options: &'a DialOptions) -> BoxFuture<'a, Result<Link, DialError>> {
+    Box::pin(async move {
+        match options.fallback_proxy(endpoint) {
+            Some(proxy) => dial_with_fallback(endpoint, options, proxy).await,
+            None => dial_route(endpoint, options, options.proxy.as_ref()).await,
+        }
+    })
 }
 
 /// Dials directly, and also through `proxy` once that has failed or used up its head start.

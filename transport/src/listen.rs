@@ -16,6 +16,7 @@ use crate::quic;
 use crate::tls::ServerTls;
 use crate::ws;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use longshore_wire::Transport;
 use std::io;
 use std::net::SocketAddr;
@@ -157,36 +158,38 @@ impl Listener {
     ///
     /// # Errors
     /// Fails if the address cannot be bound, or if the transport needs a certificate and none is configured.
-    pub async fn bind(options: ListenOptions) -> Result<Self, ListenError> {
-        let ListenOptions { transport, bind, path, tls, admission } = options;
-        if transport.is_encrypted() && tls.is_none() {
-            return Err(ListenError::NoCertificate { bind, transport });
-        }
-        let bind_error = |source| ListenError::Bind { bind, source };
-        let (socket, local) = match (transport, &tls) {
-            (Transport::Quic, Some(tls)) => {
-                let server = quic::Server::bind(bind, tls).map_err(bind_error)?;
-                let local = server.local_addr().map_err(bind_error)?;
-                (Socket::Quic(server), local)
+    pub fn bind(options: ListenOptions) -> BoxFuture<'static, Result<Self, ListenError>> {
+        Box::pin(async move {
+            let ListenOptions { transport, bind, path, tls, admission } = options;
+            if transport.is_encrypted() && tls.is_none() {
+                return Err(ListenError::NoCertificate { bind, transport });
             }
-            _ => {
-                let tcp = listen(bind).map_err(bind_error)?;
-                let local = tcp.local_addr().map_err(bind_error)?;
-                (Socket::Tcp(tcp), local)
-            }
-        };
-        let upgrader = Upgrader {
-            carrier: Carrier::from(transport),
-            tls: if transport.is_encrypted() { tls } else { None },
-            path: transport.is_websocket().then_some(path),
-            timeout: UPGRADE_TIMEOUT,
-        };
-        Ok(Self {
-            socket,
-            local,
-            admission,
-            descriptor_limit: descriptors::session_fd_limit(),
-            upgrader: Arc::new(upgrader),
+            let bind_error = |source| ListenError::Bind { bind, source };
+            let (socket, local) = match (transport, &tls) {
+                (Transport::Quic, Some(tls)) => {
+                    let server = quic::Server::bind(bind, tls).map_err(bind_error)?;
+                    let local = server.local_addr().map_err(bind_error)?;
+                    (Socket::Quic(server), local)
+                }
+                _ => {
+                    let tcp = listen(bind).map_err(bind_error)?;
+                    let local = tcp.local_addr().map_err(bind_error)?;
+                    (Socket::Tcp(tcp), local)
+                }
+            };
+            let upgrader = Upgrader {
+                carrier: Carrier::from(transport),
+                tls: if transport.is_encrypted() { tls } else { None },
+                path: transport.is_websocket().then_some(path),
+                timeout: UPGRADE_TIMEOUT,
+            };
+            Ok(Self {
+                socket,
+                local,
+                admission,
+                descriptor_limit: descriptors::session_fd_limit(),
+                upgrader: Arc::new(upgrader),
+            })
         })
     }
 
@@ -273,26 +276,29 @@ impl PendingConnection {
     ///
     /// # Errors
     /// Fails if a handshake fails or times out, the client disconnects, or the connection is not admitted in time.
-    pub async fn upgrade(mut self) -> Result<Link, UpgradeError> {
-        let remote = self.remote;
-        let timeout = self.upgrader.timeout;
-        // Later admission would leave too little time for the handshakes, so ask the client to retry instead.
-        let admission_timeout = timeout * 4 / 5;
-        if timeout_at(self.accepted_at + admission_timeout, self.permit.wait_until_active()).await.is_err() {
-            self.upgrader.reject(self.connection);
-            return Err(UpgradeError::Busy { remote, after: admission_timeout });
-        }
-        // After a long wait, many clients have disconnected. Handshakes for them would delay the remaining ones.
-        if self.connection.is_closed() {
-            return Err(UpgradeError::ClientClosed { remote });
-        }
-        let Self { connection, permit, upgrader, accepted_at, .. } = self;
-        let mut stage = "TLS";
-        // Boxed to keep the future of a waiting connection small.
-        let result = timeout_at(accepted_at + timeout, Box::pin(upgrader.open(connection, remote, &mut stage))).await;
-        let mut link = result.map_err(|_| UpgradeError::Timeout { remote, stage, after: timeout })??;
-        link.admission = Some(permit);
-        Ok(link)
+    pub fn upgrade(mut self) -> BoxFuture<'static, Result<Link, UpgradeError>> {
+        Box::pin(async move {
+            let remote = self.remote;
+            let timeout = self.upgrader.timeout;
+            // Later admission would leave too little time for the handshakes, so ask the client to retry instead.
+            let admission_timeout = timeout * 4 / 5;
+            if timeout_at(self.accepted_at + admission_timeout, self.permit.wait_until_active()).await.is_err() {
+                self.upgrader.reject(self.connection);
+                return Err(UpgradeError::Busy { remote, after: admission_timeout });
+            }
+            // After a long wait, many clients have disconnected. Handshakes for them would delay the remaining ones.
+            if self.connection.is_closed() {
+                return Err(UpgradeError::ClientClosed { remote });
+            }
+            let Self { connection, permit, upgrader, accepted_at, .. } = self;
+            let mut stage = "TLS";
+            // Boxed to keep the future of a waiting connection small.
+            let result =
+                timeout_at(accepted_at + timeout, Box::pin(upgrader.open(connection, remote, &mut stage))).await;
+            let mut link = result.map_err(|_| UpgradeError::Timeout { remote, stage, after: timeout })??;
+            link.admission = Some(permit);
+            Ok(link)
+        })
     }
 }
 

@@ -8,10 +8,11 @@
 
 use crate::dial::{DialError, DialOptions, dial};
 use crate::link::Link;
+use longshore_spawn::JoinSet;
 use longshore_wire::Endpoint;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinError;
 use tokio::time::Instant;
 
 /// Delay before the next endpoint is dialed in parallel (RFC 8305 §5).

@@ -3,6 +3,7 @@
 //! No other crate in the workspace uses rustls. Every server must prove that it has the private key of its certificate,
 //! even in the mode that accepts any certificate.
 
+mod certificate;
 mod client;
 mod describe;
 mod explain;
@@ -24,7 +25,6 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
-use x509_parser::time::ASN1Time;
 
 /// An error from loading or applying TLS settings.
 #[derive(Debug, thiserror::Error)]
@@ -73,12 +73,6 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     } else {
         Ok(certificates)
     }
-}
-
-/// Returns the expiry time of a DER certificate, or `None` if it cannot be parsed.
-fn not_after(certificate: &[u8]) -> Option<ASN1Time> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    Some(certificate.validity().not_after)
 }
 
 /// Returns the `tls-exporter` channel binding (RFC 9266): 32 bytes known only to the two ends of this connection.

@@ -1,7 +1,7 @@
 //! The worker's background loops. If one returns or panics, the worker stops.
 
+use longshore_spawn::TaskTracker;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Spawns and tracks the background loops. Cheap to clone.
 #[derive(Debug, Clone, Default)]

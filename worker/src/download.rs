@@ -243,7 +243,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let panicked = |_| Err(Failure::unknown(Code::Internal, "a file operation panicked"));
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(panicked)
+    longshore_spawn::spawn_blocking(work).await.unwrap_or_else(panicked)
 }
 
 /// Converts a local disk error to a [`Failure`].

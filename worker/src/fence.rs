@@ -137,7 +137,7 @@ impl Fence {
         let bytes = serde_json::to_vec_pretty(&stored).expect("the fence state always serializes to JSON");
         let path = self.path.clone();
         let state = Arc::clone(&self.state);
-        let write_task = tokio::task::spawn_blocking(move || {
+        let write_task = longshore_spawn::spawn_blocking(move || {
             let _write_guard = write_guard;
             replace_file(&path, &bytes)?;
             state.send_replace(after);

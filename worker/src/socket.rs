@@ -43,6 +43,7 @@ use longshore_api::Events;
 use longshore_api::socket::{self, StatusEvent, TaskIdentity};
 use longshore_http::follow::StreamBuilder;
 use longshore_http::{Endpoint, Input, Problem, Reply, Routes, Server, Socket, convert_rejection};
+use longshore_spawn::TaskTracker;
 use longshore_transport::{Budget, descriptors_for_api};
 use longshore_wire::task::{TaskSpec, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, ShortId};
@@ -51,7 +52,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 
 /// Memory budget for the requests of all tasks on this worker. One task can use half of it.
 const APP_SOCKETS_MEMORY_BYTES: usize = 32 * 1024 * 1024;

@@ -243,7 +243,7 @@ impl Supervisor {
 
 /// Runs blocking file I/O on Tokio's blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    longshore_spawn::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE_PERIOD, Supervisor, TasksUnit};
 use crate::users::AppUsers;
+use futures_util::future::BoxFuture;
 use longshore_discovery::Discovery;
 use longshore_transport::{Identity, Keyring};
 use longshore_wire::lease::LeaseLength;
@@ -56,7 +57,11 @@ impl Worker {
     ///
     /// # Errors
     /// Fails if the data directory or a listener cannot be used.
-    pub async fn start(mut options: Options) -> Result<Self, StartError> {
+    pub fn start(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_unboxed(options))
+    }
+
+    async fn start_unboxed(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
         let LocalState { data_dir, node, fence, sockets, users, secrets } = load_state(&options).await?;
         let runtimes = Runtimes::detect(&options.runtimes, options.upgrades.clone());
@@ -168,32 +173,34 @@ impl Worker {
 
     /// Shuts down within `time_limit`: stops the tasks if [`Options::on_stop`] says so, sends a final report, closes
     /// the session, and waits for the background loops.
-    pub async fn stop(&self, time_limit: Duration) {
-        let stop_by = Instant::now() + time_limit;
-        let report_budget = FINAL_REPORT_TIMEOUT.min(time_limit / 2);
-        if self.on_stop == OnStop::StopTasks {
-            self.status.set_shutting_down(NodeState::Stopping);
-            let grace = STOP_GRACE_PERIOD.min(time_limit.saturating_sub(report_budget * 2));
-            if timeout_at(stop_by - report_budget, self.supervisor.stop_all(grace)).await.is_err() {
-                tracing::error!("some tasks did not stop in time; the worker will adopt them at its next start");
+    pub fn stop(&self, time_limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let stop_by = Instant::now() + time_limit;
+            let report_budget = FINAL_REPORT_TIMEOUT.min(time_limit / 2);
+            if self.on_stop == OnStop::StopTasks {
+                self.status.set_shutting_down(NodeState::Stopping);
+                let grace = STOP_GRACE_PERIOD.min(time_limit.saturating_sub(report_budget * 2));
+                if timeout_at(stop_by - report_budget, self.supervisor.stop_all(grace)).await.is_err() {
+                    tracing::error!("some tasks did not stop in time; the worker will adopt them at its next start");
+                }
+                self.status.set_shutting_down(NodeState::Stopped);
+                self.report_stopped(report_budget / 2).await;
             }
-            self.status.set_shutting_down(NodeState::Stopped);
-            self.report_stopped(report_budget / 2).await;
-        }
-        let session = self.session.borrow().clone();
-        self.background.stop.cancel();
-        if let Ok(session) = session {
-            session.close(Failure::new(Code::Unavailable, "the worker has stopped"));
-            // Wait for the close message to be sent before the process exits, or the owner will not learn the reason.
-            let _ = timeout_at(stop_by, session.closed()).await;
-        }
-        self.background.tracker.close();
-        if timeout_at(stop_by, self.background.tracker.wait()).await.is_err() {
-            tracing::warn!(
-                remaining = self.background.tracker.len(),
-                "some background jobs of the worker did not stop in time"
-            );
-        }
+            let session = self.session.borrow().clone();
+            self.background.stop.cancel();
+            if let Ok(session) = session {
+                session.close(Failure::new(Code::Unavailable, "the worker has stopped"));
+                // Wait for the close message to be sent before the process exits, or the owner will not learn the reason.
+                let _ = timeout_at(stop_by, session.closed()).await;
+            }
+            self.background.tracker.close();
+            if timeout_at(stop_by, self.background.tracker.wait()).await.is_err() {
+                tracing::warn!(
+                    remaining = self.background.tracker.len(),
+                    "some background jobs of the worker did not stop in time"
+                );
+            }
+        })
     }
 
     /// Sends the final report, which tells the owner that this worker has stopped.
@@ -226,7 +233,7 @@ async fn load_state(options: &Options) -> Result<LocalState, StartError> {
     let path = options.data_dir.clone();
     let dir = options.data_dir.clone();
     let cluster = options.cluster.clone();
-    let task = tokio::task::spawn_blocking(move || load_state_blocking(&dir, &cluster, keyring));
+    let task = longshore_spawn::spawn_blocking(move || load_state_blocking(&dir, &cluster, keyring));
     task.await.unwrap_or_else(|error| Err(StartError::DataDir { path, source: io::Error::other(error) }))
 }
 

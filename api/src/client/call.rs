@@ -1,9 +1,11 @@
 //! Builds a request. Only the thin `Call` wrapper is generic.
 
+use super::response::Incoming;
 use super::{Client, RequestId, Response};
 use crate::route::Spec;
 use crate::{Error, Json, Raw, Upload, header};
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName, Method};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
@@ -28,57 +30,54 @@ const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_'
 const PATH_ENCODE_SET: &AsciiSet = &SEGMENT_ENCODE_SET.remove(b'/');
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
+type SendFuture = BoxFuture<'static, Result<Box<Incoming>, Error>>;
 
 /// A request that has not been sent yet. Await it for a JSON response, or use [`Call::send`].
 #[derive(Debug)]
 #[must_use = "a call does nothing until it is awaited or sent"]
 pub struct Call<Q, B, R> {
-    client: Client,
-    request: Result<Request, Error>,
+    untyped: Box<UntypedCall>,
     /// Marks the route's query, request body and response types.
     types: PhantomData<fn(Q, B) -> R>,
 }
 
 impl<Q, B, R> Call<Q, B, R> {
-    pub(super) fn new(client: Client, spec: &Spec, parameters: &[&str]) -> Self {
-        let request =
-            Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), expand_path(spec.path, parameters)) };
-        let is_leave = spec.path == crate::cluster::LEAVE.spec().path;
-        let request = if is_leave && client.pool.addresses.len() > 1 {
-            Err(Error::usage("`cluster leave` requires exactly one API address: that of the control node to remove"))
-        } else {
-            Ok(request)
-        };
-        Self { client, request, types: PhantomData }
+    pub(super) fn new(client: &Client, spec: &Spec, parameters: &[&str]) -> Self {
+        Self { untyped: UntypedCall::new(client, spec, parameters), types: PhantomData }
     }
 
     /// Sets the query parameters.
-    pub fn query(self, query: &Q) -> Self
+    pub fn query(mut self, query: &Q) -> Self
     where
         Q: Serialize,
     {
-        self.edit(|request| serde_urlencoded::to_string(query).map(|text| request.query = text).map_err(Error::usage))
+        self.untyped.set_query(serde_urlencoded::to_string(query));
+        self
     }
 
     /// Sets a request header.
-    pub fn header(self, name: &str, value: &str) -> Self {
-        self.edit(|request| request.set_header(name, value))
+    pub fn header(mut self, name: &str, value: &str) -> Self {
+        self.untyped.edit(|request| request.set_header(name, value));
+        self
     }
 
     /// Sets the id of a write. A call that reuses the id receives the original response and has no further effect.
-    pub fn request_id(self, id: &RequestId) -> Self {
-        self.edit(|request| request.set_id(id))
+    pub fn request_id(mut self, id: &RequestId) -> Self {
+        self.untyped.edit(|request| request.set_id(id));
+        self
     }
 
     /// Disables retries and the automatic request id of a write, for callers that have their own retry policy.
     pub fn without_retries(mut self) -> Self {
-        self.request = self.request.map(|request| Request { dedup: false, ..request });
+        if let Ok(request) = &mut self.untyped.request {
+            request.dedup = false;
+        }
         self
     }
 
     /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.client.timeout = timeout;
+        self.untyped.client.timeout = timeout;
         self
     }
 
@@ -87,33 +86,20 @@ impl<Q, B, R> Call<Q, B, R> {
     /// # Errors
     /// Fails if no response arrives, or the response has an error status.
     pub async fn send(self) -> Result<Response<R>, Error> {
-        self.client.send(self.request?).await.map(Response::new)
-    }
-
-    /// Applies a fallible change to the request. An error is stored, and returned when the call is sent.
-    fn edit(mut self, edit: impl FnOnce(&mut Request) -> Result<(), Error>) -> Self {
-        if let Ok(Err(error)) = self.request.as_mut().map(edit) {
-            self.request = Err(error);
-        }
-        self
+        self.untyped.send().await.map(Response::new)
     }
 }
 
 impl<Q, T: Serialize, R> Call<Q, Json<T>, R> {
     /// Sets the request body, serialized as JSON.
-    pub fn body(self, body: &T) -> Self {
-        self.edit(|request| {
-            let json = serde_json::to_string(body);
-            // In a PUT, `null` resets a setting.
-            let json = if request.method == Method::PUT { json } else { json.and_then(without_nulls) };
-            request.bytes = json.map_err(Error::usage)?.into();
-            request.set_header("content-type", "application/json")
-        })
+    pub fn body(mut self, body: &T) -> Self {
+        self.untyped.set_json(serde_json::to_string(body));
+        self
     }
 
     /// Sets a body that is already encoded as JSON, such as a user's file. The server validates it.
     pub fn encoded(mut self, json: impl Into<Bytes>) -> Self {
-        self.request = self.request.map(|request| Request { bytes: json.into(), ..request });
+        self.untyped.set_bytes(json.into());
         self.header("content-type", "application/json")
     }
 }
@@ -121,7 +107,7 @@ impl<Q, T: Serialize, R> Call<Q, Json<T>, R> {
 impl<Q, R> Call<Q, Raw, R> {
     /// Sets the request body to raw bytes.
     pub fn bytes(mut self, bytes: impl Into<Bytes>) -> Self {
-        self.request = self.request.map(|request| Request { bytes: bytes.into(), ..request });
+        self.untyped.set_bytes(bytes.into());
         self
     }
 }
@@ -129,12 +115,13 @@ impl<Q, R> Call<Q, Raw, R> {
 impl<Q, R> Call<Q, Upload, R> {
     /// Streams a body of exactly `size` bytes. The timeout is extended by one second per 32 KiB.
     pub fn upload(mut self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
-        self.client.timeout =
-            self.client.timeout.saturating_add(Duration::from_secs(size / MIN_UPLOAD_BYTES_PER_SECOND));
-        self.edit(|request| {
+        self.untyped.client.timeout =
+            self.untyped.client.timeout.saturating_add(Duration::from_secs(size / MIN_UPLOAD_BYTES_PER_SECOND));
+        self.untyped.edit(|request| {
             request.upload = Some(upload_body(Box::pin(reader), size));
             request.set_header("content-length", &size.to_string())
-        })
+        });
+        self
     }
 }
 
@@ -143,7 +130,72 @@ impl<Q: 'static, B: 'static, T: DeserializeOwned + 'static> IntoFuture for Call<
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async { self.send().await?.json().await })
+        self.untyped.json()
+    }
+}
+
+/// The part of a [`Call`] that is the same for all routes.
+#[derive(Debug)]
+struct UntypedCall {
+    client: Client,
+    request: Result<Request, Error>,
+}
+
+impl UntypedCall {
+    fn new(client: &Client, spec: &Spec, parameters: &[&str]) -> Box<Self> {
+        let request =
+            Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), expand_path(spec.path, parameters)) };
+        let is_leave = spec.path == crate::cluster::LEAVE.spec().path;
+        let request = if is_leave && client.pool.addresses.len() > 1 {
+            Err(Error::usage("`cluster leave` requires exactly one API address: that of the control node to remove"))
+        } else {
+            Ok(request)
+        };
+        Box::new(Self { client: client.clone(), request })
+    }
+
+    fn set_query(&mut self, query: Result<String, serde_urlencoded::ser::Error>) {
+        self.edit(|request| query.map(|text| request.query = text).map_err(Error::usage));
+    }
+
+    fn set_bytes(&mut self, bytes: Bytes) {
+        if let Ok(request) = &mut self.request {
+            request.bytes = bytes;
+        }
+    }
+
+    fn set_json(&mut self, json: serde_json::Result<String>) {
+        self.edit(|request| {
+            // In a PUT, `null` resets a setting.
+            let json = if request.method == Method::PUT { json } else { json.and_then(without_nulls) };
+            request.bytes = json.map_err(Error::usage)?.into();
+            request.set_header("content-type", "application/json")
+        });
+    }
+
+    /// Applies a fallible change to the request. An error is stored, and returned when the call is sent.
+    fn edit(&mut self, edit: impl FnOnce(&mut Request) -> Result<(), Error>) {
+        if let Ok(Err(error)) = self.request.as_mut().map(edit) {
+            self.request = Err(error);
+        }
+    }
+
+    fn send(self: Box<Self>) -> SendFuture {
+        Box::pin(async move { self.client.send(self.request?).await.map(Box::new) })
+    }
+
+    /// Sends the request, and reads the whole response.
+    fn fetch(self: Box<Self>) -> SendFuture {
+        Box::pin(async {
+            let mut response = self.send().await?;
+            response.buffer().await?;
+            Ok(response)
+        })
+    }
+
+    fn json<T: DeserializeOwned>(self: Box<Self>) -> BoxFuture<'static, Result<T, Error>> {
+        let response = self.fetch();
+        Box::pin(async { response.await?.json() })
     }
 }
 

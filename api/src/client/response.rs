@@ -28,10 +28,10 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(3);
 /// `chunk`, `next` and `next_raw` are cancel safe and have no timeout by default. Dropping the response closes a
 /// stream.
 #[derive(Debug)]
-pub struct Response<R>(Incoming, PhantomData<fn() -> R>);
+pub struct Response<R>(Box<Incoming>, PhantomData<fn() -> R>);
 
 impl<R> Response<R> {
-    pub(super) fn new(incoming: Incoming) -> Self {
+    pub(super) fn new(incoming: Box<Incoming>) -> Self {
         Self(incoming, PhantomData)
     }
 
@@ -71,19 +71,7 @@ impl<R> Response<R> {
     /// Finds out whether `error`, from reading this response, means that the server closed it because the token was
     /// revoked or has expired. Returns the server's reason in that case, and otherwise `error`. May send a request.
     pub async fn diagnose(&mut self, error: Error) -> Error {
-        if !error.is_truncated() || self.0.client.token.is_none() {
-            return error;
-        }
-        // A truncated body has no place for a reason. Every token that can open a stream can call this route.
-        let mut probe = Request::new(http::Method::GET, crate::nodes::LIST.spec().path.to_owned());
-        probe.query = "consistency=local&limit=1".to_owned();
-        match self.0.client.with_timeout(DIAGNOSIS_TIMEOUT).send(probe).await {
-            Err(rejection) if rejection.code() == Code::Unauthenticated => {
-                let message = format!("the control node closed the stream: {}", rejection.message());
-                rejection.with_message(message).with_outcome(error.outcome())
-            }
-            _ => error,
-        }
+        self.0.diagnose(error).await
     }
 
     /// Returns the upgraded connection after a response with status 101.
@@ -99,7 +87,7 @@ impl<T: DeserializeOwned> Response<Json<T>> {
     /// Reads the whole body and decodes it as JSON.
     pub async fn json(mut self) -> Result<T, Error> {
         self.0.buffer().await?;
-        self.0.parse(if self.status() == 204 { b"null" } else { &self.0.buffer.bytes })
+        self.0.json()
     }
 }
 
@@ -245,11 +233,34 @@ impl Incoming {
         Ok(None)
     }
 
+    async fn diagnose(&mut self, error: Error) -> Error {
+        if !error.is_truncated() || self.client.token.is_none() {
+            return error;
+        }
+        // A truncated body has no place for a reason. Every token that can open a stream can call this route.
+        let mut probe = Request::new(http::Method::GET, crate::nodes::LIST.spec().path.to_owned());
+        probe.query = "consistency=local&limit=1".to_owned();
+        match self.client.with_timeout(DIAGNOSIS_TIMEOUT).send(probe).await {
+            Err(rejection) if rejection.code() == Code::Unauthenticated => {
+                let message = format!("the control node closed the stream: {}", rejection.message());
+                rejection.with_message(message).with_outcome(error.outcome())
+            }
+            _ => error,
+        }
+    }
+
+    /// Decodes the body, which must have been buffered.
+    pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        self.parse(if self.response.status() == StatusCode::NO_CONTENT { b"null" } else { &self.buffer.bytes })
+    }
+
     fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, Error> {
-        serde_json::from_slice(json).map_err(|error| {
-            Error::protocol(format!("the API response is not JSON of the expected type ({error})"))
-                .with_outcome(self.outcome_if_lost)
-        })
+        serde_json::from_slice(json).map_err(|error| self.json_error(error))
+    }
+
+    fn json_error(&self, error: serde_json::Error) -> Error {
+        Error::protocol(format!("the API response is not JSON of the expected type ({error})"))
+            .with_outcome(self.outcome_if_lost)
     }
 
     fn truncated_error(&self, reason: &str) -> Error {

@@ -42,7 +42,7 @@ requests! {
         pub text: Option<String>,
         /// An arbitrary JSON payload.
         #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Value, required = false)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Value, required = false))]
         pub data: Option<Box<RawValue>>,
     }
 }
@@ -62,11 +62,11 @@ responses! {
         pub text: String,
         /// Additional fields that depend on the kind.
         #[serde(flatten)]
-        #[schema(value_type = std::collections::BTreeMap<String, Value>)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = std::collections::BTreeMap<String, Value>))]
         pub details: Map<String, Value>,
         /// The payload of a custom event.
         #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Value, required = false)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Value, required = false))]
         pub data: Option<Box<RawValue>>,
     }
 

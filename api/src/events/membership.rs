@@ -1,7 +1,6 @@
 //! The events of the membership stream.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 requests! {
     /// Where the membership stream starts and ends.
@@ -15,7 +14,7 @@ requests! {
 
 responses! {
     /// A node at the time of an event.
-    #[schema(as = EventNode)]
+    #[cfg_attr(any(test, not(feature = "exhaustive")), schema(as = EventNode))]
     pub struct Member {
         /// The node id.
         pub id: String,
@@ -54,7 +53,8 @@ responses! {
 }
 
 /// A member of the Raft group, which may not be registered as a node.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[serde(untagged)]
 pub enum MemberRef {
     /// A registered node.
@@ -68,7 +68,8 @@ pub enum MemberRef {
 
 /// The data of a membership event. Skip an event whose name differs from `name()` of its data: it comes from a later
 /// release.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum MembershipEvent {

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use utoipa::ToSchema;
 
 responses! {
     /// A control node or a worker. A machine with both roles is two nodes.
@@ -145,7 +144,8 @@ impl Node {
 }
 
 /// The role of a node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -160,7 +160,8 @@ pub enum Role {
 }
 
 /// The reported state of a node. A control node is `ready`, `not_connected` or `unknown`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
@@ -185,7 +186,8 @@ pub enum NodeState {
 }
 
 /// The desired state that an operator sets for a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum WantedState {

@@ -4,7 +4,6 @@ use crate::{Code, Outcome};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
-use utoipa::ToSchema;
 
 /// The response header with the number of targeted nodes.
 pub const WORKERS: &str = "x-longshore-workers";
@@ -12,7 +11,8 @@ pub const WORKERS: &str = "x-longshore-workers";
 pub(crate) const FAN_OUT_HEADERS: &[(&str, &str)] = &[("X-Longshore-Workers", "The number of targeted nodes.")];
 
 /// How many workers or tasks to process at a time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(untagged, expecting = "expected a number such as 10, or a percentage such as \"10%\"")]
 pub enum Batch {
@@ -23,7 +23,8 @@ pub enum Batch {
 }
 
 /// A timeout: 30 seconds by default, 24 hours at most.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(untagged, expecting = "expected a number of milliseconds, or a duration such as \"30s\"")]
 pub enum Timeout {

@@ -26,7 +26,7 @@ requests! {
         #[serde(skip_serializing_if = "Option::is_none")]
         pub key: Option<String>,
         /// The record's value. A string is stored as its content, and any other JSON value verbatim.
-        #[schema(value_type = Value)]
+        #[cfg_attr(any(test, not(feature = "exhaustive")), schema(value_type = Value))]
         pub value: Box<RawValue>,
         /// The encoding of `value`, if it is a string.
         #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -147,7 +147,8 @@ responses! {
 }
 
 /// Why offsets are missing.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum GapReason {
@@ -162,7 +163,8 @@ pub enum GapReason {
 }
 
 /// One line of the response to a read.
-#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(any(test, not(feature = "exhaustive")), derive(utoipa::ToSchema))]
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum RecordLine {

@@ -1,4 +1,4 @@
-//! Checks that the committed OpenAPI document and route table match the code. `just openapi` regenerates them.
+//! Checks the OpenAPI document's references, and the route table, which `just openapi` regenerates.
 
 use longshore_api::{Access, openapi, routes};
 use serde_json::Value;
@@ -18,14 +18,8 @@ fn assert_up_to_date(name: &str, update: impl Fn(&str) -> String) {
     );
 }
 
-/// The OpenAPI document that the code generates, not the committed one.
 fn document() -> Value {
     serde_json::from_str(openapi::document()).unwrap()
-}
-
-#[test]
-fn committed_openapi_document_is_up_to_date() {
-    assert_up_to_date("openapi.json", |_| openapi::document().to_owned());
 }
 
 #[test]

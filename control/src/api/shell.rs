@@ -51,7 +51,7 @@ fn open(api: &Api, input: Input<1>, worker: &Node, task: Option<TaskId>) -> Resu
     let CallerName(caller) = input.extension();
     let connection = input.extension::<ClientConnection>();
     let revoked = access_revoked(api.group.clone(), input.extension::<CallerToken>(), input.extension(), worker.id);
-    let mut request = Request::from_parts(input.parts, Body::empty());
+    let mut request = Request::from_parts(*input.parts, Body::empty());
     let (response, upgrading) = upgrade(&mut request, &connection, UPGRADE_PROTOCOL)?;
     // The relay writes the records, once it knows the command.
     mark_audited();

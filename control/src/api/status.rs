@@ -22,13 +22,13 @@ use super::{Api, Context, Routes};
 use crate::clock::now_ms;
 use longshore_api::status::{self, Status, StatusQuery};
 use longshore_http::{Input, Problem};
+use longshore_spawn::spawn_blocking;
 use longshore_wire::{Code, Failure};
 use report::Viewer;
 use scan::{Inputs, Scan};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 const DEFAULT_LIMIT: u32 = 100;

@@ -25,7 +25,7 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
     let token = input.extension::<CallerToken>();
     let connection = input.extension::<ClientConnection>();
     let Input { path: [node], parts, .. } = input;
-    let mut request = Request::from_parts(parts, Body::empty());
+    let mut request = Request::from_parts(*parts, Body::empty());
     let state = site.view(api.read_best_effort().await);
     let node = find_worker(&state, &node)?;
     let worker = node.id;

@@ -25,7 +25,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<webhooks::Webhook>, Problem> {
     let state = api.read(input.query.consistency).await?;
     // Count on a blocking thread: the backlog of an unreachable receiver may be the whole event history.
-    let described = tokio::task::spawn_blocking(move || describe_all(&state)).await;
+    let described = longshore_spawn::spawn_blocking(move || describe_all(&state)).await;
     Ok(described.map_err(|error| Failure::new(Code::Internal, error.to_string()))?)
 }
 

@@ -5,11 +5,11 @@ mod reclaim;
 
 use super::adapter::types::Types;
 use super::engine::{CompactionLimits, Engine};
+use longshore_spawn::spawn_blocking;
 use longshore_storage::SpaceLevel;
 use openraft::errors::Fatal;
 use reclaim::{Reclaimer, Usage};
 use std::sync::Arc;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 /// Periodically compacts the Raft log until the Raft group stops.

@@ -13,13 +13,13 @@
 use super::engine::Engine;
 use super::group::Group;
 use bytes::Bytes;
+use longshore_spawn::JoinSet;
 use longshore_state::{SpacePriority, decode_proposals};
 use longshore_storage::SpaceLevel;
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);

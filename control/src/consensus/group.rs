@@ -9,6 +9,7 @@ use super::reads::PendingRead;
 use super::status::{self, GroupStatus, Leadership};
 use crate::clock::now_ms;
 use bytes::Bytes;
+use longshore_spawn::TaskTracker;
 use longshore_state::{Command, Outcome, Proposal, State, pack_proposals};
 use longshore_storage::Position;
 use longshore_wire::kv::WriteId;
@@ -19,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::task::TaskTracker;
 use ulid::Ulid;
 
 /// Timeout for one proposal or read. It is long enough for several elections.
@@ -329,7 +329,7 @@ impl Group {
             }
             let log = self.engine().log.clone();
             // Other handles of the group may still exist, so close the files explicitly.
-            let _ = tokio::task::spawn_blocking(move || log.close()).await;
+            let _ = longshore_spawn::spawn_blocking(move || log.close()).await;
         };
         if timeout(grace_period, stop).await.is_err() {
             tracing::warn!("the Raft engine did not stop in time");

@@ -2,6 +2,7 @@
 
 use super::Group;
 use bytes::Bytes;
+use longshore_spawn::JoinSet;
 use longshore_storage::{Log, LogError, SpaceLevel};
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
@@ -9,7 +10,6 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System};
-use tokio::task::JoinSet;
 
 /// Timeout for a health request. It is short because operators check health mostly when some nodes are unresponsive.
 const HEALTH_REQUEST_TIMEOUT: Duration = Duration::from_millis(700);

@@ -62,7 +62,7 @@ pub(super) async fn send(stream: &mut Stream, snapshot: &Snapshot) -> io::Result
 
 async fn read_chunk(file: &SnapshotFile, offset: u64) -> io::Result<Vec<u8>> {
     let file = file.clone();
-    let read = tokio::task::spawn_blocking(move || file.read_at(offset, CHUNK_BYTES)).await;
+    let read = longshore_spawn::spawn_blocking(move || file.read_at(offset, CHUNK_BYTES)).await;
     let chunk = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
     if chunk.is_empty() {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -145,7 +145,8 @@ impl ReceivePermit<'_> {
             let mut part = snapshots.open_partial(&incoming.id).map_err(internal_failure)?;
             self.receive_chunks(&mut part, incoming.id.size, stream).await?;
             let meta = incoming.header.meta.clone();
-            let finished = tokio::task::spawn_blocking(move || part.finish(&meta)).await.map_err(internal_failure)?;
+            let finished =
+                longshore_spawn::spawn_blocking(move || part.finish(&meta)).await.map_err(internal_failure)?;
             finished.map_err(|error| match (error.is_corruption(), error.is_incompatible_release()) {
                 (true, _) => Failure::new(Code::Corrupt, format!("{error}; discarding the received data")),
                 (_, true) => Failure::new(Code::Unsupported, error.to_string()),

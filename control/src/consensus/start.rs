@@ -227,7 +227,7 @@ impl Group {
 
 /// Opens the log and the state machine on a blocking thread, and checks that no entries are missing between them.
 async fn open(dir: PathBuf) -> Result<(Log, StateMachine), GroupError> {
-    let opened = tokio::task::spawn_blocking(move || {
+    let opened = longshore_spawn::spawn_blocking(move || {
         let io = |cause: std::io::Error| GroupError::Log(StorageError(format!("{}: {cause}", dir.display())));
         std::fs::create_dir_all(&dir).map_err(io)?;
         let machine = StateMachine::restore(&dir.join(SNAPSHOT_DIR))?;

@@ -2,9 +2,9 @@
 
 use super::LeaderContext;
 use crate::clock::now_ms;
+use longshore_spawn::spawn_blocking;
 use longshore_state::placement::Placer;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// Delay after each plan. Changes during it are planned together, while an isolated change is planned immediately.

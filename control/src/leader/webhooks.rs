@@ -15,6 +15,7 @@ use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::secret_keys::SecretKeys;
 use crate::webhooks::{Batch, Message, post};
+use longshore_spawn::TaskTracker;
 use longshore_state::{CLUSTER_ACTOR, Category, Command, Event, NewEvent, Webhook, WebhookCommand};
 use longshore_transport::DialOptions;
 use longshore_wire::level::SAFE_CHANGES;
@@ -23,7 +24,7 @@ use response::Verdict;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Interval between reads of the event history, and the initial retry backoff. It also limits full batches to one per
 /// second, which is the rate limit of chat tools.
@@ -138,7 +139,7 @@ impl WebhookSender {
         if state.last_event_id() == batch.cursor {
             return batch;
         }
-        let task = tokio::task::spawn_blocking(move || {
+        let task = longshore_spawn::spawn_blocking(move || {
             batch.fill(&kinds, state.events_after(batch.cursor), state.last_event_id());
             batch
         });

@@ -5,6 +5,7 @@
 //! cluster.
 
 use crate::consensus::Group;
+use longshore_spawn::spawn_blocking;
 use longshore_state::{Command, Credential, Holder, MAX_VALID_SECRETS};
 use longshore_storage::DataDir;
 use longshore_transport::{Secret, make_verifier, make_verifier_with_salt};
@@ -12,7 +13,6 @@ use longshore_wire::credential::{DEFAULT_ITERATIONS, Verifier};
 use longshore_wire::{Code, Failure, NodeId, Role};
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// Delay between attempts while the node has not yet elected and registered itself.

@@ -1,13 +1,13 @@
 //! Maintains a session with every known control node, and falls back to discovery while none is connected.
 
 use super::{Peers, lock, run_supervised};
+use longshore_spawn::JoinSet;
 use longshore_transport::{Backoff, DialAttempt, DialRace, client_handshake};
 use longshore_wire::handshake::RejectCode;
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 

@@ -1,6 +1,7 @@
 //! Probes every discovered address for an existing cluster before this node bootstraps one.
 
 use super::{Peers, PeersOptions};
+use longshore_spawn::JoinSet;
 use longshore_transport::{DialError, Link, dial, query_membership};
 use longshore_wire::handshake::{Membership, RejectCode};
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Transport};
@@ -9,7 +10,6 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::net::UdpSocket;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// How long to wait for another machine to report a closed UDP port.

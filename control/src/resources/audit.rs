@@ -3,6 +3,7 @@
 use crate::consensus::Group;
 use crate::consensus::audit::QueuedRecord;
 use futures_util::future::join_all;
+use longshore_spawn::spawn_blocking;
 use longshore_state::{CLUSTER_ACTOR, Category, Command, NewEvent};
 use longshore_storage::durable;
 use longshore_wire::kv::WriteId;
@@ -12,7 +13,6 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 

@@ -110,7 +110,7 @@ impl Blobs {
         let upload = Upload { kind: "archive", max_bytes: self.inner.limits.max_bytes, disk: &self.inner.disk };
         let (incoming, _) = upload.receive(reader, self.incoming_path(), |_| ()).await?;
         let blobs = self.clone();
-        let verify_task = tokio::task::spawn_blocking(move || {
+        let verify_task = longshore_spawn::spawn_blocking(move || {
             let path = incoming.path();
             let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
             let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, file), &blobs.inner.limits)
@@ -135,7 +135,7 @@ impl Blobs {
             return Err(Failure::new(Code::Corrupt, format!("a copy of {digest} is corrupt: its SHA-256 is {actual}")));
         }
         let blobs = self.clone();
-        let commit_task = tokio::task::spawn_blocking(move || blobs.commit(&incoming, digest));
+        let commit_task = longshore_spawn::spawn_blocking(move || blobs.commit(&incoming, digest));
         commit_task.await.map_err(|_| Failure::new(Code::Internal, "storing a file panicked"))?
     }
 

@@ -40,7 +40,7 @@ pub(crate) async fn download(group: &Group) -> Result<ReceiverStream<io::Result<
     let (state, applied) = group.state_with_position();
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let runtime = Handle::current();
-    tokio::task::spawn_blocking(move || {
+    longshore_spawn::spawn_blocking(move || {
         let _permit = permit;
         let mut out =
             BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter { sender: sender.clone(), runtime: runtime.clone() });

@@ -120,7 +120,7 @@ impl Schedule {
         let (state, applied) = group.state_with_position();
         let this = self.clone();
         let config = config.clone();
-        let save_task = tokio::task::spawn_blocking(move || {
+        let save_task = longshore_spawn::spawn_blocking(move || {
             let index = applied.map_or(0, |position| position.index);
             let name = format!("{}-{:014}-{index}{FILE_SUFFIX}", this.0.cluster, now_ms());
             let with_dir_context =

@@ -3,12 +3,12 @@
 use super::Services;
 use crate::secret_keys::SecretKeys;
 use crate::workers::CatalogSnapshot;
+use longshore_spawn::{JoinSet, spawn_blocking};
 use longshore_state::{ServiceIndex, State};
 use longshore_wire::NodeId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The pause after a round is this multiple of its duration, which bounds the CPU share in a large cluster.

@@ -6,13 +6,13 @@
 use super::Acceptor;
 use crate::workers::Proxies;
 use longshore_discovery::{Discovery, DiscoveryError};
+use longshore_spawn::JoinSet;
 use longshore_transport::{AuthenticatedLink, Backoff, DialOptions, DialRace, Link, Peer, server_handshake};
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, Role};
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 
 /// The interval between scans for workers without a session.

@@ -14,6 +14,7 @@ use super::route::Hop;
 use crate::consensus::Group;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use longshore_spawn::JoinSet;
 use longshore_state::{DesiredInstanceState, Node, Selector, State, Task};
 use longshore_transport::{Account, Budget};
 use longshore_wire::log::{LogFilter, LogPage, LogRequest, MAX_LOG_PAGE_BYTES};
@@ -22,7 +23,6 @@ use source::LogSource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 /// The memory budget of all log readers on this node. One caller can use half of it.

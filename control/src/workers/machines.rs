@@ -3,13 +3,13 @@
 use super::Proxies;
 use crate::metrics::write_family;
 use crate::peers::Peers;
+use longshore_spawn::JoinSet;
 use longshore_wire::info::NodeSummary;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
-use tokio::task::JoinSet;
 
 /// A control node that does not respond within this time is omitted.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -14,6 +14,7 @@ use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::resources::blobs::Blobs;
 use delivery::Delivery;
+use longshore_spawn::JoinSet;
 use longshore_state::State;
 use longshore_state::queue::{Entry, Phase};
 use longshore_wire::NodeId;
@@ -21,7 +22,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::task::{self, JoinSet};
+use tokio::task;
 use tokio::time::{Instant, sleep};
 
 /// The queue is scanned at least this often, because a session or a file can arrive without a change of the state.

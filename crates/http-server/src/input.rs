@@ -19,7 +19,7 @@ pub struct Input<const N: usize, Q = (), B = ()> {
     pub query: Q,
     pub body: B,
     /// The request's headers and extensions.
-    pub parts: Parts,
+    pub parts: Box<Parts>,
 }
 
 impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
@@ -30,21 +30,37 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
 
     /// Decodes the path parameters, query and body of a request to the route that `spec` declares.
     pub(crate) fn parse<F: FromBody<Value = B>>(spec: &Spec, received: BufferedRequest) -> Result<Self, Problem> {
-        let (parts, body) = received.request.into_parts();
         let mut path = [const { String::new() }; N];
-        decode_path_parameters(spec.path, parts.uri.path(), &mut path)?;
-        // A route that declares no query type ignores the query string.
-        let uri = if TypeId::of::<Q>() == TypeId::of::<()>() { &Uri::default() } else { &parts.uri };
-        let Query(query) = Query::try_from_uri(uri).map_err(|error| Problem::invalid(error.body_text()))?;
-        // All read routes share the `consistency` type, but only the read of a single key supports `cached`.
-        if uri.query().is_some()
-            && spec.path != kv::GET.spec().path
-            && Query::<ReadQuery>::try_from_uri(uri).is_ok_and(|query| query.consistency == Consistency::Cached)
-        {
-            return Err(crate::kv::cached_read_unsupported().into());
-        }
-        Ok(Self { path, query, body: F::decode(received.bytes, body)?, parts })
+        let (parts, bytes, stream) = split(spec, received, &mut path)?;
+        let query = decode_query(spec, &parts.uri)?;
+        Ok(Self { path, query, body: F::decode(bytes, stream)?, parts })
     }
+}
+
+/// Returns a request's head, buffered body and body stream, and decodes its path parameters into `path`.
+fn split(spec: &Spec, received: BufferedRequest, path: &mut [String]) -> Result<(Box<Parts>, Bytes, Body), Problem> {
+    let (parts, stream) = received.request.into_parts();
+    decode_path_parameters(spec.path, parts.uri.path(), path)?;
+    Ok((Box::new(parts), received.bytes, stream))
+}
+
+fn decode_query<Q: DeserializeOwned + 'static>(spec: &Spec, uri: &Uri) -> Result<Q, Problem> {
+    // A route that declares no query type ignores the query string.
+    let uri = if TypeId::of::<Q>() == TypeId::of::<()>() { &Uri::default() } else { uri };
+    let Query(query) = Query::try_from_uri(uri).map_err(|error| Problem::invalid(error.body_text()))?;
+    check_consistency(spec, uri)?;
+    Ok(query)
+}
+
+/// All read routes share the `consistency` type, but only the read of a single key supports `cached`.
+fn check_consistency(spec: &Spec, uri: &Uri) -> Result<(), Problem> {
+    if uri.query().is_some()
+        && spec.path != kv::GET.spec().path
+        && Query::<ReadQuery>::try_from_uri(uri).is_ok_and(|query| query.consistency == Consistency::Cached)
+    {
+        return Err(crate::kv::cached_read_unsupported().into());
+    }
+    Ok(())
 }
 
 /// Percent-decodes the segments of `path` that match the `{name}` placeholders of `pattern` into `values`.

@@ -1,8 +1,9 @@
 //! Encodes a response in the format that its route declares, and paginates lists.
 
 use crate::Problem;
+use axum::body::Body;
 use axum::http::StatusCode;
-use axum::http::header::IntoHeaderName;
+use axum::http::header::{CONTENT_TYPE, HeaderValue, IntoHeaderName};
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use longshore_api::route::Spec;
@@ -46,12 +47,12 @@ impl<T> Streamed for Events<T> {}
 impl<T: Serialize> Reply<Json<T>> {
     /// Creates a JSON response.
     pub fn json(value: &T) -> Self {
-        Self::new(axum::Json(value).into_response())
+        Self::new(json_response(serde_json::to_vec(value)))
     }
 
     /// Creates the response with status 202 that the route declares besides its usual one.
     pub(crate) fn accepted(value: &impl Serialize) -> Self {
-        Self::new((StatusCode::ACCEPTED, axum::Json(value)).into_response())
+        Self::new((StatusCode::ACCEPTED, json_response(serde_json::to_vec(value))).into_response())
     }
 }
 
@@ -98,6 +99,14 @@ impl<R> Reply<R> {
     }
 }
 
+/// Unlike `axum::Json`, this shares the serializer of `serde_json::to_vec` with the rest of the program.
+fn json_response(json: serde_json::Result<Vec<u8>>) -> Response {
+    match json {
+        Ok(json) => ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], Body::from(json)).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
 /// Returns one page of a list, ordered by a unique `key`. Without `limit` and `after`, returns the whole list in its
 /// original order.
 ///
@@ -109,22 +118,35 @@ pub fn paginate<I, T: Serialize>(
     key: impl Fn(&I) -> String,
     describe: impl FnMut(I) -> T,
 ) -> Result<Reply<Json<Vec<T>>>, Problem> {
-    let limit = match limit {
-        None if after.is_none() => return Ok(Reply::json(&items.into_iter().map(describe).collect())),
-        Some(0) => return Err(Problem::invalid("limit: must be at least 1")),
-        limit => limit.unwrap_or(u32::MAX) as usize,
+    let mut items: Vec<_> = items.into_iter().map(Some).collect();
+    let (positions, next) = match limit {
+        None if after.is_none() => ((0..items.len()).collect(), None),
+        _ => select_page(&mut items.iter().flatten().map(key), limit, after)?,
     };
-    let after = after.filter(|cursor| !cursor.is_empty()).map(|cursor| decode_cursor(&cursor)).transpose()?;
-    let keyed = items.into_iter().map(|item| (key(&item), item));
-    let mut remaining: Vec<_> = keyed.filter(|(key, _)| Some(key) > after.as_ref()).collect();
-    remaining.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    let next =
-        (remaining.len() > limit).then(|| format!("~{}", BASE64_URL_SAFE_NO_PAD.encode(&remaining[limit - 1].0)));
-    let reply = Reply::json(&remaining.into_iter().take(limit).map(|(_, item)| item).map(describe).collect());
+    let reply =
+        Reply::json(&positions.into_iter().filter_map(|position| items[position].take()).map(describe).collect());
     Ok(match next {
         Some(next) => reply.header(header::NEXT, next),
         None => reply,
     })
+}
+
+/// Returns the positions of the keys on a page, and the cursor of the next page.
+fn select_page(
+    keys: &mut dyn Iterator<Item = String>,
+    limit: Option<u32>,
+    after: Option<String>,
+) -> Result<(Vec<usize>, Option<String>), Problem> {
+    let limit = limit.unwrap_or(u32::MAX) as usize;
+    if limit == 0 {
+        return Err(Problem::invalid("limit: must be at least 1"));
+    }
+    let after = after.filter(|cursor| !cursor.is_empty()).map(|cursor| decode_cursor(&cursor)).transpose()?;
+    let mut remaining: Vec<_> = keys.zip(0..).filter(|(key, _)| Some(key) > after.as_ref()).collect();
+    remaining.sort_unstable();
+    let next =
+        (remaining.len() > limit).then(|| format!("~{}", BASE64_URL_SAFE_NO_PAD.encode(&remaining[limit - 1].0)));
+    Ok((remaining.into_iter().take(limit).map(|(_, position)| position).collect(), next))
 }
 
 /// Decodes a cursor to its key. The `~` prefix prevents a name that happens to be valid base64 from being accepted.

@@ -17,6 +17,10 @@ use std::sync::Arc;
 /// The default size limit of a request body.
 const DEFAULT_MAX_BODY_BYTES: usize = 1024 * 1024;
 
+type ResponseFuture = BoxFuture<'static, Result<Response, Problem>>;
+/// Decodes a request, and starts to handle it.
+type Handler<S> = Box<dyn Fn(S, BufferedRequest) -> Result<ResponseFuture, Problem> + Send + Sync>;
+
 /// A set of routes whose handlers take the state `S`.
 pub struct Routes<S> {
     state: S,
@@ -30,7 +34,7 @@ pub struct Endpoint {
     pub spec: &'static Spec,
     /// The size limit of the body, in bytes. `None` if the handler streams the body.
     max_body_bytes: Option<usize>,
-    handler: Arc<dyn Fn(BufferedRequest) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>,
+    handler: Arc<dyn Fn(BufferedRequest) -> Result<ResponseFuture, Problem> + Send + Sync>,
 }
 
 /// A request whose body has been buffered, unless it is a streamed upload.
@@ -57,14 +61,14 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         Q: DeserializeOwned + 'static,
         B: FromBody,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
-        T: IntoReply<R>,
+        T: IntoReply<R> + 'static,
     {
         self.add_limited(route, DEFAULT_MAX_BODY_BYTES, handler)
     }
 
     /// Adds a route whose body may have up to `limit` bytes.
     pub fn add_limited<const N: usize, Q, B, R, F, T>(
-        mut self,
+        self,
         route: Route<N, Q, B, R>,
         limit: usize,
         handler: impl Fn(State<S>, Input<N, Q, B::Value>) -> F + Send + Sync + 'static,
@@ -73,19 +77,20 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         Q: DeserializeOwned + 'static,
         B: FromBody,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
-        T: IntoReply<R>,
+        T: IntoReply<R> + 'static,
     {
         let spec = route.spec();
-        let state = self.state.clone();
-        let handler = move |received| -> BoxFuture<'static, _> {
-            let future = Input::parse::<B>(spec, received).map(|input| handler(State(state.clone()), input));
-            Box::pin(async move { Ok(future?.await?.into_reply().finish(spec)) })
+        let handler = move |state, received| {
+            let input = Input::parse::<B>(spec, received)?;
+            Ok(respond(spec, Box::pin(handler(State(state), input))))
         };
-        self.endpoints.push(Endpoint {
-            spec,
-            max_body_bytes: (!B::IS_STREAMED).then_some(limit),
-            handler: Arc::new(handler),
-        });
+        self.push(spec, (!B::IS_STREAMED).then_some(limit), Box::new(handler))
+    }
+
+    fn push(mut self, spec: &'static Spec, max_body_bytes: Option<usize>, handler: Handler<S>) -> Self {
+        let state = self.state.clone();
+        let handler = Arc::new(move |received| handler(state.clone(), received));
+        self.endpoints.push(Endpoint { spec, max_body_bytes, handler });
         self
     }
 
@@ -125,6 +130,14 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     }
 }
 
+/// Encodes a handler's result. It is compiled once for each type of result, and not for each handler.
+fn respond<R, T: IntoReply<R> + 'static>(
+    spec: &'static Spec,
+    result: BoxFuture<'static, Result<T, Problem>>,
+) -> ResponseFuture {
+    Box::pin(async move { Ok(result.await?.into_reply().finish(spec)) })
+}
+
 /// Returns the paths to register for a route. A wildcard route also serves the fixed paths below it that use another
 /// method, because `watch` and `txn` are valid keys.
 fn paths(spec: &Spec, all: &[Endpoint]) -> Vec<&'static str> {
@@ -157,6 +170,9 @@ impl Endpoint {
 
     /// Runs the handler.
     pub async fn run(&self, received: BufferedRequest) -> Response {
-        (self.handler)(received).await.into_response()
+        match (self.handler)(received) {
+            Ok(response) => response.await.into_response(),
+            Err(problem) => problem.into_response(),
+        }
     }
 }

@@ -3,16 +3,17 @@
 
 use crate::connection::ClientConnection;
 use axum::Router;
+use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use longshore_spawn::JoinSet;
 use longshore_transport::{Budget, Io, ServerTls, set_tcp_options};
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -51,42 +52,44 @@ pub struct Server {
 
 impl Server {
     /// Serves until `stop` is cancelled, and then gives the requests in flight a grace period to finish.
-    pub async fn serve(self, stop: CancellationToken) {
-        let Self { socket, router, budget, max_connections, caller_name } = self;
-        // Charging each connection an equal share of the budget also enforces the connection limit.
-        let connection_bytes = CONNECTION_BYTES.max(budget.limit() / max_connections.max(1));
-        let tls = if let Socket::Tls(_, tls) = &socket { Some(tls.clone()) } else { None };
-        // Builds the routes once. Otherwise axum does it for every request.
-        let router = router.with_state(());
-        let handler = ConnectionHandler { tls, router, stop: stop.clone() };
-        let mut tasks = JoinSet::new();
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = stop.cancelled() => break,
-                Some(_) = tasks.join_next() => continue,
-                accepted = socket.accept() => accepted,
-            };
-            match accepted {
-                Ok(stream) => {
-                    let client = loop {
-                        match ClientConnection::open(&budget, connection_bytes, caller_name.as_deref()) {
-                            None if !stop.is_cancelled() => sleep(BUDGET_RETRY_DELAY).await,
-                            client => break client,
+    pub fn serve(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Self { socket, router, budget, max_connections, caller_name } = self;
+            // Charging each connection an equal share of the budget also enforces the connection limit.
+            let connection_bytes = CONNECTION_BYTES.max(budget.limit() / max_connections.max(1));
+            let tls = if let Socket::Tls(_, tls) = &socket { Some(tls.clone()) } else { None };
+            // Builds the routes once. Otherwise axum does it for every request.
+            let router = router.with_state(());
+            let handler = ConnectionHandler { tls, router, stop: stop.clone() };
+            let mut tasks = JoinSet::new();
+            loop {
+                let accepted = tokio::select! {
+                    biased;
+                    () = stop.cancelled() => break,
+                    Some(_) = tasks.join_next() => continue,
+                    accepted = socket.accept() => accepted,
+                };
+                match accepted {
+                    Ok(stream) => {
+                        let client = loop {
+                            match ClientConnection::open(&budget, connection_bytes, caller_name.as_deref()) {
+                                None if !stop.is_cancelled() => sleep(BUDGET_RETRY_DELAY).await,
+                                client => break client,
+                            }
+                        };
+                        if let Some(client) = client {
+                            tasks.spawn(handler.clone().run(stream, client));
                         }
-                    };
-                    if let Some(client) = client {
-                        tasks.spawn(handler.clone().run(stream, client));
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to accept a connection");
+                        sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
-                    sleep(ACCEPT_RETRY_DELAY).await;
-                }
             }
-        }
-        // Connections that are still open after the grace period are dropped, which closes them.
-        let _ = timeout(SHUTDOWN_GRACE_PERIOD, async { while tasks.join_next().await.is_some() {} }).await;
+            // Connections that are still open after the grace period are dropped, which closes them.
+            let _ = timeout(SHUTDOWN_GRACE_PERIOD, async { while tasks.join_next().await.is_some() {} }).await;
+        })
     }
 }
 

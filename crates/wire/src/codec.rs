@@ -3,15 +3,28 @@
 //! Named fields let a newer peer add fields that an older one skips. The code that reads a length prefix must check the
 //! size before it allocates.
 
-use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer as _, value};
+mod deserializer;
+mod reader;
+#[cfg(test)]
+mod tests;
+
+use reader::{Error, Reader};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer as _, value};
 use serde::{Deserialize, Serialize};
+use std::any::type_name;
 
 /// The bytes are not a valid encoding of the expected message type.
 #[derive(Debug, thiserror::Error)]
 #[error("not a valid {type_name}: {source}")]
 pub struct DecodeError {
     type_name: &'static str,
-    source: rmp_serde::decode::Error,
+    source: Error,
+}
+
+impl DecodeError {
+    fn new(type_path: &'static str, source: Error) -> Self {
+        Self { type_name: type_path.rsplit("::").next().unwrap_or(type_path), source }
+    }
 }
 
 /// The initial size of an encode buffer. Most messages fit without a reallocation.
@@ -35,7 +48,7 @@ pub fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, message: &T) {
 /// # Errors
 /// Fails if the bytes are not MessagePack, or not of this type.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    rmp_serde::from_slice(bytes).map_err(|source| DecodeError { type_name: short_name::<T>(), source })
+    read(&mut Reader::new(bytes))
 }
 
 /// Decodes a message and rejects trailing bytes, so that an unauthenticated peer cannot hide data after it.
@@ -43,12 +56,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Errors
 /// Fails if the bytes are not MessagePack, are not of this type, or continue after the message.
 pub fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let mut rest = bytes;
-    let decoded = rmp_serde::from_read(&mut rest).and_then(|message| match rest.len() {
+    let mut reader = Reader::new(bytes);
+    let message = read(&mut reader)?;
+    match reader.remaining() {
         0 => Ok(message),
-        trailing => Err(serde::de::Error::custom(format!("{trailing} trailing bytes"))),
-    });
-    decoded.map_err(|source| DecodeError { type_name: short_name::<T>(), source })
+        trailing => Err(DecodeError::new(type_name::<T>(), Error::custom(format_args!("{trailing} trailing bytes")))),
+    }
 }
 
 /// Decodes a sequence of concatenated messages.
@@ -56,11 +69,10 @@ pub fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError>
 /// # Errors
 /// Fails if any message is invalid or truncated.
 pub fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, DecodeError> {
-    let mut rest = bytes;
+    let mut reader = Reader::new(bytes);
     let mut messages = Vec::new();
-    while !rest.is_empty() {
-        let message = rmp_serde::from_read(&mut rest);
-        messages.push(message.map_err(|source| DecodeError { type_name: short_name::<T>(), source })?);
+    while reader.remaining() > 0 {
+        messages.push(read(&mut reader)?);
     }
     Ok(messages)
 }
@@ -73,8 +85,6 @@ pub(crate) fn deserialize_known_variant<'de, T: Deserialize<'de>, D: Deserialize
     Ok(T::deserialize(name).ok())
 }
 
-/// The type's name without its path, for errors.
-fn short_name<T>() -> &'static str {
-    let full = std::any::type_name::<T>();
-    full.rsplit("::").next().unwrap_or(full)
+fn read<T: DeserializeOwned>(reader: &mut Reader<'_>) -> Result<T, DecodeError> {
+    T::deserialize(reader).map_err(|source| DecodeError::new(type_name::<T>(), source))
 }

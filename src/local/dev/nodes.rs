@@ -10,6 +10,7 @@ use futures_util::future::select_all;
 use longshore_api::Client;
 use longshore_control::{ApiListen, Bootstrap, ControlNode, Listen, Timers};
 use longshore_discovery::ResolverOptions;
+use longshore_spawn::JoinSet;
 use longshore_transport::{
     Admission, Backoff, ClientTls, ClientTlsOptions, DialOptions, ListenOptions, Secret, ServerTls, SessionOptions,
     make_verifier,
@@ -26,7 +27,6 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::task::JoinSet;
 
 /// The in-memory file system on Linux.
 const SHM_DIR: &str = "/dev/shm";

@@ -1,15 +1,18 @@
 //! Fuzz targets for all code that parses input from unauthenticated peers, and for selectors. Both the fuzzer
 //! (`crates/fuzz/`) and the corpus test call them.
 
+pub(crate) mod certificate;
 pub(crate) mod client;
 pub(crate) mod common;
 pub(crate) mod data_tar;
 pub(crate) mod delta;
 pub(crate) mod dns;
+pub(crate) mod docker_output;
 pub(crate) mod elf;
 pub(crate) mod messages;
 pub(crate) mod middle;
 pub(crate) mod migration;
+pub(crate) mod msgpack;
 pub(crate) mod pair;
 pub(crate) mod procfs;
 pub(crate) mod proxy;
@@ -25,14 +28,17 @@ pub(crate) type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
 pub(crate) const ALL: &[Target] = &[
+    ("certificate", certificate::run),
     ("client", client::run),
     ("data_tar", data_tar::run),
     ("delta", delta::run),
     ("dns", dns::run),
+    ("docker_output", docker_output::run),
     ("elf", elf::run),
     ("messages", messages::run),
     ("middle", middle::run),
     ("migration", migration::run),
+    ("msgpack", msgpack::run),
     ("pair", pair::run),
     ("procfs", procfs::run),
     ("proxy", proxy::run),

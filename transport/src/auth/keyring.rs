@@ -95,7 +95,7 @@ impl Keyring {
         if self.0.secret().file.is_some() {
             let shared = Arc::clone(&self.0);
             // Joining fails only when the runtime is shutting down.
-            let _ = tokio::task::spawn_blocking(move || shared.refresh()).await;
+            let _ = longshore_spawn::spawn_blocking(move || shared.refresh()).await;
         }
     }
 
@@ -126,7 +126,7 @@ impl Keyring {
         let shared = Arc::clone(&self.0);
         let salt = salt.to_vec();
         let generation = *self.0.generation.borrow();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = longshore_spawn::spawn_blocking(move || {
             let started = Instant::now();
             let keys = Keys::derive(shared.secret().as_bytes(), &salt, iterations);
             let derived = Arc::new(DerivedKeys { generation, salt, iterations, keys });

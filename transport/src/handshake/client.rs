@@ -4,6 +4,7 @@ use super::exchange::Exchange;
 use super::{AuthenticatedLink, HANDSHAKE_TIMEOUT, HandshakeError, Identity, Peer, bound_exporter, sanitize};
 use crate::auth::{DerivedKeys, Direction, Keyring, Transcript};
 use crate::link::{Link, LinkInfo};
+use futures_util::future::BoxFuture;
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS};
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, VERSION};
 use longshore_wire::{NodeId, Role};
@@ -22,42 +23,44 @@ const SLOW_DERIVATION_THRESHOLD: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Fails, and closes the link, if the peer rejects this node, is not a control node of this cluster, or times out.
-pub async fn client_handshake(
+pub fn client_handshake<'a>(
     link: Link,
-    identity: &Identity,
-    keyring: &Keyring,
-) -> Result<AuthenticatedLink, HandshakeError> {
-    let mut exchange = Exchange::new(link);
-    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let greeting = timeout_at(deadline, async {
-        keyring.refresh().await;
-        exchange_greeting(&mut exchange, identity, keyring.credential()).await
-    });
-    let greeting = greeting.await.map_err(|_| exchange.timeout_error())??;
+    identity: &'a Identity,
+    keyring: &'a Keyring,
+) -> BoxFuture<'a, Result<AuthenticatedLink, HandshakeError>> {
+    Box::pin(async move {
+        let mut exchange = Exchange::new(link);
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        let greeting = timeout_at(deadline, async {
+            keyring.refresh().await;
+            exchange_greeting(&mut exchange, identity, keyring.credential()).await
+        });
+        let greeting = greeting.await.map_err(|_| exchange.timeout_error())??;
 
-    exchange.waiting_for = "this node's own key derivation";
-    let Challenge { salt, iterations, .. } = &greeting.challenge;
-    let started = Instant::now();
-    // Only inbound links have an admission permit. An unauthenticated peer must not hold it beyond the deadline.
-    let (derived, derivation_time) = if exchange.link.admission.is_some() {
-        let derivation = timeout_at(deadline, keyring.derive(salt, *iterations, Direction::Inbound));
-        (derivation.await.map_err(|_| exchange.timeout_error())?, Duration::ZERO)
-    } else {
-        (keyring.derive(salt, *iterations, Direction::Outbound).await, started.elapsed())
-    };
-    let derived = derived.ok_or(HandshakeError::ShuttingDown)?;
+        exchange.waiting_for = "this node's own key derivation";
+        let Challenge { salt, iterations, .. } = &greeting.challenge;
+        let started = Instant::now();
+        // Only inbound links have an admission permit. An unauthenticated peer must not hold it beyond the deadline.
+        let (derived, derivation_time) = if exchange.link.admission.is_some() {
+            let derivation = timeout_at(deadline, keyring.derive(salt, *iterations, Direction::Inbound));
+            (derivation.await.map_err(|_| exchange.timeout_error())?, Duration::ZERO)
+        } else {
+            (keyring.derive(salt, *iterations, Direction::Outbound).await, started.elapsed())
+        };
+        let derived = derived.ok_or(HandshakeError::ShuttingDown)?;
 
-    let result =
-        timeout_at(deadline + derivation_time, exchange_proofs(&mut exchange, &greeting, &derived, keyring)).await;
-    match result.map_err(|_| exchange.timeout_error())? {
-        Ok(peer) => Ok(AuthenticatedLink { peer, link: exchange.finish(), is_client: true }),
-        Err(HandshakeError::Closed { .. } | HandshakeError::Io { .. })
-            if derivation_time >= SLOW_DERIVATION_THRESHOLD =>
-        {
-            Err(HandshakeError::SlowDerivation(derivation_time))
+        let result =
+            timeout_at(deadline + derivation_time, exchange_proofs(&mut exchange, &greeting, &derived, keyring)).await;
+        match result.map_err(|_| exchange.timeout_error())? {
+            Ok(peer) => Ok(AuthenticatedLink { peer, link: exchange.finish(), is_client: true }),
+            Err(HandshakeError::Closed { .. } | HandshakeError::Io { .. })
+                if derivation_time >= SLOW_DERIVATION_THRESHOLD =>
+            {
+                Err(HandshakeError::SlowDerivation(derivation_time))
+            }
+            Err(error) => Err(error),
         }
-        Err(error) => Err(error),
-    }
+    })
 }
 
 /// Queries whether the control node at the other end belongs to a cluster. Takes one round trip and at most 5 s. The

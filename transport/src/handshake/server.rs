@@ -8,6 +8,7 @@ use crate::auth::{
 };
 use crate::link::{Link, LinkInfo};
 use crate::log_limit::LogLimit;
+use futures_util::future::BoxFuture;
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, Reject, RejectCode, VERSION};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -27,22 +28,24 @@ const MAX_DRAIN_BYTES: u64 = 64 * 1024;
 ///
 /// # Errors
 /// Fails, and closes the link, if the client is rejected, violates the protocol or times out.
-pub async fn server_handshake(
+pub fn server_handshake<'a>(
     link: Link,
-    identity: &Identity,
-    verifiers: &dyn Verifiers,
-) -> Result<AuthenticatedLink, HandshakeError> {
-    let mut exchange = Exchange::new(link);
-    let mut hello = None;
-    let result = timeout(HANDSHAKE_TIMEOUT, authenticate(&mut exchange, identity, verifiers, &mut hello)).await;
-    match result.unwrap_or_else(|_| Err(exchange.timeout_error())) {
-        Ok(peer) => Ok(AuthenticatedLink { peer, link: exchange.finish(), is_client: false }),
-        Err(error) => {
-            log_rejection(&exchange.link.info, hello.as_ref(), &error);
-            send_rejection(exchange, &error).await;
-            Err(error)
+    identity: &'a Identity,
+    verifiers: &'a dyn Verifiers,
+) -> BoxFuture<'a, Result<AuthenticatedLink, HandshakeError>> {
+    Box::pin(async move {
+        let mut exchange = Exchange::new(link);
+        let mut hello = None;
+        let result = timeout(HANDSHAKE_TIMEOUT, authenticate(&mut exchange, identity, verifiers, &mut hello)).await;
+        match result.unwrap_or_else(|_| Err(exchange.timeout_error())) {
+            Ok(peer) => Ok(AuthenticatedLink { peer, link: exchange.finish(), is_client: false }),
+            Err(error) => {
+                log_rejection(&exchange.link.info, hello.as_ref(), &error);
+                send_rejection(exchange, &error).await;
+                Err(error)
+            }
         }
-    }
+    })
 }
 
 /// Exchanges the handshake messages. Stores the client's hello in the last argument, so that a failure can be logged.

@@ -35,7 +35,7 @@ async fn unauthenticated_connections_are_limited() {
     let listener = listen(Transport::Tcp, 1).await;
     let _clients = [connect(&listener).await, connect(&listener).await];
     let first = listener.accept().await.unwrap().upgrade().await.unwrap();
-    let mut second = Box::pin(listener.accept().await.unwrap().upgrade());
+    let mut second = listener.accept().await.unwrap().upgrade();
     assert!(tokio::time::timeout(Duration::from_millis(30), &mut second).await.is_err());
     drop(first);
     tokio::time::timeout(Duration::from_secs(5), second).await.unwrap().unwrap();

@@ -7,12 +7,12 @@ use super::stream::QuicIo;
 use super::{ALPN, STREAM_PREAMBLE, exporter, new_link, to_io_error, transport_config};
 use crate::link::{Carrier, Link, LinkInfo};
 use crate::tls::ServerTls;
+use longshore_spawn::JoinSet;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig, TokioRuntime, ValidationTokenConfig};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use tokio::task::JoinSet;
 
 /// Maximum number of connections waiting to be accepted. Further ones are refused.
 const MAX_QUEUED_CONNECTIONS: usize = 4096;

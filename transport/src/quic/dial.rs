@@ -4,12 +4,12 @@ use super::stream::QuicIo;
 use super::{ALPN, STREAM_PREAMBLE, exporter, new_link, roam, to_io_error, transport_config};
 use crate::link::{Carrier, Link, LinkInfo};
 use crate::tls::Connector;
+use longshore_spawn::JoinSet;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, ConnectError, Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::task::JoinSet;
 
 /// Number of streams that the accepting side may open.
 const MAX_ACCEPTOR_STREAMS: u32 = 0;

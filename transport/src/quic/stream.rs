@@ -4,6 +4,7 @@
 //! therefore waits until the peer has acknowledged everything, and a dropped stream lingers for a while.
 
 use super::to_io_error;
+use longshore_spawn::{JoinSet, TaskTracker};
 use quinn::{ReadError, RecvStream, SendStream, StoppedError, VarInt, WriteError};
 use std::future::Future;
 use std::io;
@@ -13,8 +14,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
-use tokio_util::task::TaskTracker;
 
 /// Resolves when the peer has acknowledged all data of a finished stream, or has stopped the stream.
 type StoppedFuture = Pin<Box<dyn Future<Output = Result<Option<VarInt>, StoppedError>> + Send>>;

@@ -5,6 +5,7 @@ use super::pacer::PROBE_PAYLOAD;
 use super::shared::{CloseMode, Shared, TASKS};
 use super::{SessionHandler, reader, writer};
 use crate::link::Io;
+use longshore_spawn::JoinSet;
 use longshore_wire::frame::Kind;
 use longshore_wire::{Code, Failure};
 use std::io;
@@ -12,7 +13,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep_until};
 
 /// Time allowed for flushing the queued messages and the goodbye, and for the peer to close the link.

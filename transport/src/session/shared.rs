@@ -6,6 +6,7 @@ use super::close_info::CloseInfo;
 use super::data_queue::DataQueue;
 use super::state::{Output, State, is_after};
 use crate::handshake::Peer;
+use longshore_spawn::TaskTracker;
 use longshore_wire::{Code, Failure, Outcome};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +15,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
-use tokio_util::task::TaskTracker;
 
 /// Capacity of the queue of outgoing data frames. The writers of all streams acquire it in FIFO order.
 const DATA_QUEUE_BYTES: usize = 256 * 1024;

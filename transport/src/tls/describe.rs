@@ -1,6 +1,6 @@
 //! Summarizes a TLS connection in one line, for `longshore doctor`.
 
-use super::not_after;
+use super::certificate::not_after;
 use longshore_wire::uri::TlsVerify;
 use rustls::{CommonState, ProtocolVersion};
 use sha2::{Digest as _, Sha256};
@@ -21,7 +21,8 @@ pub(crate) fn describe(connection: &CommonState, verify: TlsVerify) -> String {
     let Some(certificate) = connection.peer_certificates().and_then(<[_]>::first) else { return protocol.to_owned() };
     // Eight bytes of the fingerprint are enough to tell two certificates apart.
     let fingerprint: String = Sha256::digest(certificate).iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    let validity = not_after(certificate)
-        .map_or_else(String::new, |expiry| format!(" valid until {}", expiry.to_datetime().date()));
+    let validity = not_after(certificate).map_or_else(String::new, |expiry| {
+        format!(" valid until {}-{:02}-{:02}", expiry.year(), expiry.month(), expiry.day())
+    });
     format!("{protocol}, certificate {fingerprint}{validity}, {verified}")
 }

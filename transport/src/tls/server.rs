@@ -1,6 +1,6 @@
 //! TLS for incoming connections, including a node's self-signed certificate.
 
-use super::{ReadAhead, TlsError, explain, exporter, key, not_after, provider, read_certificates};
+use super::{ReadAhead, TlsError, certificate, explain, exporter, key, provider, read_certificates};
 use crate::files::{FileWatcher, Reload};
 use crate::link::Io;
 use longshore_util::atomic_file;
@@ -144,14 +144,12 @@ impl ServerTls {
 
     /// Returns the certificate's expiry in seconds since the Unix epoch, or `None` if it cannot be parsed.
     pub fn not_after(&self) -> Option<i64> {
-        not_after(self.current.get().cert.first()?).map(|expiry| expiry.timestamp())
+        certificate::not_after(self.current.get().cert.first()?)?.unix_duration().as_secs().try_into().ok()
     }
 
     /// Whether the certificate is a CA certificate (`CA:TRUE`), which rustls does not accept from a server.
     pub fn is_ca(&self) -> bool {
-        let current = self.current.get();
-        let Some(der) = current.cert.first() else { return false };
-        x509_parser::parse_x509_certificate(der).is_ok_and(|(_, certificate)| certificate.is_ca())
+        self.current.get().cert.first().is_some_and(|der| certificate::is_ca(der))
     }
 
     /// Accepts TLS on a connection that does not carry a session, such as one to the HTTP API.

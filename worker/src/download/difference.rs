@@ -8,6 +8,7 @@ use super::{
 };
 use bytes::Bytes;
 use longshore_delta::{Base, DecodeError, decode};
+use longshore_spawn::spawn_blocking;
 use longshore_transport::Stream;
 use longshore_wire::file::DeltaGet;
 use longshore_wire::{Code, Digest, Failure, class, encode};
@@ -17,7 +18,6 @@ use std::path::PathBuf;
 use tokio::io::AsyncReadExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::io::StreamReader;
 

@@ -49,7 +49,7 @@ impl MachineMonitor {
         let release = self.release.clone();
         let collect = async {
             let guard = Arc::clone(&self.collect_lock).lock_owned().await;
-            let task = tokio::task::spawn_blocking(move || {
+            let task = longshore_spawn::spawn_blocking(move || {
                 let _guard = guard;
                 collect_info(&data_dir, release)
             });

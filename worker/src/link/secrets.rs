@@ -194,7 +194,7 @@ impl Secrets {
     ) -> Result<(), Failure> {
         let NewSecret { secret: replaced, salt, iterations } = request;
         let this = Arc::clone(self);
-        let generate_task = tokio::task::spawn_blocking(move || {
+        let generate_task = longshore_spawn::spawn_blocking(move || {
             let secret = Secret::generate();
             let verifier =
                 make_verifier_with_salt(&secret, this.configured.credential(), Role::Worker, salt, iterations);

@@ -37,7 +37,7 @@ pub(super) async fn store(task_dir: &Path, ports: &Ports) -> io::Result<()> {
     let content = serde_json::to_vec(ports)?;
     let dir = task_dir.to_owned();
     let write = move || create_private_dir(&dir).and_then(|()| replace_file(&dir.join(FILE_NAME), &content));
-    tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
+    longshore_spawn::spawn_blocking(write).await.map_err(io::Error::other)?
 }
 
 /// Listens on the stored port, or on a new one if there is none or another process has taken it.

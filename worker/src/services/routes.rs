@@ -116,7 +116,8 @@ async fn connect(
     if let Some(protocol) = parts.headers.get_mut(header::UPGRADE) {
         *protocol = HeaderValue::from_static(UPGRADE_PROTOCOL);
     }
-    let (response, upgrading) = upgrade(&mut Request::from_parts(parts, Body::empty()), &connection, UPGRADE_PROTOCOL)?;
+    let (response, upgrading) =
+        upgrade(&mut Request::from_parts(*parts, Body::empty()), &connection, UPGRADE_PROTOCOL)?;
     let established = call.establish().await?;
     services.spawn(async move {
         // The connection counts against the socket's limit until it closes.

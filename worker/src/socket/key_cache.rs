@@ -17,6 +17,7 @@ mod tests;
 use super::uplink::is_retryable;
 use disk::DiskStore;
 use longshore_http::kv::CachedRead;
+use longshore_spawn::TaskTracker;
 use longshore_wire::kv::{KvReply, KvRequest};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure};
@@ -27,7 +28,6 @@ use std::time::{Duration, SystemTime};
 use table::{CacheKey, CacheTable};
 pub(super) use table::{Scope, Stamp};
 use tokio::time::{Instant, timeout};
-use tokio_util::task::TaskTracker;
 
 /// How long a read waits for the cluster if the key is cached. A dead connection is detected only much later.
 const CACHE_HIT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -3,13 +3,13 @@
 
 use crate::background::Background;
 use crate::data_dir::replace_file;
+use longshore_spawn::spawn_blocking;
 use longshore_wire::Labels;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);

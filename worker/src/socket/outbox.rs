@@ -183,7 +183,7 @@ fn subdirs(dir: &Path) -> io::Result<Vec<String>> {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    longshore_spawn::spawn_blocking(work).await?
 }
 
 fn unix_ms() -> u64 {

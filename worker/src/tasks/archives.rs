@@ -10,6 +10,7 @@ mod fetch;
 use crate::background::Background;
 use crate::download::{DigestLocks, Downloader};
 use longshore_archive::{ArchiveError, Fingerprint, Limits, verify};
+use longshore_spawn::spawn_blocking;
 use longshore_wire::Digest;
 use longshore_wire::app::MANIFEST_NAME;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::task::spawn_blocking;
 
 /// How long a verification stays valid. Until then, files with unchanged metadata are not hashed again.
 const VERIFICATION_TTL: Duration = Duration::from_secs(3600);

@@ -11,21 +11,22 @@
 
 mod account;
 mod check;
+mod client;
 mod container;
 mod exec;
 mod image;
 mod login;
+mod output;
 
 pub(super) use container::{Container, dirs};
 pub(super) use exec::ContainerExec;
 pub(super) use login::RegistryLogin;
 
-use bollard::errors::Error;
-use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
-use bollard::{API_DEFAULT_VERSION, Docker};
+use client::{ENGINE_TIMEOUT, Error, Request, elements};
+use hyper::Method;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use std::collections::HashMap;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -33,15 +34,13 @@ use std::time::{Duration, SystemTime};
 
 /// The engine's socket, unless `DOCKER_HOST` is set.
 const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
-/// How long to wait for the Docker engine to start responding to a request.
-const ENGINE_TIMEOUT_SECS: u64 = 120;
 /// The container label that identifies the worker. Several workers may share an engine.
 const WORKER_LABEL: &str = "longshore.worker";
 /// Delay between attempts to remove a container.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The cleanup of stopped containers skips those that were created or exited more recently. A new container may be
 /// about to start.
-const SWEEP_MIN_AGE: Duration = Duration::from_secs(2 * ENGINE_TIMEOUT_SECS);
+const SWEEP_MIN_AGE: Duration = ENGINE_TIMEOUT.saturating_mul(2);
 
 /// A Docker engine on this machine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -63,19 +62,29 @@ impl Engine {
         UnixStream::connect(&self.socket).is_ok()
     }
 
-    fn client(&self) -> Result<Docker, Error> {
-        Docker::connect_with_unix(&self.socket, ENGINE_TIMEOUT_SECS, API_DEFAULT_VERSION)
+    fn request(&self, method: Method, path: &str) -> Request {
+        Request::new(&self.socket, method, path)
+    }
+
+    fn get(&self, path: &str) -> Request {
+        self.request(Method::GET, path)
+    }
+
+    fn post(&self, path: &str) -> Request {
+        self.request(Method::POST, path)
+    }
+
+    /// Returns the `State` object of a container.
+    async fn state(&self, name: &str) -> Result<Value, Error> {
+        Ok(self.get(&format!("/containers/{name}/json")).call().await?["State"].clone())
     }
 
     /// Removes a container, and returns only once it can no longer run: a hung engine may still have a pending start
     /// request for it. An engine that has exited has none, and [`Engine::sweep`] removes the container later.
     async fn remove(&self, name: &str) {
-        let options = RemoveContainerOptions { force: true, v: true, link: false };
-        while self.is_reachable()
-            && let Ok(docker) = self.client()
-        {
-            match docker.remove_container(name, Some(options.clone())).await {
-                Err(error) if !is_not_found(&error) && may_run(&docker, name).await => {
+        while self.is_reachable() {
+            match self.request(Method::DELETE, &format!("/containers/{name}?force=true&v=true")).call().await {
+                Err(error) if !error.is_not_found() && may_run(self, name).await => {
                     tokio::time::sleep(REMOVE_RETRY_DELAY).await
                 }
                 _ => return,
@@ -86,29 +95,25 @@ impl Engine {
     /// Removes this worker's stopped containers, and the images whose archives are gone. The archive cache directory
     /// identifies the worker. A step that fails does not prevent the others.
     pub(super) async fn sweep(&self, archives: &Path) -> Result<(), Error> {
-        let docker = self.client()?;
-        let containers = self.remove_stopped(&docker, archives, &["created", "exited"]).await;
+        let containers = self.remove_stopped(archives, &["created", "exited"]).await;
         // Podman has no such state, and rejects a filter that names it.
-        let _ = self.remove_stopped(&docker, archives, &["dead"]).await;
-        let images = image::remove_unused(&docker, archives).await;
+        let _ = self.remove_stopped(archives, &["dead"]).await;
+        let images = image::remove_unused(self, archives).await;
         containers.and(images)
     }
 
     /// Removes this worker's containers that have been in one of these states for long enough.
-    async fn remove_stopped(&self, docker: &Docker, archives: &Path, states: &[&str]) -> Result<(), Error> {
-        let filters = HashMap::from([
-            ("label".to_owned(), vec![format!("{WORKER_LABEL}={}", short_hash(archives))]),
-            ("status".to_owned(), states.iter().map(ToString::to_string).collect()),
-        ]);
-        let options = ListContainersOptions { all: true, filters: Some(filters), ..Default::default() };
-        for container in docker.list_containers(Some(options)).await? {
+    async fn remove_stopped(&self, archives: &Path, states: &[&str]) -> Result<(), Error> {
+        let filters = json!({"label": [format!("{WORKER_LABEL}={}", short_hash(archives))], "status": states});
+        let containers = self.get("/containers/json?all=true").query("filters", &filters.to_string()).call().await?;
+        for container in elements(&containers) {
             let created =
-                SystemTime::UNIX_EPOCH + Duration::from_secs(container.created.unwrap_or_default().unsigned_abs());
-            if let Some(id) = container.id
+                SystemTime::UNIX_EPOCH + Duration::from_secs(container["Created"].as_u64().unwrap_or_default());
+            if let Some(id) = container["Id"].as_str()
                 && created.elapsed().is_ok_and(|age| age > SWEEP_MIN_AGE)
-                && !exited_recently(docker, &id).await
+                && !exited_recently(self, id).await
             {
-                self.remove(&id).await;
+                self.remove(id).await;
             }
         }
         Ok(())
@@ -121,20 +126,20 @@ pub(super) fn remove_container(socket: &str, name: &str) -> io::Result<()> {
 }
 
 /// Whether the container exited so recently that its launcher may not have read the exit code yet.
-async fn exited_recently(docker: &Docker, name: &str) -> bool {
-    let finished_at =
-        docker.inspect_container(name, None).await.ok().and_then(|container| container.state?.finished_at);
-    finished_at
-        .and_then(|time| humantime::parse_rfc3339(&time).ok())
+async fn exited_recently(engine: &Engine, name: &str) -> bool {
+    let state = engine.state(name).await.unwrap_or_default();
+    state["FinishedAt"]
+        .as_str()
+        .and_then(|time| humantime::parse_rfc3339(time).ok())
         .is_some_and(|time| time + SWEEP_MIN_AGE > SystemTime::now())
 }
 
 /// Whether the container is running or could still be started.
-async fn may_run(docker: &Docker, name: &str) -> bool {
-    match docker.inspect_container(name, None).await {
+async fn may_run(engine: &Engine, name: &str) -> bool {
+    match engine.state(name).await {
         // A dead container is partially removed, and the engine never restarts it.
-        Ok(container) => container.state.is_none_or(|state| state.dead != Some(true)),
-        Err(error) => !is_not_found(&error),
+        Ok(state) => state["Dead"] != true,
+        Err(error) => !error.is_not_found(),
     }
 }
 
@@ -145,19 +150,6 @@ fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
     Ok(result)
 }
 
-fn is_not_found(error: &Error) -> bool {
-    matches!(error, Error::DockerResponseServerError { status_code: 404, .. })
-}
-
-/// Formats an error for users. If the engine responded, this is its own message.
-fn describe_error(error: Error) -> String {
-    match error {
-        Error::DockerResponseServerError { message, .. } | Error::DockerStreamError { error: message } => message,
-        Error::IOError { err } => err.to_string(),
-        other => format!("the Docker engine is not responding ({other})"),
-    }
-}
-
 /// Returns the first 12 hex digits of the path's SHA-256 hash, for use in Docker labels and tags.
 fn short_hash(path: &Path) -> String {
     Sha256::digest(path.as_os_str().as_encoded_bytes()).iter().take(6).map(|byte| format!("{byte:02x}")).collect()
@@ -166,7 +158,6 @@ fn short_hash(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
     use tokio::net::UnixListener;
 

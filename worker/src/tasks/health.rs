@@ -5,6 +5,7 @@ mod probe;
 use super::clock::boot_ms;
 use super::machine::{HealthVerdict, Run};
 use super::{Context, blocking};
+use longshore_spawn::JoinSet;
 use longshore_wire::health::HealthCheck;
 use longshore_wire::task::TaskSpec;
 use probe::PreparedProbe;
@@ -12,7 +13,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// How long a run has to pass its first check, unless its flow sets `start_timeout`.

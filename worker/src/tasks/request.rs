@@ -49,7 +49,7 @@ impl Supervisor {
         let entry = request.entry.clone();
         let context = self.context.clone();
         let sender = self.sender.clone();
-        let start = tokio::task::spawn_blocking(move || {
+        let start = longshore_spawn::spawn_blocking(move || {
             let answering = Some(context.users.track_request(&workload.app));
             let running = RunningHandler { app: workload.app.clone(), active_request: answering, sender };
             let prepared = context.data.prepare(&workload).and_then(|user| {

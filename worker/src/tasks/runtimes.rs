@@ -76,7 +76,7 @@ impl Runtimes {
             loop {
                 sleep(DETECT_INTERVAL).await;
                 let runtimes = self.clone();
-                let _ = tokio::task::spawn_blocking(move || runtimes.detect_missing()).await;
+                let _ = longshore_spawn::spawn_blocking(move || runtimes.detect_missing()).await;
                 in_use.retain(|_| start.elapsed() < STARTUP_GRACE_PERIOD);
                 if self.offer(&in_use) {
                     tracing::info!(runtimes = self.names().join(","), "available runtimes changed");

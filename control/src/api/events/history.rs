@@ -58,7 +58,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
         None => (feed, after.unwrap_or(0)),
         Some(tail) => {
             // With a rare kind or selector this scans the whole history, so it runs on a blocking thread.
-            let search = tokio::task::spawn_blocking(move || {
+            let search = longshore_spawn::spawn_blocking(move || {
                 let start = feed.start_of_tail(tail as usize, after.unwrap_or(0), end);
                 (feed, start)
             });

@@ -47,7 +47,8 @@ pub(super) async fn open(api: Api, input: Input<2, ServiceStreamsQuery>) -> Resu
         return Err(not_found(&service).into());
     }
     let worker = query.node.map(|node| find_worker(&state, &node).map(|worker| worker.id)).transpose()?;
-    let (response, upgrading) = upgrade(&mut Request::from_parts(parts, Body::empty()), &connection, UPGRADE_PROTOCOL)?;
+    let (response, upgrading) =
+        upgrade(&mut Request::from_parts(*parts, Body::empty()), &connection, UPGRADE_PROTOCOL)?;
     let streams = ServiceStreams { api: Arc::clone(&api), caller, site, service, worker };
     streams.record_audit_event();
     let options = api.dialer.acceptor.session_options.clone();

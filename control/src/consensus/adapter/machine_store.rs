@@ -48,7 +48,7 @@ async fn run_blocking<T: Send + 'static>(
     work: impl Fn() -> Result<T, SnapshotFileError> + Clone + Send + 'static,
 ) -> Result<T, io::Error> {
     let attempt = || {
-        let task = tokio::task::spawn_blocking(work.clone());
+        let task = longshore_spawn::spawn_blocking(work.clone());
         async move { task.await.map_err(io::Error::other)?.map_err(SnapshotFileError::into_io) }
     };
     disk.retry_while_full(operation, attempt).await
@@ -65,7 +65,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             // The latest image waits for the next attempt, by which time openraft knows that its entries are applied.
             let image = std::mem::replace(image, latest.lock().unwrap_or_else(PoisonError::into_inner).clone());
             let disk = disk.clone();
-            let task = tokio::task::spawn_blocking(move || {
+            let task = longshore_spawn::spawn_blocking(move || {
                 if is_retry {
                     image.snapshots().remove_previous();
                     // An attempt that cannot succeed would only take the last free bytes from the log.

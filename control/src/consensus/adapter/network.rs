@@ -87,7 +87,7 @@ impl RaftClient {
     /// Checks the local copy of a snapshot that the receiver reported as corrupt.
     async fn is_corrupt(&self, file: &SnapshotFile) -> bool {
         let (snapshots, file) = (self.snapshots.clone(), file.clone());
-        tokio::task::spawn_blocking(move || snapshots.quarantine_if_corrupt(&file)).await.unwrap_or(false)
+        longshore_spawn::spawn_blocking(move || snapshots.quarantine_if_corrupt(&file)).await.unwrap_or(false)
     }
 
     /// Sends a vote or pre-vote request, depending on `class`.

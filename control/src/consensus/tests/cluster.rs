@@ -4,6 +4,7 @@ use crate::consensus::{CompactionLimits, Group, GroupError, GroupOptions};
 use crate::options::Bootstrap;
 use crate::peers::{Peers, PeersOptions};
 use longshore_discovery::{Discovery, ResolverOptions};
+use longshore_spawn::JoinSet;
 use longshore_state::{Command, ControlNode, Reply};
 use longshore_storage::DiskSpace;
 use longshore_transport::{
@@ -20,7 +21,6 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

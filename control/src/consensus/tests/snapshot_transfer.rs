@@ -3,6 +3,7 @@
 use super::cluster::{TEST_TIMEOUT, TestNode, any_port, bootstrap, uri};
 use crate::consensus::CompactionLimits;
 use crate::consensus::messages::{self, InstallResult, SnapshotHeader};
+use longshore_spawn::JoinSet;
 use longshore_state::Command;
 use longshore_storage::{PartialSnapshotId, SnapshotFile, Vote};
 use longshore_transport::Stream;
@@ -15,7 +16,6 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// The size of the chunks that these tests send manually.

@@ -3,13 +3,13 @@
 use super::Replication;
 use longshore_archive::layout::{BLOCK_BYTES, manifest_size};
 use longshore_archive::{Limits, peek};
+use longshore_spawn::spawn_blocking;
 use longshore_wire::app::FileEntry;
 use longshore_wire::{Digest, class, encode};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// Time for another control node to verify its copy, and again for the manifest to arrive. Parsing is not limited.

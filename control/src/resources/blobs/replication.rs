@@ -6,6 +6,7 @@ use super::{Blobs, push_file, send_file};
 use crate::consensus::Group;
 use crate::peers::Peers;
 use futures_util::future::join_all;
+use longshore_spawn::{JoinSet, spawn_blocking};
 use longshore_transport::Stream;
 use longshore_wire::{Code, Digest, Failure, NodeId, class, encode};
 use std::io;
@@ -14,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
-use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 /// The interval between scans for missing and unreferenced archives, and between age resets during a deployment.

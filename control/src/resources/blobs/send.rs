@@ -1,6 +1,7 @@
 //! Sends a file over a stream.
 
 use bytes::{Bytes, BytesMut};
+use longshore_spawn::spawn_blocking;
 use longshore_transport::{Stream, stream_failure};
 use longshore_wire::{Code, Failure};
 use std::io::{self, SeekFrom};
@@ -9,7 +10,6 @@ use std::time::Duration;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Bytes read from the file at a time, without compression.

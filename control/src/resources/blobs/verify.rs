@@ -41,7 +41,7 @@ impl Blobs {
             let blobs = self.clone();
             let _guard = self.inner.verify_cache.hash_lock.lock().await;
             if !is_cached() {
-                return tokio::task::spawn_blocking(move || blobs.verify_or_remove(digest)).await.ok()?;
+                return longshore_spawn::spawn_blocking(move || blobs.verify_or_remove(digest)).await.ok()?;
             }
         }
         Some(metadata.len())

@@ -3,6 +3,7 @@
 use super::{DeltaFiles, Deltas};
 use crate::resources::blobs::COMPRESSION_PERMITS;
 use longshore_delta::{Index, PIECE_BYTES, encode_piece, encode_plain_piece, trim_piece};
+use longshore_spawn::spawn_blocking;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -10,7 +11,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex, OnceCell};
-use tokio::task::spawn_blocking;
 use ulid::Ulid;
 
 /// A download that resumes inside a piece gets all of it again if it is at most this large, which saves encoding.

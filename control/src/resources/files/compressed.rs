@@ -5,6 +5,7 @@
 
 use crate::resources::blobs::{COMPRESSION_PERMITS, SendOptions};
 use crate::resources::upload::TempFile;
+use longshore_spawn::spawn_blocking;
 use longshore_storage::DiskSpace;
 use lzma_rust2::{FilterType, XzOptions, XzWriter};
 use std::fs::File;
@@ -12,7 +13,6 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 /// This preset compresses about 1 MB per second. A worker needs 16 MiB for the dictionary to decompress the result.
 const XZ_PRESET: u32 = 7;

@@ -3,12 +3,12 @@
 use super::{CachedFile, Files, binaries};
 use crate::resources::deltas::DeltaFiles;
 use longshore_delta::Sketch;
+use longshore_spawn::spawn_blocking;
 use longshore_transport::Stream;
 use longshore_wire::file::{DeltaGet, FileContent};
 use longshore_wire::{Code, Digest, Failure};
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio::task::spawn_blocking;
 
 /// A worker offers its own binary and its Troy runtime.
 const MAX_BASES: usize = 2;
@@ -71,12 +71,12 @@ mod tests {
     use super::*;
     use crate::peers::tests::{connect, secret, start_peers};
     use bytes::Bytes;
+    use longshore_spawn::TaskTracker;
     use longshore_storage::DiskSpace;
     use longshore_transport::{Head, Session, SessionHandler, make_verifier};
     use longshore_wire::credential::MIN_ITERATIONS;
     use longshore_wire::{Role, decode};
     use tokio_util::sync::CancellationToken;
-    use tokio_util::task::TaskTracker;
 
     struct FileServer(Files, TaskTracker);
 

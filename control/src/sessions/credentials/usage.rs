@@ -3,6 +3,7 @@
 use super::super::LiveSessions;
 use crate::consensus::Group;
 use crate::peers::Peers;
+use longshore_spawn::JoinSet;
 use longshore_state::{Credential, State};
 use longshore_transport::Keyring;
 use longshore_wire::peer::{CredentialReport, CredentialUse, CredentialUseRequest};
@@ -10,7 +11,6 @@ use longshore_wire::{Code, DecodeError, Failure, NodeId, Role, class, decode, en
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
 
 /// Time for another control node to report which credentials are in use.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,6 +17,7 @@ use super::{Proxies, ProxyOptions};
 use super::{archive, report};
 use crate::clock::now_ms;
 use crate::consensus::Group;
+use longshore_spawn::JoinSet;
 use longshore_state::reconcile::{Reconciliation, Step, StepKey};
 use longshore_state::{Command, State, Task};
 use longshore_transport::Session;
@@ -28,7 +29,7 @@ use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, StatusMessage, TaskId
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinError;
 use tokio::time::Instant;
 
 /// The actor reconciles at least this often.

@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::{Server as HttpServer, Socket, convert_rejection};
+use longshore_spawn::JoinSet;
 use longshore_transport::Budget;
 use longshore_wire::kv::Condition;
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 /// A store that records each request and returns prepared replies.

@@ -7,11 +7,11 @@ use hickory_server::proto::rr::Name;
 use hickory_server::proto::serialize::txt::Parser;
 use hickory_server::store::in_memory::InMemoryZoneHandler;
 use hickory_server::zone_handler::{AxfrPolicy, Catalog, ZoneType};
+use longshore_spawn::JoinSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UdpSocket;
-use tokio::task::JoinSet;
 
 /// The default TTL and the SOA record that start every test zone.
 const SOA: &str = "$TTL 60\n@ SOA ns admin 1 60 60 60 1\n";

@@ -167,7 +167,7 @@ impl Download<'_> {
             partial.remove()?;
             Ok(tar.finish())
         };
-        tokio::task::spawn_blocking(finish).await?
+        longshore_spawn::spawn_blocking(finish).await?
     }
 
     /// Downloads the rest over one connection.

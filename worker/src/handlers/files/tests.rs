@@ -6,6 +6,7 @@ use crate::handlers::jobs::Jobs;
 use crate::socket::CurrentSession;
 use crate::testing::eventually;
 use bytes::Bytes;
+use longshore_spawn::TaskTracker;
 use longshore_transport::{AuthenticatedLink, Head, RejectAll, Session, SessionHandler, SessionOptions};
 use longshore_wire::file::{DIGEST_BYTES, FileContent, FileGet};
 use longshore_wire::job::ResponsePart;
@@ -13,7 +14,6 @@ use longshore_wire::{Digest, NodeId, RequestId, Role, class, decode_all};
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio_util::task::TaskTracker;
 
 /// A job time limit that is long enough never to expire in a test.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,6 +5,7 @@ use crate::{OnStop, Options, Worker};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use longshore_spawn::TaskTracker;
 use longshore_transport::{
     Admission, Backoff, Carrier, ClientTls, ClientTlsOptions, DialOptions, Head, Identity, Link, ListenOptions,
     Listener, Request, Secret, Session, SessionHandler, SessionOptions, Stream, Verifiers, make_verifier,
@@ -20,7 +21,6 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use tokio_util::task::TaskTracker;
 
 /// The secret with which the test workers authenticate.
 pub(super) const SECRET: &[u8] = b"a secret of the workers";

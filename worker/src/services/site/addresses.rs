@@ -77,7 +77,7 @@ async fn machine_addresses(wildcard: IpAddr) -> Vec<IpAddr> {
         });
         choose(wildcard, assigned)
     };
-    tokio::task::spawn_blocking(list).await.unwrap_or_default()
+    longshore_spawn::spawn_blocking(list).await.unwrap_or_default()
 }
 
 /// Chooses among the addresses of the named interfaces, best first. Loopback is used only if there is nothing else.

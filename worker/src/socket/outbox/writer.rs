@@ -2,13 +2,13 @@
 
 use super::log::NewAppend;
 use super::queue::Queue;
+use longshore_spawn::TaskTracker;
 use longshore_wire::topic::NewRecord;
 use longshore_wire::{Code, Failure};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tokio_util::task::TaskTracker;
 
 /// Limit on the memory of waiting appends. The socket's budget does not cover those whose caller has left.
 const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;

@@ -1,11 +1,11 @@
 //! Sends the claim for a schedule tick in a background task, and retries until the cluster grants or rejects it.
 
 use crate::tasks::Context;
+use longshore_spawn::JoinSet;
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::{Code, Failure};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 /// The delay between attempts to claim a tick of a schedule. It is long because even a rejected claim adds an entry to
 /// the Raft log.

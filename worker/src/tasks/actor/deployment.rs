@@ -5,12 +5,12 @@ use crate::tasks::clock::unix_ms;
 use crate::tasks::machine::{Environment, PrepareJob, TaskMachine};
 use crate::tasks::prepare::{PrepareError, prepare};
 use longshore_archive::window;
+use longshore_spawn::JoinSet;
 use longshore_wire::{Digest, Labels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinSet;
 
 /// The delay between attempts to download the lost archive of the active specification.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(30);

@@ -12,6 +12,7 @@ use crate::tasks::machine::{Action, EventLosses, Run, SocketActivity, TaskMachin
 use crate::tasks::spawn::{SpawnError, build_plan, render_templates};
 use crate::tasks::workload::Workload;
 use crate::tasks::{Context, blocking, record, render, secrets};
+use longshore_spawn::JoinSet;
 use longshore_wire::delivery::{Backlog, Blockage};
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::{Digest, Labels, TaskId};
@@ -21,7 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
 
 /// The number of lines that may wait for a guard to write them to its task's log.
 const LOG_QUEUE_CAPACITY: usize = 16;

@@ -4,13 +4,13 @@ use super::*;
 use crate::testing::{eventually, pack_script};
 use bytes::Bytes;
 use longshore_delta::{Index, encode_piece};
+use longshore_spawn::TaskTracker;
 use longshore_transport::{AuthenticatedLink, Head, RejectAll, Session, SessionHandler, SessionOptions, Stream};
 use longshore_wire::file::{DeltaGet, FileGet};
 use longshore_wire::{Code, Failure, NodeId, Role, class, decode};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::io::AsyncWriteExt as _;
-use tokio_util::task::TaskTracker;
 
 /// The worker's download rate limit, in bytes per second.
 const RATE: u64 = 1 << 20;

@@ -1,39 +1,31 @@
 //! Adds the app's user to `/etc/passwd` and `/etc/group` of a container that has not started yet.
 
+use super::Engine;
 use crate::tasks::account::{Account, append_line};
-use bollard::Docker;
-use bollard::query_parameters::{DownloadFromContainerOptions, UploadToContainerOptions};
-use futures_util::StreamExt as _;
-use std::io::Read as _;
+use hyper::Method;
+use std::io::{Cursor, Read as _};
 
 /// The maximum size of `/etc/passwd` or `/etc/group` that is read from an image.
 const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// Appends the account to a container's `/etc/passwd` and `/etc/group`. Skips a file that the image lacks, since its
 /// programs then expect no users.
-pub(super) async fn add(docker: &Docker, container: &str, account: &Account) {
+pub(super) async fn add(engine: &Engine, container: &str, account: &Account) {
     for (name, line) in account.etc_entries() {
-        let text = download(docker, container, name).await;
+        let text = download(engine, container, name).await;
         if let Some(archive) = text.and_then(|text| pack(name, &append_line(text, &line))) {
-            let options = UploadToContainerOptions { path: "/etc".to_owned(), ..Default::default() };
+            let upload = engine.request(Method::PUT, &format!("/containers/{container}/archive?path=/etc"));
             // Errors are ignored, because most programs work without a user name.
-            let _ = docker.upload_to_container(container, Some(options), bollard::body_full(archive.into())).await;
+            let _ = upload.tar(Cursor::new(archive)).call().await;
         }
     }
 }
 
 /// Reads `/etc/NAME` from a container. Returns `None` if it is missing, too large or not a regular file.
-async fn download(docker: &Docker, container: &str, name: &str) -> Option<Vec<u8>> {
-    let options = DownloadFromContainerOptions { path: format!("/etc/{name}") };
-    let mut chunks = docker.download_from_container(container, Some(options)).boxed();
-    let mut archive = Vec::new();
-    while let Some(chunk) = chunks.next().await {
-        if archive.len() >= MAX_FILE_BYTES {
-            return None;
-        }
-        archive.extend(chunk.ok()?);
-    }
-    let mut archive = tar::Archive::new(archive.as_slice());
+async fn download(engine: &Engine, container: &str, name: &str) -> Option<Vec<u8>> {
+    let response = engine.get(&format!("/containers/{container}/archive?path=/etc/{name}")).send().await.ok()?;
+    let archive = response.bytes(MAX_FILE_BYTES).await.ok()?;
+    let mut archive = tar::Archive::new(&archive[..]);
     let mut text = Vec::new();
     let mut file = archive.entries().ok()?.next()?.ok().filter(|entry| entry.header().entry_type().is_file())?;
     file.read_to_end(&mut text).ok()?;

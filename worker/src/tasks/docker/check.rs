@@ -1,16 +1,17 @@
 //! Runs the command of a health check inside a running container.
 
-use super::describe_error;
+use super::output::OutputDecoder;
+use super::{Engine, Error};
 use crate::tasks::guard::LaunchSpec;
 use crate::tasks::guard::check::{EXIT_CANNOT_EXECUTE, OutputTail};
 use crate::tasks::process::{pids_with_env, signal_group, signal_process};
-use bollard::Docker;
-use bollard::errors::Error;
-use bollard::exec::{CreateExecOptions, StartExecResults};
 use futures_util::StreamExt as _;
+use longshore_wire::shell::ShellOutput;
 use rustix::process::Signal;
+use serde_json::{Value, json};
 use std::io;
 use std::time::Duration;
+use tokio_util::codec::FramedRead;
 use ulid::Ulid;
 
 /// How often to poll for the exit code, which the engine records shortly after the output closes.
@@ -24,19 +25,17 @@ impl super::Container {
         tail: &mut OutputTail,
         cancelled: impl Future,
     ) -> io::Result<Option<i32>> {
-        let docker = self.engine.client().map_err(io::Error::other)?;
         let program = launch.program.display().to_string();
         let marker = format!("LONGSHORE_CHECK_ID={}", Ulid::generate());
-        let options = CreateExecOptions {
-            working_dir: program.starts_with("./").then(|| super::container::APP_DIR.to_owned()),
-            cmd: Some([program].into_iter().chain(launch.args.iter().cloned()).collect()),
-            env: Some(vec![marker.clone()]),
-            attach_stdout: Some(true),
-            attach_stderr: Some(true),
-            ..Default::default()
-        };
+        let config = json!({
+            "WorkingDir": program.starts_with("./").then_some(super::container::APP_DIR),
+            "Cmd": std::iter::once(&program).chain(&launch.args).collect::<Vec<_>>(),
+            "Env": [marker],
+            "AttachStdout": true,
+            "AttachStderr": true,
+        });
         let result = tokio::select! {
-            code = exec(&docker, &self.name, options, tail) => code.map(Some),
+            code = exec(&self.engine, &self.name, config, tail) => code.map(Some),
             _ = cancelled => Ok(None),
         };
         // The engine cannot kill an exec, so kill it directly. Its first process is a process group leader.
@@ -45,32 +44,28 @@ impl super::Container {
             signal_process(pid, Signal::KILL);
         }
         match result {
-            Err(error @ Error::DockerResponseServerError { .. }) => {
-                tail.push(describe_error(error).as_bytes());
+            Err(Error::Rejected { message, .. }) => {
+                tail.push(message.as_bytes());
                 Ok(Some(EXIT_CANNOT_EXECUTE))
             }
-            result => result.map_err(|error| io::Error::other(describe_error(error))),
+            result => Ok(result?),
         }
     }
 }
 
 /// Executes a command in the container `name`, collects its output in `tail`, and returns its exit code.
-async fn exec(
-    docker: &Docker,
-    name: &str,
-    options: CreateExecOptions<String>,
-    tail: &mut OutputTail,
-) -> Result<i32, Error> {
-    let id = docker.create_exec(name, options).await?.id;
-    if let StartExecResults::Attached { mut output, .. } = docker.start_exec(&id, None).await? {
-        while let Some(chunk) = output.next().await {
-            tail.push(chunk?.as_ref());
+async fn exec(engine: &Engine, name: &str, config: Value, tail: &mut OutputTail) -> Result<i32, Error> {
+    let id = engine.create_exec(name, config).await?;
+    let mut output = FramedRead::new(engine.start_exec(&id).await?, OutputDecoder::default());
+    while let Some(chunk) = output.next().await {
+        if let ShellOutput::Stdout(bytes) | ShellOutput::Stderr(bytes) = chunk? {
+            tail.push(&bytes);
         }
     }
     loop {
-        let exec = docker.inspect_exec(&id).await?;
-        if exec.running != Some(true)
-            && let Some(code) = exec.exit_code
+        let exec = engine.inspect_exec(&id).await?;
+        if exec["Running"] != true
+            && let Some(code) = exec["ExitCode"].as_i64()
         {
             return Ok(u8::try_from(code).unwrap_or(u8::MAX).into());
         }

@@ -1,25 +1,22 @@
 //! A task's container: its configuration, and how the launcher starts and supervises it.
 
-use super::{Engine, RegistryLogin, WORKER_LABEL, account, block_on, describe_error, image, short_hash};
+use super::output::OutputDecoder;
+use super::{Engine, Error, RegistryLogin, WORKER_LABEL, account, block_on, elements, image, short_hash};
 use crate::tasks::account::Account;
 use crate::tasks::guard::{LaunchSpec, PauseMode, REMOVE_CONTAINER_SUBCOMMAND, RUN_ID_VAR, RunOutcome, RunPlan};
 use crate::users::{MAX_PROCESSES, UnixIdentity};
-use bollard::Docker;
-use bollard::container::LogOutput;
-use bollard::errors::Error;
-use bollard::models::{
-    ContainerCreateBody, HealthConfig, HostConfig, HostConfigLogConfig, Mount, MountType, ResourcesUlimits,
-};
-use bollard::query_parameters::{AttachContainerOptions, CreateContainerOptions, KillContainerOptions};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use longshore_archive::template::Dirs;
+use longshore_wire::shell::ShellOutput;
 use longshore_wire::task::{Limits, StopSignal, TaskSpec};
 use rustix::process::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::io::{self, Write as _};
 use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::codec::FramedRead;
 
 /// The mount point of the unpacked archive in the container.
 pub(super) const APP_DIR: &str = "/longshore/app";
@@ -33,7 +30,7 @@ const SOCKET_DIR: &str = "/longshore/socket";
 const CPU_PERIOD_MICROS: i64 = 100_000;
 
 /// The stream of a container's stdout and stderr.
-type Output = BoxStream<'static, Result<LogOutput, Error>>;
+type Output = BoxStream<'static, io::Result<ShellOutput>>;
 
 /// Returns a task's directories as seen from inside its container.
 pub(in crate::tasks) fn dirs() -> Dirs {
@@ -82,10 +79,9 @@ impl Container {
 
     /// Pulls or loads the image unless the engine has it, and returns its name. An error is a message for users.
     pub(in crate::tasks) async fn provide_image(&self, launch: &LaunchSpec) -> Result<String, String> {
-        let docker = self.engine.client().map_err(describe_error)?;
         let login = launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
-        let image = image::ensure_present(&docker, &launch.dir, &self.image, login.as_ref()).await;
-        image.map_err(|error| format!("cannot get the image '{}': {}", self.image, describe_error(error)))
+        let image = image::ensure_present(&self.engine, &launch.dir, &self.image, login.as_ref()).await;
+        image.map_err(|error| format!("cannot get the image '{}': {error}", self.image))
     }
 
     /// Runs the container until it exits. Returns the exit code, or an error if the code alone does not describe the
@@ -93,42 +89,42 @@ impl Container {
     pub(in crate::tasks) fn run(&self, plan: &RunPlan, on_started: impl FnOnce()) -> Result<i32, RunOutcome> {
         let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run_to_exit = async {
-            let docker = self.engine.client().map_err(|error| not_started(describe_error(error)))?;
             let image = self.provide_image(&plan.launch).await.map_err(not_started)?;
-            let start_error = |error| not_started(format!("cannot start the container: {}", describe_error(error)));
-            let output = self.start(&docker, self.config(image, plan)).await.map_err(start_error)?;
-            let engine_error = |error| RunOutcome::Exited {
-                code: None,
-                cause: None,
-                description: format!("killed: {}", describe_error(error)),
-            };
-            let code = self.supervise(&docker, output, plan.stop_signal, on_started).await.map_err(engine_error)?;
-            self.check_oom(&docker, code).await
+            let start_error = |error| not_started(format!("cannot start the container: {error}"));
+            let output = self.start(self.config(image, plan)).await.map_err(start_error)?;
+            let engine_error =
+                |error| RunOutcome::Exited { code: None, cause: None, description: format!("killed: {error}") };
+            let code = self.supervise(output, plan.stop_signal, on_started).await.map_err(engine_error)?;
+            self.check_oom(code).await
         };
         block_on(run_to_exit).map_err(|error| not_started(error.to_string()))?
     }
 
     /// Creates and starts the container, and returns its output stream.
-    async fn start(&self, docker: &Docker, config: ContainerCreateBody) -> Result<Output, Error> {
-        let options = CreateContainerOptions { name: Some(self.name.clone()), ..Default::default() };
-        for warning in docker.create_container(Some(options), config).await?.warnings {
+    async fn start(&self, config: Value) -> Result<Output, Error> {
+        let created = self.engine.post("/containers/create").query("name", &self.name).json(config).call().await?;
+        for warning in elements(&created["Warnings"]).iter().filter_map(Value::as_str) {
             // For example, a warning that this machine cannot limit memory.
             writeln!(io::stderr(), "docker: {warning}")?;
         }
         if let Some(account) = &self.account {
-            account::add(docker, &self.name, account).await;
+            account::add(&self.engine, &self.name, account).await;
         }
         // Attach before starting, so that no output is lost.
-        let options = AttachContainerOptions { stream: true, stdout: true, stderr: true, ..Default::default() };
-        let attached = docker.attach_container(&self.name, Some(options)).await?;
-        docker.start_container(&self.name, None).await?;
-        Ok(attached.output)
+        let attach = format!("/containers/{}/attach?stream=true&stdout=true&stderr=true", self.name);
+        let output = self.engine.post(&attach).upgrade().await?;
+        self.post("start").await?;
+        Ok(FramedRead::new(output, OutputDecoder::default()).boxed())
+    }
+
+    /// Asks the engine for an action on this container.
+    async fn post(&self, action: &str) -> Result<Value, Error> {
+        self.engine.post(&format!("/containers/{}/{action}", self.name)).call().await
     }
 
     /// Forwards output and signals until the container exits. Returns its exit code.
     async fn supervise(
         &self,
-        docker: &Docker,
         mut output: Output,
         stop_signal: StopSignal,
         on_started: impl FnOnce(),
@@ -141,32 +137,31 @@ impl Container {
             // Errors are ignored: the engine rejects these requests if the container has exited or is in that state.
             tokio::select! {
                 biased;
-                _ = pause.recv() => drop(docker.pause_container(&self.name).await),
-                _ = resume.recv() => drop(docker.unpause_container(&self.name).await),
+                _ = pause.recv() => drop(self.post("pause").await),
+                _ = resume.recv() => drop(self.post("unpause").await),
                 _ = stop.recv() => {
-                    let _ = docker.unpause_container(&self.name).await;
-                    let options = KillContainerOptions { signal: stop_signal.name().to_owned() };
-                    let _ = docker.kill_container(&self.name, Some(options)).await;
+                    let _ = self.post("unpause").await;
+                    let _ = self.post(&format!("kill?signal={}", stop_signal.name())).await;
                 }
                 chunk = output.next() => match chunk.transpose()? {
-                    Some(LogOutput::StdErr { message }) => io::stderr().write_all(&message)?,
-                    Some(other) => io::stdout().write_all(other.as_ref()).and_then(|()| io::stdout().flush())?,
-                    None => break,
+                    Some(ShellOutput::Stderr(bytes)) => io::stderr().write_all(&bytes)?,
+                    Some(ShellOutput::Stdout(bytes)) => {
+                        io::stdout().write_all(&bytes)?;
+                        io::stdout().flush()?;
+                    }
+                    _ => break,
                 },
             }
         }
-        let code = match docker.wait_container(&self.name, None).next().await {
-            Some(Err(Error::DockerContainerWaitError { code, .. })) => code,
-            Some(response) => response?.status_code,
-            None => return Err(io::Error::other("the Docker engine has stopped").into()),
-        };
+        let code = self.post("wait").await?["StatusCode"].as_i64();
+        let code = code.ok_or_else(|| Error::other("the Docker engine has stopped"))?;
         Ok(u8::try_from(code).unwrap_or(u8::MAX).into())
     }
 
     /// Returns the exit code, or an out-of-memory outcome if the container was OOM-killed.
-    async fn check_oom(&self, docker: &Docker, code: i32) -> Result<i32, RunOutcome> {
-        let state = docker.inspect_container(&self.name, None).await.ok().and_then(|container| container.state);
-        if code == 0 || state.is_none_or(|state| state.oom_killed != Some(true)) {
+    async fn check_oom(&self, code: i32) -> Result<i32, RunOutcome> {
+        let state = self.engine.state(&self.name).await.unwrap_or_default();
+        if code == 0 || state["OOMKilled"] != true {
             return Ok(code);
         }
         let limit = self.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
@@ -178,7 +173,7 @@ impl Container {
     }
 
     /// Builds the engine's request to create the container for a run.
-    fn config(&self, image: String, RunPlan { id, launch, .. }: &RunPlan) -> ContainerCreateBody {
+    fn config(&self, image: String, RunPlan { id, launch, .. }: &RunPlan) -> Value {
         let env = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
             _ if launch.variables.0.contains_key(name) => None,
             "LONGSHORE_CONFIG" => Some(format!("{name}={CONFIG_DIR}")),
@@ -191,55 +186,48 @@ impl Container {
         let rendered = launch.variables.0.iter().filter(|(name, _)| *name != RegistryLogin::ENV_VAR);
         let env = env.chain(rendered.map(|(name, value)| format!("{name}={value}")));
         let worker = short_hash(launch.dir.parent().unwrap_or(&launch.dir));
-        ContainerCreateBody {
-            image: Some(image),
-            entrypoint: Some(self.entry.clone()).filter(|entry| !entry.is_empty()),
-            working_dir: self.entry.first().filter(|program| program.starts_with("./")).map(|_| APP_DIR.to_owned()),
-            env: Some(env.chain([format!("{RUN_ID_VAR}={id}")]).collect()),
-            user: Some(format!("{}:{}", self.user.uid, self.user.gid)),
-            labels: Some([(WORKER_LABEL.to_owned(), worker)].into()),
-            healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() }),
-            host_config: Some(self.host_config(launch)),
-            ..Default::default()
-        }
+        json!({
+            "Image": image,
+            "Entrypoint": Some(&self.entry).filter(|entry| !entry.is_empty()),
+            "WorkingDir": self.entry.first().is_some_and(|program| program.starts_with("./")).then_some(APP_DIR),
+            "Env": env.chain([format!("{RUN_ID_VAR}={id}")]).collect::<Vec<_>>(),
+            "User": format!("{}:{}", self.user.uid, self.user.gid),
+            "Labels": {WORKER_LABEL: worker},
+            "Healthcheck": {"Test": ["NONE"]},
+            "HostConfig": self.host_config(launch),
+        })
     }
 
     /// Builds the container's mounts, security options and resource limits.
-    fn host_config(&self, launch: &LaunchSpec) -> HostConfig {
+    fn host_config(&self, launch: &LaunchSpec) -> Value {
         let path = |variable| launch.env.iter().find(|(name, _)| name == variable).map(|(_, value)| Path::new(value));
         // Mount the socket's directory, because a restarted worker creates a new socket.
         let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
         let mounts = [(Some(launch.dir.as_path()), APP_DIR), (path("LONGSHORE_DATA"), DATA_DIR), (sockets, SOCKET_DIR)];
         let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG_DIR));
-        let mounts = mounts.into_iter().chain(config).map(|(source, target)| Mount {
-            typ: Some(MountType::BIND),
-            source: source.map(|source| source.display().to_string()),
-            target: Some(target.to_owned()),
-            read_only: Some(target != DATA_DIR),
-            ..Default::default()
+        let mounts = mounts.into_iter().chain(config).map(|(source, target)| {
+            let source = source.map(|source| source.display().to_string());
+            json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": target != DATA_DIR})
         });
         let to_i64 = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-        let nofile_ulimit =
-            |limit| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(limit), hard: Some(limit) }];
         let Limits { memory, cpu, open_files } = self.limits;
-        HostConfig {
-            mounts: Some(mounts.collect()),
-            network_mode: Some("host".to_owned()),
-            group_add: Some(self.user.groups.iter().map(ToString::to_string).collect()),
-            cap_drop: Some(vec!["ALL".to_owned()]),
+        json!({
+            "Mounts": mounts.collect::<Vec<_>>(),
+            "NetworkMode": "host",
+            "GroupAdd": self.user.groups.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "CapDrop": ["ALL"],
             // An image may contain setuid executables.
-            security_opt: Some(vec!["no-new-privileges".to_owned()]),
+            "SecurityOpt": ["no-new-privileges"],
             // As PID 1 the app would ignore SIGTERM. The cleaner finds the engine's init process by its environment.
-            init: Some(true),
+            "Init": true,
             // The guard stores the output.
-            log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
-            pids_limit: Some(to_i64(MAX_PROCESSES)),
-            memory: memory.map(to_i64),
-            memory_swap: memory.map(to_i64),
-            cpu_period: cpu.map(|_| CPU_PERIOD_MICROS),
-            cpu_quota: cpu.map(|millicores| i64::from(millicores) * CPU_PERIOD_MICROS / 1000),
-            ulimits: open_files.map(to_i64).map(nofile_ulimit),
-            ..Default::default()
-        }
+            "LogConfig": {"Type": "none"},
+            "PidsLimit": MAX_PROCESSES,
+            "Memory": memory.map(to_i64),
+            "MemorySwap": memory.map(to_i64),
+            "CpuPeriod": cpu.map(|_| CPU_PERIOD_MICROS),
+            "CpuQuota": cpu.map(|millicores| i64::from(millicores) * CPU_PERIOD_MICROS / 1000),
+            "Ulimits": open_files.map(to_i64).map(|limit| json!([{"Name": "nofile", "Soft": limit, "Hard": limit}])),
+        })
     }
 }

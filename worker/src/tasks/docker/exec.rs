@@ -1,22 +1,22 @@
 //! Runs the command of `longshore task exec` inside a running container.
 
-use super::{Container, ENGINE_TIMEOUT_SECS, Engine, block_on, describe_error, is_not_found};
+use super::output::OutputDecoder;
+use super::{Container, ENGINE_TIMEOUT, Engine, Error, block_on};
 use crate::tasks::process::{Process, has_env};
-use bollard::Docker;
-use bollard::container::LogOutput;
-use bollard::errors::Error;
-use bollard::exec::{ResizeExecOptions, StartExecResults};
-use bollard::models::ExecConfig;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use longshore_transport::Backoff;
 use longshore_wire::shell::{ShellOutput, ShellRequest, WindowSize};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::io;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::{sleep, timeout};
+use tokio_util::codec::FramedRead;
 use ulid::Ulid;
 
 /// How often the engine is asked for a command's pid or exit code.
@@ -54,48 +54,40 @@ impl Container {
         let marker = format!("LONGSHORE_EXEC_ID={}", Ulid::generate());
         let terminal = request.terminal.as_ref();
         let term = terminal.map(|terminal| format!("TERM={}", terminal.term));
-        let config = ExecConfig {
-            cmd: Some(request.command.clone()),
-            env: Some([marker.clone()].into_iter().chain(term).collect()),
-            tty: Some(terminal.is_some()),
-            console_size: terminal.map(|terminal| vec![terminal.size.rows.into(), terminal.size.columns.into()]),
-            detach_keys: Some(DETACH_KEYS.to_owned()),
-            attach_stdin: Some(true),
-            attach_stdout: Some(true),
-            attach_stderr: Some(true),
-            ..Default::default()
-        };
-        let docker = self.engine.client().map_err(engine_error)?;
-        match docker.create_exec(&self.name, config).await {
-            Ok(created) => Ok(Some(ContainerExec { engine: self.engine.clone(), id: created.id, marker })),
-            Err(Error::DockerResponseServerError { status_code: 404 | 409, .. }) => Ok(None),
-            Err(error) => Err(engine_error(error)),
+        let config = json!({
+            "Cmd": request.command,
+            "Env": std::iter::once(&marker).chain(&term).collect::<Vec<_>>(),
+            "Tty": terminal.is_some(),
+            "ConsoleSize": terminal.map(|terminal| [terminal.size.rows, terminal.size.columns]),
+            "DetachKeys": DETACH_KEYS,
+            "AttachStdin": true,
+            "AttachStdout": true,
+            "AttachStderr": true,
+        });
+        match self.engine.create_exec(&self.name, config).await {
+            Ok(id) => Ok(Some(ContainerExec { engine: self.engine.clone(), id, marker })),
+            Err(Error::Rejected { status: 404 | 409, .. }) => Ok(None),
+            Err(error) => Err(error.into()),
         }
     }
 }
 
 impl ContainerExec {
     pub(in crate::tasks) async fn start(&self) -> io::Result<Attachment> {
-        // Without `tty` in this request, Docker also frames a terminal's output, so the client need not guess the format.
-        let started = self.client()?.start_exec(&self.id, None).await.map_err(engine_error)?;
-        let StartExecResults::Attached { input, output } = started else {
-            return Err(io::Error::other("the Docker engine has detached from it"));
-        };
-        let output = output.filter_map(|chunk| async {
+        let (output, input) = tokio::io::split(self.engine.start_exec(&self.id).await?);
+        let output = FramedRead::new(output, OutputDecoder::default()).filter_map(|chunk| async {
             match chunk {
-                Ok(LogOutput::StdErr { message }) => Some(Ok(ShellOutput::Stderr(message.into()))),
-                Ok(other) => Some(Ok(ShellOutput::Stdout(other.into_bytes().into()))),
                 // A Unix socket that is closed with unread input reports this after its last byte.
-                Err(Error::IOError { err }) if err.kind() == io::ErrorKind::ConnectionReset => None,
-                Err(error) => Some(Err(engine_error(error))),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => None,
+                chunk => Some(chunk),
             }
         });
-        Ok((input, output.boxed()))
+        Ok((Box::pin(input), output.boxed()))
     }
 
     pub(in crate::tasks) async fn resize(&self, size: WindowSize) -> io::Result<()> {
-        let options = ResizeExecOptions { height: size.rows, width: size.columns };
-        self.client()?.resize_exec(&self.id, options).await.map_err(engine_error)
+        self.engine.post(&format!("/exec/{}/resize?h={}&w={}", self.id, size.rows, size.columns)).call().await?;
+        Ok(())
     }
 
     /// Waits until the command's process has exited.
@@ -116,13 +108,13 @@ impl ContainerExec {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(Duration::from_secs(ENGINE_TIMEOUT_SECS), polling).await?
+        timeout(ENGINE_TIMEOUT, polling).await?
     }
 
     /// Sends SIGHUP directly, because the engine cannot signal an exec. Blocks.
     pub(in crate::tasks) fn hang_up(&self) -> io::Result<()> {
         block_on(async {
-            if let Some(process) = timeout(Duration::from_secs(ENGINE_TIMEOUT_SECS), self.find_process()).await?? {
+            if let Some(process) = timeout(ENGINE_TIMEOUT, self.find_process()).await?? {
                 process.hang_up();
             }
             Ok(())
@@ -142,21 +134,21 @@ impl ContainerExec {
     }
 
     async fn inspect(&self) -> io::Result<ExecState> {
-        let exec = match self.client()?.inspect_exec(&self.id).await {
-            Err(error) if is_not_found(&error) => return Ok(ExecState::Exited(EXIT_KILLED)),
-            result => result.map_err(engine_error)?,
+        let exec = match self.engine.inspect_exec(&self.id).await {
+            Err(error) if error.is_not_found() => return Ok(ExecState::Exited(EXIT_KILLED)),
+            result => result?,
         };
         // Podman reports the exit code 0 before the start too, but then does not allow the removal.
-        let is_pending = exec.exit_code == Some(0) && exec.pid == Some(0) && exec.can_remove == Some(false);
-        if exec.running != Some(true)
+        let is_pending = exec["ExitCode"] == 0 && exec["Pid"] == 0 && exec["CanRemove"] == false;
+        if exec["Running"] != true
             && !is_pending
-            && let Some(code) = exec.exit_code
+            && let Some(code) = exec["ExitCode"].as_i64()
         {
             return Ok(ExecState::Exited(u8::try_from(code).unwrap_or(u8::MAX)));
         }
-        let process = exec.pid.and_then(|pid| Process::find(pid.try_into().ok()?).ok());
+        let process = exec["Pid"].as_i64().and_then(|pid| Process::find(pid.try_into().ok()?).ok());
         Ok(match process {
-            Some(process) if self.owns(process.pid(), exec.container_id.as_deref()) => ExecState::Running(process),
+            Some(process) if self.owns(process.pid(), exec["ContainerID"].as_str()) => ExecState::Running(process),
             _ => ExecState::Unknown,
         })
     }
@@ -167,12 +159,21 @@ impl ContainerExec {
         let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         container_id.is_some_and(|id| !id.is_empty() && cgroups.contains(id)) || has_env(pid, &self.marker)
     }
-
-    fn client(&self) -> io::Result<Docker> {
-        self.engine.client().map_err(engine_error)
-    }
 }
 
-fn engine_error(error: Error) -> io::Error {
-    io::Error::other(describe_error(error))
+impl Engine {
+    /// Prepares a command in a container, and returns its id.
+    pub(super) async fn create_exec(&self, container: &str, config: Value) -> Result<String, Error> {
+        let created = self.post(&format!("/containers/{container}/exec")).json(config).call().await?;
+        created["Id"].as_str().map(str::to_owned).ok_or_else(|| Error::other("the Docker engine returned no id"))
+    }
+
+    pub(super) async fn start_exec(&self, id: &str) -> Result<TokioIo<Upgraded>, Error> {
+        // Without `Tty` in this request, Docker also frames a terminal's output.
+        self.post(&format!("/exec/{id}/start")).json(json!({"Detach": false, "Tty": false})).upgrade().await
+    }
+
+    pub(super) async fn inspect_exec(&self, id: &str) -> Result<Value, Error> {
+        self.get(&format!("/exec/{id}/json")).call().await
+    }
 }

@@ -1,20 +1,13 @@
 //! Provides a flow's image to the engine, by pulling it from a registry or loading it from a file in the archive.
 
-use super::{RegistryLogin, is_not_found, short_hash};
-use bollard::Docker;
-use bollard::errors::Error;
-use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions, RemoveImageOptions};
-use futures_util::TryStreamExt as _;
+use super::{Engine, Error, RegistryLogin, elements, short_hash};
+use hyper::Method;
 use serde_json::{Value, json};
 use std::fs::File;
-use std::future::ready;
 use std::io::{self, Read, Write};
 use std::path::Path;
-use std::pin::pin;
 use std::time::Duration;
 use tokio::net::unix::pipe::Receiver;
-use tokio::time::timeout;
-use tokio_util::io::ReaderStream;
 
 /// Images loaded from archives are named `longshore.invalid/WORKER:ARCHIVE-FILE`. No registry can have this host name
 /// (RFC 2606).
@@ -32,36 +25,37 @@ const PULL_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Pulls or loads the image unless the engine already has it. Returns the image's name in the engine.
 pub(super) async fn ensure_present(
-    docker: &Docker,
+    engine: &Engine,
     archive: &Path,
     image: &str,
     login: Option<&RegistryLogin>,
 ) -> Result<String, Error> {
     match image.strip_prefix("./") {
-        _ if image.contains("..") => Err(invalid_image("the image name must not contain '..'")),
-        Some(file) => load(docker, archive, file.trim_start_matches('/')).await,
-        None => pull(docker, image, login).await,
+        _ if image.contains("..") => Err(Error::other("the image name must not contain '..'")),
+        Some(file) => load(engine, archive, file.trim_start_matches('/')).await,
+        None => pull(engine, image, login).await,
     }
 }
 
-async fn pull(docker: &Docker, name: &str, login: Option<&RegistryLogin>) -> Result<String, Error> {
+async fn pull(engine: &Engine, name: &str, login: Option<&RegistryLogin>) -> Result<String, Error> {
     // The name becomes part of a URL.
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte)) {
-        return Err(invalid_image("invalid image name"));
+        return Err(Error::other("invalid image name"));
     }
     // Without a tag the engine would pull all tags.
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
-    match docker.inspect_image(&name).await.map(|image| image.repo_tags.unwrap_or_default()) {
+    match inspect(engine, &name).await {
         Ok(tags) if !tags.is_empty() && tags.iter().all(|tag| tag.starts_with(ARCHIVE_IMAGE_PREFIX)) => {
-            Err(invalid_image("the image was loaded from a different app archive and cannot be used"))
+            Err(Error::other("the image was loaded from a different app archive and cannot be used"))
         }
-        Err(error) if is_not_found(&error) => {
-            let options = CreateImageOptions { from_image: Some(name.clone()), ..Default::default() };
-            let docker = RegistryLogin::with_url_safe_auth(docker);
-            let mut progress = pin!(docker.create_image(Some(options), None, login.map(RegistryLogin::credentials)));
-            let stalled = |_| invalid_image("the pull has stalled; check this machine's connection to the registry");
-            while timeout(PULL_STALL_TIMEOUT, progress.try_next()).await.map_err(stalled)??.is_some() {}
+        Err(error) if error.is_not_found() => {
+            let mut request = engine.post("/images/create").query("fromImage", &name);
+            if let Some(login) = login {
+                request = request.header("x-registry-auth", &login.header());
+            }
+            let stalled = "the pull has stalled; check this machine's connection to the registry";
+            request.send().await?.follow_progress(PULL_STALL_TIMEOUT, stalled).await?;
             Ok(name)
         }
         inspected => inspected.map(|_| name),
@@ -69,24 +63,22 @@ async fn pull(docker: &Docker, name: &str, login: Option<&RegistryLogin>) -> Res
 }
 
 /// Loads a `docker save` file from an archive into the engine, unless already loaded. Returns the image's name.
-async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Error> {
+async fn load(engine: &Engine, archive: &Path, file: &str) -> Result<String, Error> {
     let archives = archive.parent().unwrap_or(archive);
     let digest = archive.file_name().unwrap_or_default();
     let name = format!("{}{}-{}", tag_prefix(archives), digest.display(), short_hash(file.as_ref()));
-    if docker.inspect_image(&name).await.is_ok() {
+    if inspect(engine, &name).await.is_ok() {
         return Ok(name);
     }
     let saved = File::open(archive.join(file))?;
     let (reader, writer) = io::pipe()?;
     let new_name = name.clone();
-    let body =
-        bollard::body_try_stream(ReaderStream::with_capacity(Receiver::from_owned_fd(reader.into())?, 64 * 1024));
-    let retag_task = tokio::task::spawn_blocking(move || retag(saved, &new_name, writer));
-    let docker = docker.clone().with_timeout(LOAD_TIMEOUT);
-    let loaded = docker.import_image(ImportImageOptions::default(), body, None).try_for_each(|_| ready(Ok(()))).await;
+    let request = engine.post("/images/load").tar(Receiver::from_owned_fd(reader.into())?).timeout(LOAD_TIMEOUT);
+    let retag_task = longshore_spawn::spawn_blocking(move || retag(saved, &new_name, writer));
+    let loaded = async { request.send().await?.follow_progress(LOAD_TIMEOUT, "the load has stalled").await }.await;
     match retag_task.await.map_err(io::Error::other)? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(invalid_image(&format!("{error}; write the file with `docker save`, and do not compress it")))
+            Err(Error::other(&format!("{error}; write the file with `docker save`, and do not compress it")))
         }
         _ => loaded.map(|()| name),
     }
@@ -134,14 +126,14 @@ fn tar_header(kind: tar::EntryType, size: u64) -> tar::Header {
 }
 
 /// Removes the images that were loaded from archives that are no longer in the cache directory.
-pub(super) async fn remove_unused(docker: &Docker, archives: &Path) -> Result<(), Error> {
-    let images = docker.list_images(None::<ListImagesOptions>).await?;
+pub(super) async fn remove_unused(engine: &Engine, archives: &Path) -> Result<(), Error> {
+    let images = engine.get("/images/json").call().await?;
     let prefix = tag_prefix(archives);
     let mut result = Ok(());
-    for name in images.iter().flat_map(|image| &image.repo_tags) {
+    for name in elements(&images).iter().flat_map(tags) {
         let digest = name.strip_prefix(&prefix).and_then(|tag| tag.split('-').next());
         if digest.is_some_and(|digest| !archives.join(digest).exists()) {
-            result = result.and(docker.remove_image(name, None::<RemoveImageOptions>, None).await.map(drop));
+            result = result.and(engine.request(Method::DELETE, &format!("/images/{name}")).call().await.map(drop));
         }
     }
     result
@@ -152,6 +144,11 @@ fn tag_prefix(archives: &Path) -> String {
     format!("{ARCHIVE_IMAGE_PREFIX}{}:", short_hash(archives))
 }
 
-fn invalid_image(reason: &str) -> Error {
-    io::Error::other(reason).into()
+/// Returns the tags of an image. Fails if the engine does not have it.
+async fn inspect(engine: &Engine, name: &str) -> Result<Vec<String>, Error> {
+    Ok(tags(&engine.get(&format!("/images/{name}/json")).call().await?))
+}
+
+fn tags(image: &Value) -> Vec<String> {
+    elements(&image["RepoTags"]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }

@@ -1,7 +1,7 @@
 //! Registry credentials. The engine receives them for a single pull, and sends them only to the image's registry.
 
-use bollard::Docker;
-use bollard::auth::DockerCredentials;
+use base64::prelude::{BASE64_URL_SAFE, Engine as _};
+use serde_json::json;
 
 /// A registry user name and password. It does not implement `Debug`, so that it cannot be logged.
 #[derive(Clone)]
@@ -24,21 +24,8 @@ impl RegistryLogin {
         Some(Self { user: user.to_owned(), password: password.to_owned() })
     }
 
-    /// Returns a client that sends the login in URL-safe base64. bollard uses the standard alphabet, and the engine
-    /// silently ignores a login that it cannot decode.
-    pub(super) fn with_url_safe_auth(docker: &Docker) -> Docker {
-        docker.clone().with_request_modifier(|mut request| {
-            if let Some(header) = request.headers_mut().get_mut("x-registry-auth")
-                && let Ok(fixed) = header.to_str().unwrap_or_default().replace('+', "-").replace('/', "_").parse()
-            {
-                *header = fixed;
-            }
-            request
-        })
-    }
-
-    pub(super) fn credentials(&self) -> DockerCredentials {
-        let Self { user, password } = self.clone();
-        DockerCredentials { username: Some(user), password: Some(password), ..DockerCredentials::default() }
+    /// Returns the value of `X-Registry-Auth`. The engine silently ignores a login in another base64 alphabet.
+    pub(super) fn header(&self) -> String {
+        BASE64_URL_SAFE.encode(json!({"username": self.user, "password": self.password}).to_string())
     }
 }

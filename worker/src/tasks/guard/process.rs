@@ -14,6 +14,7 @@ use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::{BootTimer, boot_ms, millis};
 use crate::tasks::log::LogWriter;
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
+use longshore_spawn::JoinSet;
 use longshore_wire::task::StopSignal;
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
 use std::collections::BTreeSet;
@@ -28,7 +29,6 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::{TcpSocket, UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
 
 /// How often the guard checks whether all processes have exited during cleanup.

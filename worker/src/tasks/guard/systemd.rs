@@ -60,7 +60,7 @@ impl TasksUnit {
     /// Starts the unit in the background if the worker runs as root under systemd. Adopted guards need the unit too.
     pub(crate) fn init(data_dir: &Path) {
         if let Some(unit) = UNIT.get_or_init(|| Self::detect(data_dir)) {
-            tokio::task::spawn_blocking(|| unit.ensure_running());
+            longshore_spawn::spawn_blocking(|| unit.ensure_running());
         }
     }
 

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::tasks::clock::BootTimer;
 use crate::tasks::process::exit_code;
+use longshore_spawn::JoinSet;
 use longshore_wire::job::ResponsePart;
 use longshore_wire::{Code, Failure, encode};
 use std::collections::BTreeMap;
@@ -22,7 +23,6 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 

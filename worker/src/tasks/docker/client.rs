@@ -1,0 +1,192 @@
+//! HTTP requests to the Docker engine, each on a connection of its own. Paths have no API version, so every engine
+//! answers in its own.
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, UPGRADE};
+use hyper::upgrade::Upgraded;
+use hyper::{Method, StatusCode};
+use hyper_util::rt::TokioIo;
+use longshore_spawn::JoinSet;
+use serde_json::Value;
+use std::io;
+use std::time::Duration;
+use tokio::io::AsyncRead;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::io::{ReaderStream, StreamReader};
+
+/// How long to wait for the Docker engine to start responding to a request.
+pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The size limit of a JSON response. It fits a list of tens of thousands of images.
+const MAX_JSON_BYTES: usize = 64 << 20;
+const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
+
+/// A failed request. If the engine responded, the text is its own message.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::tasks) enum Error {
+    #[error("{message}")]
+    Rejected { status: u16, message: String },
+    #[error("the Docker engine is not responding ({0})")]
+    NoResponse(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl Error {
+    pub(super) fn other(message: &str) -> Self {
+        io::Error::other(message).into()
+    }
+
+    pub(super) const fn is_not_found(&self) -> bool {
+        matches!(self, Self::Rejected { status: 404, .. })
+    }
+
+    fn no_response(cause: impl ToString) -> Self {
+        Self::NoResponse(cause.to_string())
+    }
+}
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        Self::other(error)
+    }
+}
+
+/// A request that has not been sent yet.
+pub(super) struct Request {
+    socket: String,
+    uri: String,
+    head: hyper::http::request::Builder,
+    body: UnsyncBoxBody<Bytes, io::Error>,
+    timeout: Duration,
+}
+
+impl Request {
+    pub(super) fn new(socket: &str, method: Method, path: &str) -> Self {
+        let head = hyper::Request::builder().method(method).header(HOST, "localhost");
+        Self {
+            socket: socket.to_owned(),
+            uri: path.to_owned(),
+            head,
+            body: UnsyncBoxBody::default(),
+            timeout: ENGINE_TIMEOUT,
+        }
+    }
+
+    pub(super) fn query(mut self, name: &str, value: &str) -> Self {
+        self.uri.push(if self.uri.contains('?') { '&' } else { '?' });
+        self.uri += &serde_urlencoded::to_string([(name, value)]).expect("a pair of strings is a query");
+        self
+    }
+
+    pub(super) fn header(self, name: &str, value: &str) -> Self {
+        Self { head: self.head.header(name, value), ..self }
+    }
+
+    pub(super) fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Sets a JSON body. Fields that are `null` are left out, so that they keep the engine's defaults.
+    pub(super) fn json(self, mut body: Value) -> Self {
+        remove_nulls(&mut body);
+        let body = Full::from(body.to_string()).map_err(|never| match never {}).boxed_unsync();
+        Self { head: self.head.header(CONTENT_TYPE, "application/json"), body, ..self }
+    }
+
+    /// Streams a tar archive as the body.
+    pub(super) fn tar(self, archive: impl AsyncRead + Send + 'static) -> Self {
+        let frames = ReaderStream::with_capacity(archive, UPLOAD_CHUNK_BYTES).map_ok(Frame::data);
+        let body = StreamBody::new(frames).boxed_unsync();
+        Self { head: self.head.header(CONTENT_TYPE, "application/x-tar"), body, ..self }
+    }
+
+    /// Sends the request, and returns the JSON response, which is `null` if the body is empty.
+    pub(super) async fn call(self) -> Result<Value, Error> {
+        let body = self.send().await?.bytes(MAX_JSON_BYTES).await?;
+        if body.trim_ascii().is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&body).map_err(Error::no_response)
+    }
+
+    /// Sends a request after which the connection carries the input and output of a process.
+    pub(super) async fn upgrade(self) -> Result<TokioIo<Upgraded>, Error> {
+        let head = self.head.header(CONNECTION, "Upgrade").header(UPGRADE, "tcp");
+        let mut response = Self { head, ..self }.send().await?;
+        hyper::upgrade::on(&mut response.http).await.map(TokioIo::new).map_err(Error::no_response)
+    }
+
+    /// Sends the request and waits for the response headers. An error status is an error.
+    pub(super) async fn send(self) -> Result<Response, Error> {
+        let request = self.head.uri(self.uri).body(self.body).map_err(io::Error::other)?;
+        let exchange = async {
+            let stream = TokioIo::new(UnixStream::connect(&self.socket).await.map_err(Error::no_response)?);
+            let (mut sender, driver) =
+                hyper::client::conn::http1::handshake(stream).await.map_err(Error::no_response)?;
+            let mut connection = JoinSet::new();
+            // Its errors also reach the response or the body.
+            connection.spawn(async { drop(driver.with_upgrades().await) });
+            let http = sender.send_request(request).await.map_err(Error::no_response)?;
+            Response { http, _connection: connection }.error_for_status().await
+        };
+        timeout(self.timeout, Box::pin(exchange)).await.map_err(|_| Error::no_response("timed out"))?
+    }
+}
+
+/// A response whose body has not been read yet.
+pub(super) struct Response {
+    http: hyper::Response<Incoming>,
+    _connection: JoinSet<()>,
+}
+
+impl Response {
+    /// Reads the whole body. Fails if it exceeds `limit` bytes.
+    pub(super) async fn bytes(mut self, limit: usize) -> Result<Bytes, Error> {
+        Ok(Limited::new(self.http.body_mut(), limit).collect().await.map_err(Error::no_response)?.to_bytes())
+    }
+
+    /// Reads the progress messages of a pull or load to their end. The engine reports a failure in one of them, and not
+    /// in the status. Fails with the message `stalled` if none arrives for `stall_timeout`.
+    pub(super) async fn follow_progress(mut self, stall_timeout: Duration, stalled: &str) -> Result<(), Error> {
+        let body = StreamReader::new(self.http.body_mut().into_data_stream().map_err(io::Error::other));
+        let mut lines = FramedRead::new(body, LinesCodec::new_with_max_length(MAX_JSON_BYTES));
+        loop {
+            let line = timeout(stall_timeout, lines.try_next()).await.map_err(|_| Error::other(stalled))?;
+            let Some(line) = line.map_err(Error::no_response)? else { return Ok(()) };
+            let progress: Value = serde_json::from_slice(line.as_bytes()).unwrap_or_default();
+            if let Some(message) = progress["errorDetail"]["message"].as_str().or(progress["error"].as_str()) {
+                return Err(Error::other(message));
+            }
+        }
+    }
+
+    async fn error_for_status(self) -> Result<Self, Error> {
+        let status = self.http.status();
+        // 304 means that the container is in the requested state already.
+        if status.is_success() || matches!(status, StatusCode::SWITCHING_PROTOCOLS | StatusCode::NOT_MODIFIED) {
+            return Ok(self);
+        }
+        let body = self.bytes(MAX_JSON_BYTES).await?;
+        let json: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let message = json["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
+        Err(Error::Rejected { status: status.as_u16(), message: message.into_owned() })
+    }
+}
+
+/// Returns the elements of a JSON array. The engine may send `null` for an empty one.
+pub(super) fn elements(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn remove_nulls(value: &mut Value) {
+    if let Value::Object(fields) = value {
+        fields.retain(|_, value| !value.is_null());
+        fields.values_mut().for_each(remove_nulls);
+    }
+}
