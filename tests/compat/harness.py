@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import http.server
 import json
 import os
 import random
@@ -18,13 +19,18 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 FIXTURES = HERE / "a29bf41"
-FIXTURES_0_2 = HERE / "5349b65"
-FIXTURES_0_3 = HERE / "8d48eca"
-# 0.4.0 has the same feature level, stored formats and API as 0.3.0.
-FIXTURES_0_4 = HERE / "18cb03b1"
-FIXTURES_0_4_2 = HERE / "bcc92d44"
 # The releases that have a full set of fixtures, oldest first.
-RELEASES = {(0, 1, 0): FIXTURES, (0, 2, 0): FIXTURES_0_2, (0, 3, 0): FIXTURES_0_3, (0, 4, 2): FIXTURES_0_4_2}
+RELEASES = {
+    (0, 1, 0): FIXTURES,
+    (0, 2, 0): HERE / "5349b65",
+    (0, 3, 0): HERE / "8d48eca",
+    (0, 4, 2): HERE / "bcc92d44",
+    (0, 5, 0): HERE / "16bcc626",
+}
+# 0.4.0 has the same feature level, stored formats and API as 0.3.0.
+USAGE_ONLY_RELEASES = {(0, 4, 0): HERE / "18cb03b1"}
+# Fixed, because task records and responses contain absolute paths.
+RECORDING_DIR = Path("/tmp/longshore-fixtures")
 # In seconds. Generous, because no test depends on timing.
 TIMEOUT = 120
 
@@ -65,6 +71,23 @@ def call(path, request, body=None, headers=None):
         connection.sock.connect(str(path))
         connection.request(*request.split(), json.dumps(body) if isinstance(body, dict) else body, headers or {})
         return connection.getresponse()
+
+
+def receive(url, status=204):
+    """Accepts one webhook message, and returns its path, headers and body."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            received.extend([self.path, self.headers, self.rfile.read(int(self.headers["Content-Length"]))])
+            self.send_response(status)
+            self.end_headers()
+
+    received = []
+    with http.server.HTTPServer((url.hostname, url.port), Handler) as server:
+        server.timeout = TIMEOUT
+        server.handle_request()
+    assert received, "the webhook was not called"
+    return received
 
 
 class Node:
@@ -188,6 +211,22 @@ class Cluster:
         for number, binary in enumerate(workers, 1):
             self.add(f"w{number}", binary)
 
+    def join(self, name: str, token: str) -> dict[str, str]:
+        """Redeems a join token, and returns the settings with which the worker authenticates."""
+        joined = self.json(f"join {self.uri()} --token {token} --name {name} --dir joined-{name}")
+        return {"auth.credential": joined["credential"], "auth.secret_file": f"joined-{name}/worker.secret"}
+
+    def wait_level(self, level: int) -> None:
+        wait_for(f"feature level {level}", lambda: self.json("cluster level")["level"] == level)
+
+    def wait_rollout(self, instance: str, state: str, field: str = "upgrade") -> None:
+        def reached() -> bool:
+            rollout = self.json(f"flow show {instance}")[field]
+            assert rollout and rollout["state"] == state, rollout
+            return True
+
+        wait_for(f"the rollout of {instance} to be {state}", reached)
+
     def wait_voters(self, count):
         def settled():
             status = self.json("cluster status")
@@ -248,6 +287,16 @@ class Cluster:
             return report != after and report
 
         return wait_for(f"the report of {instance} on {node}", published)
+
+    def stored_report(self, instance: str, node: str, after: object = None) -> dict[str, str]:
+        """Like `report`, but reads the file that apps/till and apps/depot write, so it needs no control node."""
+
+        def written() -> dict[str, str]:
+            files = self.dir.glob(f"{node}/tasks/{instance}-*/data/*/report")
+            report = dict(line.split("=", 1) for file in files for line in file.read_text("utf-8").splitlines())
+            return report if report != after else {}
+
+        return wait_for(f"the stored report of {instance} on {node}", written)
 
     def wait_tasks(self, instance, *states):
         def reached():

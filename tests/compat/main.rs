@@ -1,6 +1,6 @@
 //! Tests the current binary against the data and output of earlier releases.
 //!
-//! The test bodies are in test_fixtures*.py, because they share code with the fixture recorders and `just compat`.
+//! The test bodies are in test_fixtures*.py, because they share code with the fixture recorder and `just compat`.
 
 use longshore_testkit::skip;
 use std::path::Path;
@@ -92,5 +92,13 @@ fn data_and_snapshots_of_0_3_and_0_4_open_with_their_secrets_schedules_and_token
     for class in ["test_fixtures_0_3.Fixtures", "test_fixtures_0_3.Fixtures042"] {
         run_in(class, "data_dirs");
         run_in(class, "snapshot");
+    }
+}
+
+#[test]
+fn data_and_snapshots_of_0_5_open_with_their_services_rollouts_queue_and_outbox() {
+    // Sequential, because all of them send the webhook to the same stored address.
+    for test in ["data_dirs", "snapshot", "site", "site_snapshot"] {
+        run_in("test_fixtures_0_5.Fixtures", test);
     }
 }

@@ -2,18 +2,16 @@
 
 import gzip
 import http.client
-import itertools
 import json
 import subprocess
 import unittest
 
 from harness import (
     FIXTURES,
-    FIXTURES_0_3,
-    FIXTURES_0_4,
-    FIXTURES_0_4_2,
     HERE,
+    RECORDING_DIR,
     RELEASES,
+    USAGE_ONLY_RELEASES,
     Cluster,
     binary_from_env,
     feature_level,
@@ -24,11 +22,15 @@ from shapes import changed_values, missing_entries, shape
 from tour import Tour, load, recorded_shapes, usage
 
 NEW = binary_from_env("NEW")
-# Fields that change on restart or are not persisted.
+# Fields that change on restart, differ between builds, or are not persisted.
 VOLATILE_FIELDS = {
-    "node list": set("state reason since last_seen generation version address addresses transport rtt_ms".split()),
+    "node list": {*"state reason since last_seen generation version build address addresses transport rtt_ms".split()},
     "flow list": {"state", "node_state", "since", "reason", "message", "ready", "away"},
     "credential list": {"sessions", "last_used", "nodes"},
+    "webhook list": {"error", "failing_since", "pending"},
+    "service list": {
+        *"ready_count offline_count failing_count connections open failures paths bytes_sent bytes_received".split()
+    },
 }
 
 
@@ -37,7 +39,14 @@ def unpack(cluster, fixtures=FIXTURES):
     # `-m` resets modification times, because workers delete old logs.
     subprocess.run(["tar", "-xmzf", fixtures / "folders.tar.gz", "-C", cluster.dir], check=True)
     responses = (fixtures / "answers.json").read_text(encoding="utf-8")
-    return json.loads(responses.replace("/tmp/longshore-fixtures", str(cluster.dir)))
+    return json.loads(responses.replace(str(RECORDING_DIR), str(cluster.dir)))
+
+
+def restore(cluster: Cluster) -> None:
+    """Replaces c1's unpacked data directory with the saved snapshot, and starts c1."""
+    (cluster.dir / "c1").rename(cluster.dir / "lost")
+    cluster.text("snapshot restore saved.snap --data c1")
+    cluster.add("c1", NEW)
 
 
 def assert_same(what, old, new, ignore=()):
@@ -120,10 +129,12 @@ class Fixtures(unittest.TestCase):
     def test_archives(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
-            wait_for("level 8", lambda: cluster.json("cluster level")["level"] >= 8)
-            archives = [(FIXTURES, "ledger"), (FIXTURES, "boxed")]
-            archives += itertools.product((FIXTURES_0_3, FIXTURES_0_4_2), ("till", "private"))
-            for fixtures, app in archives:
+            cluster.wait_level(feature_level(NEW))
+            archives = [file for fixtures in RELEASES.values() for file in sorted(fixtures.glob("*.tar"))]
+            # Packing a Troy app needs longshore-flow.
+            archives.remove(FIXTURES / "ticker.tar")
+            for archive in archives:
+                fixtures, app = archive.parent, archive.stem
                 old = deploy(cluster, app, fixtures)
                 packed = cluster.json(f"app deploy apps/{app}")
                 self.assertEqual(packed["sha256"], old["sha256"], "the same directory must pack to the same archive")
@@ -139,7 +150,7 @@ class Fixtures(unittest.TestCase):
     def test_usage(self):
         with Cluster(NEW) as cluster:
             current = usage(cluster)
-        for release, fixtures in [*RELEASES.items(), ((0, 4, 0), FIXTURES_0_4)]:
+        for release, fixtures in (RELEASES | USAGE_ONLY_RELEASES).items():
             lost = {
                 command: flags - current.get(command, set()) for command, flags in load("usage.json", fixtures).items()
             }

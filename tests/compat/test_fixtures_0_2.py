@@ -2,30 +2,12 @@
 
 import base64
 import hmac
-import http.server
 import json
 import unittest
 from urllib.parse import urlsplit
 
-from harness import FIXTURES_0_2, TIMEOUT, Cluster
-from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, unpack
-
-
-def receive(url):
-    """Accepts one webhook message, and returns its path, headers and body."""
-
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def do_POST(self):
-            received.extend([self.path, self.headers, self.rfile.read(int(self.headers["Content-Length"]))])
-            self.send_response(204)
-            self.end_headers()
-
-    received = []
-    with http.server.HTTPServer((url.hostname, url.port), Handler) as server:
-        server.timeout = TIMEOUT
-        server.handle_request()
-    assert received, "the webhook was not called"
-    return received
+from harness import RELEASES, Cluster, receive
+from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, restore, unpack
 
 
 def assert_webhook_delivers(responses):
@@ -42,7 +24,7 @@ def assert_webhook_delivers(responses):
 class Fixtures(unittest.TestCase):
     def test_data_dirs(self):
         with Cluster(NEW) as cluster:
-            responses = unpack(cluster, FIXTURES_0_2)
+            responses = unpack(cluster, RELEASES[0, 2, 0])
             cluster.add("c1", NEW)
             for line, old in responses["reads"].items():
                 assert_same(line, old, cluster.json(line), VOLATILE_FIELDS.get(line, ()))
@@ -60,10 +42,8 @@ class Fixtures(unittest.TestCase):
 
     def test_snapshot(self):
         with Cluster(NEW) as cluster:
-            responses = unpack(cluster, FIXTURES_0_2)
-            (cluster.dir / "c1").rename(cluster.dir / "lost")
-            cluster.text("snapshot restore saved.snap --data c1")
-            cluster.add("c1", NEW)
+            responses = unpack(cluster, RELEASES[0, 2, 0])
+            restore(cluster)
             for line, old in responses["streams"].items():
                 # A restore adds a gap to each partition.
                 assert_same(line, old, [each for each in cluster.lines(line) if "gap" not in each])

@@ -4,13 +4,15 @@ import json
 import unittest
 from functools import partial
 
-from harness import FIXTURES_0_3, FIXTURES_0_4_2, Cluster, wait_for
+from harness import RELEASES, Cluster, wait_for
 from shapes import missing_entries, shape
-from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, unpack
+from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, restore, unpack
 from test_fixtures_0_2 import assert_webhook_delivers
 
 # Until its worker reports, a task's health is unknown, and no run is due.
 UNREPORTED_FIELDS = VOLATILE_FIELDS["flow list"] | {"health", "health_reason", "next_run"}
+# A restore advances the instances' revisions, and waits for the workers' reports.
+RESTORED_FIELDS = {"tasks", "reason", "pending", "revision", "ready", "away"}
 
 
 def assert_task_inputs(cluster, instance, old, node="w1", **differences):
@@ -27,14 +29,16 @@ def has_fields(file, old):
 
 
 class Fixtures(unittest.TestCase):
-    fixtures = FIXTURES_0_3
+    fixtures = RELEASES[0, 3, 0]
+    unreported_fields = UNREPORTED_FIELDS
+    restored_fields = RESTORED_FIELDS
 
     def test_data_dirs(self):
         with Cluster(NEW) as cluster:
             responses = unpack(cluster, self.fixtures)
             control = cluster.add("c1", NEW, settings=responses["settings"]["c1"])
             for line, old in responses["reads"].items():
-                assert_same(line, old, cluster.json(line), UNREPORTED_FIELDS if line == "flow list" else ())
+                assert_same(line, old, cluster.json(line), self.unreported_fields if line == "flow list" else ())
             assert_same("configuration", responses["config"], cluster.json("config show -c config/every-key.toml"))
             assert_webhook_delivers(responses)
             self.assertEqual([node["name"] for node in cluster.json("node list", at=None)], ["w1"])
@@ -59,11 +63,9 @@ class Fixtures(unittest.TestCase):
 
     def start_offline(self, cluster, responses):
         """Starts w1 without a control node, so that the task runs on the worker's cached secrets and keys."""
-        report = next(cluster.dir.glob("w1/tasks/till-*/data/till/report"))
-        report.unlink()
+        old = responses["reports"]["till"]
         cluster.launch("w1", NEW, settings=responses["settings"]["w1"])
-        lines = wait_for("the task to run offline", report.read_bytes).decode().splitlines()
-        assert_same("offline", responses["reports"]["till"], dict(line.split("=", 1) for line in lines), {"RUN"})
+        assert_same("offline", old, cluster.stored_report("till", "w1", after=old), {"RUN"})
 
     def assert_results_retained(self, cluster, responses):
         old = {each["instance"]: each["tasks"] for each in responses["reads"]["flow list"]}
@@ -76,26 +78,21 @@ class Fixtures(unittest.TestCase):
         assert_same("the unhealthy task", old["sick"], cluster.json("flow show sick")["tasks"], {"since"})
 
     def join(self, cluster, responses):
-        cluster.text(f"join {cluster.uri()} --token {responses['join']} --name w9 --dir joined")
-        credential = cluster.json("config show -c joined/worker.toml")["auth"]["credential"]
-        cluster.add("w9", NEW, settings={"auth.credential": credential, "auth.secret_file": "joined/worker.secret"})
+        cluster.add("w9", NEW, settings=cluster.join("w9", responses["join"]))
         cluster.text("flow start till --name south --where shop=south")
 
     def test_snapshot(self):
         with Cluster(NEW) as cluster:
             responses = unpack(cluster, self.fixtures)
-            (cluster.dir / "c1").rename(cluster.dir / "lost")
-            cluster.text("snapshot restore saved.snap --data c1")
-            cluster.add("c1", NEW)
+            restore(cluster)
             self.assertEqual({each["key_missing"] for each in cluster.json("secret list")}, {True})
             cluster.text("secret key load saved.key")
             assert_webhook_delivers(responses)
             for line, old in responses["reads"].items():
-                # A restore advances the instances' revisions, and waits for the workers' reports.
-                assert_same(line, old, cluster.json(line), {"tasks", "reason", "pending", "revision", "ready", "away"})
+                assert_same(line, old, cluster.json(line), self.restored_fields)
             self.join(cluster, responses)
             assert_task_inputs(cluster, "south", responses["reports"]["till"], "w9", DB="southern", SHOP="south at w9")
 
 
 class Fixtures042(Fixtures):
-    fixtures = FIXTURES_0_4_2
+    fixtures = RELEASES[0, 4, 2]

@@ -302,7 +302,6 @@ def running(cluster, variable="LONGSHORE_VERSION"):
     return [values[node] for node in sorted(values)]
 
 
-@unittest.skipIf(OLD_LEVEL >= DEPLOYMENTS_LEVEL, "the old release prepares changes too")
 class Changes(unittest.TestCase):
     def test_old_workers_take_part_in_rollouts(self):
         with Cluster(NEW) as cluster:
@@ -320,14 +319,20 @@ class Changes(unittest.TestCase):
 
             cluster.deploy("third")
             cluster.text(f"flow update ledger --app-version 3 {closed_window()}")
-            wait_for("the old worker to ignore the window", lambda: running(cluster) == ["3", "2"])
-            unprotected = cluster.json("flow show ledger")["unprotected"]
-            self.assertEqual(unprotected["nodes"], ["w1"])
-            self.assertLessEqual({"prepare", "local_rollback", "window"}, set(unprotected["lacks"]))
-            self.assertRegex(cluster.text("flow show ledger"), r"w1.*window|window.*w1")
+            if OLD_LEVEL >= DEPLOYMENTS_LEVEL:
+                self.assertEqual([task["change"]["phase"] for task in cluster.json("task list")], ["staged"] * 2)
+                self.assertEqual(running(cluster), ["2", "2"])
+                self.assertIsNone(cluster.json("flow show ledger")["unprotected"])
+            else:
+                wait_for("the old worker to ignore the window", lambda: running(cluster) == ["3", "2"])
+                unprotected = cluster.json("flow show ledger")["unprotected"]
+                self.assertEqual(unprotected["nodes"], ["w1"])
+                self.assertLessEqual({"prepare", "local_rollback", "window"}, set(unprotected["lacks"]))
+                self.assertRegex(cluster.text("flow show ledger"), r"w1.*window|window.*w1")
             cluster.text("flow rollback ledger")
             self.assertEqual(running(cluster), ["2", "2"])
 
+    @unittest.skipIf(OLD_LEVEL >= DEPLOYMENTS_LEVEL, "the old release has usage and log filters")
     def test_old_workers_are_named_by_top_and_by_log_filters(self) -> None:
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, NEW])
@@ -343,6 +348,7 @@ class Changes(unittest.TestCase):
             self.assertNotIn("w1 |", logs.stdout)
             self.assertIn("w2 |", logs.stdout)
 
+    @unittest.skipIf(OLD_LEVEL >= DEPLOYMENTS_LEVEL, "the old release has shells")
     def test_shell_names_the_old_control_node_of_a_worker(self) -> None:
         with Cluster(NEW) as cluster:
             cluster.start([OLD, NEW], [NEW, NEW, NEW])
@@ -408,8 +414,12 @@ class Changes(unittest.TestCase):
             worker.start()
             self.assertEqual(wait_for("the task to start", lambda: running(cluster)), ["1"])
 
-            # An old worker ignores the window, so the rollout then finishes.
             control.start()
             control.wait_up()
-            wait_for("the rollout", lambda: cluster.json("flow show ledger")["upgrade"]["state"] == "complete")
+            # A worker before 0.5.0 ignores the window, so the rollout finishes without `--now`.
+            if OLD_LEVEL >= DEPLOYMENTS_LEVEL:
+                worker.wait_up()
+                self.assertEqual(running(cluster), ["1"])
+                cluster.text("flow upgrade ledger --now --detach")
+            cluster.wait_rollout("ledger", "complete")
             self.assertEqual(running(cluster), ["2"])

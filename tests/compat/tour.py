@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+from socket import create_server
 
 from harness import FIXTURES, RELEASES, call, wait_for
 from shapes import missing_entries, shape
@@ -65,7 +66,9 @@ class Tour:
         for part in (self.keys, self.access, self.flows, self.flow_routes, self.fleet, self.nodes, self.local):
             part()
         # Later releases only append steps, so that earlier steps always see the same cluster state.
-        for since, part in ((5, self.topics), (5, self.operations), (8, self.secrets_and_apply), (8, self.contexts)):
+        later = [(5, self.topics), (5, self.operations), (8, self.secrets_and_apply), (8, self.contexts)]
+        later += [(9, self.queue), (9, self.services_and_outbox), (9, self.changes_and_data)]
+        for since, part in later:
             if since <= self.level:
                 part()
         assert not self.failures, "\n".join(self.failures)
@@ -276,3 +279,43 @@ class Tour:
         do("context add north --api {api} --token-file north.token", "context use north")
         read("context list", "token list # with labels and a selector")
         do("context use --none", "context remove north")
+
+    def queue(self) -> None:
+        do, read = self.do, self.read
+        do("file send --queue sent w1 --to {dir}/inbox/queued")
+        self.names["entry"] = do("exec --queue w1 --expires 1h -- echo queued")["id"]
+        read("queue show {entry} --wait", "queue show {entry}", "queue list", "GET /v1/queue/{entry}")
+        do("queue cancel {entry}")
+
+    def services_and_outbox(self) -> None:
+        do, read, cluster = self.do, self.read, self.cluster
+        do("secret put vault/login --revoke --wait", body="hidden")
+        do("secret key rotate", "token create tunnel --scope forward", "node label w1 site=ulm --dry-run")
+        for line in ("node label w1 site=ulm", "topic create returns", "app deploy apps/depot"):
+            cluster.text(line)
+        with create_server(("127.0.0.1", 0)) as unused:
+            self.names["port"] = unused.getsockname()[1]
+        do("flow start depot/db --name db --on 1 --per site --arg port={port} --wait")
+        do("flow start depot --name clerk --batch 50% --auto-rollback --wait")
+        self.names["socket"] = cluster.stored_report("clerk", "w1")["SOCKET"]
+        do("APP POST /v1/topics/sales/records?buffer=true", body=b"coffee")
+        do("APP PUT /v1/delivery", body={"losses": {"dropped": 3}, "drop_cause": "too old"})
+        wait_for("the buffered record", lambda: cluster.lines("topic read sales"))
+        wait_for("the lost events", lambda: cluster.json("flow show clerk")["tasks"][0]["dropped"])
+        read("topic read sales", "app show depot", "service list", "service show depot/stock")
+        read("APP GET /v1/services/stock", "task top clerk", "task logs clerk --since 1h --grep started")
+        read("GET /v1/search?text=depot")
+
+    def changes_and_data(self) -> None:
+        do, read, cluster = self.do, self.read, self.cluster
+        do("flow update clerk --window '0 3 29 2 *' --window-length 1s", "flow update clerk --arg banner=Sale")
+        read("flow show clerk")
+        do("flow rollback clerk --dry-run", "flow promote db")
+        for instance in ("clerk", "db"):
+            cluster.text(f"flow stop {instance} --wait")
+        do("data save clerk w1 clerk.tar", "data load clerk w1 clerk.tar")
+        # With a failed task, the exit code does not depend on other problems, such as the machine's disk space.
+        cluster.text("flow start depot/fails --name broken")
+        cluster.wait_tasks("broken", "failed")
+        read("status")
+        cluster.text("flow stop broken --wait")

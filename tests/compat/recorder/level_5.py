@@ -1,9 +1,11 @@
-"""Records the stored formats that release 0.2.0 added. Run it with `just fixtures-0-2 [PART…]`."""
+"""Feature level 5: topics, events, webhooks and pinned data."""
 
 import shutil
+from pathlib import Path
 
-from harness import FIXTURES_0_2, call, wait_for
-from record import OLD, archive_data_dirs, interface, main, run_and_save, save, wait_logged
+from harness import Cluster, call
+
+from .output import archive_data_dirs, run_and_save, save, wait_logged
 
 # Nothing listens here during the recording, so the webhook's events stay pending.
 WEBHOOK = "http://127.229.0.1:18139/hook?token=of-the-fixture"
@@ -14,7 +16,7 @@ READS = [
 STREAMS = ["topic read orders", "topic read jobs --group billing", "topic read recent", "events --kind app"]
 
 
-def write_topics(cluster):
+def write_topics(cluster: Cluster) -> None:
     run_and_save(
         cluster, "topic quota 256MiB", "topic create orders --partitions 4", "topic create jobs --keep consumed"
     )
@@ -35,7 +37,7 @@ def write_topics(cluster):
     run_and_save(cluster, "topic update recent --keep 2", "topic delete gone")
 
 
-def run_flows(cluster):
+def run_flows(cluster: Cluster) -> None:
     app = cluster.dir / "apps/pinned"
     shutil.copytree(cluster.dir / "apps/ledger", app)
     (app / "link").symlink_to("run.sh")
@@ -54,9 +56,9 @@ def run_flows(cluster):
     run_and_save(cluster, "app remove purged --purge")
 
 
-def data_dirs(cluster):
-    cluster.start([OLD], [OLD], {"control.voters": 1})
-    wait_for("feature level 5", lambda: cluster.json("cluster level")["level"] == 5)
+def data_dirs(cluster: Cluster, fixtures: Path) -> None:
+    cluster.start([cluster.cli], [cluster.cli], {"control.voters": 1})
+    cluster.wait_level(5)
     key = cluster.text(f"webhook add ops '{WEBHOOK}' --kind app").strip()
     run_and_save(
         cluster, f"webhook add gone '{WEBHOOK}'", "webhook remove gone", "token create ci --scope operate --expires 99y"
@@ -69,9 +71,5 @@ def data_dirs(cluster):
         "streams": {line: cluster.lines(line) for line in STREAMS},
         "webhook": {"url": WEBHOOK, "key": key},
     }
-    save(FIXTURES_0_2 / "answers.json", responses)
-    archive_data_dirs(cluster, FIXTURES_0_2, ["c1", "w1", "states", "init", "saved.snap"])
-
-
-if __name__ == "__main__":
-    main(FIXTURES_0_2, data_dirs, interface)
+    save(fixtures / "answers.json", responses)
+    archive_data_dirs(cluster, fixtures, ["c1", "w1", "states", "init", "saved.snap"])

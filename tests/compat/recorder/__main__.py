@@ -1,0 +1,94 @@
+"""Records tests/compat/COMMIT with that release. Set LONGSHORE_OLD to use a prebuilt binary."""
+
+import argparse
+import gzip
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from harness import FIXTURES, HERE, RECORDING_DIR, RELEASES, USAGE_ONLY_RELEASES, Cluster, feature_level, release
+from tour import Tour, recorded_shapes, usage
+
+from . import level_2, level_5, level_8, level_9
+from .output import save
+
+Part = Callable[[Cluster, Path], None]
+
+
+def pack(apps: list[str], cluster: Cluster, fixtures: Path) -> None:
+    for app in apps:
+        cluster.text(f"app pack apps/{app} -o {app}.tar")
+        save(fixtures / f"{app}.json", cluster.json(f"app inspect {app}.tar"))
+        shutil.copyfile(cluster.dir / f"{app}.tar", fixtures / f"{app}.tar")
+
+
+def save_usage(cluster: Cluster, fixtures: Path) -> None:
+    save(fixtures / "usage.json", usage(cluster))
+
+
+def interface(cluster: Cluster, fixtures: Path) -> None:
+    level, version = feature_level(cluster.cli), release(cluster.cli)
+    cluster.start([cluster.cli], [cluster.cli])
+    seen = Tour(cluster, level).run()
+    earlier = recorded_shapes(max((each for each in RELEASES if each < version), default=()))
+    # Progress lines appear only if a transfer is slow.
+    added = {step: words - {".received:number"} - earlier.get(step, set()) for step, words in seen.items()}
+    save(fixtures / "shapes.json", {step: words for step, words in added.items() if words})
+    if fixtures != FIXTURES:
+        document = json.dumps(cluster.api("GET /v1/openapi.json"))
+        (fixtures / "openapi.json.gz").write_bytes(gzip.compress(document.encode(), mtime=0))
+
+
+# The stored formats of each feature level, in recording order: `data_dirs` deploys the archives.
+STORED_PARTS: dict[int, dict[str, Part]] = {
+    2: {
+        "archives": partial(pack, ["ledger", "boxed"]),
+        "troy": partial(pack, ["ticker"]),
+        "data_dirs": level_2.data_dirs,
+    },
+    5: {"data_dirs": level_5.data_dirs},
+    8: {"archives": partial(pack, ["till", "private"]), "data_dirs": level_8.data_dirs},
+    9: {"archives": partial(pack, ["till", "private", "depot"]), "data_dirs": level_9.data_dirs},
+}
+
+
+def build(commit: str, *packages: str) -> Path:
+    return Path(subprocess.check_output([HERE / "build-old", commit, *packages], text=True).strip())
+
+
+def main() -> None:
+    versions = {fixtures.name: version for version, fixtures in sorted((RELEASES | USAGE_ONLY_RELEASES).items())}
+    parser = argparse.ArgumentParser(prog="just fixtures", description=__doc__)
+    parser.add_argument("commit", choices=versions, help="a release that harness.py lists")
+    parser.add_argument("parts", nargs="*", default=[], help="by default, all parts of that release")
+    args = parser.parse_args()
+
+    binary, version = build(args.commit), versions[args.commit]
+    if release(binary) != version:
+        parser.error(f"{binary} is not release {args.commit}; correct or unset LONGSHORE_OLD")
+    parts: dict[str, Part] = {"usage": save_usage}
+    if version in RELEASES:
+        parts |= STORED_PARTS[feature_level(binary)] | {"interface": interface}
+    selected = set(args.parts or parts)
+    if not selected <= parts.keys():
+        parser.error(f"{args.commit} has only these parts: {', '.join(parts)}")
+    if "troy" in selected:
+        build(args.commit, "longshore-flow")
+
+    # Task records contain PATH, which must not describe the recording machine.
+    os.environ["PATH"] = "/usr/bin:/bin"
+    fixtures = HERE / args.commit
+    fixtures.mkdir(exist_ok=True)
+    for name, part in parts.items():
+        if name in selected:
+            RECORDING_DIR.mkdir()
+            with Cluster(binary, RECORDING_DIR) as cluster:
+                part(cluster, fixtures)
+
+
+if __name__ == "__main__":
+    main()
