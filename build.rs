@@ -1,14 +1,17 @@
-//! Sets the build id: `LONGSHORE_BUILD` if it is set, otherwise the git commit.
+//! Sets the build id: `LONGSHORE_BUILD` if it is set, otherwise the git commit. Also chooses a linker option.
 
+use std::env;
 use std::path::Path;
 use std::process::Command;
 
 /// A node's release string, which includes the build id, is limited to 64 bytes.
 const MAX_BUILD_ID_LEN: usize = 40;
+/// Merges identical functions. LLD and mold have this option, and GNU ld does not.
+const FOLD_IDENTICAL_CODE: &str = "-Wl,--icf=all";
 
 fn main() {
     println!("cargo::rerun-if-env-changed=LONGSHORE_BUILD");
-    let from_env = std::env::var("LONGSHORE_BUILD").ok().filter(|build| !build.is_empty());
+    let from_env = env::var("LONGSHORE_BUILD").ok().filter(|build| !build.is_empty());
     let build = from_env.or_else(git_commit).unwrap_or_else(|| "unknown".to_owned());
     let has_valid_chars = build.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
     assert!(
@@ -16,6 +19,25 @@ fn main() {
         "LONGSHORE_BUILD must be at most {MAX_BUILD_ID_LEN} characters: letters, digits, . and -"
     );
     println!("cargo::rustc-env=LONGSHORE_BUILD={build}");
+
+    // This is not in `.cargo/config.toml`, which `cargo install --git` ignores.
+    if env::var("PROFILE").is_ok_and(|profile| profile == "release") && try_link(FOLD_IDENTICAL_CODE).is_some() {
+        println!("cargo::rustc-link-arg-bins={FOLD_IDENTICAL_CODE}");
+    }
+}
+
+/// Links an empty program with this option, and returns `None` if that fails.
+fn try_link(option: &str) -> Option<()> {
+    let source = Path::new(&env::var_os("OUT_DIR")?).join("probe.rs");
+    std::fs::write(&source, "fn main() {}").ok()?;
+    let output = Command::new(env::var_os("RUSTC")?)
+        .args(["--target", &env::var("TARGET").ok()?, &format!("-Clink-arg={option}")])
+        .args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")))
+        .args(env::var("CARGO_ENCODED_RUSTFLAGS").ok()?.split_terminator('\x1f'))
+        .arg("-o")
+        .args([source.with_extension(""), source])
+        .output();
+    output.ok()?.status.success().then_some(())
 }
 
 /// Returns the abbreviated hash of `HEAD`, or `None` outside a Git repository.

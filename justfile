@@ -37,6 +37,16 @@ fixtures commit *parts:
 release:
     .ci/try-it cargo run --release --locked --
 
+# Prints the size of the release binary, and its largest parts.
+size:
+    #!/bin/sh
+    set -eu
+    binary="${CARGO_TARGET_DIR:-target}/release/longshore"
+    cargo rustc --release --locked --no-default-features --bin longshore -- -C strip=debuginfo
+    strip -o "$binary.stripped" "$binary"
+    wc -c "$binary.stripped"
+    .ci/size "$binary"
+
 # Formats the code and applies clippy's automatic fixes.
 fix:
     cargo fmt --all

@@ -22,7 +22,10 @@ pub(crate) fn init(default_level: &str) -> anyhow::Result<()> {
     let filter = parse_filter(levels).map_err(|error| {
         CliError::usage(format!("{LOG_LEVEL_ENV}='{levels}': {error}; expected a level such as info or warn"))
     })?;
-    let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_writer(std::io::stderr);
+    // The formatter's level becomes the global one, which lets libraries skip their messages cheaply.
+    let max_level = filter.iter().map(|(_, level)| level).chain(filter.default_level()).max();
+    let builder =
+        tracing_subscriber::fmt().with_max_level(max_level.unwrap_or(LevelFilter::OFF)).with_writer(std::io::stderr);
     match std::env::var(LOG_FORMAT_ENV).as_deref() {
         Ok("json") => builder.json().flatten_event(true).finish().with(filter).init(),
         Ok("text" | "") | Err(_) => {

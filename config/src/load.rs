@@ -21,7 +21,7 @@ const RELEASE_DIRS: [&str; 3] = ["0.2", "0.3", "0.5"];
 /// # Errors
 /// The first error found, with its location.
 pub fn load(path: &Path, environment: impl Iterator<Item = (String, String)>) -> Result<Config, ConfigError> {
-    merge(path, read_files(path)?, environment)
+    merge(path, read_files(path)?, environment.collect())
 }
 
 /// Like [`load`], but skips unknown keys with a warning: after a failed upgrade the files may be meant for the newer
@@ -33,6 +33,11 @@ pub fn load_ignoring_unknown(
     path: &Path,
     environment: impl Iterator<Item = (String, String)>,
 ) -> Result<Config, ConfigError> {
+    merge(path, read_known_keys(path)?, environment.collect())
+}
+
+/// Reads all configuration files, and removes the keys that this release does not know.
+fn read_known_keys(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     let mut files = read_files(path)?;
     for (file, text) in &mut files {
         while let Err(error) = toml::from_str::<Config>(text)
@@ -43,7 +48,7 @@ pub fn load_ignoring_unknown(
             *text = cleaned;
         }
     }
-    merge(path, files, environment)
+    Ok(files)
 }
 
 /// Reads only `node.data_dir`. The installed binary needs it to find an upgraded binary, and must not reject keys that
@@ -80,7 +85,7 @@ fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
 fn merge(
     path: &Path,
     files: Vec<(PathBuf, String)>,
-    environment: impl Iterator<Item = (String, String)>,
+    environment: HashMap<String, String>,
 ) -> Result<Config, ConfigError> {
     let mut layers = Layers::builder();
     for (file, text) in files {
@@ -88,7 +93,6 @@ fn merge(
         toml::from_str::<Config>(&text).map_err(|error| file_error(&file, &text, &error))?;
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));
     }
-    let environment: HashMap<String, String> = environment.collect();
     for (key, value) in overrides(&environment) {
         layers = layers.set_override(key, value.as_str()).map_err(ConfigError::Environment)?;
     }

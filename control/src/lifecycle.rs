@@ -5,6 +5,7 @@
 //! [restarted](restart_on_panic).
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use longshore_spawn::TaskTracker;
 use longshore_wire::{Code, Failure};
 use std::fmt;
@@ -79,15 +80,16 @@ impl Lifecycle {
 
     /// Spawns a loop that must run as long as the node does. It is dropped on shutdown.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.stop.clone();
-        self.spawn_graceful(name, async move {
-            stop.run_until_cancelled(future).await;
-        });
+        self.spawn_graceful(name, self.stop.clone().run_until_cancelled_owned(future.boxed()).map(drop));
     }
 
     /// Spawns a loop that must run as long as the node does. It must return by itself soon after the
     /// [stop token](Self::stop_token) is cancelled.
     pub(crate) fn spawn_graceful(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_guarded(name, future.boxed());
+    }
+
+    fn spawn_guarded(&self, name: &'static str, future: BoxFuture<'static, ()>) {
         let guard = ExitGuard { name, lifecycle: self.clone() };
         self.tracker.spawn(async move {
             let _guard = guard;
@@ -98,7 +100,7 @@ impl Lifecycle {
     /// Spawns a finite task, such as one connection. It is dropped on shutdown, and a panic in it does not stop the
     /// node.
     pub(crate) fn spawn_task(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(future)));
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(future.boxed()));
     }
 
     /// Reports that a component has failed, so the node must stop. Only the first report is recorded.

@@ -6,6 +6,7 @@ use crate::error::{CliError, Exit};
 use crate::output::{self, sanitize};
 use longshore_api::Code;
 use longshore_api::status::{self, Status, StatusQuery};
+use longshore_util::sort::DynSort as _;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -61,7 +62,7 @@ fn print(status: &Status) -> anyhow::Result<()> {
 /// Formats counts by state, the most common first.
 fn format_states(counts: &BTreeMap<String, u64>) -> String {
     let mut counts = Vec::from_iter(counts);
-    counts.sort_by_key(|(_, count)| Reverse(**count));
+    counts.dyn_sort_by_key(|(_, count)| Reverse(**count));
     let parts: Vec<_> = counts.iter().map(|(state, count)| format!("{count} {}", state.replace('_', " "))).collect();
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }

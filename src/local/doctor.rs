@@ -17,6 +17,7 @@ use longshore_spawn::JoinSet;
 use longshore_transport::{
     DialError, DialOptions, HandshakeError, Identity, Keyring, Secret, Stage, client_handshake, dial_traced,
 };
+use longshore_util::sort::DynSort as _;
 use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
 use longshore_worker::{generated_secrets, stored_node_id};
@@ -213,7 +214,7 @@ impl Probe {
             probes.spawn(async move { (number, probe.check_endpoint(endpoint).await) });
         }
         let mut reports = probes.join_all().await;
-        reports.sort_by_key(|(number, _)| *number);
+        reports.dyn_sort_by_key(|(number, _)| *number);
         reports.into_iter().map(|(_, report)| report).collect()
     }
 

@@ -32,7 +32,8 @@ fn both_binaries_share_their_dependencies() {
     let both = packages(&[edges, "--no-default-features", "--package=longshore", "--package=longshore-flow"]);
     for binary in ["longshore", "longshore-flow"] {
         let alone = packages(&[edges, "--no-default-features", "--package", binary]);
-        let differing: Vec<_> = alone.difference(&both).collect();
+        // Tremor enables the decoders of old zstd formats, which `longshore` must not contain.
+        let differing: Vec<_> = alone.difference(&both).filter(|line| !line.starts_with("zstd-sys ")).collect();
         assert!(
             differing.is_empty(),
             "{binary} lacks features; add them to crates/features/Cargo.toml: {differing:#?}"
@@ -46,4 +47,5 @@ fn installs_from_source_are_optimized_like_the_packages() {
     let profiles = &toml::from_str::<toml::Table>(&manifest).unwrap()["profile"];
     let alias: toml::Table = toml::from_str("inherits = 'release'").unwrap();
     assert_eq!(profiles["dist"].as_table(), Some(&alias), "put the setting in [profile.release]");
+    assert_eq!(profiles["release"]["lto"].as_str(), Some("fat"));
 }

@@ -90,7 +90,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // A leaf, so that both binaries parse input identically.
     ("longshore-input", &[]),
     ("longshore-spawn", &[]),
-    ("longshore-state", &["longshore-wire"]),
+    ("longshore-state", &["longshore-util", "longshore-wire"]),
     // Only tests import it.
     ("longshore-testkit", &[]),
     ("longshore-transport", &["longshore-input", "longshore-spawn", "longshore-util", "longshore-wire"]),

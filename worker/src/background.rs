@@ -1,5 +1,6 @@
 //! The worker's background loops. If one returns or panics, the worker stops.
 
+use futures_util::future::{BoxFuture, FutureExt as _};
 use longshore_spawn::TaskTracker;
 use tokio_util::sync::CancellationToken;
 
@@ -15,6 +16,15 @@ pub(crate) struct Background {
 impl Background {
     /// Spawns a loop that runs until the worker stops.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_guarded(name, future.boxed());
+    }
+
+    /// Spawns a finite task, which is dropped when the worker stops.
+    pub(crate) fn spawn_task(&self, future: impl Future<Output = ()> + Send + 'static) {
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(future.boxed()));
+    }
+
+    fn spawn_guarded(&self, name: &'static str, future: BoxFuture<'static, ()>) {
         let guard = LoopExitGuard { name, background: self.clone() };
         let stop = self.stop.clone();
         self.tracker.spawn(async move {

@@ -202,8 +202,7 @@ impl Handlers {
             handler.await;
             drop(session);
         };
-        let Background { stop, tracker } = &self.0.background;
-        tracker.spawn(stop.clone().run_until_cancelled_owned(serving));
+        self.0.background.spawn_task(serving);
     }
 
     /// Starts a job. Returns the job, the number of the first response part, and that part's maximum size in bytes.

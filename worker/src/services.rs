@@ -31,6 +31,7 @@ use crate::background::Background;
 use crate::socket::CurrentSession;
 use directory::Directory;
 use longshore_transport::{Identity, SessionOptions};
+use longshore_util::sort::DynSort as _;
 use longshore_wire::service::{Reach, full_name};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{NodeId, TaskId};
@@ -179,15 +180,14 @@ impl Services {
             }
             table.retain(|row| row.task != *task);
             table.extend(rows);
-            table.sort_by(|first, second| first.task.cmp(&second.task));
+            table.dyn_sort_by(|first, second| first.task.cmp(&second.task));
             true
         });
     }
 
     /// Runs a future until it completes or the worker stops.
     fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        // The box keeps the wrappers from holding further copies of a large future.
-        self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(Box::pin(future)));
+        self.background.spawn_task(future);
     }
 }
 

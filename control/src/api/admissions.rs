@@ -7,6 +7,7 @@ use longshore_api::admissions::{
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
 use longshore_state::{self as stored, AdmissionCommand, AdmissionStatus, Command, MAX_NODES_PER_COMMAND, TicketKey};
+use longshore_util::sort::DynSort as _;
 use longshore_wire::Labels;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -35,7 +36,7 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
         selected.extend(waiting.filter(|admission| state.replaced_worker(admission.node).is_none()));
     }
     // Secret rotations that the cluster has lost are replayed in their original order.
-    selected.sort_by_key(|admission| (admission.ticket.secret.created_ms, admission.node));
+    selected.dyn_sort_by_key(|admission| (admission.ticket.secret.created_ms, admission.node));
     selected.dedup_by_key(|admission| admission.node);
     let mut admitted = Vec::new();
     let mut refused = Vec::new();

@@ -3,6 +3,7 @@
 use crate::clock::now_ms;
 use longshore_api::instances as api;
 use longshore_state::{Command, InstancePlan, RolloutState, SecretName, State, Task};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::{Failure, NodeId};
 
 /// Simulates a command. Returns the state after it, and what it does to the tasks of each instance.
@@ -59,7 +60,7 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         end: sorted_names(state, plan.end),
         start: sorted_names(state, plan.start),
         unchanged: plan.unchanged,
-        separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect(),
+        separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect_map(),
         secrets: secrets
             .map(|plan| api::SecretPlan { secret: plan.secret, tasks: plan.tasks, older: plan.is_older })
             .collect(),

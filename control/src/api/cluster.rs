@@ -7,6 +7,7 @@ use longshore_api::cluster::{
 };
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, NewEvent, Node, State};
+use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use longshore_wire::peer::NodeHealth;
 use std::collections::BTreeMap;
@@ -137,7 +138,7 @@ fn describe_members(
     let max_index = health.values().filter_map(|health| health.last).max();
     let lag = |id: &NodeId| Some(max_index?.saturating_sub(health.get(id)?.last.unwrap_or(0)));
     let mut controls: Vec<&Node> = state.controls().collect();
-    controls.sort_by_key(|node| (&node.name, node.short_id));
+    controls.dyn_sort_by_key(|node| (&node.name, node.short_id));
     let registered = controls.into_iter().map(|node| Member {
         id: node.id.to_string(),
         name: Some(node.name.clone()),

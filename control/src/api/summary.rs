@@ -2,6 +2,7 @@
 
 use longshore_api::Summary;
 use longshore_http::Problem;
+use longshore_util::sort::{CollectMap as _, DynSort as _};
 use std::cmp::Reverse;
 
 /// States that need an operator's attention. With `limit`, the values with the most items in these states are kept.
@@ -38,9 +39,9 @@ fn truncate(summary: &mut Summary, limit: usize) {
         unhealthy.chain(summary.problems.get(value)).chain(summary.blocked.get(value)).sum()
     };
     let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
-    values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
+    values.dyn_sort_by_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
     summary.omitted = values.len().saturating_sub(limit) as u64;
-    summary.counts = values.into_iter().take(limit).collect();
+    summary.counts = values.into_iter().take(limit).collect_map();
     summary.states.retain(|value, _| summary.counts.contains_key(value));
     summary.problems.retain(|value, _| summary.counts.contains_key(value));
     summary.blocked.retain(|value, _| summary.counts.contains_key(value));

@@ -10,6 +10,7 @@ use longshore_api::tasks::{
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Selector, State, Task};
+use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
@@ -210,7 +211,7 @@ async fn commit_task_command(
 /// Sorts tasks by instance and worker name.
 pub(super) fn sorted<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> impl Iterator<Item = &'a Task> {
     let mut tasks: Vec<&Task> = tasks.collect();
-    tasks.sort_by_cached_key(|task| (&task.instance, state.node(task.node).map(|node| &node.name)));
+    tasks.dyn_sort_by_key(|task| (&task.instance, state.node(task.node).map(|node| &node.name)));
     tasks.into_iter()
 }
 

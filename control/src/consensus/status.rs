@@ -3,6 +3,7 @@
 use super::adapter::convert;
 use super::adapter::types::{LogId, Metrics, ServerMetrics};
 use longshore_storage::Log;
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::NodeId;
 use openraft::{Instant as _, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,7 +82,7 @@ pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> Grou
         },
         learners: membership.learner_ids().collect(),
         millis_since_quorum_ack: acked.map(|millis| u64::try_from(millis).unwrap_or(u64::MAX)),
-        lag: replication.map(|(node, matched)| (*node, behind(matched))).collect(),
+        lag: replication.map(|(node, matched)| (*node, behind(matched))).collect_map(),
     }
 }
 

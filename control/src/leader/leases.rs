@@ -5,6 +5,7 @@
 
 use super::{LeaderContext, Tenure};
 use longshore_state::{Command, Lease};
+use longshore_util::sort::DynSort as _;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -67,7 +68,7 @@ impl LeaseTimers {
             }
         }
         self.renewals = seen;
-        due.sort_by_key(|(since, lease)| (*since, lease.id));
+        due.dyn_sort_by_key(|(since, lease)| (*since, lease.id));
         due.into_iter().map(|(_, lease)| lease).collect()
     }
 }

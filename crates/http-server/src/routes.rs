@@ -8,14 +8,21 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, on};
+use flate2::read::DeflateDecoder;
 use futures_util::future::BoxFuture;
 use longshore_api::route::Spec;
 use longshore_api::{Route, openapi};
 use serde::de::DeserializeOwned;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// The default size limit of a request body.
 const DEFAULT_MAX_BODY_BYTES: usize = 1024 * 1024;
+
+/// The text of [`openapi::document`].
+static OPENAPI_DOCUMENT: LazyLock<String> = LazyLock::new(|| {
+    let compressed: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openapi.deflate"));
+    std::io::read_to_string(DeflateDecoder::new(compressed)).expect("the build script has compressed it")
+});
 
 type ResponseFuture = BoxFuture<'static, Result<Response, Problem>>;
 /// Decodes a request, and starts to handle it.
@@ -108,7 +115,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// Adds `/v1/openapi.json`.
     pub fn with_openapi(self) -> Self {
         self.add(openapi::DOCUMENT, async |_, _| {
-            Ok(Reply::stream(openapi::document()).header("content-type", "application/json"))
+            Ok(Reply::stream(OPENAPI_DOCUMENT.as_str()).header("content-type", "application/json"))
         })
     }
 

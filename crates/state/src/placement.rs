@@ -31,6 +31,7 @@ use affinity::{Affinity, Deferred};
 use group_index::GroupIndex;
 use imbl::ordmap::DiffItem;
 use load::{LoadTracker, Loads};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::resources::Resources;
 use longshore_wire::{Failure, NodeId, ShortId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -96,7 +97,7 @@ impl Requirements {
                         && (&spec.selector, &spec.per) != (&instance.selector, &instance.per)
                 })
                 .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))
-                .collect(),
+                .collect_map(),
         })
     }
 

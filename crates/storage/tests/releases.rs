@@ -1,4 +1,4 @@
-//! Byte-for-byte comparisons with the logs and snapshots that earlier releases wrote (tests/compat/record*.py).
+//! Byte-for-byte comparisons with the logs and snapshots that earlier releases wrote (tests/compat/recorder).
 //!
 //! Equal bytes prove compatibility in both directions: this release reads their data without loss, and they can read
 //! what it writes.
@@ -23,7 +23,7 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
     create_token revoke_token";
 
 /// Each release's directory in tests/compat, and its feature level.
-const RELEASES: [(&str, u32); 4] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8), ("bcc92d44", 8)];
+const RELEASES: [(&str, u32); 5] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8), ("bcc92d44", 8), ("16bcc626", 9)];
 
 /// The log and snapshots that an earlier release wrote.
 struct Fixture {

@@ -6,6 +6,7 @@ use crate::commands::Remote;
 use crate::output::{self, Format, Table, cell};
 use anyhow::Context as _;
 use longshore_api::requests::{self, FleetRequest, MachineInfo, Space};
+use longshore_util::sort::DynSort as _;
 use std::time::Duration;
 
 /// Runs `longshore node info`: queries the selected workers, and prints their machine details.
@@ -35,7 +36,7 @@ pub(crate) async fn info(remote: &Remote, selection: &WorkerSelection, nodes: &[
         [] => {}
         [(name, machine)] if selection.selector().is_none() => print_details(name, machine)?,
         _ => {
-            machines.sort_by(|a, b| a.0.cmp(&b.0));
+            machines.dyn_sort_by(|a, b| a.0.cmp(&b.0));
             print_table(remote, &machines)?;
         }
     }

@@ -10,6 +10,7 @@ use longshore_api::instances::{self, Instance, InstanceQuery, InstanceState};
 use longshore_api::nodes::{self, Node, NodeQuery};
 use longshore_api::services::{self, Service};
 use longshore_api::{Client, Error};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::{Flow, Manifest};
 use longshore_wire::service::{Reach, full_name, split_name};
 use std::collections::BTreeMap;
@@ -35,7 +36,8 @@ impl ServiceCatalog {
             split_name(service).is_some_and(|(app, _)| manifests.iter().any(|manifest| manifest.name == app))
         };
         let kept = current.iter().filter(|service| service.declared && !is_replaced(&service.service));
-        let mut rights: BTreeMap<_, _> = kept.map(|service| (service.service.clone(), service.allow.clone())).collect();
+        let mut rights: BTreeMap<_, _> =
+            kept.map(|service| (service.service.clone(), service.allow.clone())).collect_map();
         for manifest in manifests {
             for (name, port) in manifest.flows.values().flat_map(|flow| &flow.settings.serves) {
                 rights.entry(full_name(&manifest.name, name)).or_default().extend(port.allow.iter().cloned());

@@ -193,7 +193,7 @@ impl Jobs {
             spawned_job.run(time_limit, handler, sender).await;
             jobs.table().remove(id);
         };
-        self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(running));
+        self.background.spawn_task(running);
         Ok(job)
     }
 

@@ -157,7 +157,7 @@ impl Providers {
                 _ = session.closed() => {}
             }
         };
-        background.tracker.spawn(background.stop.clone().run_until_cancelled_owned(serving));
+        background.spawn_task(serving);
     }
 
     /// Connects to a provider, and copies data until both directions are closed or the right is withdrawn.

@@ -193,8 +193,7 @@ impl Site {
 
     /// Runs a future until it finishes or the worker stops.
     fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        let Background { stop, tracker } = &self.0.background;
-        tracker.spawn(stop.clone().run_until_cancelled_owned(future));
+        self.0.background.spawn_task(future);
     }
 }
 

@@ -24,6 +24,7 @@ use super::{log, request};
 use crate::data_dir::{DataDir, create_private_dir};
 use crate::users::{AppUser, AppUsers};
 use entry::{DataEntry, Record, file_name, instance_of, list_dir, touch};
+use longshore_util::sort::DynSort as _;
 use longshore_wire::data::{DataSpec, Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeSet;
@@ -126,7 +127,7 @@ impl DataStore {
                 None => self.set_aside(&entry, Some(app_removed))?,
             }
         }
-        current.sort_by_cached_key(|entry| (!entry.is_empty(), entry == target, entry.last_used()));
+        current.dyn_sort_by_key(|entry| (!entry.is_empty(), entry == target, entry.last_used()));
         let selected = current.pop().or_else(|| fallbacks.into_iter().max_by_key(DataEntry::last_used));
         current.iter().try_for_each(|other| self.set_aside(other, None))?;
         Ok(selected)

@@ -4,6 +4,7 @@
 //! a later run may use, and for a task without a deployment those of its current run. All functions block.
 
 use crate::data_dir::{create_private_dir, replace_file};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::deployment::NO_SECRET_VALUE;
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskSpec;
@@ -46,7 +47,7 @@ pub(super) fn is_incomplete(dir: &Path, spec: &TaskSpec) -> bool {
 /// [`io::ErrorKind::NotFound`] if a requested version is neither in `new` nor stored. Nothing is written in that case.
 pub(super) fn add(dir: &Path, new: Vec<SecretValue>, requested: &Versions, in_use: &Versions) -> io::Result<Versions> {
     let stored = read(dir)?;
-    let mut all: BTreeMap<_, _> = stored.iter().cloned().chain(new).map(|secret| (key(&secret), secret)).collect();
+    let mut all: BTreeMap<_, _> = stored.iter().cloned().chain(new).map(|secret| (key(&secret), secret)).collect_map();
     if let Some((name, _)) = requested.iter().find(|key| !all.contains_key(key)) {
         return Err(not_found(name));
     }

@@ -5,6 +5,7 @@ use super::scan::Scan;
 use crate::api::site::Site;
 use longshore_api::status::{DashboardUrl, ProblemKind, Severity, Status, StatusGroup, StatusProblem};
 use longshore_state::{Node, Selector, list_names};
+use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::{NodeId, shorten};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -53,7 +54,7 @@ impl<'a> Viewer<'a> {
             problems: merged.iter().take(limit).map(|cases| self.describe(cases)).collect(),
             critical,
             warnings: merged.len() - critical,
-            groups: groups.into_iter().collect(),
+            groups: groups.into_iter().collect_map(),
             more_groups,
             dashboards: self.dashboards(),
         }
@@ -156,7 +157,7 @@ impl<'a> Viewer<'a> {
             }
         }
         let mut groups: Vec<_> = groups.into_iter().map(|(value, group)| (value.to_owned(), group)).collect();
-        groups.sort_by_cached_key(|(_, group)| {
+        groups.dyn_sort_by_key(|(_, group)| {
             Reverse((group.severity == Severity::Critical, group.problems.values().sum::<u64>()))
         });
         groups
@@ -172,7 +173,7 @@ impl<'a> Viewer<'a> {
             url: format!("{url}/ui/"),
         });
         let mut others: Vec<_> = others.collect();
-        others.sort_by(|one, other| one.name.cmp(&other.name));
+        others.dyn_sort_by(|one, other| one.name.cmp(&other.name));
         others
     }
 }
@@ -193,7 +194,7 @@ fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
     for mut cases in lists {
         if matches!(cases[0].headline, Headline::Workers { .. }) {
             // Two owners may report a worker while it moves between them.
-            cases.sort_by_key(|case| case.scope.workers());
+            cases.dyn_sort_by_key(|case| case.scope.workers());
             cases.dedup_by_key(|case| case.scope.workers());
             if cases.len() <= MAX_SEPARATE_WORKERS {
                 merged.extend(cases.into_iter().map(|case| vec![case]));
@@ -202,7 +203,7 @@ fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
         }
         merged.push(cases);
     }
-    merged.sort_by_key(|cases| !is_critical(cases[0]));
+    merged.dyn_sort_by_key(|cases| !is_critical(cases[0]));
     merged
 }
 
@@ -220,7 +221,7 @@ fn tally<T: Ord + ToString>(values: impl Iterator<Item = T>) -> BTreeMap<String,
     for value in values {
         *counts.entry(value).or_default() += 1;
     }
-    counts.into_iter().map(|(value, count)| (value.to_string(), count)).collect()
+    counts.into_iter().map(|(value, count)| (value.to_string(), count)).collect_map()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use longshore_state::{Change, History, HistoryItem, NodeView, Roster, State};
 use longshore_storage::{Position, SnapshotMetadata};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::NodeId;
 use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
@@ -128,7 +129,7 @@ impl MembershipView {
         let role = |node: &NodeId| {
             if members.voters.iter().any(|voters| voters.contains(node)) { RaftRole::Voter } else { RaftRole::Learner }
         };
-        let roles = members.nodes.iter().map(|node| (*node, role(node))).collect();
+        let roles = members.nodes.iter().map(|node| (*node, role(node))).collect_map();
         Self { applied: meta.applied, roster: state.roster(), roles: Arc::new(roles), roles_at: meta.members_at }
     }
 

@@ -10,6 +10,7 @@ use crate::resources::upload::TempFile;
 use longshore_archive::Hashing;
 use longshore_delta::Sketch;
 use longshore_storage::DiskSpace;
+use longshore_util::sort::DynSort as _;
 use longshore_wire::Digest;
 use std::cmp::Reverse;
 use std::fs::{self, File};
@@ -64,7 +65,7 @@ impl Binaries {
         fs::rename(incoming.path(), &path)?;
         let mut others = self.paths_where(|name| name.starts_with(&prefix));
         others.retain(|other| *other != path);
-        others.sort_by_cached_key(|other| Reverse(modified(other)));
+        others.dyn_sort_by_key(|other| Reverse(modified(other)));
         others.iter().skip(MAX_BINARIES_PER_ARCH - 1).try_for_each(fs::remove_file)
     }
 

@@ -9,6 +9,7 @@ use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::data::is_default;
 use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::task::TaskState;
@@ -190,7 +191,7 @@ impl Flows {
         let mut copy = instance.clone();
         if instance.specs.is_empty() && self.level() >= TASK_CONFIG {
             let used = self.specs_in_use(instance).into_iter();
-            copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect();
+            copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect_map();
             copy.spec = Some(instance.version);
             copy.previous_spec = instance.previous;
         }

@@ -6,6 +6,7 @@ use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
 use crate::nodes::registry::stale_epoch_error;
 use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::deployment::{Hold, Phase};
 use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
 use longshore_wire::task::TaskStatus;
@@ -142,7 +143,7 @@ impl Flows {
         if let Some(reported) = &mut status.deployment {
             let secrets = std::mem::take(&mut reported.secrets).into_iter();
             let valid = secrets.filter(|(declared, _)| declared.len() <= MAX_DECLARED_SECRET_BYTES);
-            reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect();
+            reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect_map();
         }
     }
 
@@ -177,7 +178,7 @@ impl Flows {
         gone: Option<&[TaskId]>,
         ended: &[(TaskId, u64)],
     ) -> Vec<(&Task, TaskChange)> {
-        let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect();
+        let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect_map();
         let is_ahead = |status: &TaskStatus, task: &Task| {
             (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.last_revision
         };

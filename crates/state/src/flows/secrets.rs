@@ -17,6 +17,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::{Sealed, SecretCommand, SecretName, SecretVersion, Secrets};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
@@ -141,7 +142,7 @@ impl Flows {
         self.resolve_secrets(task)
             .into_iter()
             .filter_map(|(name, found)| Some((name.to_owned(), found?.version)))
-            .collect()
+            .collect_map()
     }
 
     /// The version of each secret that any of a task's app versions declares; [`NO_SECRET_VALUE`] if the worker gets
@@ -153,7 +154,7 @@ impl Flows {
             let version = stored.map_or(NO_SECRET_VALUE, |stored| stored.version);
             (declared.clone(), task.lost_secrets.get(declared).copied().unwrap_or(version))
         };
-        task.versions().flat_map(|version| self.declared_secrets(instance, version)).map(version).collect()
+        task.versions().flat_map(|version| self.declared_secrets(instance, version)).map(version).collect_map()
     }
 
     /// Why the worker may not receive a newer value that its task is waiting for, if that is so.

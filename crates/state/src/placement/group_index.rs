@@ -4,6 +4,7 @@ use super::entry_mut;
 use crate::flows::groups::Group;
 use crate::flows::record::Instance;
 use crate::machine::State;
+use longshore_util::sort::DynSort as _;
 use longshore_wire::{NodeId, ShortId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -40,7 +41,7 @@ impl Members {
                 None => group.vacant.extend(state.location_at(instance, *node)),
             }
         }
-        group.vacant.sort_by_key(|location| location.preference());
+        group.vacant.dyn_sort_by_key(|location| location.preference());
         group
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Queue;
 use super::record::{End, Entry, Request, Target};
+use longshore_util::sort::DynSort as _;
 use longshore_wire::{Code, Failure, encode};
 
 const MIB: u64 = 1024 * 1024;
@@ -113,7 +114,7 @@ impl Queue {
         if let Some(limit) = usage.exceeded(quota) {
             return Err(limit);
         }
-        finished.sort_by_key(|entry| entry.finished_ms);
+        finished.dyn_sort_by_key(|entry| entry.finished_ms);
         let mut evicted = Vec::new();
         for entry in finished.into_iter().rev() {
             usage = usage.plus(entry);

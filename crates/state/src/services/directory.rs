@@ -3,6 +3,7 @@
 use super::index::ServiceIndex;
 use crate::machine::State;
 use crate::nodes::record::Node;
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::service::{PairSecret, Reach, ServiceDirectory, SitePeer, Upstream};
 use longshore_wire::{ClusterUri, NodeId, encode};
 use std::collections::BTreeSet;
@@ -106,7 +107,7 @@ impl ServiceIndex {
         let mut directory = ServiceDirectory { index: self.applied, ..ServiceDirectory::default() };
         let Some(member) = self.members.get(&worker) else { return directory };
         let rights = |service: &str| Some((service.to_owned(), self.rights.get(service)?.clone()?));
-        directory.rights = member.services().filter_map(rights).collect();
+        directory.rights = member.services().filter_map(rights).collect_map();
         // The worker's record may stem from another session than this one.
         let Some(own) = member.identity.as_ref().filter(|own| *own.credential == *credential) else { return directory };
         directory.site = Some(own.site.to_string());

@@ -2,6 +2,7 @@
 
 use super::{QuotaRule, Topics};
 use imbl::OrdMap;
+use longshore_util::sort::DynSort as _;
 use longshore_wire::outbox::OutboxBatch;
 use longshore_wire::topic::NewRecord;
 use longshore_wire::{Failure, NodeId, RequestId};
@@ -83,7 +84,7 @@ fn evict(streams: &mut Streams, max: usize) {
         return;
     }
     let mut newest_first = Vec::from_iter(streams.iter());
-    newest_first.sort_by_key(|(_, stream)| Reverse(stream.used));
+    newest_first.dyn_sort_by_key(|(_, stream)| Reverse(stream.used));
     let mut counts = BTreeMap::<NodeId, usize>::new();
     let mut ranked = Vec::new();
     for (id, stream) in newest_first {
@@ -91,7 +92,7 @@ fn evict(streams: &mut Streams, max: usize) {
         ranked.push((*rank, *id, *stream));
         *rank += 1;
     }
-    ranked.sort_by_key(|(rank, ..)| *rank);
+    ranked.dyn_sort_by_key(|(rank, ..)| *rank);
     *streams = ranked.into_iter().take(max - max / 4).map(|(_, id, stream)| (id, stream)).collect();
 }
 

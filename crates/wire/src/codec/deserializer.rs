@@ -40,7 +40,10 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
                 self.push(token);
                 self.deserialize_seq(visitor)
             }
-            Token::Map(len) => visitor.visit_map(Items::new(self, len, Layout::Tokens)?),
+            token @ Token::Map(_) => {
+                self.push(token);
+                self.deserialize_map(visitor)
+            }
             token @ Token::Extension => Err(token.mismatch(&visitor)),
         }
     }
@@ -97,7 +100,13 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         // The map of serde_json reads nil as empty.
-        if self.next_if_nil() { visitor.visit_unit() } else { visitor.visit_map(Items::of_map(self)?) }
+        if self.next_if_nil() {
+            return visitor.visit_unit();
+        }
+        let mut items = Items::of_map(self)?;
+        let value = visitor.visit_map(&mut items)?;
+        items.finish()?;
+        Ok(value)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -106,7 +115,10 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         fields: Names,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_map(Items::of_struct(self, &name, fields.len())?)
+        let value = visitor.visit_map(Items::of_struct(self, &name, fields.len())?);
+        // A derived visitor reads all entries.
+        self.leave();
+        value
     }
 
     fn deserialize_enum<V: Visitor<'de>>(self, _: &'static str, _: Names, visitor: V) -> Result<V::Value, Error> {
@@ -246,12 +258,7 @@ impl<'de> de::MapAccess<'de> for Items<'_, 'de> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
-        if !self.advance() {
-            // Visitors of maps read to the end, unlike those of tuples.
-            self.reader.leave();
-            return Ok(None);
-        }
-        seed.deserialize(&mut *self.reader).map(Some)
+        de::SeqAccess::next_element_seed(self, seed)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {

@@ -122,7 +122,7 @@ impl<'de> Reader<'de> {
     }
 
     pub(super) fn leave(&mut self) {
-        self.depth = self.depth.saturating_sub(1);
+        self.depth -= 1;
     }
 
     fn read(&mut self) -> Option<Token<'de>> {

@@ -74,7 +74,8 @@ fn every_marker_decodes_as_in_earlier_releases() {
 }
 
 #[test]
-fn an_array_that_is_longer_than_its_tuple_is_an_error() {
+fn items_that_a_type_leaves_unread_are_an_error() {
+    assert!(decode::<Value>(&encode(&json!({"$serde_json::private::RawValue": "1", "b": 2}))).is_err());
     assert!(decode::<(u8, u8)>(&encode(&[1, 2, 3])).is_err());
 }
 

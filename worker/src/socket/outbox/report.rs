@@ -2,6 +2,7 @@
 
 use super::{Outbox, unix_ms};
 use crate::socket::uplink::is_live;
+use longshore_util::sort::DynSort as _;
 use longshore_wire::outbox::{MAX_REPORTED_BACKLOGS, OutboxBacklog};
 use longshore_wire::{Code, class, encode};
 use std::cmp::Reverse;
@@ -61,7 +62,7 @@ fn backlogs(outbox: &Outbox) -> Vec<OutboxBacklog> {
     let is_old = |oldest_ms: u64| unix_ms().abs_diff(oldest_ms) >= MIN_BACKLOG_AGE_MS;
     let mut backlogs = outbox.backlogs();
     backlogs.retain(|backlog| backlog.blocked.is_some() || backlog.oldest_ms.is_some_and(is_old));
-    backlogs.sort_by_key(|backlog| Reverse(backlog.blocked.is_some()));
+    backlogs.dyn_sort_by_key(|backlog| Reverse(backlog.blocked.is_some()));
     backlogs.truncate(MAX_REPORTED_BACKLOGS);
     backlogs
 }

@@ -44,7 +44,7 @@ impl Archives {
         let start_fetch = || {
             let outcome = FetchResultSender::default();
             let fetch = Arc::clone(self).run_fetch(digest, size, outcome.clone());
-            self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(fetch));
+            self.background.spawn_task(fetch);
             Fetch { outcome, size }
         };
         let mut outcome = self.state().fetches.entry(digest).or_insert_with(start_fetch).outcome.subscribe();

@@ -111,7 +111,7 @@ impl Container {
             account::add(&self.engine, &self.name, account).await;
         }
         // Attach before starting, so that no output is lost.
-        let attach = format!("/containers/{}/attach?stream=true&stdout=true&stderr=true", self.name);
+        let attach = format!("/containers/{}/attach?stream=true&stdin=false&stdout=true&stderr=true", self.name);
         let output = self.engine.post(&attach).upgrade().await?;
         self.post("start").await?;
         Ok(FramedRead::new(output, OutputDecoder::default()).boxed())

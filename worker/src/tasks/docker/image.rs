@@ -73,7 +73,8 @@ async fn load(engine: &Engine, archive: &Path, file: &str) -> Result<String, Err
     let saved = File::open(archive.join(file))?;
     let (reader, writer) = io::pipe()?;
     let new_name = name.clone();
-    let request = engine.post("/images/load").tar(Receiver::from_owned_fd(reader.into())?).timeout(LOAD_TIMEOUT);
+    let request =
+        engine.post("/images/load?quiet=false").tar(Receiver::from_owned_fd(reader.into())?).timeout(LOAD_TIMEOUT);
     let retag_task = longshore_spawn::spawn_blocking(move || retag(saved, &new_name, writer));
     let loaded = async { request.send().await?.follow_progress(LOAD_TIMEOUT, "the load has stalled").await }.await;
     match retag_task.await.map_err(io::Error::other)? {

@@ -105,7 +105,7 @@ impl Guard<'_> {
                 self.send_status();
                 signal_group(task, Signal::KILL);
                 let mut lines = io::BufReader::new(launcher).lines().map_while(Result::ok);
-                match lines.find_map(|line| serde_json::from_str(&line).ok()) {
+                match lines.find_map(|line| serde_json::from_slice(line.as_bytes()).ok()) {
                     Some(RunOutcome::Exited { code, description, .. }) => {
                         RunOutcome::Exited { code, cause: self.status.cause, description }
                     }
@@ -428,7 +428,7 @@ async fn has_started(launcher: &UnixStream, plan: &RunPlan) -> bool {
 async fn recv_message(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> WorkerMessage {
     if let Some(lines) = worker
         && let Ok(Some(line)) = lines.next_line().await
-        && let Ok(message) = serde_json::from_str(&line)
+        && let Ok(message) = serde_json::from_slice(line.as_bytes())
     {
         return message;
     }

@@ -11,6 +11,7 @@ use crate::flows::reservations::RoomCheck;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
+use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use longshore_wire::task::TaskState;
 use std::borrow::Cow;
@@ -151,7 +152,7 @@ impl Flows {
             return self.workers_to_add_by_group(placement);
         }
         let mut available: Vec<&Node> = placement.available_workers(self).collect();
-        available.sort_by_key(|node| node.short_id);
+        available.dyn_sort_by_key(|node| node.short_id);
         let tasks = || self.tasks_of_instance(&instance.name);
         let exclusive = || tasks().filter(|task| task.exclusive && task.revision > instance.revision);
         let missing = match placement.on {
@@ -209,7 +210,7 @@ impl Flows {
         let is_healthy = |task: &Task, node: &Node| {
             (task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_disconnected()
         };
-        staying.sort_by_key(|(task, node)| {
+        staying.dyn_sort_by_key(|(task, node)| {
             (!is_finished(task), !is_healthy(task, node), task.oldest_revision, node.short_id)
         });
         // Surplus completed tasks are removed too. Otherwise the next rollout would rerun them all, exceeding the
@@ -223,7 +224,7 @@ impl Flows {
                 leaving.push((task, node));
             }
         }
-        leaving.sort_by_key(|(task, node)| {
+        leaving.dyn_sort_by_key(|(task, node)| {
             (is_healthy(task, node), task.spec() == instance.spec(), Reverse(node.short_id))
         });
         leaving.into_iter().map(|(_, node)| node.id).collect()

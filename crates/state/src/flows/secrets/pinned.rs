@@ -10,6 +10,7 @@ use crate::flows::rollout::{Rollout, RolloutState};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::{SecretName, SecretVersion};
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,7 @@ impl Flows {
         self.declared_secrets(instance, version)
             .filter(|name| !self.declares(instance, base, (&instance.app, name)))
             .map(|name| (name.clone(), self.last_revision))
-            .collect()
+            .collect_map()
     }
 
     /// Rolls out a secret's new version to every instance that declares the secret and is pinned to an older one.

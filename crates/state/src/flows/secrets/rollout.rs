@@ -11,6 +11,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::SecretName;
+use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::NO_SECRET_VALUE;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
@@ -255,7 +256,7 @@ impl Flows {
         let waiting =
             self.placed_tasks(&instance).filter(|(task, node)| !node.is_disconnected() && self.awaits_secrets(task));
         let mut wave: Vec<_> = waiting.collect();
-        wave.sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
+        wave.dyn_sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
         wave.truncate(rollout.options.batch.size_for(self.placed_tasks(&instance).count()));
         let wave: Vec<Task> = wave.into_iter().map(|(task, _)| task.clone()).collect();
         let has_failed = rollout.failures > rollout.options.max_failures
