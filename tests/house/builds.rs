@@ -48,4 +48,5 @@ fn installs_from_source_are_optimized_like_the_packages() {
     let alias: toml::Table = toml::from_str("inherits = 'release'").unwrap();
     assert_eq!(profiles["dist"].as_table(), Some(&alias), "put the setting in [profile.release]");
     assert_eq!(profiles["release"]["lto"].as_str(), Some("fat"));
+    assert_eq!(profiles["release"]["package"]["longshore"]["strip"].as_bool(), Some(true));
 }
