@@ -38,8 +38,8 @@ pub(crate) fn init(default_level: &str) -> anyhow::Result<()> {
 
 /// Parses a list of `LEVEL` and `MODULE=LEVEL`.
 fn parse_filter(levels: &str) -> Result<Targets, ParseError> {
-    // `Targets` would read an empty entry as the level `error`.
-    let entries = levels.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    // `Targets` would read an empty level as `error`.
+    let entries = levels.split(',').map(|entry| entry.trim().trim_end_matches('=')).filter(|entry| !entry.is_empty());
     [NOISY_CRATES_FILTER].into_iter().chain(entries).collect::<Vec<_>>().join(",").parse()
 }
 
@@ -78,6 +78,7 @@ mod tests {
         assert!(filter.would_enable("longshore", &Level::INFO));
         assert!(!filter.would_enable("longshore", &Level::DEBUG));
         assert!(!filter.would_enable("tungstenite", &Level::INFO));
+        assert!(parse_filter("longshore=").unwrap().would_enable("longshore", &Level::DEBUG));
         assert!(parse_filter("openraft=loud").is_err());
     }
 }

@@ -12,6 +12,8 @@ pub(super) fn not_after(certificate: &[u8]) -> Option<DateTime> {
     let validity = signed_fields(certificate)?.into_iter().filter(|field| field.tag() == Tag::Sequence).nth(2)?;
     let time = *children(validity)?.get(1)?;
     match time.tag() {
+        // 1950 to 1969, which `DateTime` cannot hold. Such a certificate must still count as expired.
+        Tag::UtcTime if matches!(time.value(), [b'5' | b'6', ..]) => DateTime::new(1970, 1, 1, 0, 0, 0).ok(),
         Tag::UtcTime => Some(time.decode_as::<UtcTime>().ok()?.to_date_time()),
         _ => Some(time.decode_as::<GeneralizedTime>().ok()?.to_date_time()),
     }
@@ -62,6 +64,7 @@ mod tests {
             let expiry = not_after(&certificate(year, IsCa::NoCa)).unwrap();
             assert_eq!(expiry.to_string(), format!("{year}-03-04T00:00:00Z"));
         }
+        assert_eq!(not_after(&certificate(1967, IsCa::NoCa)).unwrap().year(), 1970);
     }
 
     #[test]

@@ -126,7 +126,8 @@ impl Request {
     pub(super) async fn send(self) -> Result<Response, Error> {
         let request = self.head.uri(self.uri).body(self.body).map_err(io::Error::other)?;
         let exchange = async {
-            let stream = TokioIo::new(UnixStream::connect(&self.socket).await.map_err(Error::no_response)?);
+            let unreachable = |error| Error::NoResponse(format!("{}: {error}", self.socket));
+            let stream = TokioIo::new(UnixStream::connect(&self.socket).await.map_err(unreachable)?);
             let (mut sender, driver) =
                 hyper::client::conn::http1::handshake(stream).await.map_err(Error::no_response)?;
             let mut connection = JoinSet::new();
@@ -159,10 +160,7 @@ impl Response {
         loop {
             let line = timeout(stall_timeout, lines.try_next()).await.map_err(|_| Error::other(stalled))?;
             let Some(line) = line.map_err(Error::no_response)? else { return Ok(()) };
-            let progress: Value = serde_json::from_slice(line.as_bytes()).unwrap_or_default();
-            if let Some(message) = progress["errorDetail"]["message"].as_str().or(progress["error"].as_str()) {
-                return Err(Error::other(message));
-            }
+            check_progress(&line)?;
         }
     }
 
@@ -175,8 +173,20 @@ impl Response {
         let body = self.bytes(MAX_JSON_BYTES).await?;
         let json: Value = serde_json::from_slice(&body).unwrap_or_default();
         let message = json["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
-        Err(Error::Rejected { status: status.as_u16(), message: message.into_owned() })
+        let message = if message.is_empty() { format!("HTTP {status}") } else { message.into_owned() };
+        Err(Error::Rejected { status: status.as_u16(), message })
     }
+}
+
+/// Fails if a line of progress messages reports an error, or is not JSON.
+fn check_progress(line: &str) -> Result<(), Error> {
+    for progress in serde_json::Deserializer::from_slice(line.as_bytes()).into_iter::<Value>() {
+        let progress = progress.map_err(Error::no_response)?;
+        if let Some(message) = progress["errorDetail"]["message"].as_str().or(progress["error"].as_str()) {
+            return Err(Error::other(message));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the elements of a JSON array. The engine may send `null` for an empty one.
@@ -188,5 +198,25 @@ fn remove_nulls(value: &mut Value) {
     if let Value::Object(fields) = value {
         fields.retain(|_, value| !value.is_null());
         fields.values_mut().for_each(remove_nulls);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_must_be_json_without_an_error() {
+        assert!(check_progress(r#"{"status":"Pulling"}"#).is_ok() && check_progress("").is_ok());
+        assert_eq!(check_progress(r#"{"status":"Pulling"}{"error":"denied"}"#).unwrap_err().to_string(), "denied");
+        assert!(check_progress(r#"{"status":"Pul"#).is_err() && check_progress("<html>").is_err());
+    }
+
+    #[tokio::test]
+    async fn the_error_for_a_missing_engine_names_its_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("engine.sock").display().to_string();
+        let error = Request::new(&socket, Method::GET, "/images/json").call().await.unwrap_err();
+        assert!(error.to_string().contains(&socket), "{error}");
     }
 }
