@@ -149,8 +149,14 @@ fn the_page_shows_failed_changes_and_opens_the_failed_tasks_log() {
     audit_page(&page, "went-back");
     page.click("#failed-changes button", "Retry");
     page.wait_texts("dialog dd .detail", &["worker-2"]);
+    // A toast may disappear between two polls on a busy machine, so the page records it.
+    page.run(
+        "window.toasts = '';
+         const record = () => (toasts += document.querySelector('.toast').textContent);
+         new MutationObserver(record).observe(document.body, {subtree: true, childList: true, characterData: true})",
+    );
     confirm(&page, "Retry");
-    wait_containing(&page, ".toast", "Retrying version 3 of shop.");
+    page.wait_script("return toasts.includes('Retrying version 3 of shop.')");
 
     check_download_and_older_worker(&page);
 }
