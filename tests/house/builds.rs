@@ -1,4 +1,4 @@
-//! Checks that both binaries and the tests share their artifacts, and that there is one release build.
+//! Checks that `cargo run` and `cargo test --workspace` share their artifacts, and that there is one release build.
 
 use super::root;
 use std::collections::BTreeSet;
@@ -24,21 +24,6 @@ fn tests_do_not_recompile_dependencies_of_the_binary() {
         differing.is_empty(),
         "the workspace has more features; add them to crates/features/Cargo.toml: {differing:#?}"
     );
-}
-
-#[test]
-fn both_binaries_share_their_dependencies() {
-    let edges = "--edges=normal,no-proc-macro";
-    let both = packages(&[edges, "--no-default-features", "--package=longshore", "--package=longshore-flow"]);
-    for binary in ["longshore", "longshore-flow"] {
-        let alone = packages(&[edges, "--no-default-features", "--package", binary]);
-        // Tremor enables the decoders of old zstd formats, which `longshore` must not contain.
-        let differing: Vec<_> = alone.difference(&both).filter(|line| !line.starts_with("zstd-sys ")).collect();
-        assert!(
-            differing.is_empty(),
-            "{binary} lacks features; add them to crates/features/Cargo.toml: {differing:#?}"
-        );
-    }
 }
 
 #[test]

@@ -82,7 +82,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // Contains no code.
     ("longshore-features", &["longshore-transport"]),
     // A separate binary that talks to the worker like any task. No crate imports it.
-    ("longshore-flow", &["longshore-api", "longshore-features", "longshore-input", "longshore-util", "longshore-wal"]),
+    ("longshore-flow", &["longshore-api", "longshore-input", "longshore-util", "longshore-wal"]),
     (
         "longshore-http",
         &["longshore-api", "longshore-input", "longshore-spawn", "longshore-transport", "longshore-wire"],
