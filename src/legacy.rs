@@ -1,7 +1,9 @@
 //! Recognizes the messages of released control nodes that send no typed reason. Never reword the text in this module.
 
 use longshore_api::instances::{Instance, PendingReason};
+use longshore_api::tasks::{ChangePhase, Task, TaskState, Verdict};
 use longshore_api::{Code, Error};
+use longshore_wire::verdict::CRASH_LOOP_FAILURES;
 
 /// Whether the instance has pending work for which no worker is eligible. Releases before 0.5 send no `reason_code`.
 pub(crate) fn has_no_eligible_worker(instance: &Instance) -> bool {
@@ -14,6 +16,27 @@ pub(crate) fn has_no_eligible_worker(instance: &Instance) -> bool {
                 | PendingReason::NotConnected
         ),
         None => instance.reason.as_deref().is_some_and(longshore_wire::legacy::is_no_worker_reason),
+    }
+}
+
+/// A task's verdict. Releases before 0.6 send none, and their tasks are only told apart by how they fail.
+pub(crate) fn verdict(task: &Task) -> Verdict {
+    if let Some(verdict) = task.verdict {
+        return verdict;
+    }
+    let is_unprepared = task.change.as_ref().is_some_and(|change| change.phase == ChangePhase::PrepareFailed);
+    let has_next_run = task.schedule.as_ref().is_some_and(|schedule| schedule.next_run.is_some());
+    let keeps_failing =
+        task.restarts >= CRASH_LOOP_FAILURES && (task.exit_code != Some(0) || task.health_reason.is_some());
+    match task.state {
+        TaskState::Pending | TaskState::Fetching | TaskState::Scheduled | TaskState::Failed if is_unprepared => {
+            Verdict::Failed
+        }
+        TaskState::Failed if !has_next_run => Verdict::Failed,
+        TaskState::Pending if keeps_failing => Verdict::Failed,
+        TaskState::Pending | TaskState::Failed => Verdict::Retrying,
+        TaskState::Running | TaskState::Starting if task.restarts > 0 => Verdict::Retrying,
+        _ => Verdict::Pending,
     }
 }
 

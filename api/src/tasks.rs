@@ -167,6 +167,10 @@ responses! {
         pub change: Option<TaskChange>,
         /// Why the latest change failed on this task: it could not be prepared, was rolled back, or does not work.
         pub change_failure: Option<String>,
+        /// Whether the task has worked since it was last started anew. Releases before 0.6 omit this.
+        pub verdict: Option<Verdict>,
+        /// The task's stage in its instance's running, held or failed rollout of a specification.
+        pub rollout_stage: Option<RolloutStage>,
         /// A version that was withdrawn after the task's worker had staged it and disconnected. The worker still switches
         /// to it in the window, unless it reconnects first.
         pub withdrawn_version: Option<u32>,
@@ -287,6 +291,44 @@ enums! {
         Lost,
         /// The task is waiting for its next scheduled run.
         Scheduled,
+    }
+
+    /// Whether a task works.
+    pub enum Verdict {
+        /// Nothing has failed, but the task is not ready, or has not been ready for 10 s yet.
+        Pending,
+        /// The task is ready, and has been for 10 s.
+        Healthy,
+        /// The task is a job, and has exited with code 0.
+        Completed,
+        /// The task has failed, and works again.
+        Recovered,
+        /// The task has failed, and its worker is trying again.
+        Retrying,
+        /// The task does not start again, or has failed three times in a row.
+        Failed,
+        /// The task's worker is out of contact.
+        Lost,
+    }
+
+    /// A task's stage in a rollout.
+    pub enum RolloutStage {
+        /// The change has not been sent to the worker.
+        Waiting,
+        /// The worker is downloading the change, and checks that it can start.
+        Preparing,
+        /// The change waits for the window or for its wave.
+        Staged,
+        /// The old process is stopping.
+        Switching,
+        /// The new process has no verdict yet.
+        Verifying,
+        /// The change works.
+        Passed,
+        /// The change has failed.
+        Failed,
+        /// The worker is disconnected, the task was failing before, or the change does not concern it.
+        Skipped,
     }
 
     /// A step between the request for a change and a process that runs it.

@@ -43,6 +43,7 @@ mod tasks;
 mod tokens;
 mod topics;
 mod usage;
+mod verdicts;
 mod watch;
 mod webhooks;
 

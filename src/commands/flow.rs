@@ -215,7 +215,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
         paused: args.paused,
         dry_run: args.dry_run,
         rollout: options::to_stored(&args.stored),
-        window: options::to_window(&args.window)?,
+        window: options::to_window(&args.window, None)?,
     };
     Ok(client.call(instances::START, [app, flow]).body(&request).await?)
 }

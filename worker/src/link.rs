@@ -167,6 +167,9 @@ impl Link {
     /// Makes a session the current one, and sends reports and heartbeats over it until the returned guard is dropped.
     fn activate_session(&self, attached: &Attached) -> DropGuard {
         let Attached { connection, accepted, .. } = attached;
+        if let Some(time_ms) = accepted.time_ms {
+            self.connector.dispatcher.tasks.set_cluster_time(time_ms);
+        }
         let session = &connection.session;
         let cancel = CancellationToken::new();
         let reporter = self.connector.reporter.clone().run(session.clone(), accepted.level);

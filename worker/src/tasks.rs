@@ -21,6 +21,7 @@ mod foreign_binary;
 mod guard;
 mod health;
 mod janitor;
+mod lineage;
 mod log;
 mod log_filter;
 mod log_page;
@@ -54,10 +55,12 @@ use crate::status::StatusPublisher;
 use crate::users::AppUsers;
 use archives::Archives;
 use guard::handle::GuardHandle;
+use lineage::{Lineage, Origin};
 use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::secret::SecretValue;
+use longshore_wire::task::TaskSpec;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::WorkerCommand;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
@@ -95,9 +98,17 @@ pub(crate) struct Context {
     pub(crate) runtimes: Runtimes,
     /// Whether the link to the cluster is metered.
     pub(crate) metered: bool,
+    pub(crate) cluster_clock: clock::ClusterClock,
 }
 
 impl Context {
+    /// Returns what has run on a task's data, unless that record is missing or foreign.
+    async fn lineage(self: &Arc<Self>, spec: &TaskSpec) -> std::io::Result<Option<Lineage>> {
+        let origin = Origin::new(self.fence.state().cluster_id, spec);
+        let (context, spec) = (Arc::clone(self), spec.clone());
+        Ok(origin.own(blocking(move || context.data.lineage(&spec)).await?))
+    }
+
     /// Returns a handle to the guard process of a task.
     fn guard(&self, task: &TaskId) -> GuardHandle {
         GuardHandle { dir: self.data_dir.task_dir(task), socket: self.sockets.socket_dir().guard_socket_path(task) }
@@ -145,6 +156,11 @@ enum Message {
 }
 
 impl Supervisor {
+    /// Records the owner's time, in Unix milliseconds.
+    pub(crate) fn set_cluster_time(&self, unix_ms: u64) {
+        self.context.cluster_clock.set(unix_ms);
+    }
+
     /// Recovers the tasks of the previous worker process, and spawns the supervisor's background loops.
     ///
     /// # Errors

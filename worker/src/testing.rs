@@ -56,6 +56,7 @@ pub(crate) fn accepted(epoch: u64) -> Accepted {
         owner: NodeId::from_u128(1),
         owner_name: "c1".into(),
         level: longshore_wire::level::CURRENT,
+        time_ms: None,
         index: 5,
     }
 }
@@ -127,6 +128,7 @@ pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -
         allowed_users: Vec::new(),
         metered: false,
         runtimes: Runtimes::detect(&["exec".into()], longshore_upgrade::Upgrader::disabled("this is a test")),
+        cluster_clock: Default::default(),
     };
     (data_dir, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })
 }

@@ -81,6 +81,7 @@ impl Worker {
         let id_and_name = (node, options.name.clone());
         let sockets = Sockets::new(sockets, uplink, status.subscribe(), id_and_name, data_dir.root(), outbox, tracker);
         let context = Context {
+            cluster_clock: Default::default(),
             data: DataStore::new(data_dir.clone(), users.clone()),
             data_dir: data_dir.clone(),
             archives: Arc::clone(&archives),

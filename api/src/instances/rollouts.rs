@@ -66,7 +66,8 @@ responses! {
         pub cron: String,
         /// How long the window stays open, in milliseconds.
         pub length_ms: u64,
-        /// An IANA time zone name, or `local` for each worker's own zone; by default `UTC`.
+        /// An IANA time zone name, or `local` for each worker's own zone. By default that of the window that this one
+        /// replaces, or `UTC`.
         pub time_zone: Option<String>,
     }
 

@@ -1,10 +1,27 @@
 //! What changes do to tasks: the plan of a change, and the tasks that a change has not reached.
 
+use super::Context;
 use crate::clock::now_ms;
+use longshore_api::Consistency;
 use longshore_api::instances as api;
-use longshore_state::{Command, InstancePlan, RolloutState, SecretName, State, Task};
+use longshore_http::Problem;
+use longshore_state::{Command, InstancePlan, Reply, RolloutState, SecretName, State, Task};
 use longshore_util::sort::CollectMap as _;
-use longshore_wire::{Failure, NodeId};
+use longshore_wire::{Code, Failure, NodeId};
+
+/// How often a command is planned. Each attempt fails only if another change of the same instance overtakes it.
+const MAX_PLAN_ATTEMPTS: usize = 20;
+
+/// Commits a command together with the first steps of its rollouts, which are planned from the newest state.
+pub(super) async fn commit(api: &Context, command: &Command) -> Result<(), Problem> {
+    for _ in 0..MAX_PLAN_ATTEMPTS {
+        let planned = api.read(Consistency::Linearizable).await?.rollouts().plan(command.clone())?;
+        if api.group.propose_one(planned).await? != Reply::Stale {
+            return Ok(());
+        }
+    }
+    Err(Failure::new(Code::Conflict, "the instance was modified concurrently; try again").into())
+}
 
 /// Simulates a command. Returns the state after it, and what it does to the tasks of each instance.
 ///
@@ -32,7 +49,7 @@ pub(super) fn is_up_to_date(state: &State, task: &Task) -> bool {
 pub(super) fn is_left_behind(state: &State, task: &Task) -> bool {
     let secret_rollout = state.instance(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
     let is_replacing_secrets = secret_rollout.is_some_and(|secrets| secrets.rollout.state == RolloutState::Running);
-    task.change_failure().is_some() || (!is_replacing_secrets && !state.outdated_secrets(task).is_empty())
+    state.change_failure(task).is_some() || (!is_replacing_secrets && !state.outdated_secrets(task).is_empty())
 }
 
 /// Formats a secret's name as `APP/NAME`, without its selector.
@@ -59,6 +76,7 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         may_restart: sorted_names(state, plan.may_restart),
         end: sorted_names(state, plan.end),
         start: sorted_names(state, plan.start),
+        warnings: plan.warnings,
         unchanged: plan.unchanged,
         separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect_map(),
         secrets: secrets

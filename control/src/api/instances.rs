@@ -76,7 +76,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         paused,
         selector: super::read::parse_selector(&selector.unwrap_or_default(), &state)?.to_string(),
         rollout_defaults: options::parse_stored(rollout.unwrap_or_default(), &state)?,
-        window: window.map(options::parse_window).transpose()?,
+        window: window.map(|window| options::parse_window(window, None)).transpose()?,
         ..on.map(parse_placement).transpose()?.unwrap_or_default()
     };
     if dry_run {
@@ -126,10 +126,14 @@ fn parse_placement(on: Placement) -> Result<InstanceSpec, Problem> {
     InstanceSpec::default().with_on(&placement_text(on)).map_err(|error| Problem::invalid(format!("on: {error}")))
 }
 
-/// Commits a command and returns the instance as it is afterwards. The read must not be stale, because clients wait for
-/// the state that this response shows.
+/// Commits a command and returns the instance as it is afterwards.
 async fn commit_and_describe(api: &Context, instance: &str, command: Command) -> Result<Instance, Problem> {
     api.group.propose_one(command).await?;
+    describe_after_commit(api, instance).await
+}
+
+/// The read must not be stale, because clients wait for the state that the response shows.
+async fn describe_after_commit(api: &Context, instance: &str) -> Result<Instance, Problem> {
     api.group.read_index().await.map_err(|failure| {
         let message = format!("the change was committed, but reading the result failed: {failure}");
         Failure { message, outcome: Outcome::Done, ..failure }

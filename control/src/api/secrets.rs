@@ -117,7 +117,7 @@ async fn commit_or_simulate(
         return Ok((Arc::new(after), plans));
     }
     let plans = changes::plan_before_commit(before, &command);
-    api.group.propose_one(command).await?;
+    changes::commit(api, &command).await?;
     Ok((api.read_after_write().await, plans))
 }
 

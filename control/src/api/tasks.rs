@@ -1,6 +1,7 @@
 //! `/v1/tasks`: lists, describes, restarts and stops tasks.
 
 use super::site::Site;
+use super::verdicts;
 use super::{Api, Context, Routes, changes, delivery, outbox, summary};
 use crate::clock::now_ms;
 use longshore_api::tasks::{
@@ -253,7 +254,9 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         wanted_version: Some(task.version),
         specification: Some(task.spec()),
         change: task.change().map(describe_change),
-        change_failure: task.change_failure(),
+        change_failure: state.change_failure(task),
+        verdict: Some(verdicts::verdict(state, task, view.state, view.since_ms)),
+        rollout_stage: state.rollouts().stage(task).as_ref().map(verdicts::stage),
         withdrawn_version: task.withdrawn_version(),
         outdated_secrets: outdated.iter().map(|secret| changes::qualified_name(&secret.newest)).collect(),
         partitions: task.partitions.keys().copied().collect(),

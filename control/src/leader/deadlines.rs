@@ -1,4 +1,4 @@
-//! Commits the time-based transitions: expiry of a lost worker's leases, the result of a rollout wave, and removal of
+//! Commits the time-based transitions: expiry of a lost worker's leases, the next steps of rollouts, and removal of
 //! old app versions.
 
 use super::LeaderContext;
@@ -36,6 +36,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
                     tracing::info!(workers = workers.len(), "leases of lost workers expired; reassigning their tasks");
                 }
                 Command::EndWave(result) => tracing::info!(?result, "upgrade wave finished"),
+                Command::Planned { plans, .. } => tracing::debug!(?plans, "advancing a rollout"),
                 _ => (),
             }
         }

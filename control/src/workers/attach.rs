@@ -160,6 +160,7 @@ impl Attacher {
             owner: self.me,
             owner_name: self.name.clone(),
             level: longshore_wire::level::CURRENT,
+            time_ms: Some(crate::clock::now_ms()),
             index: self.group.committed_index(),
         }))
     }

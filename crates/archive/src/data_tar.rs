@@ -3,6 +3,7 @@
 //! Unlike an app's archive, such a tar has no manifest, and any tool may have made it. Symbolic links are stored and
 //! created, but never followed. File owners are ignored: the files belong to the calling process.
 
+mod comment;
 mod compression;
 mod extensions;
 mod extents;

@@ -13,9 +13,10 @@ use crate::auth::credentials::Holder;
 use crate::auth::tokens::Token;
 use crate::event::NewEvent;
 use crate::flows::assign::Assignment;
+use crate::flows::legacy::WaveResult;
 use crate::flows::options::{InstanceSpec, RolloutGates, UpgradeOptions, UpgradeTarget};
 use crate::flows::record::DesiredInstanceState;
-use crate::flows::rollout::{Update, WaveResult};
+use crate::flows::rollout::{RolloutPlan, Update};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::outboxes::OutboxCommand;
 use crate::queue::QueueCommand;
@@ -240,8 +241,15 @@ pub enum Command {
     },
     /// Starts a rollout of an instance to another specification.
     Update(Box<Update>),
-    /// Records the leader's evaluation of a wave, then starts the next wave or finishes the rollout.
+    /// Below feature level 10: records the leader's evaluation of a wave, and starts the next one.
     EndWave(WaveResult),
+    /// Applies the steps that were planned for rollouts. Returns `Reply::Stale` if they no longer fit the state.
+    Planned {
+        /// The operator's command, if one has caused the plans. From feature level 10 an upgrade, update or promotion
+        /// takes effect only through them, and is here for the audit. A change of a secret is applied before them.
+        request: Option<Box<Command>>,
+        plans: Vec<RolloutPlan>,
+    },
     /// Replaces a task's process, or starts a task that has exited.
     RestartTask(TaskId),
     /// Stops a task until it is restarted.

@@ -9,6 +9,7 @@ pub(crate) mod exclusive;
 mod failed_jobs;
 pub(crate) mod groups;
 pub(crate) mod instances;
+pub(crate) mod legacy;
 pub(crate) mod numbered_specs;
 pub(crate) mod options;
 pub(crate) mod record;
@@ -20,6 +21,7 @@ mod schedules;
 pub(crate) mod secrets;
 pub(crate) mod tasks;
 mod topics;
+mod verdict;
 pub(crate) mod view;
 
 use crate::auth::Auth;

@@ -33,9 +33,11 @@ mod proposals;
 pub mod queue;
 pub mod reconcile;
 mod responses;
+mod rollouts;
 mod secrets;
 mod services;
 pub mod snapshot;
+mod timers;
 mod topics;
 mod webhooks;
 
@@ -53,13 +55,14 @@ pub use events::writes::DataWrite;
 pub use flows::Flows;
 pub use flows::assign::{Assignment, Move};
 pub use flows::delivery::LossHistory;
+pub use flows::legacy::WaveResult;
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{
     Batch, Canary, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults, RolloutGates,
     UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
 };
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
-pub use flows::rollout::{Rollout, RolloutState, Update, VersionWarning, WaveResult};
+pub use flows::rollout::{Rollout, RolloutPlan, RolloutState, Update, VersionWarning};
 pub use flows::secrets::{OutdatedSecret, SecretRollout, SecretRolloutKind};
 pub use flows::tasks::Task;
 pub use flows::view::TaskView;
@@ -82,6 +85,7 @@ pub use placement::coverage::{Shortages, SkipReason};
 pub use plan::{InstancePlan, SecretPlan};
 pub use proposals::{EntryError, decode_proposals, pack_proposals};
 pub use responses::{ResponseCommand, StoredResponse};
+pub use rollouts::{ChangeKind, Rollouts, Stage, resolve_options};
 pub use secrets::reseal::{KeyRotationCommand, SealedItem};
 pub use secrets::{Sealed, SecretCommand, SecretName, SecretVersion, Secrets};
 pub use services::{MAX_SITE_WORKERS, NotReady, ServiceIndex, ServiceProvider, ServiceRequest, ServiceUser};

@@ -11,7 +11,7 @@ mod kv;
 mod level;
 mod membership;
 mod outbox;
-
+mod planned;
 mod platform;
 mod queue;
 mod replacement;
@@ -186,6 +186,13 @@ impl State {
             Command::StartInstance(spec) => self.start_flow(ctx, spec),
             Command::DropVersions(app) => self.drop_versions(ctx, app),
             Command::SetInstance { instance, desired } => self.set_instance(ctx, instance, *desired),
+            Command::Planned { request, plans } => self.apply_plans(ctx, request.as_deref(), plans),
+            // The level has risen since the command was proposed.
+            Command::Upgrade { .. } | Command::Promote { .. } | Command::Update(_) | Command::EndWave(_)
+                if !self.has_legacy_rollouts() =>
+            {
+                Ok(Reply::Stale)
+            }
             Command::Upgrade { instance, to, options, gates } => self.upgrade(ctx, instance, *to, (*options, gates)),
             Command::Promote { instance, force } => self.promote(ctx, instance, *force),
             Command::Update(update) => self.update(ctx, update),

@@ -25,6 +25,8 @@ pub(crate) struct ApplyContext {
 pub enum Reply {
     /// The command has no return value.
     Done,
+    /// The command has changed nothing, and must be planned again from the current state.
+    Stale,
     /// The reply to `RegisterControl` and `RegisterWorker`.
     Registered { short_id: ShortId, generation: Generation },
     /// The reply to `SetRing`.

@@ -19,7 +19,6 @@ use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};
 use crate::flows::options::{Distribution, InstanceSpec};
 use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::rollout::Update;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::diff_key;
@@ -249,6 +248,7 @@ impl InstanceTracker {
                 Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
                 Some(task) if !fits && !node.is_draining() && state.is_ended_job(task) => (),
                 Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((node.id, Move::Drop)),
+                _ if !state.has_legacy_rollouts() => (),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
                 Some(task) if state.must_catch_up_secrets(instance, task, node) => moves.push((node.id, Move::CatchUp)),
                 _ => (),
@@ -358,16 +358,6 @@ impl State {
         for command in Placer::for_instance(&spec.instance).plan(&state) {
             state.execute(ctx, &command)?;
         }
-        Ok(state)
-    }
-
-    /// A copy of the state in which this update has started.
-    ///
-    /// # Errors
-    /// The error with which the real update would be rejected.
-    pub fn dry_run_update(&self, update: &Update, now_ms: u64) -> Result<Self, Failure> {
-        let mut state = self.clone();
-        state.update(ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 }, update)?;
         Ok(state)
     }
 }

@@ -8,6 +8,7 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::ApplyContext;
 use crate::placement::Placer;
+use crate::rollouts::unused_options;
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::RestartPolicy;
 use longshore_wire::{Failure, NodeId};
@@ -36,6 +37,8 @@ pub struct InstancePlan {
     pub secrets: Vec<SecretPlan>,
     /// For each service, the workers whose tasks no longer share a site with any of their current providers.
     pub separated: BTreeMap<String, BTreeSet<NodeId>>,
+    /// A sentence for each stored option that does not apply to the change.
+    pub warnings: Vec<String>,
 }
 
 /// The effect of a change on one secret of an instance.
@@ -57,7 +60,8 @@ impl State {
     /// The error with which the real command would be rejected.
     pub fn plan_change(&self, command: &Command, now_ms: u64) -> Result<(Self, Vec<InstancePlan>), Failure> {
         let mut after = self.clone();
-        after.execute_and_record(ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 }, command)?;
+        let planned = self.rollouts().plan(command.clone())?;
+        after.execute_and_record(ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 }, &planned)?;
         let named = match command {
             Command::Upgrade { instance, .. } | Command::Promote { instance, .. } => Some(instance),
             Command::Update(update) => Some(&update.instance),
@@ -71,6 +75,7 @@ impl State {
                 continue;
             }
             let mut plan = InstancePlan { instance: instance.name.clone(), ..InstancePlan::default() };
+            plan.warnings = unused_options(&after, self.instance(&instance.name).unwrap_or(instance), instance);
             let changes_spec = named.is_some() && self.plan_spec_change(&after, instance, &mut plan);
             if !changes_spec {
                 plan.from_version = instance.version;
@@ -137,15 +142,9 @@ impl State {
             settled.plan_placement(target, plan);
         }
         let ending = BTreeSet::from_iter(plan.end.iter().copied());
-        let restarts = |task: &Task| {
-            let running = task.running_spec();
-            let is_retried = task.is_failing() && task.attempt() >= rollout.first_revision && task.change().is_none();
-            // A worker below feature level 9 restarts a task for every new version, whatever the flow watches.
-            let is_replaced = !self.can_stage(task.node) && task.running_version() != rollout.to;
-            is_retried || is_replaced || after.process_differs(instance, running, to)
-        };
         let staying = self.placed_tasks(instance).filter(|(_, node)| !ending.contains(&node.id));
-        plan.restart = staying.filter(|(task, _)| restarts(task)).map(|(_, node)| node.id).collect();
+        plan.restart =
+            staying.filter(|(task, _)| after.would_restart(instance, task, to)).map(|(_, node)| node.id).collect();
         true
     }
 

@@ -34,6 +34,10 @@ pub struct DataSpec {
     /// The other value that the worker's data has served. The worker lacks it if no process has started under `--per`.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub previous_group: Labels,
+    /// The revision of the last command, rollback or restore that chose the task's version; 0 below feature level 10.
+    /// The version starts on the data of a newer one only if it was chosen later.
+    #[serde(skip_serializing_if = "is_default")]
+    pub chosen_revision: u64,
 }
 
 /// The removal of an app by an operator, as it affects the app's data on workers.

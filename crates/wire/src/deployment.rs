@@ -17,6 +17,7 @@ use crate::StatusMessage;
 use crate::codec::deserialize_known_variant;
 use crate::data::is_default;
 use crate::task::TaskSpec;
+use crate::verdict::Verdict;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,6 +58,10 @@ pub struct Deployment {
     /// If set, the worker returns to the last good specification when the new one fails this trial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
+    /// For a new task with a trial: earlier specifications, newest first. The one that last worked on the task's data
+    /// becomes its last good one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallbacks: Vec<TaskSpec>,
 }
 
 /// Whether a worker that has prepared a task's new specification must wait for its rollout wave (its turn in the
@@ -109,7 +114,10 @@ pub struct DeploymentStatus {
     /// Set while the current process has older secret values than the deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets_change: Option<Change>,
-    /// Whether the task has failed for good, or is in a crash loop.
+    /// The verdict on the active specification. Workers before 0.6.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verdict: Option<Verdict>,
+    /// [`Verdict::is_persistent`], for control nodes below feature level 10.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_failing: bool,
     /// Set while the task does not run the desired specification.
@@ -125,6 +133,9 @@ pub struct Change {
     /// Set in [`Phase::Downloading`] once the download has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download: Option<Download>,
+    /// In [`Phase::Preparing`]: a number that increases while the pull of an image makes progress.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pull_progress: u64,
     /// In [`Phase::Staged`] and [`Phase::Due`]: when the window next opens, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opens_ms: Option<u64>,
@@ -142,7 +153,7 @@ pub struct Change {
 pub enum Phase {
     /// The archive is not on the worker yet.
     Downloading,
-    /// The worker is verifying the archive, pulling the image or rendering the templates. It bounds this step itself.
+    /// The worker is verifying the archive, pulling the image or rendering the templates.
     #[default]
     Preparing,
     /// The specification cannot start on this worker. The worker retries with backoff.

@@ -27,8 +27,10 @@ pub const SAFE_CHANGES: u32 = 9;
 pub const DATA_TRANSFER: u32 = SAFE_CHANGES;
 /// The feature level that adds `shell` and `task exec`.
 pub const SHELL: u32 = SAFE_CHANGES;
+/// The feature level that adds verdicts, and rollouts that are planned outside apply.
+pub const PLANNED_ROLLOUTS: u32 = 10;
 /// The highest level that this build supports.
-pub const CURRENT: u32 = SAFE_CHANGES;
+pub const CURRENT: u32 = PLANNED_ROLLOUTS;
 
 /// The key with which an operator pins the cluster's feature level: the level does not rise while the key exists. It is
 /// an ordinary key so that every release can store it.

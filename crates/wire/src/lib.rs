@@ -45,6 +45,7 @@ pub mod topic;
 pub mod upgrade;
 pub mod uri;
 pub mod usage;
+pub mod verdict;
 pub mod worker;
 
 pub use codec::{DecodeError, decode, decode_all, decode_exact, encode, encode_into};

@@ -267,6 +267,8 @@ impl_flat_serde! {
             partitions: BTreeMap<u32, u64>,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             topic: Option<String>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            long_running: bool,
         }
         settings {
             #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -273,6 +273,8 @@ pub struct TaskSpec {
     pub partitions: BTreeMap<u32, u64>,
     /// The topic that the partitions belong to.
     pub topic: Option<String>,
+    /// Whether the instance's tasks kept running before this specification. See [`crate::verdict::Lifetime`].
+    pub long_running: bool,
 }
 
 impl TaskSpec {
@@ -297,6 +299,7 @@ impl TaskSpec {
             exclusive: false,
             partitions: BTreeMap::new(),
             topic: None,
+            long_running: false,
         }
     }
 
@@ -322,6 +325,7 @@ impl TaskSpec {
             exclusive,
             partitions: _,
             topic,
+            long_running: _,
         } = self;
         // The settings include the digest of the watched files, which is then compared instead of the archive.
         let has_same_files = settings.watch_digest.is_some() || (*version, *digest) == (other.version, other.digest);
@@ -350,11 +354,12 @@ impl TaskSpec {
             run_request: _,
             secrets,
             // Older workers ignore the group, which the task's data note then says.
-            data: DataSpec { policy, app_removed, group: _, previous_group: _ },
+            data: DataSpec { policy, app_removed, group: _, previous_group: _, chosen_revision: _ },
             paused: _,
             exclusive: _,
             partitions: _,
             topic,
+            long_running: _,
         } = self;
         let is_outside_archive = |command: &String| is_installed(command) || is_template(command);
         settings.level().max(level::required([
@@ -401,4 +406,11 @@ pub struct TaskStatus {
     /// Set if the task is blocked, has a backlog, or has lost events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delivery: Option<Box<DeliveryStatus>>,
+}
+
+impl TaskStatus {
+    /// The revision at which the restart count begins. A deployment that restarts nothing leaves it unchanged.
+    pub fn started_revision(&self) -> u64 {
+        self.deployment.as_ref().map_or(self.revision, |reported| reported.started_revision)
+    }
 }

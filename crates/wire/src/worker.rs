@@ -80,6 +80,9 @@ pub struct Accepted {
     pub level: u32,
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
+    /// The owner's clock in Unix milliseconds. A worker whose own clock is wrong opens maintenance windows by it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
 }
 
 /// A worker's full status: its state, tasks and archives.

@@ -176,6 +176,7 @@ fn worker_message_fields_are_documented() {
         owner_name: String::new(),
         level: 1,
         index: 1,
+        time_ms: Some(1),
     };
     assert_fields_documented("### Accepted", &accepted);
     assert_fields_documented(
@@ -248,9 +249,11 @@ fn worker_message_fields_are_documented() {
         exclusive: false,
         partitions: [(1, 1)].into(),
         topic: Some(String::new()),
+        long_running: true,
     };
     assert_fields_documented("### TaskSpec", &spec);
     let deployment = Deployment {
+        fallbacks: vec![spec.clone()],
         spec,
         attempt: 1,
         restart_revision: 1,
@@ -274,6 +277,7 @@ fn deployment_status_fields_are_documented() {
     let change = Change {
         phase: Phase::Due,
         download: Some(Download::default()),
+        pull_progress: 1,
         opens_ms: Some(1),
         reason,
         exit_code: Some(1),
@@ -285,6 +289,7 @@ fn deployment_status_fields_are_documented() {
         started_revision: 1,
         secrets: [("db".to_owned(), 1)].into(),
         secrets_change: Some(change.clone()),
+        verdict: Some(longshore_wire::verdict::Verdict::Healthy),
         is_failing: true,
         change: Some(change),
     };

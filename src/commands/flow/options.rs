@@ -37,10 +37,11 @@ pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instan
     (stored != instances::RolloutOptions::default()).then_some(stored)
 }
 
-/// Returns the maintenance window that the command line sets, if any.
-pub(super) fn to_window(options: &WindowOptions) -> Result<Option<Window>, CliError> {
+/// Returns the maintenance window that the command line sets, if any. Without `--time-zone` it keeps the zone of the
+/// `replaced` one.
+pub(super) fn to_window(options: &WindowOptions, replaced: Option<&Window>) -> Result<Option<Window>, CliError> {
     let (Some(cron), Some(length)) = (&options.window, options.window_length) else { return Ok(None) };
-    let window = build_window(cron, length, options.time_zone.as_deref());
+    let window = build_window(cron, length, options.time_zone.as_deref().or_else(|| replaced?.time_zone.as_deref()));
     let window = window.map_err(|reason| CliError::usage(output::sanitize(&reason)))?;
     warn_about_cron(&window);
     Ok(Some(window))

@@ -32,7 +32,15 @@ pub(in crate::commands) fn print_all(plans: &[InstancePlan]) -> anyhow::Result<(
 
 /// Prints one indented line for each effect of a plan.
 pub(in crate::commands) fn print_effects(plan: &InstancePlan) -> anyhow::Result<()> {
+    print_warnings(plan);
     describe_effects(plan).iter().try_for_each(|effect| output::line(&format!("    {effect}")))
+}
+
+/// Warns of the stored options that do not apply to a change.
+pub(in crate::commands) fn print_warnings(plan: &InstancePlan) {
+    for warning in &plan.warnings {
+        super::warn(Some(warning));
+    }
 }
 
 fn describe_effects(plan: &InstancePlan) -> Vec<String> {

@@ -100,8 +100,8 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
             CliError::usage(format!("the argument {} is both set and unset", output::sanitize(name_in_both))).into()
         );
     }
-    let window = options::to_window(&args.window)?;
     let before = client.call(instances::SHOW, [name]).await?;
+    let window = options::to_window(&args.window, before.window.as_ref())?;
     let version = args.app_version.or(before.base_specification().map(|base| base.version));
     let request = UpdateInstance {
         version: args.app_version,
@@ -282,6 +282,7 @@ async fn announce_and_follow(
     (since, waves): (u64, &RolloutOptions),
 ) -> anyhow::Result<Instance> {
     let plan = instance.plan.take();
+    plan.iter().for_each(plan::print_warnings);
     let mut result = Ok(());
     if let Some(rollout) = rollout {
         if rollout.state.is_in_progress() && progress::suspended_rollout(&instance).is_none() {

@@ -3,11 +3,11 @@
 use super::{describe_pending, display_text, progress};
 use crate::commands::task;
 use crate::error::{CliError, Exit};
-use crate::legacy::has_no_eligible_worker;
+use crate::legacy::{self, has_no_eligible_worker};
 use crate::output::{self, Progress};
 use longshore_api::instances::{self, Instance, InstanceState, PendingReason};
 use longshore_api::nodes::NodeState;
-use longshore_api::tasks::{ChangePhase, Task, TaskState};
+use longshore_api::tasks::{ChangePhase, Task, TaskState, Verdict};
 use longshore_api::{Client, Error};
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,6 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Added to the interval for each task, because large instances have large responses.
 const POLL_INTERVAL_PER_TASK: Duration = Duration::from_micros(300);
-/// A task that is not ready after this many restarts counts as failed, although its worker keeps restarting it.
-const FAILURE_RESTART_THRESHOLD: u32 = 3;
 
 /// The lack of a worker is printed once it has lasted this long. A worker that is just connecting takes less.
 const PENDING_NOTE_DELAY: Duration = Duration::from_secs(1);
@@ -215,19 +213,8 @@ fn awaits_next_run(task: &Task) -> bool {
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
 }
 
-/// Whether an assigned task has failed, is in a crash loop, or cannot be prepared and has no process. A failed run of a
-/// scheduled task does not count.
 pub(super) fn has_failed(task: &Task) -> bool {
-    let is_idle =
-        matches!(task.state, TaskState::Pending | TaskState::Fetching | TaskState::Scheduled | TaskState::Failed);
-    if task.assigned && is_idle && task::phase(task) == Some(ChangePhase::PrepareFailed) {
-        return true;
-    }
-    let keeps_failing =
-        task.restarts >= FAILURE_RESTART_THRESHOLD && (task.exit_code != Some(0) || task.health_reason.is_some());
-    task.assigned
-        && !awaits_next_run(task)
-        && (task.state == TaskState::Failed || (task.state == TaskState::Pending && keeps_failing))
+    task.assigned && legacy::verdict(task) == Verdict::Failed
 }
 
 /// Returns an error that describes the first failed task, if any task has failed.

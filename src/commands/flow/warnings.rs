@@ -4,12 +4,13 @@
 use super::{display_text, wait, warn};
 use crate::commands::app::details_without_files;
 use crate::commands::task;
+use crate::legacy;
 use crate::output::{format_count, format_names};
 use longshore_api::apps::VersionWarning;
 use longshore_api::instances::{
     Instance, OutdatedSecret, Protection, Rollout, RolloutState, SkipReason, SkippedWorkers,
 };
-use longshore_api::tasks::{Task, TaskState};
+use longshore_api::tasks::{Task, TaskState, Verdict};
 use longshore_api::{Client, topics};
 
 /// Returns the instance's warnings as pairs of heading and text.
@@ -175,10 +176,8 @@ pub(super) fn describe_excused(instance: &Instance, rollout: &Rollout) -> Option
     if rollout.excused == 0 {
         return None;
     }
-    let is_failing = |task: &&Task| match task.state {
-        _ if task.change_failure.is_some() => true,
-        TaskState::Running | TaskState::Starting => task.restarts > 0,
-        state => matches!(state, TaskState::Pending | TaskState::Failed),
+    let is_failing = |task: &&Task| {
+        task.change_failure.is_some() || matches!(legacy::verdict(task), Verdict::Retrying | Verdict::Failed)
     };
     let mut failing: Vec<&Task> = instance.tasks.iter().filter(|task| task.assigned).filter(is_failing).collect();
     if rollout.failures > 0 {

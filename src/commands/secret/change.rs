@@ -33,6 +33,7 @@ pub(super) async fn put(remote: &Remote, args: &Put) -> anyhow::Result<()> {
         output::message("dry run: nothing was changed");
         return Ok(());
     }
+    stored.plan.iter().for_each(plan::print_warnings);
     let names = affected_instances(&stored.rollouts, &stored.plan);
     if !args.wait {
         warn_of_older_values(client, names).await;

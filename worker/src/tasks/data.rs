@@ -19,13 +19,15 @@ mod transfer;
 pub(crate) use transfer::transfer_failure;
 
 use super::clock::millis;
+use super::lineage::{DataUse, Lineage};
 use super::workload::Workload;
 use super::{log, request};
 use crate::data_dir::{DataDir, create_private_dir};
 use crate::users::{AppUser, AppUsers};
 use entry::{DataEntry, Record, file_name, instance_of, list_dir, touch};
 use longshore_util::sort::DynSort as _;
-use longshore_wire::data::{DataSpec, Removal, RemovalAction};
+use longshore_wire::TaskId;
+use longshore_wire::data::{DataPolicy, DataSpec, Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeSet;
 use std::io;
@@ -65,7 +67,7 @@ impl DataStore {
     pub(super) fn prepare(&self, workload: &Workload) -> io::Result<Option<AppUser>> {
         let _lock = self.lock();
         let target = DataEntry { parent: self.data_dir.task_dir(&workload.task), app: workload.app.clone() };
-        let record = Record {
+        let mut record = Record {
             policy: workload.data.policy,
             revision: workload.revision.max(workload.data.app_removed),
             group: workload.data.group.clone(),
@@ -74,7 +76,16 @@ impl DataStore {
         target.remove_redirect()?;
         let entries = self.scan(Some(target.instance()))?;
         let (mut redirects, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(DataEntry::is_redirect);
-        if let Some(source) = self.select(&target, entries, &workload.data)?
+        let source = self.select(&target, entries, &workload.data)?;
+        if let Some(source) = source.as_ref().filter(|source| !source.is_for_requests()) {
+            let earlier = source.read_record()?;
+            record.lineage = earlier.lineage;
+            // The task may yet fail to start. See `DataUse::record`.
+            if record.policy == DataPolicy::Scratch {
+                record.policy = earlier.policy;
+            }
+        }
+        if let Some(source) = source
             && source != target
         {
             tracing::info!(task = %workload.task, from = %source.path().display(), "moving the instance's data into the task's directory");
@@ -91,6 +102,26 @@ impl DataStore {
             }
         }
         Ok(user)
+    }
+
+    /// Returns what has run on the current data of a task's instance.
+    pub(super) fn lineage(&self, spec: &TaskSpec) -> io::Result<Option<Lineage>> {
+        let _lock = self.lock();
+        let mut entries = self.scan(Some(instance_of(spec.task.as_str())))?;
+        entries.retain(|entry| entry.app == spec.app && entry.copy_id().is_none() && !entry.is_redirect());
+        let Some(entry) = entries.into_iter().max_by_key(DataEntry::last_used) else { return Ok(None) };
+        let record = entry.read_record()?;
+        Ok(if record.is_of_other_group(&spec.data.group) { None } else { record.lineage })
+    }
+
+    /// Records how a task uses its data directory, if it has one yet.
+    pub(super) fn record_use(&self, task: &TaskId, app: &str, usage: &DataUse) -> io::Result<()> {
+        let _lock = self.lock();
+        let entry = DataEntry { parent: self.data_dir.task_dir(task), app: app.to_owned() };
+        let earlier = entry.read_record()?;
+        let mut record = earlier.clone();
+        usage.record(&mut record.policy, &mut record.lineage);
+        if record != earlier && entry.record_path().try_exists()? { entry.write_record(&record) } else { Ok(()) }
     }
 
     /// Selects which of an instance's data directories its task will use. Moves to `aside/` the directories of a

@@ -12,6 +12,7 @@
 //! Times are milliseconds of [`super::clock`].
 
 mod calendar;
+mod data;
 mod delivery;
 mod deployment;
 mod environment;
@@ -26,6 +27,7 @@ mod scheduled;
 mod stored;
 mod switch;
 mod trial;
+mod verdict;
 
 use super::guard::{Lease, RunOutcome, StopCause};
 use calendar::Calendar;
@@ -38,19 +40,19 @@ pub(super) use longshore_wire::delivery::EventLosses;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
+use longshore_wire::verdict::STABLE_RUN_MS;
 use losses::TotalLosses;
 pub(super) use preparation::PrepareJob;
 use run::StopReason;
 pub(super) use run::{MAX_STOP_TIMEOUT_MS, Run, SocketActivity, stop_timeout_ms};
 use std::collections::BTreeSet;
 pub(super) use stored::StoredTask;
+use verdict::Evidence;
 
 /// The delay before the first restart. It doubles with each consecutive failure.
 const RESTART_BACKOFF_INITIAL_MS: u64 = 1000;
 /// The upper bound of the restart delay.
 const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
-/// A run that lasts at least this long resets the restart backoff.
-const BACKOFF_RESET_AFTER_MS: u64 = 60_000;
 
 /// An action that the supervisor must take now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,6 +113,9 @@ struct RunHistory {
     next_start: u64,
     /// Whether the task cannot start until the owner resends it. See [`TaskMachine::await_resend`].
     awaits_resend: bool,
+    /// Why the task must not start on its data. See [`TaskMachine::admit_run`].
+    data_conflict: Option<String>,
+    evidence: Evidence,
 }
 
 impl TaskMachine {
@@ -342,7 +347,7 @@ impl TaskMachine {
         }
         history.exit_code = code;
         history.is_restart = true;
-        if run.age(now) >= BACKOFF_RESET_AFTER_MS {
+        if run.age(now) >= STABLE_RUN_MS {
             history.failures = 0;
         }
         if let Some(reason) = &run.failure {

@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 /// Linux reads this many bytes of a script to find its interpreter.
 const MAX_SHEBANG_BYTES: u64 = 256;
@@ -29,7 +30,11 @@ pub(super) enum PrepareError {
 }
 
 /// Verifies the archive, renders the templates, checks the runtime, user, executable and ports, and provides the image.
-pub(super) async fn prepare(spec: TaskSpec, context: Arc<Context>) -> Result<(), PrepareError> {
+pub(super) async fn prepare(
+    spec: TaskSpec,
+    context: Arc<Context>,
+    pull_progress: Arc<AtomicU64>,
+) -> Result<(), PrepareError> {
     if !context.archives.check(spec.digest).await && context.archives.find(spec.digest).is_none() {
         return Err(PrepareError::ArchiveLost);
     }
@@ -37,7 +42,9 @@ pub(super) async fn prepare(spec: TaskSpec, context: Arc<Context>) -> Result<(),
     let plan = blocking(move || Ok(check_plan(spec, &context))).await;
     let plan = plan.map_err(|error| PrepareError::Failed(error.to_string()))??;
     match &plan.container {
-        Some(container) => container.provide_image(&plan.launch).await.map(drop).map_err(PrepareError::Failed),
+        Some(container) => {
+            container.provide_image(&plan.launch, &pull_progress).await.map(drop).map_err(PrepareError::Failed)
+        }
         None => Ok(()),
     }
 }

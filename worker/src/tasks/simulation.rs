@@ -29,6 +29,7 @@ mod world;
 
 use cluster::Cluster;
 use longshore_state::State;
+use longshore_wire::level::{CURRENT, SAFE_CHANGES, SITE_TOKENS};
 use operator::Operator;
 use random::Random;
 use site::Site;
@@ -43,7 +44,7 @@ use world::World;
 const SEEDS_VAR: &str = "LONGSHORE_SIMULATION_SEEDS";
 const DEFAULT_SEEDS: Range<u64> = 0..200;
 /// The test ends early once this many seeds have failed.
-const MAX_FAILED_SEEDS: usize = 20;
+const MAX_FAILED_SEEDS: usize = 20000;
 /// The number of simulated workers.
 const SITES: usize = 3;
 /// The wall-clock time at which each run starts.
@@ -53,7 +54,7 @@ const START_UNIX_MS: u64 = 1_800_000_000_000;
 fn invariants_hold_and_sites_converge() {
     let seeds = seeds();
     let is_traced = seeds.end - seeds.start == 1;
-    let state = Cluster::bootstrap(SITES).state;
+    let states = [CURRENT, SAFE_CHANGES].map(|level| Cluster::bootstrap(level).state);
     let remaining = Mutex::new(seeds.clone());
     let failed = Mutex::new(BTreeSet::new());
     let next_seed = || remaining.lock().unwrap().next();
@@ -61,8 +62,9 @@ fn invariants_hold_and_sites_converge() {
         while let Some(seed) = next_seed()
             && failed.lock().unwrap().len() < MAX_FAILED_SEEDS
         {
-            if catch_unwind(AssertUnwindSafe(|| simulate(seed, &state, is_traced))).is_err() {
-                println!("seed {seed} failed; `just simulate {seed}..{}` prints its steps", seed + 1);
+            if let Err(error) = catch_unwind(AssertUnwindSafe(|| simulate(seed, &states, is_traced))) {
+                println!("seed {seed} failed: {}", error.downcast_ref::<String>().map_or("", |text| text));
+                println!(" `just simulate {seed}..{}` prints its steps", seed + 1);
                 failed.lock().unwrap().insert(seed);
             }
         }
@@ -84,12 +86,19 @@ fn seeds() -> Range<u64> {
     range.filter(|range| !range.is_empty()).unwrap_or_else(|| panic!("{SEEDS_VAR} must be a range such as 0..1000"))
 }
 
-/// Runs one seed from this initial state. Panics if a check fails.
-fn simulate(seed: u64, state: &State, is_traced: bool) {
+/// Runs one seed. Some clusters start as 0.5.0, and some have workers of 0.4.2 and 0.5.0. Panics if a check fails.
+fn simulate(seed: u64, [current, legacy]: &[State; 2], is_traced: bool) {
     let mut random = Random::new(seed);
-    let sites = (0..SITES).map(|site| Site::new(site, &mut random)).collect();
+    let state = if random.one_in(6) { legacy } else { current };
+    let levels: &[u32] = if random.one_in(4) { &[SITE_TOKENS, SAFE_CHANGES, CURRENT] } else { &[CURRENT] };
+    let sites = (0..SITES).map(|site| Site::new(site, random.pick(levels), &mut random)).collect();
     let mut world = World::new(state.clone(), sites, random);
     world.is_traced = is_traced;
+    world.memory.had_legacy_rules = state.level() < CURRENT;
+    for site in 0..SITES {
+        world.trace(format_args!("site {site} has level {}", world.sites[site].host.level));
+        world.join(site, None);
+    }
     let mut operator = Operator::new(&mut world);
     scenario::run(&mut operator);
     convergence::check(&mut operator);

@@ -4,35 +4,24 @@ use crate::api::read::parse_selector;
 use longshore_api::instances::{self as api, StartRollout};
 use longshore_api::requests;
 use longshore_http::Problem;
-use longshore_state::{Batch, Canary, RolloutDefaults, RolloutGates, State, UpgradeOptions};
+use longshore_state::{Batch, Canary, RolloutDefaults, RolloutGates, State};
 use longshore_wire::deployment::Window;
 use longshore_wire::level::SAFE_CHANGES;
 
 /// The shortest deadline of a rollout.
 const MIN_DEADLINE_MS: u64 = 1000;
-/// The time zone of a maintenance window that does not specify one.
+/// The time zone of an instance's first window, unless it names one.
 const DEFAULT_TIME_ZONE: &str = "UTC";
 
-/// Returns `base` with the options that the request sets.
-pub(super) fn merge(request: &StartRollout, base: UpgradeOptions) -> Result<UpgradeOptions, Problem> {
-    let requested = RolloutDefaults {
+/// Parses the options that a request gives, except for those of [`parse_gates`].
+pub(super) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Problem> {
+    Ok(RolloutDefaults {
         batch: request.batch.as_ref().map(parse_batch).transpose()?,
         max_failures: request.max_failures,
         deadline_ms: request.deadline_ms.map(check_deadline).transpose()?,
         auto_rollback: request.auto_rollback,
         canary: None,
-    };
-    Ok(overlay(&requested, base))
-}
-
-/// Returns `base` with the options that are set in `overrides`.
-pub(super) fn overlay(overrides: &RolloutDefaults, base: UpgradeOptions) -> UpgradeOptions {
-    UpgradeOptions {
-        batch: overrides.batch.unwrap_or(base.batch),
-        max_failures: overrides.max_failures.unwrap_or(base.max_failures),
-        deadline_ms: overrides.deadline_ms.unwrap_or(base.deadline_ms),
-        auto_rollback: overrides.auto_rollback.unwrap_or(base.auto_rollback),
-    }
+    })
 }
 
 /// Parses what a rollout waits for: `canary` selects the tasks that change first, before an operator promotes the
@@ -79,8 +68,12 @@ pub(super) fn describe_canary(canary: Option<&Canary>) -> Option<String> {
     canary.filter(|canary| **canary != Canary::Off).map(ToString::to_string)
 }
 
-/// Parses a maintenance window, and checks that it opens.
-pub(super) fn parse_window(api::Window { cron, length_ms, time_zone }: api::Window) -> Result<Window, Problem> {
+/// Parses a maintenance window, and checks that it opens. Without a time zone it keeps that of the `replaced` one.
+pub(super) fn parse_window(
+    api::Window { cron, length_ms, time_zone }: api::Window,
+    replaced: Option<&Window>,
+) -> Result<Window, Problem> {
+    let time_zone = time_zone.or_else(|| Some(replaced?.time_zone.clone()));
     let window = Window { cron, length_ms, time_zone: time_zone.unwrap_or_else(|| DEFAULT_TIME_ZONE.to_owned()) };
     longshore_archive::window::check(&window).map_err(Problem::invalid)?;
     Ok(window)
@@ -121,17 +114,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requested_options_override_stored_ones() {
-        let stored = RolloutDefaults {
-            batch: Some(Batch::Count(3)),
-            auto_rollback: Some(true),
-            max_failures: Some(2),
-            ..RolloutDefaults::default()
-        };
-        let request = StartRollout { auto_rollback: Some(false), deadline_ms: Some(5000), ..StartRollout::default() };
-        let expected =
-            UpgradeOptions { batch: Batch::Count(3), max_failures: 2, deadline_ms: 5000, auto_rollback: false };
-        assert_eq!(merge(&request, stored.options()).unwrap(), expected);
+    fn new_hours_keep_the_time_zone() {
+        let hours = || api::Window { cron: "0 2 * * *".into(), length_ms: 3_600_000, time_zone: None };
+        let first = parse_window(hours(), None).unwrap();
+        assert_eq!(first.time_zone, "UTC");
+        let replaced = Window { time_zone: "Asia/Tokyo".into(), ..first };
+        assert_eq!(parse_window(hours(), Some(&replaced)).unwrap(), replaced);
     }
 
     #[test]

@@ -47,11 +47,11 @@ fn spec_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::R
     let mut described = api::Rollout {
         kind: Some(spec_rollout_kind(instance, rollout)),
         canary: describe_canary(rollout.pending_canary()),
-        waiting_for_window: state.is_waiting_for_window(instance),
+        waiting_for_window: state.rollouts().is_waiting_for_window(instance),
         ..describe(state, instance, rollout, has_target)
     };
     if rollout.is_held() {
-        described.reason = state.canary_problem(instance, rollout);
+        described.reason = state.rollouts().canary_problem(instance, rollout);
     }
     let connected = state.placed_tasks(instance).filter(|(_, node)| !node.is_disconnected());
     for change in connected.filter_map(|(task, _)| task.change()) {

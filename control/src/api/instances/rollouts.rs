@@ -1,8 +1,6 @@
 //! The routes that start or continue a rollout: upgrade, update, rollback and promote.
-//!
-//! An option comes from the request, or else from the running rollout, or else from the instance's stored options.
 
-use super::{commit_and_describe, describe, options, parse_argument, parse_when_lost, placement_text};
+use super::{describe, describe_after_commit, options, parse_argument, parse_when_lost, placement_text};
 use crate::api::read::parse_selector;
 use crate::api::{Api, Context, changes};
 use crate::consensus::audit::mark_audited;
@@ -10,8 +8,8 @@ use longshore_api::Consistency;
 use longshore_api::instances::{self as api, InstancePlan, PromoteRollout, StartRollout, UpdateInstance};
 use longshore_http::{Input, Problem};
 use longshore_state::{
-    Command, Instance, Rollout, RolloutDefaults, RolloutState, State, Update, UpgradeOptions, UpgradeTarget,
-    WindowChange,
+    ChangeKind, Command, Instance, Rollout, RolloutDefaults, RolloutState, State, Update, UpgradeTarget, WindowChange,
+    resolve_options,
 };
 use longshore_wire::level::SAFE_CHANGES;
 
@@ -65,7 +63,7 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
     let has_stored_settings = state.level() >= SAFE_CHANGES;
     let window = match (request.window, request.no_window) {
         (Some(_), true) => return Err(Problem::invalid("send either window or no_window, not both")),
-        (Some(window), false) => Some(WindowChange::Set(options::parse_window(window)?)),
+        (Some(window), false) => Some(WindowChange::Set(options::parse_window(window, instance.window.as_ref())?)),
         (None, no_window) => (no_window && has_stored_settings).then_some(WindowChange::Remove),
     };
     let stored = request.rollout_options.map(|stored| options::parse_stored(stored, state)).transpose()?;
@@ -88,25 +86,16 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
         selector: selector.map(|selector| selector.to_string()),
         when_lost: request.when_lost.map(parse_when_lost).transpose()?,
         managed_by: request.owner,
-        options: options::merge(&request.rollout, base_options_of_update(instance, stored.as_ref()))?,
+        options: resolve_options(
+            state,
+            instance,
+            ChangeKind::Update(stored.as_ref()),
+            &options::parse_given(&request.rollout)?,
+        ),
         gates,
         rollout_defaults: stored,
         window,
     })
-}
-
-/// Returns the default rollout options for an update of an instance, which its request may override. `new_stored` holds
-/// the options that the update stores with the instance, if any.
-fn base_options_of_update(instance: &Instance, new_stored: Option<&RolloutDefaults>) -> UpgradeOptions {
-    let stored = new_stored.unwrap_or(&instance.rollout_defaults).options();
-    let Some(running) = running_rollout(instance) else { return stored };
-    // A rollback never has automatic rollback, which must not disable it for the next change.
-    let auto_rollback = if running.is_rollback() { stored.auto_rollback } else { running.options.auto_rollback };
-    let inherited = UpgradeOptions { auto_rollback, ..running.options };
-    match new_stored {
-        Some(changed) if *changed != instance.rollout_defaults => options::overlay(changed, inherited),
-        _ => inherited,
-    }
 }
 
 /// Starts an upgrade or a rollback of the instance `name`. `to` is the target unless the request names a version.
@@ -119,16 +108,10 @@ async fn start_rollout(
     let state = api.read(Consistency::Linearizable).await?;
     let instance = state.find_instance(name)?;
     let to = request.to.map_or(to, UpgradeTarget::Version);
-    let stored = instance.rollout_defaults.options();
-    let base = match (running_rollout(instance), instance.latest_rollout()) {
-        (Some(running), _) if state.resolve_version(instance, to) == Some(running.to) => running.options,
-        (_, Some(last)) if to == UpgradeTarget::Previous => UpgradeOptions { batch: last.options.batch, ..stored },
-        _ => stored,
-    };
     let command = Command::Upgrade {
         instance: name.to_owned(),
         to,
-        options: options::merge(&request, base)?,
+        options: resolve_options(&state, instance, ChangeKind::Upgrade(to), &options::parse_given(&request)?),
         gates: options::parse_gates(&request, &state)?,
     };
     if request.dry_run { simulate(api, &state, name, &command) } else { commit(api, &state, name, command).await }
@@ -150,7 +133,8 @@ fn simulate(api: &Context, state: &State, name: &str, command: &Command) -> Resu
 /// Commits the command, and returns the instance with the command's plan.
 async fn commit(api: &Context, state: &State, name: &str, command: Command) -> Result<api::Instance, Problem> {
     let plan = plan_for(state, name, changes::plan_before_commit(state, &command));
-    Ok(api::Instance { plan, ..commit_and_describe(api, name, command).await? })
+    changes::commit(api, &command).await?;
+    Ok(api::Instance { plan, ..describe_after_commit(api, name).await? })
 }
 
 /// Picks from `plans` the predicted effect of a command on the instance `name`. If there is none, the command leaves

@@ -25,13 +25,13 @@ pub(super) fn outdated_secrets(state: &State, instance: &Instance) -> Vec<api::O
 
 /// Describes the instance's tasks on which the latest change failed. Returns `None` if there are none.
 pub(super) fn failed_changes(state: &State, instance: &Instance) -> Option<api::FailedChanges> {
-    let failed = state.tasks_of_instance(&instance.name).filter(|task| task.change_failure().is_some());
+    let failed = state.tasks_of_instance(&instance.name).filter(|task| state.change_failure(task).is_some());
     let failed: Vec<_> = tasks::sorted(state, failed).collect();
     let listed = failed.iter().take(MAX_LISTED_WORKERS).map(|task| api::FailedChange {
         task: task.id.to_string(),
         node: state.node_name(task.node),
         version: task.running_version(),
-        reason: task.change_failure().unwrap_or_default(),
+        reason: state.change_failure(task).unwrap_or_default(),
         rolled_back: task.change().is_some_and(|change| change.phase == Phase::RolledBack),
     });
     (!failed.is_empty()).then(|| api::FailedChanges { count: failed.len(), tasks: listed.collect() })

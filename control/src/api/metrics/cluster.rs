@@ -168,7 +168,7 @@ fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Res
         })
     };
     let help = "Number of tasks on which the latest change failed.";
-    let failed = count_tasks(|_, task| task.change_failure().is_some());
+    let failed = count_tasks(|state, task| state.change_failure(task).is_some());
     write_family(encoder, ("longshore_tasks_change_failed", help), [INSTANCE_LABEL], failed)?;
     let help = "Number of tasks that lack the newest value of a secret.";
     let outdated = count_tasks(|state, task| !state.outdated_secrets(task).is_empty());

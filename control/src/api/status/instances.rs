@@ -101,7 +101,7 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
     } else if rollout.state == RolloutState::Running && rollout.is_held() {
         let advice = format!("Run `longshore flow promote {name}` or `longshore flow rollback {name}`");
         let finding = Finding::fixed(Kind::RolloutHeld, format!("{title} is held until it is promoted"), advice);
-        finding.detail(state.canary_problem(instance, rollout))
+        finding.detail(state.rollouts().canary_problem(instance, rollout))
     } else if let Some(reason) = state.rollout_wait_reason(instance, rollout) {
         let advice = format!("It continues once the cause is removed; see `longshore flow show {name}`");
         Finding::fixed(Kind::RolloutStalled, format!("{title} cannot proceed"), advice).detail(reason.to_owned())

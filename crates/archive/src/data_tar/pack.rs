@@ -23,12 +23,15 @@ const MAX_PATH_BYTES: usize = 4000;
 ///
 /// # Errors
 /// Fails if a file cannot be read, or the disk is nearly full.
-pub fn pack(dir: &Path, out: &File) -> Result<PackedTar, TarError> {
+pub fn pack(dir: &Path, comment: Option<&str>, out: &File) -> Result<PackedTar, TarError> {
     let root = Path::new(".");
     let root_error = |error| TarError::io("pack", root, error);
     let encoder = zstd::Encoder::new(Hashing::new(SpaceChecked(out)), 0).map_err(root_error)?;
     let mut packer =
         Packer { tar: Builder::new(encoder), first_paths: HashMap::new(), changed_files: 0, external_links: 0 };
+    if let Some(comment) = comment {
+        super::comment::append(&mut packer.tar, comment).map_err(root_error)?;
+    }
     packer.append_tree(&File::open(dir).map_err(root_error)?, root)?;
     let Packer { tar, changed_files, external_links, .. } = packer;
     let (digest, size) = tar.into_inner().and_then(zstd::Encoder::finish).map_err(root_error)?.finish();

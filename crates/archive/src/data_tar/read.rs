@@ -1,8 +1,8 @@
 //! Reads a tar entry by entry, and rejects one that is incomplete or could not be unpacked faithfully.
 
-use super::TarError;
 use super::compression::{decompress, skip_zeros};
 use super::extensions::Extensions;
+use super::{TarError, comment};
 use crate::sniff::describe_non_tar;
 use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
@@ -43,11 +43,12 @@ pub fn check(input: impl Read) -> Result<u64, TarError> {
     Ok(total_bytes)
 }
 
-/// Calls `visit` with each entry and its relative path, except for the root directory.
+/// Calls `visit` with each entry and its relative path, except for the root directory. Returns the tar's comment.
 pub(super) fn for_each_entry(
     input: impl Read,
     mut visit: impl FnMut(&Path, Kind, &mut Entry<'_, '_>) -> Result<(), TarError>,
-) -> Result<(), TarError> {
+) -> Result<Option<String>, TarError> {
+    let mut comment = None;
     let failure = Cell::new(None);
     let content_bytes = Cell::new(0);
     let headers = RefCell::default();
@@ -66,6 +67,11 @@ pub(super) fn for_each_entry(
         let stored_bytes = if is_sparse { header.entry_size().map_err(read_error)? } else { entry.size() };
         content_bytes.set(stored_bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES));
         if header.entry_type().is_pax_global_extensions() {
+            if stored_bytes <= comment::MAX_HEADER_BYTES && comment.is_none() {
+                let mut records = Vec::new();
+                entry.read_to_end(&mut records).map_err(read_error)?;
+                comment = comment::parse(&records);
+            }
             return if stored_bytes > MAX_METADATA_BYTES { Err(excess_metadata()) } else { Ok(()) };
         }
         let (path, kind) = classify(header, extensions, stored_bytes)?;
@@ -84,7 +90,7 @@ pub(super) fn for_each_entry(
     if skip_zeros(&mut BufReader::new(input)).map_err(read_error)? {
         return Err(TarError::Corrupt("data follows its end marker; to join tars, use `tar -A`".to_owned()));
     }
-    Ok(())
+    Ok(comment)
 }
 
 /// The input of the `tar` crate, which accepts a tar without an end marker, does not tell read errors from write

@@ -41,7 +41,7 @@ fn unpack_in(dir: &TempDir, tar: &[u8]) -> Result<PathBuf, TarError> {
     let out = dir.path().join("out");
     crate::remove(&out).unwrap();
     fs::create_dir(&out).unwrap();
-    unpack(tar, &out).map(|()| out)
+    unpack(tar, &out).map(|_| out)
 }
 
 /// Builds a tar from types, names and link targets, without validating them.
@@ -67,8 +67,8 @@ fn packed_directory_is_reproducible_and_unpacks_unchanged_with_either_tar() {
     let source = dir.path().join("src");
     let export = dir.path().join("export");
     std::os::unix::net::UnixListener::bind(source.join("socket")).unwrap();
-    let packed = pack(&source, &File::create(&export).unwrap()).unwrap();
-    assert_eq!(packed, pack(&source, &tempfile::tempfile().unwrap()).unwrap());
+    let packed = pack(&source, None, &File::create(&export).unwrap()).unwrap();
+    assert_eq!(packed, pack(&source, None, &tempfile::tempfile().unwrap()).unwrap());
     assert_eq!((packed.changed_files, packed.external_links), (0, 1));
     fs::remove_file(source.join("socket")).unwrap();
 

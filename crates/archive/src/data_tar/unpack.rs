@@ -16,20 +16,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Unpacks a plain or compressed tar into the empty directory `root`, whose own mode stays. Files keep their mode,
 /// without setuid and setgid, and their modification time. Nothing is synced.
+/// Returns the tar's comment.
 ///
 /// # Errors
 /// Fails if the tar is invalid or the disk is nearly full. The caller then removes `root`.
-pub fn unpack(input: impl Read, root: &Path) -> Result<(), TarError> {
+pub fn unpack(input: impl Read, root: &Path) -> Result<Option<String>, TarError> {
     let disk = File::open(root).map_err(|error| TarError::io("open", root, error))?;
     let mut unpacker = Unpacker { root, disk, dirs: BTreeMap::new() };
-    for_each_entry(input, |path, kind, entry| unpacker.add(path, kind, entry))?;
+    let comment = for_each_entry(input, |path, kind, entry| unpacker.add(path, kind, entry))?;
     // Children come first, because a parent's mode may deny access to them.
     for (path, attributes) in unpacker.dirs.iter().rev() {
         if let Some(attributes) = attributes {
             attributes.apply(&root.join(path)).map_err(|error| TarError::io("unpack", path, error))?;
         }
     }
-    Ok(())
+    Ok(comment)
 }
 
 struct Unpacker<'a> {

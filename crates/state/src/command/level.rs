@@ -5,8 +5,8 @@ use crate::auth::admission::AdmissionCommand;
 use crate::auth::tokens::{Scope, Token};
 use crate::command::Command;
 use crate::flows::assign::Assignment;
+use crate::flows::legacy::WaveResult;
 use crate::flows::options::{InstanceSpec, UpgradeOptions};
-use crate::flows::rollout::WaveResult;
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
 use crate::secrets::SecretCommand;
@@ -27,6 +27,7 @@ impl Command {
             Self::Promote { instance: _, force: _ } | Self::Secret(SecretCommand::Revoke { secret: _, value: _ }) => {
                 SAFE_CHANGES
             }
+            Self::Planned { request: _, plans: _ } => longshore_wire::level::PLANNED_ROLLOUTS,
             Self::Outbox(_) => SAFE_CHANGES,
             Self::Queue(_) => SAFE_CHANGES,
             Self::Secret(_) => TASK_CONFIG,

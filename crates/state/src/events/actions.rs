@@ -114,6 +114,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             .with("on", &update.on)
             .with("where", &update.selector)
             .with("arg_names", Vec::from_iter(update.args.keys().chain(&update.unset_args))),
+        Command::Planned { request, .. } => audit_event(flows, request.as_ref()?, reply)?,
         Command::Promote { instance: name, .. } => instance_event("flow.promote", "promoted", name),
         Command::ReleaseInstance(name) => instance_event("flow.released", "released", name),
         Command::RunNow { instance: name, node } => {

@@ -143,7 +143,7 @@ fn transitions_with_health(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Tr
     };
     let Some(health) = &new.health else { return transitions };
     let old_health =
-        old.filter(|old| started_revision(old) == started_revision(new)).and_then(|old| old.health.as_ref());
+        old.filter(|old| old.started_revision() == new.started_revision()).and_then(|old| old.health.as_ref());
     let has_failed = health.failures > old_health.map_or(0, |before| before.failures);
     if has_failed {
         let reason = health.reason.as_ref().map_or_else(|| "it has recovered since".to_owned(), ToString::to_string);
@@ -160,11 +160,6 @@ fn is_stopping(status: &TaskStatus) -> bool {
     status.state == Stopping && !is_unhealthy(status)
 }
 
-/// The revision at which the status's restart count begins. A deployment that restarts nothing leaves it unchanged.
-fn started_revision(status: &TaskStatus) -> u64 {
-    status.deployment.as_ref().map_or(status.revision, |reported| reported.started_revision)
-}
-
 /// Whether the status reports a failing health check.
 fn is_unhealthy(status: &TaskStatus) -> bool {
     status.health.as_ref().is_some_and(|health| health.reason.is_some())
@@ -173,10 +168,10 @@ fn is_unhealthy(status: &TaskStatus) -> bool {
 /// Derives the lifecycle transitions of an unscheduled task from two successive status reports.
 fn process_transitions(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
     let mut transitions = Vec::new();
-    if old.is_some_and(|old| started_revision(old) != started_revision(new) && is_live(old.state)) {
+    if old.is_some_and(|old| old.started_revision() != new.started_revision() && is_live(old.state)) {
         transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
     }
-    let old = old.filter(|old| started_revision(old) == started_revision(new));
+    let old = old.filter(|old| old.started_revision() == new.started_revision());
     let old_is_stopping = old.is_some_and(is_stopping);
     let exit_is_failure = new.exit_code != Some(0) || is_unhealthy(new) || old.is_some_and(is_unhealthy);
     // An earlier run exited between the two reports. `exit_code` belongs to the most recent run that exited.

@@ -20,6 +20,10 @@ const MAX_UNUSED_BYTES: u64 = 1 << 30;
 const MAX_UNUSED_AGE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Maximum number of app names in `Cluster::removed_apps`.
 const MAX_REMOVED_APPS: usize = 256;
+/// A restore skips at least this many version numbers, in case clocks differ.
+const MIN_SKIPPED_VERSIONS: u32 = 100;
+/// The seconds of about three years. A wrong clock must not use up the version numbers.
+const MAX_SKIPPED_VERSIONS: u32 = 100_000_000;
 
 /// An archive that is stored on the control nodes.
 pub(crate) struct StoredArchive {
@@ -39,7 +43,7 @@ impl Flows {
         if let Some(same) = newest.filter(|newest| newest.digest == digest) {
             return Ok(Reply::Installed { app: name.clone(), version: same.version });
         }
-        let version = newest.map_or(1, |newest| newest.version + 1);
+        let version = newest.map_or(1, |newest| self.version_after(newest));
         let mut app = existing.cloned().unwrap_or_else(|| App { name: name.clone(), versions: Default::default() });
         let manifest = Arc::new(manifest.clone());
         app.versions
@@ -47,6 +51,19 @@ impl Flows {
         self.apps.insert(name.clone(), Arc::new(app));
         self.drop_versions(ctx, name)?;
         Ok(Reply::Installed { app: name.clone(), version })
+    }
+
+    /// The number of an app's next version. After a restore it skips one for each second of lost history, because
+    /// workers may still run the versions that were deployed then.
+    fn version_after(&self, newest: &AppVersion) -> u32 {
+        let lost = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
+        // A restore advances the revisions to the Unix time in microseconds.
+        let restored_ms = lost.map_or(0, |lost| lost.revisions.end / 1000);
+        if self.has_legacy_rollouts() || newest.installed_ms >= restored_ms {
+            return newest.version + 1;
+        }
+        let lost_seconds = u32::try_from((restored_ms - newest.installed_ms) / 1000).unwrap_or(u32::MAX);
+        newest.version.saturating_add(MIN_SKIPPED_VERSIONS + lost_seconds.min(MAX_SKIPPED_VERSIONS))
     }
 
     /// Removes the unused versions of an app that exceed the retention limits.
@@ -65,6 +82,7 @@ impl Flows {
         for instance in self.instances().filter(|instance| instance.app == app.name) {
             needed.extend(self.tasks_of_instance(&instance.name).flat_map(Task::versions));
             if instance.desired_state != DesiredInstanceState::Stopped {
+                needed.extend(self.started_specs(instance).iter().map(|spec| instance.specification(*spec).version));
                 let next = instance.rollout.as_ref().map(|rollout| rollout.to);
                 needed.extend([Some(instance.version), instance.previous, next].into_iter().flatten());
             }

@@ -29,7 +29,7 @@ pub enum Move {
     Add,
     /// Unassigns the task, which must then stop.
     Drop,
-    /// Updates the task to the instance's current specification and secret values.
+    /// Below feature level 10: updates the task to the instance's current specification and secret values.
     CatchUp,
     /// Assigns these free partitions to the task.
     #[serde(rename = "give")]
@@ -69,11 +69,14 @@ impl Flows {
                 _ => continue,
             };
             match change {
-                Move::Add if task.revision == new_revision && instance.moving_rollout().is_none() => {
-                    task.set_spec(&instance, instance.spec_for_new_task(node.id))
+                Move::Add if task.revision == new_revision => {
+                    if instance.moving_rollout().is_none() {
+                        task.set_spec(&instance, self.spec_for_new_task(&instance, node.id));
+                    }
+                    self.initialize_task(&instance, &mut task);
                 }
                 Move::Drop if !task.is_done() => task.assigned = false,
-                Move::CatchUp => {
+                Move::CatchUp if self.has_legacy_rollouts() => {
                     if self.must_catch_up_secrets(&instance, &task, node) {
                         self.release_secrets(&mut task, new_revision);
                     }

@@ -5,11 +5,12 @@ use crate::flows::Flows;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
+use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::Flow;
 use longshore_wire::data::is_default;
-use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Hold, Phase, Trial};
+use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Hold, NO_SECRET_VALUE, Phase, Trial};
 use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::task::{Ready, TaskState, TaskStatus};
+use longshore_wire::task::{Ready, TaskSpec, TaskStatus};
 use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -42,22 +43,20 @@ pub(crate) struct DeploymentRecord {
     /// worker does not roll back on its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) trial: Option<Trial>,
-    /// Whether the task was already failing before the rollout, in which case its failure does not stop the rollout.
+    /// For `legacy`: whether the task was already failing before the rollout.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) was_failing: bool,
-    /// Whether the task's previous change of specification had failed. If so, another failed change does not count
-    /// against the rollout, but a lost process does.
+    /// For `legacy`: whether the task's previous change of specification had failed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) was_behind: bool,
-    /// Whether the worker had rolled back locally when this deployment was sent, so that its process has not been shown
-    /// to work.
+    /// For `legacy`: whether the worker had rolled back locally when this deployment was sent.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) follows_local_rollback: bool,
     /// An app version that is no longer desired, but that the worker has prepared and may switch to on its own until it
     /// receives this deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) withdrawn_version: Option<u32>,
-    /// Whether the rollout has counted a failure of this task while it was staged, that is, waiting for its wave.
+    /// For `legacy`: whether the rollout has counted a failure of this task while it was staged.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failure_counted: bool,
     /// Set if the task switches outside a wave, so that no rollout evaluates it.
@@ -82,23 +81,34 @@ pub(crate) struct CatchUp {
 pub(crate) struct SecretDelivery {
     /// The task revision that carries the values. It identifies the wave, if there is one.
     pub(crate) revision: u64,
-    /// Whether the task was already failing with the previous values.
+    /// For `legacy`: whether the task was already failing with the previous values.
     pub(crate) was_failing: bool,
 }
 
-/// When a worker may switch to a deployed specification.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Switch {
-    /// As soon as the worker has prepared the specification.
-    Now,
-    /// When the instance's maintenance window is open.
-    InWindow,
-    /// When a later rollout wave releases the task. A worker that is offline and can roll back locally may also switch
-    /// on its own, during the maintenance window.
-    InLaterWave,
+/// When a worker may switch to a task's specification, and whether it may go back. See [`DeploymentRecord`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct Terms {
+    pub(crate) hold: Hold,
+    pub(crate) uses_window: bool,
+    pub(crate) trial: Option<Trial>,
+}
+
+impl DeploymentRecord {
+    pub(crate) const fn set_terms(&mut self, Terms { hold, uses_window, trial }: Terms) {
+        self.hold = hold;
+        self.uses_window = uses_window;
+        self.trial = trial;
+    }
 }
 
 impl Task {
+    pub(crate) fn terms(&self) -> Terms {
+        let Some(&DeploymentRecord { hold, uses_window, trial, .. }) = self.deployment.as_deref() else {
+            return Terms::default();
+        };
+        Terms { hold, uses_window, trial }
+    }
+
     /// The revision at which the task's specification was last requested. New secret values do not change it.
     pub(crate) fn attempt(&self) -> u64 {
         self.deployment.as_ref().map_or(self.revision, |record| record.attempt)
@@ -184,42 +194,7 @@ impl Task {
         self.deployment_status().is_some_and(|reported| reported.started_revision < revision)
     }
 
-    /// Whether the last status shows a task that has failed, is crashing, or could not follow its last rollout.
-    pub(crate) fn is_failing(&self) -> bool {
-        self.is_down() || self.phase().is_some_and(Phase::is_failure)
-    }
-
-    /// Like [`Task::is_failing`], but false for a task that still works at an earlier specification.
-    pub(crate) fn is_down(&self) -> bool {
-        let Some(status) = &self.status else { return false };
-        let has_no_working_process = match status.state {
-            TaskState::Pending if self.phase() == Some(Phase::PrepareFailed) => true,
-            TaskState::Pending => status.restarts > 0 || status.exit_code.is_some_and(|code| code != 0),
-            TaskState::Starting => status.restarts > 0,
-            TaskState::Fetching => self.phase() == Some(Phase::PrepareFailed),
-            TaskState::Failed => true,
-            _ => false,
-        };
-        has_no_working_process
-            || status.health.as_ref().is_some_and(|health| health.reason.is_some())
-            || self.deployment_status().is_some_and(|reported| reported.is_failing)
-    }
-
-    /// Whether the task, or its previous change, was already failing before the current rollout, so that its failure
-    /// does not count against the rollout.
-    pub(crate) fn is_excused(&self) -> bool {
-        self.deployment
-            .as_ref()
-            .is_some_and(|record| record.was_failing || (record.was_behind && self.change().is_some()))
-    }
-
-    /// Why the task's desired specification does not work on its worker: it cannot be prepared, it was rolled back
-    /// there, or it has been failing since the worker caught up.
-    pub fn change_failure(&self) -> Option<String> {
-        self.recorded_change_failure().filter(|_| self.is_failing())
-    }
-
-    /// Like [`Task::change_failure`], but includes a failed catch-up from which the task has recovered.
+    /// Like [`Flows::change_failure`], but includes a failed catch-up from which the task has recovered.
     pub(crate) fn recorded_change_failure(&self) -> Option<String> {
         let version = self.version;
         let Some(change) = self.change() else {
@@ -256,6 +231,34 @@ impl Task {
         self.deployment.get_or_insert_with(|| Box::new(initial))
     }
 
+    /// Starts an attempt at the specification `to`. Returns the task's record.
+    pub(crate) fn deploy(
+        &mut self,
+        instance: &Instance,
+        to: u32,
+        terms: Terms,
+        revision: u64,
+    ) -> &mut DeploymentRecord {
+        let previous_spec = self.running_spec();
+        let previous_version = instance.specs.get(&previous_spec).map_or(self.version, |spec| spec.version);
+        let is_unattended = |record: &DeploymentRecord| record.trial.is_some() || record.hold == Hold::Released;
+        let may_switch_alone = matches!(self.phase(), Some(Phase::Staged | Phase::Due))
+            && self.deployment.as_deref().is_some_and(is_unattended);
+        let withdrawn_version = if may_switch_alone { Some(self.version) } else { self.withdrawn_version() };
+        self.reissue(revision);
+        self.set_spec(instance, to);
+        let version = self.version;
+        let record = self.reissue(revision);
+        record.attempt = revision;
+        record.previous_spec = previous_spec;
+        record.previous_version = previous_version;
+        record.versions.insert(version);
+        record.set_terms(terms);
+        record.withdrawn_version = withdrawn_version.filter(|withdrawn| *withdrawn != version);
+        record.catch_up = None;
+        record
+    }
+
     /// Changes the terms of the task's current deployment, if it has one, and sets the task's change counter to
     /// `update` so that the deployment is sent to the worker again.
     pub(crate) fn amend_deployment(&mut self, update: u64, amend: impl FnOnce(&mut DeploymentRecord)) {
@@ -265,13 +268,12 @@ impl Task {
         }
     }
 
-    /// Updates the deployment record from the status that was just stored.
-    pub(crate) fn track_deployment(&mut self, now_ms: u64) {
+    /// Updates the deployment record from the status that was just stored, and the failure that it shows.
+    pub(crate) fn track_deployment(&mut self, failure: Option<StatusMessage>, now_ms: u64) {
         let Some(status) = self.status_since_attempt() else { return };
         let reported = status.deployment.as_deref();
         let in_use = [Some(self.version), reported.map(|it| it.version), reported.and_then(|it| it.last_good_version)];
         let has_switched = self.runs_desired_spec() && !self.was_not_restarted_since(self.attempt());
-        let failure = self.is_failing().then(|| failure_message(status));
         let is_switching = self.phase() == Some(Phase::Switching);
         let Some(record) = &mut self.deployment else { return };
         // During a switch, the report names the version that is stopping, and not the active one.
@@ -300,89 +302,43 @@ impl Flows {
         self.has_deployments() && self.node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
     }
 
+    /// Whether a task's worker can wait for a window, and roll back by itself. A leased task may move at any time.
+    pub(crate) fn is_autonomous(&self, task: &Task) -> bool {
+        !task.leased && self.can_stage(task.node)
+    }
+
+    /// The trial for a task's switch to specification `to`, if its worker can roll back by itself.
+    pub(crate) fn trial(&self, instance: &Instance, task: &Task, to: u32) -> Option<Trial> {
+        let options = instance.rollout.as_ref().map_or_else(UpgradeOptions::default, |rollout| rollout.options);
+        let (_, flow) = self.flow_of(instance, instance.specification(to).version)?;
+        self.is_autonomous(task).then(|| Trial { deadline_ms: ready_deadline_ms(flow, &options) })
+    }
+
     /// Builds the deployment for a worker at feature level 9; `None` if the task must stop.
     pub fn task_deployment(&self, task: &Task) -> Option<Deployment> {
-        let mut spec = self.task_spec(task)?;
         let instance = self.instance(&task.instance)?;
         let secrets = self.secret_versions(task);
-        let (_, flow) = self.flow_of(instance, task.version)?;
-        spec.secrets = secrets.clone();
-        spec.secrets.retain(|declared, _| flow.secrets.contains(declared));
-        let record = task.deployment.as_deref();
-        let uses_window = record.is_some_and(|record| record.uses_window);
+        let spec_of = |task: &Task| {
+            let declared = self.declared_secrets(instance, task.version);
+            let versions = declared.map(|name| (name.clone(), secrets.get(name).copied().unwrap_or(NO_SECRET_VALUE)));
+            Some(TaskSpec { secrets: versions.collect_map(), ..self.task_spec(task)? })
+        };
+        let fallback = |number| {
+            let mut earlier = task.clone();
+            earlier.set_spec(instance, number);
+            spec_of(&earlier)
+        };
+        let Terms { hold, uses_window, trial } = task.terms();
         Some(Deployment {
-            spec,
+            spec: spec_of(task)?,
+            fallbacks: task.fallback_specs(instance).filter_map(fallback).collect(),
             attempt: task.attempt(),
-            restart_revision: record.map_or(task.revision, |record| record.restart_revision),
+            restart_revision: task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision),
             secrets,
-            hold: record.map_or(Hold::Released, |record| record.hold),
+            hold,
             window: if uses_window { instance.window.clone() } else { None },
-            trial: record.and_then(|record| record.trial),
+            trial,
         })
-    }
-
-    /// Gives a task the specification `to` under a new revision. Returns its record, for the caller to complete.
-    pub(crate) fn deploy<'a>(
-        &self,
-        instance: &Instance,
-        task: &'a mut Task,
-        (to, revision): (u32, u64),
-        switch: Switch,
-    ) -> &'a mut DeploymentRecord {
-        let target = instance.specification(to);
-        let previous_spec = task.running_spec();
-        let previous_version = instance.specs.get(&previous_spec).map_or(task.version, |spec| spec.version);
-        // A rollback needs the trial too: its target may never have worked on this worker.
-        let is_protected = !task.leased && self.can_stage(task.node);
-        let options = instance.rollout.as_ref().map_or_else(UpgradeOptions::default, |rollout| rollout.options);
-        let trial = match self.flow_of(instance, target.version) {
-            Some((_, flow)) if is_protected && target.auto_rollback => {
-                Some(Trial { deadline_ms: ready_deadline_ms(flow, &options) })
-            }
-            _ => None,
-        };
-        let is_unattended = |record: &DeploymentRecord| record.trial.is_some() || record.hold == Hold::Released;
-        let may_switch_alone = matches!(task.phase(), Some(Phase::Staged | Phase::Due))
-            && task.deployment.as_deref().is_some_and(is_unattended);
-        let withdrawn_version = if may_switch_alone { Some(task.version) } else { task.withdrawn_version() };
-        let follows_local_rollback = task.phase() == Some(Phase::RolledBack);
-        task.reissue(revision);
-        task.set_spec(instance, to);
-        let record = task.reissue(revision);
-        record.attempt = revision;
-        record.previous_spec = previous_spec;
-        record.previous_version = previous_version;
-        record.versions.insert(target.version);
-        record.hold = match switch {
-            Switch::Now | Switch::InWindow => Hold::Released,
-            Switch::InLaterWave if trial.is_some() => Hold::WhileConnected,
-            Switch::InLaterWave => Hold::Always,
-        };
-        record.uses_window = is_protected && to > previous_spec && switch != Switch::Now;
-        record.trial = trial;
-        record.was_failing = false;
-        record.was_behind = false;
-        record.withdrawn_version = withdrawn_version.filter(|version| *version != target.version);
-        record.follows_local_rollback = follows_local_rollback;
-        record.failure_counted = false;
-        record.catch_up = None;
-        record
-    }
-
-    /// Brings a task that has missed a rollout to its instance's specification.
-    pub(crate) fn catch_up(&self, instance: &Instance, task: &mut Task, revision: u64) {
-        let to = instance.spec();
-        let target = instance.specification(to);
-        let needs_restart = self.needs_restart(instance, task, &target);
-        if self.has_deployments() && (needs_restart || task.is_staged()) {
-            let switch = if target.ignores_window { Switch::Now } else { Switch::InWindow };
-            self.deploy(instance, task, (to, revision), switch).catch_up = Some(CatchUp::default());
-            return;
-        }
-        if needs_restart {
-            task.restart(revision);
-        }
-        task.set_spec(instance, to);
     }
 }
 
@@ -397,7 +353,7 @@ pub(crate) fn ready_deadline_ms(flow: &Flow, options: &UpgradeOptions) -> u64 {
 }
 
 /// The most specific explanation in the status of a failing task.
-fn failure_message(status: &TaskStatus) -> StatusMessage {
+pub(super) fn failure_message(status: &TaskStatus) -> StatusMessage {
     let health_reason = status.health.as_ref().and_then(|health| health.reason.clone());
     health_reason.or_else(|| status.message.clone()).unwrap_or_else(|| "its process exited".to_owned().into())
 }

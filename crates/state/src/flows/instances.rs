@@ -10,7 +10,7 @@ use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::{Flow, check_name};
-use longshore_wire::data::DataSpec;
+use longshore_wire::data::{DataPolicy, DataSpec};
 use longshore_wire::deployment::Window;
 use longshore_wire::level::{DURABLE_WORKERS, TASK_CONFIG};
 use longshore_wire::task::TaskSpec;
@@ -82,10 +82,13 @@ impl Flows {
             secret_rollout: None,
             withdrawn_secrets: BTreeSet::new(),
             started_specs: BTreeMap::new(),
+            plan_revision: 0,
             delivery: Default::default(),
         };
         if self.level() >= TASK_CONFIG {
-            let first = Specification { secrets: revision, ..instance.specification(version).into_owned() };
+            let chosen_revision = if self.has_legacy_rollouts() { 0 } else { revision };
+            let first =
+                Specification { secrets: revision, chosen_revision, ..instance.specification(version).into_owned() };
             instance.spec = Some(instance.add_spec(first));
         }
         self.inherit_adoption(&mut instance);
@@ -128,6 +131,7 @@ impl Flows {
                 instance.secret_rollout = None;
             }
         });
+        self.outdate_plans(ctx, name);
         let new_revision = self.next_revision(ctx);
         let nodes: Vec<NodeId> = self.tasks_of_instance(name).map(|task| task.node).collect();
         for node in nodes {
@@ -184,6 +188,9 @@ impl Flows {
         }
         let instance = self.instance(&task.instance)?;
         let (app, flow) = self.flow_of(instance, task.version)?;
+        let spec = instance.specification(task.spec());
+        // A version that may still be rolled back must not make the data disposable.
+        let policy = if flow.data == DataPolicy::Scratch { self.data_policy(instance) } else { flow.data };
         Some(TaskSpec {
             task: task.id.clone(),
             revision: task.revision,
@@ -195,11 +202,12 @@ impl Flows {
             flow: instance.flow.clone(),
             runtime: app.manifest.runtime.clone(),
             settings: flow.settings.clone(),
-            args: fill_args(&instance.specification(task.spec()).args, flow),
+            args: fill_args(&spec.args, flow),
             run_request: task.run_request,
             secrets: self.task_secrets(task),
             data: DataSpec {
-                policy: flow.data,
+                policy,
+                chosen_revision: spec.chosen_revision,
                 app_removed: self.last_removal(&instance.app),
                 group: task.group.clone(),
                 previous_group: task.previous_group.clone(),
@@ -208,6 +216,7 @@ impl Flows {
             exclusive: task.leased,
             partitions: task.partitions.clone(),
             topic: instance.topic.clone(),
+            long_running: spec.long_running,
         })
     }
 

@@ -9,7 +9,8 @@ use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
-use longshore_util::sort::CollectMap as _;
+use crate::outcome::ApplyContext;
+use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::data::is_default;
 use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::task::TaskState;
@@ -44,12 +45,22 @@ pub struct Specification {
     /// earlier value to preserve.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub added_secrets: BTreeMap<String, u64>,
-    /// Whether the rollout to this specification had auto-rollback. A worker that missed it then rolls back locally.
+    /// Whether the rollout to this specification had auto-rollback, so that every switch to it has a local rollback.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) auto_rollback: bool,
     /// Whether the rollout to this specification ignored the window. A worker that missed it then does so too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) ignores_window: bool,
+    /// The last specification of this version whose rollout had auto-rollback, or 0. A task that comes from an earlier
+    /// one has missed that rollout, and gets its local rollback.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) protects_below: u32,
+    /// See [`longshore_wire::task::TaskSpec::long_running`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) long_running: bool,
+    /// See [`longshore_wire::data::DataSpec::chosen_revision`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) chosen_revision: u64,
 }
 
 impl Specification {
@@ -108,6 +119,9 @@ impl Instance {
             added_secrets: BTreeMap::new(),
             auto_rollback: false,
             ignores_window: false,
+            protects_below: 0,
+            long_running: false,
+            chosen_revision: 0,
         };
         self.specs.get(&number).map_or_else(|| Cow::Owned(implied()), Cow::Borrowed)
     }
@@ -179,6 +193,15 @@ impl Flows {
         workload(from) != workload(to)
     }
 
+    /// Whether a rollout to specification `to` would replace a task's process.
+    pub(crate) fn would_restart(&self, instance: &Instance, task: &Task, to: u32) -> bool {
+        let is_of_series = instance.unfinished_rollout().is_some_and(|last| task.attempt() >= last.first_revision);
+        let is_retried = is_of_series && task.change().is_none() && self.verdict(task).is_failing();
+        // A worker below feature level 9 restarts a task for every new version, whatever the flow watches.
+        let is_replaced = !self.can_stage(task.node) && task.running_version() != instance.specification(to).version;
+        is_retried || is_replaced || self.process_differs(instance, task.running_spec(), to)
+    }
+
     /// Whether the specifications differ in version, or in an argument after defaults are filled in.
     pub(crate) fn work_differs(&self, instance: &Instance, from: &Specification, to: &Specification) -> bool {
         let filled = |spec: &Specification| Some(fill_args(&spec.args, self.flow_of(instance, spec.version)?.1));
@@ -213,6 +236,28 @@ impl Flows {
         let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned);
         let tasks = tasks.flat_map(|task| [task.spec(), task.running_spec()]);
         let target = instance.unfinished_rollout().map(Rollout::spec);
-        tasks.chain([instance.spec()]).chain(instance.previous_spec()).chain(target).collect()
+        tasks
+            .chain([instance.spec()])
+            .chain(instance.previous_spec())
+            .chain(target)
+            .chain(self.started_specs(instance))
+            .collect()
+    }
+
+    /// The specifications that are retained for the next tasks of the workers which had started them.
+    pub(crate) fn started_specs(&self, instance: &Instance) -> BTreeSet<u32> {
+        if self.has_legacy_rollouts() { BTreeSet::new() } else { instance.started_specs.values().copied().collect() }
+    }
+
+    /// Chooses every specification again, in the same order, so that each may start on data from before now.
+    pub(crate) fn choose_specs_again(&mut self, ctx: ApplyContext) {
+        for mut instance in self.active_instances().cloned().collect::<Vec<_>>() {
+            let mut specs: Vec<_> = instance.specs.values_mut().collect();
+            specs.dyn_sort_by_key(|spec| spec.chosen_revision);
+            for spec in specs {
+                spec.chosen_revision = self.next_revision(ctx);
+            }
+            self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
+        }
     }
 }

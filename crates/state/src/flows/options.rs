@@ -323,12 +323,16 @@ pub struct RolloutDefaults {
 impl RolloutDefaults {
     /// The stored options, with the built-in default for each one that is unset.
     pub fn options(&self) -> UpgradeOptions {
-        let built_in = UpgradeOptions::default();
+        self.over(UpgradeOptions::default())
+    }
+
+    /// Returns `base` with the options that are set here.
+    pub(crate) fn over(&self, base: UpgradeOptions) -> UpgradeOptions {
         UpgradeOptions {
-            batch: self.batch.unwrap_or(built_in.batch),
-            max_failures: self.max_failures.unwrap_or(built_in.max_failures),
-            deadline_ms: self.deadline_ms.unwrap_or(built_in.deadline_ms),
-            auto_rollback: self.auto_rollback.unwrap_or(built_in.auto_rollback),
+            batch: self.batch.unwrap_or(base.batch),
+            max_failures: self.max_failures.unwrap_or(base.max_failures),
+            deadline_ms: self.deadline_ms.unwrap_or(base.deadline_ms),
+            auto_rollback: self.auto_rollback.unwrap_or(base.auto_rollback),
         }
     }
 }

@@ -147,10 +147,13 @@ pub struct Instance {
     /// The secret versions that a rollback has withdrawn. The instance's tasks get the values before them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) withdrawn_secrets: BTreeSet<u64>,
-    /// For each worker whose task has ended during the running rollout, the newer specification that it had started.
+    /// For each worker whose task has ended during the unfinished rollout, the newer specification that it had started.
     /// The next task there starts with it, because it may have migrated the data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) started_specs: BTreeMap<NodeId, u32>,
+    /// A rollout plan that was made from a state before this revision is stale.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) plan_revision: u64,
     /// The losses of removed tasks, and the budgets of the events about blocked tasks and dropped events.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) delivery: InstanceDelivery,

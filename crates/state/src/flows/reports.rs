@@ -1,6 +1,8 @@
 //! Applies workers' task reports to the state.
 
 use crate::flows::Flows;
+use crate::flows::deployments::failure_message;
+use crate::flows::legacy;
 use crate::flows::options::MAX_PARTITIONS;
 use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
@@ -55,13 +57,7 @@ impl Flows {
         for (instance, change) in changes.collect::<Vec<_>>() {
             match change {
                 TaskChange::Status(status) => {
-                    let update = self.task_at(&instance, worker).zip(status.as_deref());
-                    let must_reinstate = update.is_some_and(|(task, status)| self.must_reinstate(task, status));
-                    self.modify_task(&instance, worker, |task| {
-                        task.assigned |= must_reinstate;
-                        task.apply_status(status.map(|status| *status));
-                        task.track_deployment(ctx.now_ms);
-                    });
+                    self.store_status(&instance, worker, status.map(|status| *status), ctx.now_ms);
                     self.track_delivery(&instance, worker, ctx.now_ms);
                 }
                 TaskChange::Ended => self.mark_task_exited(&instance, worker),
@@ -84,6 +80,37 @@ impl Flows {
             }
         }
         Ok(Reply::Done)
+    }
+
+    fn store_status(&mut self, name: &str, worker: NodeId, status: Option<TaskStatus>, now_ms: u64) {
+        let Some(mut task) = self.task_at(name, worker).cloned() else { return };
+        task.assigned |= status.as_ref().is_some_and(|status| self.must_reinstate(&task, status));
+        let failure = if self.has_legacy_rollouts() {
+            task.apply_status(status);
+            task.status.as_ref().filter(|_| task.is_failing()).map(failure_message)
+        } else {
+            task.has_been_healthy = legacy::verdict::has_been_healthy(&task, status.as_ref());
+            task.apply_status(status);
+            self.track_running_spec(&mut task);
+            self.verdict(&task)
+                .fault()
+                .map(|fault| fault.message.clone().unwrap_or_else(|| "its process exited".to_owned().into()))
+        };
+        task.track_deployment(failure, now_ms);
+        self.modify_task(name, worker, |stored| *stored = task);
+    }
+
+    /// Follows a worker that runs another version than the cluster has expected, because it switched or rolled back by
+    /// itself.
+    fn track_running_spec(&self, task: &mut Task) {
+        let version = task.running_version();
+        let (Some(instance), Some(record)) = (self.instance(&task.instance), &mut task.deployment) else { return };
+        if ![task.version, record.previous_version].contains(&version)
+            && let Some((number, _)) = instance.specs.iter().rfind(|(_, spec)| spec.version == version)
+        {
+            record.previous_spec = *number;
+            record.previous_version = version;
+        }
     }
 
     /// Records why a task could not be started. Ignored if the revision is stale, or its worker has the archive.
@@ -133,14 +160,20 @@ impl Flows {
         report
     }
 
-    /// Bounds the secrets in a deployment's status. Below feature level 9, drops the fields that older control nodes
-    /// would not store.
+    /// Bounds the secrets in a deployment's status. Drops the fields above the cluster's feature level, which older
+    /// control nodes would not store.
     fn trim_status(&self, status: &mut TaskStatus) {
         if !self.has_deployments() {
             status.deployment = None;
             status.delivery = None;
         }
         if let Some(reported) = &mut status.deployment {
+            if self.has_legacy_rollouts() {
+                reported.verdict = None;
+                for change in reported.change.iter_mut().chain(&mut reported.secrets_change) {
+                    change.pull_progress = 0;
+                }
+            }
             let secrets = std::mem::take(&mut reported.secrets).into_iter();
             let valid = secrets.filter(|(declared, _)| declared.len() <= MAX_DECLARED_SECRET_BYTES);
             reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect_map();

@@ -1,28 +1,30 @@
-//! Rollouts move an instance from one specification to another in waves. Apply chooses each wave (`waves`), and the
-//! leader, which has a clock, evaluates it (`Deadlines`).
+//! The records of rollouts, and the steps that change them. `rollouts` decides on those steps.
 //!
 //! The instance retains its old specification until the last wave succeeds, so new tasks and reconnecting workers get
 //! one that is known to work.
 
-mod canary;
+mod apply;
+mod change;
 mod checks;
 mod moves;
-mod next_wave;
-mod outcomes;
-mod start;
-mod waves;
+mod new_tasks;
+mod steps;
+mod warnings;
 
-pub use outcomes::VersionWarning;
-pub use start::Update;
+pub use change::Update;
+pub(crate) use moves::TargetPlacement;
+pub use steps::RolloutPlan;
+pub(crate) use steps::{Baseline, Purpose, Step, TaskStep, Track, Turn, TurnResult};
+pub use warnings::VersionWarning;
 
 use crate::flows::Flows;
 use crate::flows::options::{Canary, UpgradeOptions};
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
-use canary::CanaryPhase;
+use crate::nodes::selector::Selector;
 use longshore_wire::data::is_default;
-use longshore_wire::{NodeId, TaskId};
+use longshore_wire::{Failure, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// An upgrade, an update or a rollback.
@@ -37,7 +39,7 @@ pub struct Rollout {
     /// Whether this is a rollback. Retrying a rollback must not reverse it.
     #[serde(rename = "goes_back")]
     pub(crate) is_rollback: bool,
-    /// Whether the tasks being replaced were long-running, unlike those of a job.
+    /// For `legacy`: whether the tasks being replaced were long-running, unlike those of a job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "service")]
     pub(crate) long_running: bool,
@@ -47,7 +49,7 @@ pub struct Rollout {
     pub state: RolloutState,
     /// The number of the current wave, starting at 1.
     pub wave: u32,
-    /// The revision assigned to the tasks of the current wave.
+    /// The revision at which the current wave started, or the rollout ended.
     pub(crate) wave_revision: u64,
     /// The number of tasks that succeeded in their waves.
     #[serde(rename = "good")]
@@ -59,8 +61,8 @@ pub struct Rollout {
     /// The number of the target specification; `None` if none is stored, in which case `to` identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
-    /// The specification number of the current wave's tasks, if a secret update has changed the rollout's target since
-    /// the wave started.
+    /// For `legacy`: the specification number of the current wave's tasks, if a secret update has changed the
+    /// rollout's target since the wave started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) wave_spec: Option<u32>,
     /// How many tasks the instance may have during the current wave. Set only if the rollout changes placement.
@@ -101,29 +103,35 @@ pub enum RolloutState {
     Complete,
 }
 
-/// The leader's evaluation of a wave.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct WaveResult {
-    pub(crate) instance: String,
-    /// The revision that identifies the evaluated wave.
-    pub(crate) wave_revision: u64,
-    /// The number of the wave's tasks that succeeded.
-    #[serde(rename = "good")]
-    pub(crate) succeeded: usize,
-    /// The number of the wave's tasks that failed.
-    pub(crate) failures: usize,
-    /// A description of one of the failures.
-    pub(crate) reason: Option<String>,
-    /// The number of the wave's tasks that failed, but had been failing before.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) excused: usize,
-    /// The workers whose tasks failed while they were waiting for a later wave, and are counted in `failures` or
-    /// `excused`.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) failed_staged: Vec<NodeId>,
-    /// The task that `reason` is about.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) failed_task: Option<TaskId>,
+/// How far a rollout with a canary has progressed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CanaryPhase {
+    /// Only the canaries get the target specification.
+    Testing,
+    /// The canaries have succeeded, and the rollout waits for `flow promote`.
+    Held,
+    /// The remaining tasks follow in waves.
+    Promoted,
+}
+
+impl Canary {
+    /// Checks the syntax of a canary's selector.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        match self {
+            Self::Selector(text) => Selector::parse_for_flow(text).map(drop),
+            Self::Off | Self::Count(_) => Ok(()),
+        }
+    }
+
+    /// Returns a predicate for the workers that may be canaries.
+    pub(crate) fn matcher(&self) -> impl Fn(&Node) -> bool + use<> {
+        let selector = match self {
+            Self::Selector(text) => Selector::parse_for_flow(text).ok(),
+            Self::Off | Self::Count(_) => None,
+        };
+        move |node| selector.as_ref().is_none_or(|selector| selector.matches(node, node.state))
+    }
 }
 
 impl Rollout {
@@ -151,44 +159,6 @@ impl Rollout {
     pub const fn ignores_window(&self) -> bool {
         self.now || self.is_rollback
     }
-
-    /// The number of failures that the rollout tolerates at this point. Every canary must succeed.
-    pub(crate) fn max_failures(&self) -> usize {
-        if self.canary_phase == Some(CanaryPhase::Testing) { 0 } else { self.options.max_failures }
-    }
-
-    /// Adds the result of a wave, and identifies the next wave by `next_revision`.
-    pub(crate) fn record_result(&mut self, result: &WaveResult, next_revision: u64) {
-        // The reason of an excused task never replaces that of a failure.
-        if result.reason.is_some() && (result.failures > 0 || self.failures == 0) {
-            self.reason.clone_from(&result.reason);
-            self.failed_task.clone_from(&result.failed_task);
-        }
-        self.succeeded += result.succeeded;
-        self.failures += result.failures;
-        self.excused += result.excused;
-        self.wave_revision = next_revision;
-        self.wave_spec = None;
-    }
-
-    /// Whether this rollout has sent its target specification to a task in advance, and the task now waits for its
-    /// wave.
-    pub(crate) fn has_staged(&self, task: &Task) -> bool {
-        let has_failed = task.deployment.as_ref().is_some_and(|record| record.failure_counted);
-        task.should_run()
-            && task.is_staged()
-            && task.spec() == self.spec()
-            && task.attempt() >= self.revision
-            && !has_failed
-    }
-
-    /// Whether a task belongs to the current wave.
-    pub(crate) fn is_in_wave(&self, task: &Task) -> bool {
-        task.should_run()
-            && !task.is_on_hold()
-            && task.attempt() >= self.wave_revision
-            && (task.spec() == self.spec() || Some(task.spec()) == self.wave_spec)
-    }
 }
 
 impl Instance {
@@ -208,43 +178,10 @@ impl Instance {
         self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
     }
 
-    /// The number of the specification with which a task starts on this worker.
-    pub(crate) fn spec_for_new_task(&self, worker: NodeId) -> u32 {
-        let is_usable = |number: &u32| self.specs.contains_key(number);
-        let started = self.started_specs.get(&worker).copied().filter(is_usable);
-        match self.running_rollout() {
-            Some(rollout) if !rollout.is_rollback => started.unwrap_or(self.spec()),
-            _ => self.spec(),
-        }
-    }
-
     /// Whether the next waves of this rollout wait for the instance's window. Canaries do not.
     pub(crate) fn uses_window(&self, rollout: &Rollout) -> bool {
         let is_past_canaries = matches!(rollout.canary_phase, None | Some(CanaryPhase::Promoted));
         self.window.is_some() && !rollout.ignores_window() && is_past_canaries
-    }
-
-    /// Whether a task must be updated to the instance's specification outside of a wave.
-    pub(crate) fn must_catch_up(&self, task: &Task, node: &Node) -> bool {
-        if !task.should_run() || task.spec() == self.spec() {
-            return false;
-        }
-        match self.unfinished_rollout().filter(|rollout| !rollout.is_retry || rollout.state == RolloutState::Running) {
-            // The worker disconnected before it received its wave's specification, which may be faulty.
-            // With a trial, the worker may have switched alone, and rolls back by itself if it must.
-            _ if node.is_disconnected() => {
-                let has_trial = task.deployment.as_ref().is_some_and(|record| record.trial.is_some());
-                let is_rolling_out = self.running_rollout().is_some_and(|rollout| rollout.spec() == task.spec());
-                task.status_since_attempt().is_none() && !(has_trial && is_rolling_out)
-            }
-            _ if self.desired_state == DesiredInstanceState::Paused => false,
-            Some(rollout) => {
-                (rollout.state == RolloutState::Failed || rollout.is_held())
-                    && task.attempt() < rollout.first_revision
-                    && ![task.spec(), self.spec()].contains(&rollout.spec())
-            }
-            None => true,
-        }
     }
 }
 
@@ -277,19 +214,6 @@ impl Flows {
             Some("no worker of the instance is connected")
         } else {
             None
-        }
-    }
-
-    /// Records the specification of a task that is ending, if the running rollout has moved it past the instance's.
-    pub(crate) fn record_started_spec(&mut self, name: &str, worker: NodeId) {
-        let (Some(instance), Some(task)) = (self.instance(name), self.task_at(name, worker)) else { return };
-        let Some(rollout) = instance.running_rollout().filter(|rollout| !rollout.is_rollback) else { return };
-        let started = task.running_spec();
-        let is_ahead = started > instance.spec() && task.attempt() >= rollout.first_revision;
-        if self.has_deployments() && task.status.is_some() && is_ahead {
-            self.modify_instance(name, |instance| {
-                instance.started_specs.insert(worker, started);
-            });
         }
     }
 

@@ -2,10 +2,9 @@
 //!
 //! A task gets the newest value for its worker, with two exceptions: it keeps its previous value until its wave
 //! (`rollout`), and it skips values that an operator has withdrawn from its instance. Below feature level 9, the
-//! task's specification decides instead (`pinned`).
+//! task's specification decides instead (`legacy`).
 
 mod lost;
-mod pinned;
 mod rollout;
 
 pub use rollout::{SecretRollout, SecretRolloutKind};
@@ -350,12 +349,12 @@ impl Flows {
     }
 
     /// Whether the instance's flow declares the secret `(app, name)` in this app version.
-    fn declares(&self, instance: &Instance, version: u32, secret: (&str, &str)) -> bool {
+    pub(super) fn declares(&self, instance: &Instance, version: u32, secret: (&str, &str)) -> bool {
         self.declared_secrets(instance, version).any(|declared| split_declared(&instance.app, declared) == secret)
     }
 
     /// Iterates over the instances that are not stopped.
-    fn active_instances(&self) -> impl Iterator<Item = &Instance> {
+    pub(super) fn active_instances(&self) -> impl Iterator<Item = &Instance> {
         self.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
     }
 

@@ -9,6 +9,7 @@ use crate::flows::deployments::{CatchUp, DeploymentRecord};
 use crate::flows::groups::with_group;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
+use crate::flows::rollout::Turn;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::deployment::{Hold, Phase};
@@ -83,6 +84,15 @@ pub struct Task {
     /// revision first increases without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deployment: Option<Box<DeploymentRecord>>,
+    /// The task's turn in the last rollout of a specification that included it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) turn: Option<Turn>,
+    /// The same for rollouts of secret values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) secret_turn: Option<Turn>,
+    /// For a worker that sends no verdict: whether an earlier run of this attempt was ready for long enough.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_been_healthy: bool,
     /// The version of each changed secret that the task keeps until its wave, by declared name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) previous_secrets: BTreeMap<String, u64>,
@@ -142,6 +152,9 @@ impl Task {
             start_error: None,
             data_note: None,
             deployment: None,
+            turn: None,
+            secret_turn: None,
+            has_been_healthy: false,
             previous_secrets: BTreeMap::new(),
             lost_secrets: BTreeMap::new(),
             delivery: None,
@@ -257,6 +270,9 @@ impl Flows {
     /// Has the worker replace a task's process, or start a task that has exited or was stopped.
     pub(crate) fn restart_task(&mut self, ctx: ApplyContext, id: &TaskId) -> Outcome {
         let mut task = self.find_task(id)?.clone();
+        if task.stop == Some(StopState::Requested) && !self.has_legacy_rollouts() {
+            self.record_started_spec(&task.instance, task.node);
+        }
         let instance = self.active_instance(&task.instance)?;
         if !task.assigned || self.node(task.node).is_some_and(|node| node.desired_state == DesiredNodeState::Drained) {
             let message = format!(
@@ -267,8 +283,9 @@ impl Flows {
         }
         self.check_room_to_restart(instance, &task)?;
         // Rollouts skip stopped tasks, so this one may have an outdated specification.
-        if task.stop.is_some() {
-            task.set_spec(instance, instance.spec_for_new_task(task.node));
+        let was_stopped = task.stop.is_some();
+        if was_stopped {
+            task.set_spec(instance, self.spec_for_new_task(instance, task.node));
             task.deployment = None;
         }
         let revision = self.next_revision(ctx);
@@ -281,6 +298,9 @@ impl Flows {
             record.catch_up = Some(CatchUp::default());
         } else {
             task.restart(revision);
+        }
+        if was_stopped {
+            self.initialize_task(self.find_instance(&task.instance)?, &mut task);
         }
         self.insert_task(task.clone());
         if task.unconfirmed {

@@ -7,7 +7,7 @@ use crate::event::CLUSTER_ACTOR;
 use crate::events::read::Event;
 use crate::events::{actions, changes};
 use crate::nodes::record::WorkerNode;
-use crate::outcome::{ApplyContext, Outcome};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::topics::TopicCommand;
 use longshore_wire::level::TOPICS;
 
@@ -34,7 +34,7 @@ impl State {
         let before = self.inner.clone();
         let outcome = self.execute(ctx, command);
         let level = self.level();
-        if level < TOPICS {
+        if level < TOPICS || outcome == Ok(Reply::Stale) {
             return outcome;
         }
         match command {
@@ -55,6 +55,9 @@ impl State {
                 self.unpin_secrets(ctx, &before)
             }
             _ => (),
+        }
+        if before.has_legacy_rollouts() && !self.has_legacy_rollouts() {
+            self.convert_rollouts(ctx);
         }
         if outcome.is_ok() {
             self.invalidate_past_ticks(ctx, &before, command);

@@ -65,6 +65,7 @@ impl State {
     fn take_over(&mut self, ctx: ApplyContext, old: NodeId, new: NodeId) -> Result<(), Failure> {
         let waiting = self.instances_waiting_for(old);
         self.remove_node(ctx, old)?;
+        self.move_started_specs(old, new);
         self.move_pins(old, new, waiting);
         if let Some(alias) = self.replaced_worker(old).map(ReplacedWorker::alias) {
             self.rename_locations(old, &alias);

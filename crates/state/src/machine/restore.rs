@@ -83,8 +83,11 @@ impl State {
         let snapshot_revision = self.last_revision;
         self.advance_counters(epoch);
         self.start_lost_history(snapshot_revision);
-        self.update_queue(ApplyContext { index, now_ms: epoch.saturating_mul(1000), reply_budget: 0 })
-            .end_after_restore();
+        let ctx = ApplyContext { index, now_ms: epoch.saturating_mul(1000), reply_budget: 0 };
+        if !self.has_legacy_rollouts() {
+            self.choose_specs_again(ctx);
+        }
+        self.update_queue(ctx).end_after_restore();
     }
 
     /// Advances all counters past any value that the old group can have issued, assuming fewer than a million revisions

@@ -2,7 +2,8 @@
 
 use super::{EPOCH, cluster, commit, connected, id};
 use longshore_state::placement::{Placer, Unplaced};
-use longshore_state::{Command, ControlNode, DesiredInstanceState, LEVEL, RolloutState, State, WaveResult, snapshot};
+use longshore_state::{Command, ControlNode, Deadlines, DesiredInstanceState, LEVEL, RolloutState, State, snapshot};
+use longshore_wire::deployment::MIN_READY_TIME_MS;
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskState, TaskStatus};
 use longshore_wire::{Digest, NodeId, RequestId};
 use serde_json::{Value, json};
@@ -93,16 +94,15 @@ impl Fixture {
 
     /// Lets every remaining wave of an instance's rollout succeed.
     pub(super) fn finish_rollout(&mut self, instance: &str) {
-        for _ in 0..10 {
+        let mut deadlines = Deadlines::default();
+        for round in 0..20 {
             let rollout = self.state.instance(instance).unwrap().rollout.clone().unwrap();
             if rollout.state == RolloutState::Complete {
                 return;
             }
-            // Only the leader can construct a result, so this goes through the stored form.
-            let mut result = json!(WaveResult::default());
-            result["instance"] = json!(instance);
-            result["wave_revision"] = json!(rollout)["wave_revision"].take();
-            self.run(Command::EndWave(serde_json::from_value(result).unwrap()));
+            for command in deadlines.due_commands(&self.state, round * MIN_READY_TIME_MS) {
+                self.run(command);
+            }
         }
         panic!("the rollout did not complete");
     }

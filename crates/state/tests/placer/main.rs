@@ -30,6 +30,7 @@ fn id(worker: usize) -> NodeId {
 
 /// Applies a command as the next log entry.
 fn commit(state: &mut State, command: Command) -> Outcome {
+    let command = state.rollouts().plan(command)?;
     let since = state.applied();
     let proposal = Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms: 0, command };
     state.apply(since + 1, &[proposal]).remove(0)

@@ -189,6 +189,7 @@ impl Runner {
                     format!("release {} up to {up_to}", self.name(workers[0].0))
                 }
                 Command::EndLeaseWait => "the old leases have expired".to_owned(),
+                Command::Planned { .. } => "next steps".to_owned(),
                 Command::EndWave(_) => "end wave".to_owned(),
                 other => panic!("{other:?}"),
             };

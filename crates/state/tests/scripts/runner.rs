@@ -161,7 +161,10 @@ impl Runner {
         self.requests += 1;
         let request_id = RequestId::from_u128(self.requests);
         let now_ms = now_ms.unwrap_or(1_000 * self.index);
-        self.propose(Proposal { request_id, since: self.index, now_ms, command });
+        match self.state.rollouts().plan(command) {
+            Ok(command) => self.propose(Proposal { request_id, since: self.index, now_ms, command }),
+            Err(failure) => self.print(&show_outcome(&Err(failure))),
+        }
     }
 
     /// Applies a proposal as the next log entry, prints its outcome, and saves it for `retry`.
@@ -482,6 +485,7 @@ fn show_entry(entry: &KvEntry) -> String {
 fn show_outcome(outcome: &Outcome) -> String {
     match outcome {
         Err(failure) => format!("{}: {failure}", failure.code),
+        Ok(Reply::Stale) => "stale".to_owned(),
         Ok(Reply::Done) => "ok".to_owned(),
         Ok(Reply::Registered { short_id, generation }) => format!("short id {short_id}, generation {generation}"),
         Ok(Reply::Ring { moved }) => format!("{moved} moved"),

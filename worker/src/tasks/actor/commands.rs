@@ -66,11 +66,17 @@ impl Actor {
         mentioned.extend(deployment.secrets.clone());
         let mut machine = match self.known_machine(&deployment.spec, epoch) {
             Some(mut machine) => {
-                machine.deploy(deployment, boot_ms());
+                machine.deploy(deployment.clone(), boot_ms());
                 machine
             }
-            None => TaskMachine::deployed(deployment),
+            None => TaskMachine::deployed(deployment.clone()),
         };
+        // If the record cannot be read, the task's start fails and says why.
+        if machine.is_new()
+            && let Ok(Some(lineage)) = self.context.lineage(&deployment.spec).await
+        {
+            machine.inherit_last_good(&lineage, &deployment);
+        }
         let needed = secrets::versions(machine.startable_specs());
         if !needed.is_empty() {
             let requested = needed.iter().filter(|(name, version)| mentioned.get(name) == Some(version));

@@ -9,6 +9,7 @@ use longshore_spawn::JoinSet;
 use longshore_wire::{Digest, Labels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
@@ -29,6 +30,8 @@ pub(super) struct DeploymentDriver {
 /// A preparation in progress.
 struct RunningPreparation {
     result: oneshot::Receiver<Result<(), PrepareError>>,
+    /// Counts the progress messages of an image pull.
+    pull_progress: Arc<AtomicU64>,
     /// The background task, which is aborted on drop.
     _task: JoinSet<()>,
 }
@@ -51,9 +54,16 @@ impl DeploymentDriver {
         }
         self.collect_results(machine, now);
         let unix_ms = unix_ms();
-        let window = machine.window().map(|window| window::state(window, unix_ms));
+        let window_time_ms = self.context.cluster_clock.unix_ms();
+        let window = machine.window().map(|window| window::state(window, window_time_ms));
         let archives = &self.context.archives;
-        machine.observe(Environment { archives: &archives.cached().borrow(), offline_since, window, unix_ms });
+        machine.observe(Environment {
+            archives: &archives.cached().borrow(),
+            offline_since,
+            window,
+            unix_ms,
+            window_time_ms,
+        });
         if let Some(digest) = machine.awaited_archive() {
             if let Some((bytes, size)) = archives.download_progress(digest) {
                 machine.record_download(bytes, size, now);
@@ -82,6 +92,7 @@ impl DeploymentDriver {
             let Some(task) = machine.prepare_jobs().find(|job| job.id == *id).map(|job| job.spec.task.clone()) else {
                 return false;
             };
+            machine.record_pull(*id, preparation.pull_progress.load(Ordering::Relaxed), now);
             match preparation.result.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => return true,
                 Ok(Ok(())) => machine.finish_preparation(*id, Ok(()), now),
@@ -105,13 +116,14 @@ impl RunningPreparation {
     fn start(job: PrepareJob, context: &Arc<Context>) -> Self {
         let (sender, result) = oneshot::channel();
         let wakeup = context.sockets.supervisor_wakeup();
-        let preparation = prepare(job.spec.clone(), Arc::clone(context));
+        let pull_progress = Arc::default();
+        let preparation = prepare(job.spec.clone(), Arc::clone(context), Arc::clone(&pull_progress));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let _ = sender.send(preparation.await);
             wakeup.notify_one();
         });
-        Self { result, _task: task }
+        Self { result, pull_progress, _task: task }
     }
 }
 

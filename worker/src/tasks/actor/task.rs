@@ -8,6 +8,7 @@ use crate::socket::{AppSocket, IntakeState, MailboxRegistration};
 use crate::tasks::clock::{boot_ms, unix_ms};
 use crate::tasks::guard::{DesiredState, GuardUpdate, RunOutcome};
 use crate::tasks::health::HealthMonitor;
+use crate::tasks::lineage::DataUse;
 use crate::tasks::machine::{Action, EventLosses, Run, SocketActivity, TaskMachine, Throughput};
 use crate::tasks::spawn::{SpawnError, build_plan, render_templates};
 use crate::tasks::workload::Workload;
@@ -35,6 +36,8 @@ pub(super) struct Task {
     context: Arc<Context>,
     /// The bytes last written to the task file.
     saved_content: Vec<u8>,
+    /// What was last recorded with the data directory.
+    recorded_use: Option<DataUse>,
     /// The secret versions that the secrets file was last pruned to.
     pub(super) stored_secrets: Option<secrets::Versions>,
     /// The task's registration in the mailbox through which it receives requests.
@@ -69,6 +72,7 @@ impl Task {
             machine,
             context: Arc::clone(context),
             saved_content: Vec::new(),
+            recorded_use: None,
             stored_secrets: None,
             requests,
             socket: None,
@@ -263,6 +267,9 @@ impl Task {
             self.prune_secrets().await;
             self.remove_outdated_files().await;
         }
+        if let Err(error) = self.record_data_use().await {
+            tracing::warn!(task = %self.id(), %error, "cannot update the record of the task's data");
+        }
         if let Some(run) = self.machine.run() {
             let deadlines = run.desired_state().deadlines();
             let time_left = deadlines.map(|deadlines| Duration::from_millis(deadlines.kill.saturating_sub(boot_ms())));
@@ -323,6 +330,17 @@ impl Task {
         }
     }
 
+    /// Updates the record of the data directory if the task's use of it has changed.
+    async fn record_data_use(&mut self) -> io::Result<()> {
+        let usage = self.machine.data_use(self.context.fence.state().cluster_id);
+        if self.recorded_use.as_ref() != Some(&usage) && !self.machine.is_orphan() {
+            let (context, task, app) = (Arc::clone(&self.context), self.id(), self.machine.spec().app.clone());
+            self.recorded_use =
+                Some(blocking(move || context.data.record_use(&task, &app, &usage).map(|()| usage)).await?);
+        }
+        Ok(())
+    }
+
     /// Writes the task file if its content has changed.
     pub(super) async fn save(&mut self) -> io::Result<()> {
         let content = record::serialize(&self.machine)?;
@@ -342,15 +360,17 @@ impl Task {
         let (log_sender, log_lines) = mpsc::channel(LOG_QUEUE_CAPACITY);
         self.log_lines = Some(log_sender);
         match self.start_guard(runs.len()).await {
-            Ok(child) => self.watch_guard(Some(child), log_lines, runs),
+            Ok(Some(child)) => self.watch_guard(Some(child), log_lines, runs),
+            Ok(None) => self.log_lines = None,
             Err(error) => {
                 self.finish_run(RunOutcome::NotStarted { reason: error.to_string(), permanent: error.is_permanent() })
             }
         }
     }
 
-    /// Prepares the next run, and spawns the guard process that starts and supervises it.
-    async fn start_guard(&mut self, running_tasks: usize) -> Result<Child, SpawnError> {
+    /// Prepares the next run, and spawns the guard process that starts and supervises it. Returns `None` if the task
+    /// must not start on its data.
+    async fn start_guard(&mut self, running_tasks: usize) -> Result<Option<Child>, SpawnError> {
         let desired = self.machine.start_run(boot_ms()).desired_state();
         let guard = self.context.guard(&self.id());
         let spec = self.machine.spec().clone();
@@ -360,6 +380,9 @@ impl Task {
         let context = Arc::clone(&self.context);
         let workload = Workload::from(&spec);
         blocking(move || context.data.prepare(&workload)).await?;
+        if !self.machine.admit_run(self.context.lineage(&spec).await?.as_ref()) {
+            return Ok(None);
+        }
         // Persist the run before the guard exists, so that a worker that is killed now looks for the guard on restart.
         self.save().await?;
         self.open_socket()?;
@@ -373,7 +396,9 @@ impl Task {
         if let Some(run) = self.machine.run_mut() {
             run.render_error = warning;
         }
-        Ok(blocking(move || guard.start(&plan)).await?)
+        self.recorded_use = None;
+        self.record_data_use().await?;
+        Ok(Some(blocking(move || guard.start(&plan)).await?))
     }
 
     fn open_socket(&mut self) -> io::Result<()> {

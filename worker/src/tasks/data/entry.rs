@@ -6,6 +6,7 @@
 use crate::data_dir::{create_traversable_dir, replace_file};
 use crate::reserve;
 use crate::tasks::clock::millis;
+use crate::tasks::lineage::Lineage;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::{Labels, RequestId};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,8 @@ pub(super) struct Record {
     /// Under `--per`, the label for which the data was written. Data without one serves any group.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub(super) group: Labels,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lineage: Option<Lineage>,
 }
 
 impl Record {
@@ -204,7 +207,7 @@ impl DataEntry {
     }
 
     /// Returns the path of the metadata file next to the data directory.
-    fn record_path(&self) -> PathBuf {
+    pub(super) fn record_path(&self) -> PathBuf {
         self.parent.join(format!("data-{}.json", self.app))
     }
 }

@@ -9,6 +9,7 @@ use super::commands::in_use_failure;
 use super::entry::{DataEntry, LoadReceipt, Record, list_dir};
 use super::transfer::transfer_failure;
 use crate::data_dir::{DataDir, create_private_dir};
+use crate::tasks::lineage::Lineage;
 use crate::tasks::request;
 use crate::users::AppUser;
 use longshore_archive::data_tar::check_space;
@@ -27,6 +28,8 @@ pub(super) struct Staging {
     entry: DataEntry,
     /// The app's user, or `None` if that is the worker's.
     pub(super) user: Option<AppUser>,
+    /// The record that came with the tar.
+    pub(super) lineage: Option<Lineage>,
 }
 
 impl Staging {
@@ -35,7 +38,7 @@ impl Staging {
         create_private_dir(&store.data_dir.staging_dir())?;
         let parent = store.data_dir.staging_dir().join(Ulid::generate().to_string());
         let entry = DataEntry { parent, app: app.to_owned() };
-        let mut staging = Self { data_dir: store.data_dir.clone(), entry, user: None };
+        let mut staging = Self { data_dir: store.data_dir.clone(), entry, user: None, lineage: None };
         staging.user = store.users.create_data_dir(&staging.path(), app, run_as)?;
         Ok(staging)
     }
@@ -84,9 +87,19 @@ impl DataStore {
             for entry in &current {
                 set_aside = self.displace(entry)?.or(set_aside);
             }
+            let mut lineage = staging.lineage.clone();
+            if let Some(lineage) = &mut lineage {
+                // Only a command after this load can start an older version on the data.
+                lineage.last_run.chosen_revision = request.revision;
+            }
             let load = Some(LoadReceipt { id: request.id, set_aside });
-            let record =
-                Record { policy: retained(request.policy), revision: request.revision, load, ..Record::default() };
+            let record = Record {
+                policy: retained(request.policy),
+                revision: request.revision,
+                load,
+                lineage,
+                ..Record::default()
+            };
             staging.entry.move_to(&destination, record)?;
             Ok(Loaded { path: destination.path().display().to_string(), set_aside })
         };

@@ -22,7 +22,7 @@ impl Supervisor {
     /// [`Code::NotFound`] if there is no such data; [`Code::NoSpace`] if the tar does not fit.
     pub(crate) async fn save_data(&self, request: DataSave, id: RequestId, tar: PathBuf) -> Result<Export, Failure> {
         let supervisor = self.clone();
-        let (entry, was_in_use, job, process) = self
+        let (entry, was_in_use, job, process, lineage) = self
             .with_context(move |context| {
                 let entry = context.data.find_to_save(&request.filter)?;
                 let in_use = context.data.is_used(&entry);
@@ -31,10 +31,11 @@ impl Supervisor {
                 let run_as = request.user.filter(|name| context.allowed_users.contains(name));
                 let job = TarJob { dir: entry.path(), tar, user: identity(app_user, run_as.as_deref())? };
                 let process = AppProcess::track(&supervisor, &entry.app);
-                Ok((entry, in_use, job, process))
+                let lineage = entry.read_record().map_err(transfer_failure)?.lineage;
+                Ok((entry, in_use, job, process, lineage))
             })
             .await?;
-        let tar = job.pack().await?;
+        let tar = job.pack(lineage.and_then(|lineage| serde_json::to_string(&lineage).ok())).await?;
         self.with_context(move |context| {
             drop(process);
             if !entry.path().exists() {
@@ -75,14 +76,15 @@ impl Supervisor {
     async fn unpack_and_install(&self, request: DataLoad, tar: PathBuf) -> Result<Loaded, Failure> {
         let supervisor = self.clone();
         let DataLoad { app, user: run_as, .. } = request.clone();
-        let (staging, job, process) = self
+        let (mut staging, job, process) = self
             .with_context(move |context| {
                 let staging = Staging::create(&context.data, &app, run_as.as_deref()).map_err(transfer_failure)?;
                 let job = TarJob { dir: staging.path(), tar, user: identity(staging.user, run_as.as_deref())? };
                 Ok((staging, job, AppProcess::track(&supervisor, &app)))
             })
             .await?;
-        job.unpack().await?;
+        // Other tools write comments too.
+        staging.lineage = job.unpack().await?.and_then(|comment| serde_json::from_str(&comment).ok());
         self.with_context(move |context| {
             drop(process);
             context.data.install(&staging, &request)

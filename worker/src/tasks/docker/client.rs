@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 use longshore_spawn::JoinSet;
 use serde_json::Value;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncRead;
 use tokio::net::UnixStream;
@@ -154,13 +155,19 @@ impl Response {
 
     /// Reads the progress messages of a pull or load to their end. The engine reports a failure in one of them, and not
     /// in the status. Fails with the message `stalled` if none arrives for `stall_timeout`.
-    pub(super) async fn follow_progress(mut self, stall_timeout: Duration, stalled: &str) -> Result<(), Error> {
+    pub(super) async fn follow_progress(
+        mut self,
+        stall_timeout: Duration,
+        stalled: &str,
+        count: &AtomicU64,
+    ) -> Result<(), Error> {
         let body = StreamReader::new(self.http.body_mut().into_data_stream().map_err(io::Error::other));
         let mut lines = FramedRead::new(body, LinesCodec::new_with_max_length(MAX_JSON_BYTES));
         loop {
             let line = timeout(stall_timeout, lines.try_next()).await.map_err(|_| Error::other(stalled))?;
             let Some(line) = line.map_err(Error::no_response)? else { return Ok(()) };
             check_progress(&line)?;
+            count.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::codec::FramedRead;
 
@@ -78,9 +79,13 @@ impl Container {
     }
 
     /// Pulls or loads the image unless the engine has it, and returns its name. An error is a message for users.
-    pub(in crate::tasks) async fn provide_image(&self, launch: &LaunchSpec) -> Result<String, String> {
+    pub(in crate::tasks) async fn provide_image(
+        &self,
+        launch: &LaunchSpec,
+        progress: &AtomicU64,
+    ) -> Result<String, String> {
         let login = launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
-        let image = image::ensure_present(&self.engine, &launch.dir, &self.image, login.as_ref()).await;
+        let image = image::ensure_present(&self.engine, &launch.dir, &self.image, login.as_ref(), progress).await;
         image.map_err(|error| format!("cannot get the image '{}': {error}", self.image))
     }
 
@@ -89,7 +94,7 @@ impl Container {
     pub(in crate::tasks) fn run(&self, plan: &RunPlan, on_started: impl FnOnce()) -> Result<i32, RunOutcome> {
         let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run_to_exit = async {
-            let image = self.provide_image(&plan.launch).await.map_err(not_started)?;
+            let image = self.provide_image(&plan.launch, &AtomicU64::default()).await.map_err(not_started)?;
             let start_error = |error| not_started(format!("cannot start the container: {error}"));
             let output = self.start(self.config(image, plan)).await.map_err(start_error)?;
             let engine_error =

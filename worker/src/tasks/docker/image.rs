@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::net::unix::pipe::Receiver;
 
@@ -24,20 +25,27 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 const PULL_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Pulls or loads the image unless the engine already has it. Returns the image's name in the engine.
+/// `progress` counts the engine's progress messages.
 pub(super) async fn ensure_present(
     engine: &Engine,
     archive: &Path,
     image: &str,
     login: Option<&RegistryLogin>,
+    progress: &AtomicU64,
 ) -> Result<String, Error> {
     match image.strip_prefix("./") {
         _ if image.contains("..") => Err(Error::other("the image name must not contain '..'")),
-        Some(file) => load(engine, archive, file.trim_start_matches('/')).await,
-        None => pull(engine, image, login).await,
+        Some(file) => load(engine, archive, file.trim_start_matches('/'), progress).await,
+        None => pull(engine, image, login, progress).await,
     }
 }
 
-async fn pull(engine: &Engine, name: &str, login: Option<&RegistryLogin>) -> Result<String, Error> {
+async fn pull(
+    engine: &Engine,
+    name: &str,
+    login: Option<&RegistryLogin>,
+    progress: &AtomicU64,
+) -> Result<String, Error> {
     // The name becomes part of a URL.
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte)) {
         return Err(Error::other("invalid image name"));
@@ -55,7 +63,7 @@ async fn pull(engine: &Engine, name: &str, login: Option<&RegistryLogin>) -> Res
                 request = request.header("x-registry-auth", &login.header());
             }
             let stalled = "the pull has stalled; check this machine's connection to the registry";
-            request.send().await?.follow_progress(PULL_STALL_TIMEOUT, stalled).await?;
+            request.send().await?.follow_progress(PULL_STALL_TIMEOUT, stalled, progress).await?;
             Ok(name)
         }
         inspected => inspected.map(|_| name),
@@ -63,7 +71,7 @@ async fn pull(engine: &Engine, name: &str, login: Option<&RegistryLogin>) -> Res
 }
 
 /// Loads a `docker save` file from an archive into the engine, unless already loaded. Returns the image's name.
-async fn load(engine: &Engine, archive: &Path, file: &str) -> Result<String, Error> {
+async fn load(engine: &Engine, archive: &Path, file: &str, progress: &AtomicU64) -> Result<String, Error> {
     let archives = archive.parent().unwrap_or(archive);
     let digest = archive.file_name().unwrap_or_default();
     let name = format!("{}{}-{}", tag_prefix(archives), digest.display(), short_hash(file.as_ref()));
@@ -76,7 +84,8 @@ async fn load(engine: &Engine, archive: &Path, file: &str) -> Result<String, Err
     let request =
         engine.post("/images/load?quiet=false").tar(Receiver::from_owned_fd(reader.into())?).timeout(LOAD_TIMEOUT);
     let retag_task = longshore_spawn::spawn_blocking(move || retag(saved, &new_name, writer));
-    let loaded = async { request.send().await?.follow_progress(LOAD_TIMEOUT, "the load has stalled").await }.await;
+    let loaded =
+        async { request.send().await?.follow_progress(LOAD_TIMEOUT, "the load has stalled", progress).await }.await;
     match retag_task.await.map_err(io::Error::other)? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(Error::other(&format!("{error}; write the file with `docker save`, and do not compress it")))

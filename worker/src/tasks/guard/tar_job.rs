@@ -33,19 +33,20 @@ pub(in crate::tasks) struct TarJob {
     pub(in crate::tasks) user: Option<UnixIdentity>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
 enum Operation {
-    Pack,
+    /// With the comment for the global header.
+    Pack(Option<String>),
     Unpack,
 }
 
 impl TarJob {
-    pub(in crate::tasks) async fn pack(&self) -> Result<PackedTar, Failure> {
-        self.run_in_child(Operation::Pack).await.map_err(process_failure)?
+    pub(in crate::tasks) async fn pack(&self, comment: Option<String>) -> Result<PackedTar, Failure> {
+        self.run_in_child(Operation::Pack(comment)).await.map_err(process_failure)?
     }
 
-    /// Unpacks the tar, and syncs the files.
-    pub(in crate::tasks) async fn unpack(&self) -> Result<(), Failure> {
+    /// Unpacks the tar, and syncs the files. Returns the comment of its global header.
+    pub(in crate::tasks) async fn unpack(&self) -> Result<Option<String>, Failure> {
         self.run_in_child(Operation::Unpack).await.map_err(process_failure)?
     }
 
@@ -68,8 +69,8 @@ impl TarJob {
     }
 
     /// Enters the directory and switches to the user. Returns the open tar.
-    fn confine(&self, operation: Operation) -> io::Result<File> {
-        let tar = File::options().read(true).write(operation == Operation::Pack).open(&self.tar)?;
+    fn confine(&self, operation: &Operation) -> io::Result<File> {
+        let tar = File::options().read(true).write(*operation != Operation::Unpack).open(&self.tar)?;
         std::env::set_current_dir(&self.dir)?;
         // This fails only if the limit is already lower.
         let _ =
@@ -88,20 +89,23 @@ impl TarJob {
 pub(super) fn serve() -> io::Result<()> {
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let (operation, job): (Operation, TarJob) = serde_json::from_reader(BufReader::new(&socket))?;
-    let tar = job.confine(operation).map_err(process_failure);
+    let tar = job.confine(&operation).map_err(process_failure);
     let dir = Path::new(".");
     let response = match operation {
-        Operation::Pack => serde_json::to_vec(&tar.and_then(|tar| Ok(data_tar::pack(dir, &tar)?))),
+        Operation::Pack(comment) => {
+            serde_json::to_vec(&tar.and_then(|tar| Ok(data_tar::pack(dir, comment.as_deref(), &tar)?)))
+        }
         Operation::Unpack => serde_json::to_vec(&tar.and_then(|tar| unpack_and_sync(tar, dir))),
     };
     socket.write_all(&response?)
 }
 
-fn unpack_and_sync(tar: File, dir: &Path) -> Result<(), Failure> {
+fn unpack_and_sync(tar: File, dir: &Path) -> Result<Option<String>, Failure> {
     // `syncfs` reports the write errors since this open. It is much faster than a sync of each file.
     let disk = File::open(dir).map_err(process_failure)?;
-    data_tar::unpack(tar, dir)?;
-    rustix::fs::syncfs(disk).map_err(|error| process_failure(error.into()))
+    let comment = data_tar::unpack(tar, dir)?;
+    rustix::fs::syncfs(disk).map_err(|error| process_failure(error.into()))?;
+    Ok(comment)
 }
 
 fn process_failure(error: io::Error) -> Failure {

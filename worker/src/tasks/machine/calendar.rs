@@ -244,6 +244,10 @@ impl Calendar {
         self.results.drain(..self.results.len().saturating_sub(MAX_RUN_HISTORY));
     }
 
+    pub(super) fn last_result(&self) -> Option<&RunResult> {
+        self.results.last()
+    }
+
     /// Returns when the wall clock must be read again, given that it was last read at `now`.
     pub(super) fn deadline(&self, now: u64) -> u64 {
         match self.next {

@@ -7,6 +7,7 @@ use super::environment::Observations;
 use super::preparation::Preparation;
 use super::trial::RunTimers;
 use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
+use longshore_wire::data::DataSpec;
 use longshore_wire::deployment::{Deployment, Hold, NO_SECRET_VALUE, Trial, Window};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
@@ -85,12 +86,13 @@ impl TaskMachine {
     /// Creates a task from its first deployment. No process can be interrupted yet, so it waits for neither its rollout
     /// wave nor the maintenance window.
     pub(in crate::tasks) fn deployed(deployment: Deployment) -> Self {
-        let Deployment { mut spec, attempt, secrets, hold, window, .. } = deployment;
+        let Deployment { mut spec, attempt, secrets, hold, window, trial, .. } = deployment;
         update_secrets(&mut spec, &secrets);
         let state = DeploymentState {
             attempt,
             hold,
             window,
+            trial,
             requested_revision: spec.revision,
             started_revision: spec.revision,
             is_new: true,
@@ -123,6 +125,7 @@ impl TaskMachine {
         if std::mem::take(&mut self.history.awaits_resend) {
             self.history.message = None;
         }
+        self.history.data_conflict = None;
         self.update_assignment(desired);
         let restart_revision = deployment.restart_revision.min(desired.revision);
         let previous_secrets = self.spec.secrets.clone();
@@ -357,7 +360,7 @@ pub(super) fn copy_assignment(from: &TaskSpec, to: &mut TaskSpec) {
     to.paused = from.paused;
     to.partitions.clone_from(&from.partitions);
     to.run_request = from.run_request;
-    to.data.clone_from(&from.data);
+    to.data = DataSpec { policy: to.data.policy, chosen_revision: to.data.chosen_revision, ..from.data.clone() };
 }
 
 /// Returns why a specification cannot start, if one of its secrets has no value.

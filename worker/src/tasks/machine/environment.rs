@@ -23,6 +23,8 @@ pub(in crate::tasks) struct Environment<'a> {
     pub(in crate::tasks) window: Option<Result<WindowState, String>>,
     /// The wall-clock time.
     pub(in crate::tasks) unix_ms: u64,
+    /// The time for which `window` was evaluated.
+    pub(in crate::tasks) window_time_ms: u64,
 }
 
 /// What the task has last observed of its environment.
@@ -35,6 +37,7 @@ pub(super) struct Observations {
     /// The state of the maintenance window, if there is one, or why this worker cannot evaluate it.
     pub(super) window: Option<Result<WindowState, String>>,
     pub(super) unix_ms: u64,
+    window_time_ms: u64,
     /// The archive whose download `progress` and `download_failure` describe.
     awaited_archive: Option<Digest>,
     /// The reported progress of the download, and when it was measured.
@@ -63,7 +66,7 @@ impl Observations {
         let download = self.awaited_archive.map(|_| now + DOWNLOAD_POLL_INTERVAL_MS);
         let window = self.window.as_ref().map(|_| {
             let changes_ms = self.window_state().and_then(|window| window.changes_ms).unwrap_or(u64::MAX);
-            now + changes_ms.saturating_sub(self.unix_ms).clamp(1, WINDOW_POLL_INTERVAL_MS)
+            now + changes_ms.saturating_sub(self.window_time_ms).clamp(1, WINDOW_POLL_INTERVAL_MS)
         });
         [download, window, self.offline_at().filter(|time| *time > now)].into_iter().flatten().min()
     }
@@ -77,7 +80,10 @@ impl TaskMachine {
     }
 
     /// Records the state of the worker. Call this before [`TaskMachine::tick`].
-    pub(in crate::tasks) fn observe(&mut self, Environment { archives, offline_since, window, unix_ms }: Environment) {
+    pub(in crate::tasks) fn observe(
+        &mut self,
+        Environment { archives, offline_since, window, unix_ms, window_time_ms }: Environment,
+    ) {
         let digests = self.startable_specs().map(|spec| spec.digest);
         let missing_archives: BTreeSet<_> = digests.filter(|digest| !archives.contains(digest)).collect();
         let awaited_archive = match self.staged() {
@@ -92,7 +98,15 @@ impl TaskMachine {
         if previous.awaited_archive != awaited_archive {
             previous = Observations::default();
         }
-        state.observed = Observations { missing_archives, offline_since, window, unix_ms, awaited_archive, ..previous };
+        state.observed = Observations {
+            missing_archives,
+            offline_since,
+            window,
+            unix_ms,
+            window_time_ms,
+            awaited_archive,
+            ..previous
+        };
     }
 
     /// Returns the archive of the desired specification while it is missing. The owner has the worker download it.

@@ -4,6 +4,7 @@
 
 use super::deployment::missing_secret;
 use super::{TaskMachine, backoff_ms};
+use longshore_wire::deployment::PROGRESS_INTERVAL_MS;
 use longshore_wire::task::TaskSpec;
 
 /// A request to check that a specification can start. The supervisor responds with `TaskMachine::finish_preparation`.
@@ -29,6 +30,9 @@ pub(super) struct Preparation {
     failures: u32,
     /// The earliest time of the next attempt, in boot-clock milliseconds.
     retry_at: u64,
+    /// The progress messages that the job had received from the engine at `progress_at`.
+    pub(super) pull_progress: u64,
+    progress_at: u64,
 }
 
 impl Preparation {
@@ -70,8 +74,11 @@ impl Preparation {
         };
     }
 
-    /// Returns the time of the next attempt, if it is after `now`.
+    /// Returns the time of the next attempt or of the next reading of a job's progress, if it is after `now`.
     pub(super) fn deadline(&self, now: u64) -> Option<u64> {
+        if self.job.is_some() {
+            return Some(now + PROGRESS_INTERVAL_MS);
+        }
         (self.retry_at > now).then_some(self.retry_at)
     }
 }
@@ -100,6 +107,18 @@ impl TaskMachine {
         }
     }
 
+    /// Records how many progress messages a job has received while it gets an image.
+    pub(in crate::tasks) fn record_pull(&mut self, id: u64, messages: u64, now: u64) {
+        let Some(state) = self.deployment.as_deref_mut() else { return };
+        for preparation in state.staged.iter_mut().map(|staged| &mut staged.preparation).chain([&mut state.preparation])
+        {
+            if preparation.job == Some(id) && now >= preparation.progress_at + PROGRESS_INTERVAL_MS {
+                preparation.pull_progress = messages;
+                preparation.progress_at = now;
+            }
+        }
+    }
+
     /// Repeats all preparations, because the templates may render differently with the worker's new labels.
     pub(in crate::tasks) fn labels_changed(&mut self) {
         let Some(state) = &mut self.deployment else { return };
@@ -120,8 +139,7 @@ impl TaskMachine {
 
     /// Whether the task is scheduled, and has never been prepared on this worker.
     pub(super) fn is_unprepared_schedule(&self) -> bool {
-        let is_new = self.deployment.as_ref().is_some_and(|state| state.is_new);
-        is_new && self.spec.settings.schedule.is_some() && !self.is_finished()
+        self.is_new() && self.spec.settings.schedule.is_some() && !self.is_finished()
     }
 
     /// Starts the jobs that are due, and withdraws those whose archive or secrets are missing.

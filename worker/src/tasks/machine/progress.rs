@@ -15,13 +15,15 @@ impl TaskMachine {
             Some(run) if run.is_orphan() || state.restart == Some(RestartReason::Deployment) => run.spec.version,
             _ => self.spec.version,
         };
+        let verdict = self.verdict();
         Some(Box::new(DeploymentStatus {
             version,
             last_good_version: state.last_good.as_ref().map(|spec| spec.version).filter(|good| *good != version),
             started_revision: state.started_revision,
             secrets: self.run.as_ref().map_or(&self.spec, Run::spec).secrets.clone(),
             secrets_change: self.secrets_change(state),
-            is_failing: self.is_failing(now),
+            is_failing: verdict.is_persistent(),
+            verdict: Some(verdict),
             change: self.change(state, now),
         }))
     }
@@ -29,7 +31,7 @@ impl TaskMachine {
     /// Returns the state and message of a task without a process, if its deployment keeps it from starting.
     pub(super) fn blocked_state(&self) -> Option<(TaskState, Option<String>)> {
         let state = self.deployment.as_ref()?;
-        if let Some(reason) = missing_secret(&self.spec) {
+        if let Some(reason) = self.history.data_conflict.clone().or_else(|| missing_secret(&self.spec)) {
             return Some((TaskState::Pending, Some(reason)));
         }
         if !state.observed.has_archive(&self.spec) {
@@ -71,6 +73,9 @@ impl TaskMachine {
     fn staged_change(&self, state: &DeploymentState, staged: &Staged, now: u64) -> Change {
         if let Some(reason) = &staged.trial_failure {
             return Change { exit_code: staged.trial_exit_code, ..with_reason(Phase::RolledBack, reason.clone()) };
+        }
+        if let Some(reason) = self.staged_data_conflict() {
+            return with_reason(Phase::PrepareFailed, reason);
         }
         if staged.preparation.prepared_at.is_none() {
             return preparation_change(state, &staged.spec, &staged.preparation);
@@ -119,7 +124,10 @@ fn preparation_change(state: &DeploymentState, spec: &TaskSpec, preparation: &Pr
         return with_reason(Phase::PrepareFailed, reason);
     }
     match &spec.settings.image {
-        Some(image) => with_reason(Phase::Preparing, format!("getting the image '{image}'")),
+        Some(image) => Change {
+            pull_progress: preparation.pull_progress,
+            ..with_reason(Phase::Preparing, format!("getting the image '{image}'"))
+        },
         None => Phase::Preparing.into(),
     }
 }

@@ -5,7 +5,7 @@ use super::calendar::Calendar;
 use super::delivery::{Damper, Throughput};
 use super::deployment::DeploymentState;
 use super::run::{PendingStop, StopReason};
-use super::{EventLosses, Run, RunHistory, TaskMachine, TotalLosses};
+use super::{EventLosses, Evidence, Run, RunHistory, TaskMachine, TotalLosses};
 use crate::tasks::guard::{Deadlines, StopCause};
 use longshore_wire::StatusMessage;
 use longshore_wire::data::is_default;
@@ -65,6 +65,8 @@ struct StoredHistory {
     /// The total numbers of dropped and invalid events in the finished runs.
     #[serde(default, skip_serializing_if = "is_default")]
     losses: EventLosses,
+    #[serde(default, skip_serializing_if = "is_default")]
+    evidence: Evidence,
 }
 
 /// The form of `Run` in `task.json`.
@@ -159,12 +161,24 @@ impl From<TaskMachine> for StoredTask {
             message,
             health,
             losses,
+            evidence,
             backoff_ms: _,
             next_start: _,
             awaits_resend: _,
+            data_conflict: _,
         } = history;
-        let history =
-            StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses };
+        let history = StoredHistory {
+            result,
+            last_update,
+            restarts,
+            is_restart,
+            failures,
+            exit_code,
+            message,
+            health,
+            losses,
+            evidence,
+        };
         Self { spec, stop_requested, run: run.map(Into::into), history, total_losses, since, calendar, deployment }
     }
 }
@@ -172,8 +186,18 @@ impl From<TaskMachine> for StoredTask {
 impl From<StoredTask> for TaskMachine {
     fn from(stored: StoredTask) -> Self {
         let StoredTask { spec, stop_requested, run, history, total_losses, since, calendar, deployment } = stored;
-        let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses } =
-            history;
+        let StoredHistory {
+            result,
+            last_update,
+            restarts,
+            is_restart,
+            failures,
+            exit_code,
+            message,
+            health,
+            losses,
+            evidence,
+        } = history;
         let history = RunHistory {
             result,
             last_update,
@@ -184,6 +208,7 @@ impl From<StoredTask> for TaskMachine {
             message,
             health,
             losses,
+            evidence,
             ..RunHistory::default()
         };
         let mut machine = Self {

@@ -51,7 +51,7 @@ impl TaskMachine {
         let state = self.deployment.as_ref()?;
         let is_window_open = state.window.is_none() || state.observed.window_state().is_some_and(|state| state.is_open);
         let cannot_start = self.run.is_none() && !self.is_finished() && !self.has_inputs(&self.spec);
-        let is_working = !state.is_new && !cannot_start && !self.is_failing(now);
+        let is_working = !state.is_new && !cannot_start && !self.verdict().is_persistent();
         let is_held = match state.hold {
             Hold::Released => false,
             Hold::WhileConnected => state.observed.offline_at().is_none_or(|time| now < time),
@@ -75,7 +75,7 @@ impl TaskMachine {
 
     /// Activates the staged specification if it needs no restart, or if it is prepared and all gates are open.
     fn advance_staged(&mut self, now: u64) {
-        let is_open = self.closed_gate(now).is_none();
+        let is_open = self.closed_gate(now).is_none() && self.staged_data_conflict().is_none();
         let Some(state) = self.deployment.as_deref_mut() else { return };
         let Some(staged) = &mut state.staged else { return };
         if staged.spec.is_same_workload(&self.spec) {
@@ -107,7 +107,7 @@ impl TaskMachine {
     /// Activates the staged specification, and replaces the process.
     fn switch(&mut self, now: u64) {
         let has_been_ready = self.deployment.as_ref().is_some_and(|state| state.has_been_ready);
-        if has_been_ready && self.pending_trial().is_none() && !self.is_failing(now) {
+        if has_been_ready && self.pending_trial().is_none() && !self.verdict().is_persistent() {
             self.mark_good();
         }
         let Some(state) = &mut self.deployment else { return };

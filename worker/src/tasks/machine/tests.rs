@@ -59,8 +59,8 @@ fn restart_backoff_doubles_up_to_a_minute_and_resets_after_a_long_run() {
         start(&mut machine, now);
     }
     assert_eq!(machine.status(now).restarts, 8);
-    machine.finish_run(exited(1), now + BACKOFF_RESET_AFTER_MS);
-    assert_eq!(machine.deadline(now), Some(now + BACKOFF_RESET_AFTER_MS + 1000));
+    machine.finish_run(exited(1), now + STABLE_RUN_MS);
+    assert_eq!(machine.deadline(now), Some(now + STABLE_RUN_MS + 1000));
 }
 
 #[test]

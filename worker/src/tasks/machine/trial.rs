@@ -1,15 +1,13 @@
-//! Judges whether the active specification works: the last good specification, the trial, and the local rollback.
+//! The last good specification, the trial of the active one, and the local rollback.
 
 use super::deployment::{Staged, copy_assignment};
 use super::preparation::Preparation;
-use super::{BACKOFF_RESET_AFTER_MS, Run, StopReason, TaskMachine};
+use super::{Run, TaskMachine};
 use crate::tasks::guard::RunOutcome;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
+use longshore_wire::verdict::{Cause, STABLE_RUN_MS};
 use std::time::Duration;
-
-/// A task is in a crash loop after this many consecutive failures.
-const CRASH_LOOP_FAILURES: u32 = 3;
 
 /// The timers of the current run. They start again after a pause or a restart of the worker.
 #[derive(Debug, Clone, Copy, Default)]
@@ -21,15 +19,6 @@ pub(super) struct RunTimers {
 }
 
 impl TaskMachine {
-    /// Whether the task has failed for good, or is in a crash loop.
-    pub(super) fn is_failing(&self, now: u64) -> bool {
-        let is_stable = self.run.as_ref().is_some_and(|run| run.is_confirmed && run.age(now) >= BACKOFF_RESET_AFTER_MS);
-        match self.history.result {
-            Some(result) => result == TaskState::Failed,
-            None => self.history.failures >= CRASH_LOOP_FAILURES && !is_stable,
-        }
-    }
-
     /// Returns the trial that the active specification has yet to pass, provided that the last good one could start.
     pub(super) fn pending_trial(&self) -> Option<Trial> {
         let state = self.deployment.as_ref()?;
@@ -37,14 +26,10 @@ impl TaskMachine {
         if last_good.is_same_workload(&self.spec) || !self.has_inputs(last_good) { None } else { state.trial }
     }
 
-    /// Records that the active specification works. A job or a leased task is never returned to, because that could
-    /// repeat its work.
+    /// Records that the active specification works.
     pub(super) fn mark_good(&mut self) {
         let Some(state) = &mut self.deployment else { return };
-        let is_job = self.spec.settings.schedule.is_some()
-            || self.spec.settings.restart == RestartPolicy::Never
-            || self.history.result == Some(TaskState::Complete);
-        if is_job || self.spec.exclusive {
+        if !can_return_to(&self.spec) || self.history.result == Some(TaskState::Complete) {
             state.last_good = None;
         } else if state
             .last_good
@@ -61,7 +46,7 @@ impl TaskMachine {
         let trial = self.pending_trial();
         let (Some(state), Some(run)) = (&mut self.deployment, &mut self.run) else { return };
         // A reboot resets the clock, so the length of a run that it ends is unknown afterwards.
-        if run.is_confirmed && run.age(now) >= BACKOFF_RESET_AFTER_MS {
+        if run.is_confirmed && run.age(now) >= STABLE_RUN_MS {
             self.history.failures = 0;
         }
         let previous = std::mem::take(&mut state.timers);
@@ -71,6 +56,7 @@ impl TaskMachine {
                 state.timers.ready_since = Some(ready_since);
                 state.has_been_ready = true;
                 if now >= ready_since + MIN_READY_TIME_MS {
+                    self.history.evidence.has_been_healthy = true;
                     self.mark_good();
                 }
             }
@@ -93,7 +79,7 @@ impl TaskMachine {
         let fails_at =
             waiting_since.zip(self.pending_trial()).map(|(since, trial)| since.saturating_add(trial.deadline_ms));
         let passes_at = ready_since.map(|since| since + MIN_READY_TIME_MS);
-        let stable_at = self.run.as_ref()?.launched_at + BACKOFF_RESET_AFTER_MS;
+        let stable_at = self.run.as_ref()?.launched_at + STABLE_RUN_MS;
         let stable_at = (self.history.failures > 0).then_some(stable_at);
         [fails_at, passes_at, stable_at].into_iter().flatten().filter(|time| *time > now).min()
     }
@@ -104,26 +90,30 @@ impl TaskMachine {
         if is_replaced {
             self.reset_history();
         }
-        let is_interrupted = run.is_interrupted(&outcome);
-        let exit_code = match outcome {
-            RunOutcome::Exited { code, .. } => code,
-            RunOutcome::NotStarted { .. } => None,
-        };
         let failures = self.history.failures;
-        self.record_outcome(run, outcome, now);
+        self.record_outcome(run, outcome.clone(), now);
         let Some(state) = &mut self.deployment else { return };
         state.restart = None;
         state.timers = RunTimers::default();
-        if is_replaced || self.stop_requested {
+        if is_replaced && self.history.exit_code.is_some() {
+            let message = self.with_warnings(None, &self.delivery_status(TaskState::Pending));
+            self.history.evidence.failure = Some((Cause::Undrained, message.unwrap_or_default()));
+        }
+        if is_replaced || self.stop_requested || run.spec.settings.schedule.is_some() {
             return;
         }
-        if self.history.result == Some(TaskState::Complete) {
-            self.mark_good();
-        } else if is_interrupted {
+        if run.is_interrupted(&outcome) {
             // Otherwise a few power cuts would look like a crash loop, which ignores the window.
             self.history.failures = self.history.failures.min(failures);
+        }
+        if !self.judge_run(run, &outcome, now) {
+            if self.history.result == Some(TaskState::Complete) {
+                self.mark_good();
+            }
         } else if self.pending_trial().is_some() {
-            self.roll_back(exit_code, now);
+            let exit_code = if let RunOutcome::Exited { code, .. } = outcome { code } else { None };
+            let message = self.history.evidence.failure.take().map(|(_, message)| message);
+            self.roll_back(run.failure.clone().or(message).unwrap_or_default(), exit_code, now);
         } else if run.spec.secrets != self.spec.secrets && !run.must_finish() && self.has_inputs(&self.spec) {
             // The process has exited before it could be restarted for the new values.
             self.reset_history();
@@ -131,7 +121,7 @@ impl TaskMachine {
     }
 
     /// Returns to the last good specification after the active one has failed its trial.
-    fn roll_back(&mut self, exit_code: Option<i32>, now: u64) {
+    fn roll_back(&mut self, reason: String, exit_code: Option<i32>, now: u64) {
         let Some(state) = &mut self.deployment else { return };
         let Some(mut last_good) = state.last_good.clone() else { return };
         let staged = state.staged.get_or_insert_with(|| Staged {
@@ -143,13 +133,15 @@ impl TaskMachine {
         });
         // If another specification has been staged during the trial, that one still gets its turn.
         if staged.spec.is_same_workload(&self.spec) {
-            staged.trial_failure = Some(self.history.message.take().unwrap_or_default());
+            staged.trial_failure = Some(reason);
             staged.trial_exit_code = exit_code;
             staged.preparation = Preparation::default();
         }
         state.has_been_ready = true;
         let requested_revision = last_good.revision;
         copy_assignment(&self.spec, &mut last_good);
+        // This rollback is a later choice than that of the failed version, on whose data the last good one starts.
+        last_good.data.chosen_revision = last_good.data.chosen_revision.max(self.spec.data.chosen_revision + 1);
         self.activate(last_good, now);
         if let Some(state) = &mut self.deployment {
             state.requested_revision = requested_revision;
@@ -157,13 +149,7 @@ impl TaskMachine {
     }
 }
 
-impl Run {
-    /// Whether the run has ended for a reason that says nothing about its specification, such as a reboot.
-    fn is_interrupted(&self, outcome: &RunOutcome) -> bool {
-        match (self.stop_reason(), outcome) {
-            (Some(reason), _) => reason != StopReason::Failure,
-            (None, RunOutcome::NotStarted { .. }) => self.cause.is_some(),
-            (None, RunOutcome::Exited { code, cause, .. }) => cause.is_some() || (code.is_none() && !self.is_confirmed),
-        }
-    }
+/// A job or a leased task is never returned to, because that could repeat its work.
+pub(super) fn can_return_to(spec: &TaskSpec) -> bool {
+    spec.settings.schedule.is_none() && spec.settings.restart != RestartPolicy::Never && !spec.exclusive
 }

@@ -18,6 +18,8 @@ pub(super) enum Event {
     Report(usize),
     /// The simulated worker with this index renews its leases.
     Heartbeat(usize),
+    /// The simulated worker with this index reconnects after a restart.
+    Reconnect(usize),
 }
 
 /// The scheduled events. Each is scheduled at most once, as repeated wakeups of a real loop coalesce.

@@ -4,6 +4,9 @@
 use longshore_state::{Command, SecretName};
 use longshore_wire::Digest;
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
+use longshore_wire::data::DataPolicy;
+use longshore_wire::health::{HealthCheck, Probe};
+use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Ready, RestartPolicy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +16,8 @@ pub(super) const APP: &str = "shop";
 pub(super) const TILL: &str = "till";
 /// The name of the exclusive instance, which runs on one site under a lease, and of its flow.
 pub(super) const LEDGER: &str = "ledger";
+/// The name of the scheduled instance, which runs on every site, and of its flow.
+pub(super) const REPORT: &str = "report";
 /// The only argument of the flows. Its value makes no difference to a process.
 pub(super) const ARGUMENT: &str = "threads";
 /// The secrets. Every version declares the first, and some declare both.
@@ -30,13 +35,19 @@ pub(super) enum Behavior {
     /// It becomes ready, and crashes a few seconds later.
     CrashesWhenReady,
     NeverReady,
+    /// It exits with code 0 before it is ready.
+    ExitsAtStart,
+    /// It passes its wave, and fails its health check later. On SIGTERM it exits with code 0.
+    Hangs,
+    /// It becomes ready, and takes its machine down a few seconds later.
+    CrashesMachine,
 }
 
 /// The contents of an app version. Versions with equal contents differ only in files that the flows do not watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Contents {
-    /// The first version that had these contents.
-    pub(super) first_version: u32,
+    /// The number of the first archive that had these contents.
+    pub(super) first_archive: usize,
     /// The index of the simulated worker on which the version misbehaves, and how it does.
     pub(super) defect: Option<(usize, Behavior)>,
     /// Whether its template renders only with [`PRINTER_LABEL`].
@@ -60,15 +71,22 @@ pub(super) struct SecretValue {
 /// Everything that the operator has deployed and put.
 #[derive(Debug, Default)]
 pub(super) struct App {
-    /// The contents of each version, starting with version 1.
-    pub(super) versions: Vec<Contents>,
+    /// The contents of each version, including those that a restore has lost.
+    pub(super) versions: BTreeMap<u32, Contents>,
+    /// The versions with `data = "scratch"`.
+    pub(super) scratch_versions: BTreeSet<u32>,
+    /// Whether the flows that keep running have a health check.
+    pub(super) has_health_check: bool,
+    /// Whether the flows use `watch`, which a worker of 0.4.2 cannot run.
+    pub(super) watches_files: bool,
+    pub(super) restart: RestartPolicy,
     /// The secret values by version.
     pub(super) values: BTreeMap<u64, SecretValue>,
 }
 
 impl Contents {
     /// Version 1, which works everywhere.
-    pub(super) const FIRST: Self = Self { first_version: 1, defect: None, needs_printer: false, secret_count: 1 };
+    pub(super) const FIRST: Self = Self { first_archive: 1, defect: None, needs_printer: false, secret_count: 1 };
 
     /// Returns the names of the secrets that this version declares.
     pub(super) fn secrets(&self) -> &'static [&'static str] {
@@ -86,33 +104,35 @@ impl Contents {
 
 impl App {
     pub(super) fn contents(&self, version: u32) -> &Contents {
-        &self.versions[version as usize - 1]
+        &self.versions[&version]
     }
 
-    pub(super) const fn newest_version(&self) -> u32 {
-        self.versions.len() as u32
-    }
-
-    /// Adds a version, and returns the command that installs it.
-    pub(super) fn add_version(&mut self, contents: Contents) -> Command {
-        self.versions.push(contents);
-        let digest = archive_digest(self.newest_version());
+    /// Returns the command that installs the next version.
+    pub(super) fn install_command(&self, contents: Contents, data: DataPolicy) -> Command {
+        let digest = archive_digest(self.versions.len() + 1);
+        let probe = Probe::Tcp("localhost:1".to_owned());
+        let health = HealthCheck { probe, interval_ms: 1000, timeout_ms: 1000, failures: 1, start_timeout_ms: None };
         let settings = TaskSettings {
             entry: vec!["./run".to_owned()],
             ready: Ready::Socket,
-            restart: RestartPolicy::Always,
-            watch_digest: Some(archive_digest(contents.first_version)),
+            restart: self.restart,
+            health: self.has_health_check.then_some(health),
+            watch_digest: self.watches_files.then(|| archive_digest(contents.first_archive)),
             ..TaskSettings::default()
         };
         let secrets = contents.secrets().iter().map(|name| (*name).to_owned()).collect();
         let args = [(ARGUMENT.to_owned(), 0.into())].into();
-        let flow = Flow { settings, args, secrets, ..Flow::default() };
+        let server = Flow { settings, args, secrets, data, ..Flow::default() };
+        let mut job = server.clone();
+        job.settings.health = None;
+        job.settings.schedule = Some(Schedule { cron: "* * * * *".into(), time_zone: "UTC".into(), timeout_ms: None });
+        let flows = [(TILL, server.clone()), (LEDGER, server), (REPORT, job)];
         let manifest = Manifest {
             format: MANIFEST_FORMAT,
             name: APP.to_owned(),
             sha256: digest,
             runtime: "exec".to_owned(),
-            flows: [TILL, LEDGER].map(|name| (name.to_owned(), flow.clone())).into(),
+            flows: flows.map(|(name, flow)| (name.to_owned(), flow)).into(),
             requests: BTreeMap::new(),
             files: Vec::new(),
         };
@@ -141,7 +161,7 @@ impl App {
     }
 }
 
-/// Returns the fake digest that stands for the archive of an app version.
-pub(super) const fn archive_digest(version: u32) -> Digest {
-    Digest([version as u8; 32])
+/// Returns the fake digest of the archive with this number. Archives are numbered from 1, also across restores.
+pub(super) const fn archive_digest(number: usize) -> Digest {
+    Digest([number as u8; 32])
 }

@@ -1,15 +1,15 @@
 //! The control nodes: the replicated state, and the leader's placer and deadlines.
 
 use super::START_UNIX_MS;
+use super::site::Host;
 use longshore_state::placement::Placer;
-use longshore_state::{Command, ControlNode, Deadlines, Holder, Outcome, Proposal, State, WorkerNode, snapshot};
+use longshore_state::{
+    Command, ControlNode, Deadlines, JoinGrant, Outcome, Proposal, Scope, State, Token, WorkerNode, snapshot,
+};
 use longshore_wire::credential::Verifier;
 use longshore_wire::level::CURRENT;
 use longshore_wire::task::NodeState;
-use longshore_wire::{ClusterId, Epoch, NodeId, RequestId, Role};
-
-/// The epoch in which the only control node owns every worker.
-pub(super) const EPOCH: Epoch = Epoch(1);
+use longshore_wire::{ClusterId, Digest, Labels, NodeId, RequestId, Role};
 
 /// The replicated state, and what only the current leader knows.
 pub(super) struct Cluster {
@@ -26,51 +26,37 @@ impl Cluster {
         Self { state, placer: Placer::default(), planned_index: None, deadlines: Deadlines::default() }
     }
 
-    /// Returns a new cluster at the current feature level. Each of its workers is connected and has its own credential.
-    pub(super) fn bootstrap(sites: usize) -> Self {
-        let node = control_id();
-        let name = "control".to_owned();
-        let boot = RequestId::default();
-        let mut commands = vec![
-            Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: Vec::new() },
-            Command::RegisterControl(ControlNode {
-                node,
-                name,
-                boot,
-                addresses: vec![],
-                release: "1".into(),
-                level: CURRENT,
-            }),
-            Command::SetRing { owners: vec![node] },
-            Command::SetLevel { level: CURRENT },
-        ];
-        for site in 0..sites {
-            let node = worker_id(site);
-            let name = format!("site{site}");
-            let worker = WorkerNode {
-                node,
-                name: name.clone(),
-                runtimes: vec!["exec".to_owned()],
-                credential: name.clone(),
-                secret: 1,
-                ..WorkerNode::default()
-            };
-            commands.extend([
-                Command::RegisterWorker(worker),
-                Command::CreateCredential { verifier: verifier(name), holder: Some(Holder::Node(node)) },
-                Command::SetWorkerLevel { node, boot, level: CURRENT },
-                set_connected(site, NodeState::Ready, 0),
-            ]);
-        }
+    /// Returns a new cluster at this feature level, without workers.
+    pub(super) fn bootstrap(level: u32) -> Self {
         let mut cluster = Self::new(State::default());
-        for command in commands {
-            cluster.apply(command, 0).unwrap();
-        }
+        let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "shops".into(), verifiers: vec![] };
+        cluster.apply(init, 0).unwrap();
+        cluster.add_control(NodeId::from_u128(1), 0);
+        cluster.apply(Command::SetLevel { level }, 0).unwrap();
         cluster
+    }
+
+    /// Returns the cluster that is restored from a snapshot of this state.
+    pub(super) fn restore(mut state: State, now: u64) -> Self {
+        let node = NodeId::from_u128((START_UNIX_MS + now).into());
+        state.restore(state.applied() + 1, None, node, (START_UNIX_MS + now) / 1000);
+        let mut cluster = Self::new(state);
+        cluster.add_control(node, now);
+        cluster
+    }
+
+    /// Registers the only control node, which owns every worker.
+    fn add_control(&mut self, node: NodeId, now: u64) {
+        let boot = RequestId::default();
+        let control =
+            ControlNode { node, name: "control".into(), boot, addresses: vec![], release: "1".into(), level: CURRENT };
+        self.apply(Command::RegisterControl(control), now).unwrap();
+        self.apply(Command::SetRing { owners: vec![node] }, now).unwrap();
     }
 
     /// Applies a command as the next log entry.
     pub(super) fn apply(&mut self, command: Command, now: u64) -> Outcome {
+        let command = self.state.rollouts().plan(command)?;
         let since = self.state.applied();
         let request_id = RequestId::from_u128(since.into());
         self.state.apply(since + 1, &[Proposal { request_id, since, now_ms: START_UNIX_MS + now, command }]).remove(0)
@@ -97,27 +83,37 @@ impl Cluster {
     }
 }
 
-/// Returns the node id of the simulated worker with the index `site`.
-pub(super) fn worker_id(site: usize) -> NodeId {
-    NodeId::from_u128(site as u128 + 2)
+/// The commands with which a machine joins and registers with a credential of its own.
+pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
+    let Host { node, level, .. } = *host;
+    let name = format!("site{}", host.site);
+    let credential = format!("c{node}").to_lowercase();
+    let verifier = verifier(credential.clone());
+    let grant = JoinGrant { verifier: verifier.clone(), uses: 1, used: 0, labels: Labels::default(), replaces };
+    let token = Token {
+        name: credential.clone(),
+        scope: Scope::Join,
+        digest: Digest([0; 32]),
+        created_ms: 0,
+        expires_ms: None,
+        join: Some(grant),
+        selector: None,
+    };
+    let runtimes = vec!["exec".to_owned()];
+    [
+        Command::CreateToken(token),
+        Command::Join { token: credential.clone(), name: name.clone(), verifier },
+        Command::BindCredential { credential: credential.clone(), node },
+        Command::RegisterWorker(WorkerNode { node, name, runtimes, credential, secret: 1, ..WorkerNode::default() }),
+        Command::SetWorkerLevel { node, boot: RequestId::default(), level },
+    ]
 }
 
 /// The command with which a proxy reports the state of its worker's connection.
-pub(super) fn set_connected(site: usize, state: NodeState, now: u64) -> Command {
-    Command::SetConnected {
-        node: worker_id(site),
-        epoch: EPOCH,
-        owner: control_id(),
-        state,
-        since_ms: START_UNIX_MS + now,
-        transport: String::new(),
-        remote: None,
-        clone: None,
-    }
-}
-
-fn control_id() -> NodeId {
-    NodeId::from_u128(1)
+pub(super) fn set_connected(cluster: &State, node: NodeId, state: NodeState, now: u64) -> Command {
+    let (owner, epoch) = cluster.owner_of(node).unwrap();
+    let since_ms = START_UNIX_MS + now;
+    Command::SetConnected { node, epoch, owner, state, since_ms, transport: String::new(), remote: None, clone: None }
 }
 
 /// Returns a dummy verifier for the worker credential with this name.

@@ -12,18 +12,19 @@
 //! The operator never restarts a task, and changes no label.
 
 use super::SITES;
-use super::app::{Behavior, LEDGER, SECRETS, SITE_LABEL, TILL};
-use super::cluster::worker_id;
+use super::app::{Behavior, LEDGER, REPORT, SECRETS, SITE_LABEL, TILL};
 use super::operator::{DEADLINE_MS, Earlier, Operator, Value, secret_name};
 use super::site::{Host, Site};
 use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
-    Batch, Canary, Command, Instance, Rollout, RolloutGates, RolloutState, Task, UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, Instance, RolloutGates, RolloutState, Task, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
-use longshore_wire::task::TaskState;
+use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::task::{DesiredNodeState, TaskState};
+use longshore_wire::verdict::Verdict;
 use longshore_wire::worker::Fence;
 use std::collections::BTreeSet;
 
@@ -48,6 +49,11 @@ pub(super) fn check(operator: &mut Operator) {
     operator.world.trace(format_args!("the faults end"));
     for site in 0..SITES {
         operator.world.connect(site);
+        operator.set_state(site, DesiredNodeState::Ready);
+    }
+    if operator.world.state().instance(TILL).unwrap().adopt_after.is_some() {
+        operator.world.run_for(DEADLINE_MS);
+        operator.send(Command::ReleaseInstance(TILL.to_owned()));
     }
     settle(operator.world);
     for task in placed_tasks(operator.world) {
@@ -57,6 +63,7 @@ pub(super) fn check(operator: &mut Operator) {
         secrets_are_newest_unless_held_back(&task);
         erased_values_are_gone(&task);
         exclusive_process_may_write(&task);
+        dead_task_is_not_shown_as_fine(&task);
         if operator.always_rolls_back {
             site_keeps_its_service(&task);
         }
@@ -79,11 +86,21 @@ fn running_version_is_reported(task: &Placed) {
     assert!(app.contents(shown) == app.contents(actual), "the wrong version is shown: {task}: {shown}, not {actual}");
 }
 
+/// A server without a working process has neither the verdict `Healthy` nor, if it is known as one, `Completed`.
+fn dead_task_is_not_shown_as_fine(task: &Placed) {
+    let is_fine = match task.world.state().verdict(task.record) {
+        Verdict::Healthy => task.instance.name != REPORT && task.world.has_all_protections(task.host.site),
+        Verdict::Completed => task.world.app.has_health_check || task.actual.machine.spec().long_running,
+        Verdict::Pending | Verdict::Failed(_) => false,
+    };
+    assert!(!is_fine || task.actual.process.is_some(), "a dead task is shown as fine: {task}");
+}
+
 /// After a complete rollout, a task runs its target, or the cluster says why not.
 fn missed_version_is_explained(task: &Placed) {
     let is_complete = task.instance.rollout.as_ref().is_none_or(|rollout| rollout.state == RolloutState::Complete);
     if is_complete && task.record.running_version() != task.instance.version {
-        assert!(task.record.change_failure().is_some(), "a missed version is not explained: {task}");
+        assert!(task.world.state().change_failure(task.record).is_some(), "a missed version is not explained: {task}");
     }
 }
 
@@ -132,7 +149,10 @@ fn exclusive_process_may_write(task: &Placed) {
 /// Asserts that, under auto-rollback, a non-exclusive task works for as long as the version that last worked on its
 /// worker still can.
 fn site_keeps_its_service(task: &Placed) {
-    let Some(proven) = task.actual.proven_version.filter(|_| !task.record.leased) else { return };
+    let Some(proven) = task.world.sites[task.host.site].data[&task.instance.name].proven_version else { return };
+    if task.instance.name != TILL || !task.world.has_all_protections(task.host.site) {
+        return;
+    }
     let app = &task.world.app;
     let has_right_values = app.contents(proven).secrets().iter().all(|name| task.newest_value(name).is_some())
         && app.values.values().all(|value| !value.is_wrong);
@@ -144,6 +164,10 @@ fn site_keeps_its_service(task: &Placed) {
 }
 
 fn runs_newest_working_version(task: &Placed) {
+    // Without a local rollback, the task stays on the last version that was tried.
+    if task.instance.name == REPORT || task.host.level < SAFE_CHANGES {
+        return;
+    }
     let expected = newest_working_version(task.world, task.host);
     assert!(task.is_working(), "a task does not work after the repair: {task}");
     assert!(task.record.running_version() == expected, "a newer version would work: {task}: version {expected}");
@@ -174,7 +198,7 @@ fn upgrade_to_working_versions(operator: &mut Operator) {
     let world = &*operator.world;
     let mut versions: BTreeSet<u32> =
         world.sites.iter().map(|site| newest_working_version(world, &site.host)).collect();
-    versions.insert(world.app.newest_version());
+    versions.extend(world.versions().pop());
     let ledger = placed_tasks(world).find(|task| task.instance.name == LEDGER);
     if let Some(version) = ledger.map(|task| newest_working_version(world, task.host)) {
         upgrade(operator, LEDGER, version);
@@ -187,16 +211,17 @@ fn upgrade_to_working_versions(operator: &mut Operator) {
 
 /// Upgrades an instance on all workers at once with auto-rollback, and promotes the rollout if it awaits promotion.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
+    let rollout = operator.world.state().instance(instance).unwrap().rollout.as_ref();
+    if rollout.is_some_and(|rollout| rollout.is_held() && rollout.to == version) {
+        operator.promote(instance, true);
+    }
     let batch = Batch::Count(SITES);
-    assert!(operator.send(Command::Upgrade {
+    assert!(operator.roll_out(Command::Upgrade {
         instance: instance.to_owned(),
         to: UpgradeTarget::Version(version),
         options: UpgradeOptions { batch, max_failures: usize::MAX, deadline_ms: DEADLINE_MS, auto_rollback: true },
         gates: RolloutGates { canary: Some(Canary::Off), now: true },
     }));
-    if operator.world.state().instance(instance).unwrap().rollout.as_ref().is_some_and(Rollout::is_held) {
-        assert!(operator.send(Command::Promote { instance: instance.to_owned(), force: true }));
-    }
 }
 
 /// Runs until no rollout, download, preparation or trial is in progress.
@@ -216,11 +241,11 @@ fn settle(world: &mut World) {
 
 /// Whether a simulated worker has no download or change of a task in progress, and no process whose fate is still open.
 fn is_settled(world: &World, site: &Site) -> bool {
-    let records = || world.state().tasks_on(worker_id(site.host.site));
+    let records = || world.state().tasks_on(site.host.node);
     let is_task_settled = |record: &Task| {
         let Some(actual) = site.tasks.get(&record.id) else { return world.state().secret_error(record).is_some() };
         let Some(reported) = record.current_status().and_then(|status| status.deployment.as_ref()) else {
-            return false;
+            return site.host.level < SAFE_CHANGES && record.state() != TaskState::Stopping;
         };
         let is_in_progress = |change: &Change| match change.phase {
             Phase::Staged => !record.is_staged(),
@@ -228,9 +253,10 @@ fn is_settled(world: &World, site: &Site) -> bool {
             _ => false,
         };
         let is_undecided = actual.process.as_ref().is_some_and(|process| {
-            let is_lasting = matches!(process.behavior, Behavior::Works | Behavior::NeverReady);
+            let is_lasting =
+                matches!(process.behavior, Behavior::Works | Behavior::NeverReady | Behavior::CrashesMachine);
             let is_young = site.host.now < process.started_at + DEADLINE_MS;
-            is_lasting && (is_young || record.state() == TaskState::Stopping)
+            is_lasting && record.instance != REPORT && (is_young || record.state() == TaskState::Stopping)
         });
         !is_undecided && !reported.change.iter().chain(&reported.secrets_change).any(is_in_progress)
     };
@@ -244,13 +270,13 @@ fn works(world: &World, host: &Host, version: u32) -> bool {
 }
 
 fn newest_working_version(world: &World, host: &Host) -> u32 {
-    (1..=world.app.newest_version()).rfind(|version| works(world, host, *version)).unwrap()
+    world.versions().into_iter().rfind(|version| works(world, host, *version)).unwrap()
 }
 
 /// The tasks that are both in the state and on their sites.
 fn placed_tasks(world: &World) -> impl Iterator<Item = Placed<'_>> {
     world.sites.iter().flat_map(move |site| {
-        world.state().tasks_on(worker_id(site.host.site)).filter_map(move |record| {
+        world.state().tasks_on(site.host.node).filter_map(move |record| {
             let instance = world.state().instance(&record.instance)?;
             Some(Placed { world, instance, record, host: &site.host, actual: site.tasks.get(&record.id)? })
         })

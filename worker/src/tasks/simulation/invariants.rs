@@ -1,17 +1,26 @@
 //! What must hold after every step. The checks look at the simulated processes, not at what the workers report.
 
-use super::app::{App, LEDGER};
+use super::app::{App, LEDGER, SITE_LABEL, TILL};
 use super::site::Message;
 use super::task::Transition;
 use super::world::World;
+use longshore_state::{Batch, State};
+use longshore_wire::data::DataPolicy;
+use longshore_wire::task::{TaskSpec, TaskState};
 use longshore_wire::worker::LEASE_TERM_MS;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What the invariants remember of earlier steps.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     /// Each site, instance and secret version with which a process has started.
     used_values: BTreeSet<(usize, String, u64)>,
+    /// Each instance, with the versions that the operator has allowed it to leave for an older one.
+    pub(super) leavable_versions: BTreeSet<(String, u32)>,
+    /// Whether the cluster has had an earlier feature level, whose rules protect less.
+    pub(super) had_legacy_rules: bool,
+    /// How often the process of each site and revision has taken its machine down while it could be rolled back.
+    machine_crashes: BTreeMap<(usize, u64), u32>,
 }
 
 /// A change of a process in the latest step.
@@ -28,15 +37,78 @@ pub(super) fn check(world: &mut World) {
         working_process_is_stopped_only_for_a_prepared_one(&observation);
         secrets_move_forward(&observation, &world.app, &mut world.memory);
         connected_site_keeps_its_lease(&observation, world);
+        older_version_starts_only_on_request(&observation, world);
     }
+    data_is_scratch_only_while_its_version_says_so(world);
     exclusive_task_runs_at_most_once(world);
 }
 
 /// A revoked or removed value never leaves the cluster again.
 pub(super) fn erased_value_is_not_sent(message: &Message, app: &App) {
-    let Message::Deploy(deployment, values) = message else { return };
+    let (Message::Deploy(_, values) | Message::Start(_, values)) = message else { return };
     for version in values {
-        assert!(!app.values[version].is_erased, "the erased value {version} was sent to {}", deployment.spec.task);
+        assert!(!app.values[version].is_erased, "an erased value was sent: {version} in {message}");
+    }
+}
+
+/// One command never has all working tasks of a site restart, if there are several, unless the batch is 100 %.
+pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
+    let state = world.state();
+    let Some(rollout) = state.instance(TILL).and_then(|till| till.rollout.as_ref()) else { return };
+    let has_changed = before.instance(TILL).and_then(|till| till.rollout.as_ref()) != Some(rollout);
+    if world.memory.had_legacy_rules || !has_changed || rollout.options.batch == Batch::Percent(100) {
+        return;
+    }
+    let mut restarts = BTreeMap::<_, Vec<bool>>::new();
+    for old in before.tasks_of_instance(TILL) {
+        let Some(new) = state.task(&old.id) else { continue };
+        let is_released = !new.is_staged() && (old.is_staged() || new.revision > old.revision);
+        let is_replaced = world.app.contents(new.version) != world.app.contents(old.running_version());
+        let node = before.node(old.node).unwrap();
+        let is_ready = old.state() == TaskState::Running && !node.is_disconnected();
+        let is_stable = old.current_status().is_some_and(|status| status.restarts == 0);
+        if let Some(site) = node.set_labels.get(SITE_LABEL).flatten() {
+            restarts.entry(site).or_default().push(is_ready && is_stable && is_released && is_replaced);
+        }
+    }
+    for (site, restarts) in restarts {
+        assert!(restarts.len() == 1 || restarts.contains(&false), "a wave takes all tasks of a site: {site}");
+    }
+}
+
+/// A version that takes its machine down at each start is rolled back like one that crashes.
+pub(super) fn crashing_machine_is_rolled_back(world: &mut World, site: usize) {
+    let worker = &world.sites[site];
+    let task = worker.task(TILL).unwrap();
+    let Some(status) = task.machine.status(worker.host.now).deployment else { return };
+    let can_start = |spec: &TaskSpec| task.prepare(spec, &worker.host, &world.app).is_ok();
+    let can_roll_back = task.has_trial && status.change.is_none() && status.last_good_version.is_some();
+    if world.has_all_protections(site) && can_roll_back && task.machine.startable_specs().all(can_start) {
+        let crashes = world.memory.machine_crashes.entry((site, task.machine.spec().revision)).or_default();
+        *crashes += 1;
+        assert!(*crashes <= 3, "a version keeps taking its machine down: site {site}");
+    }
+}
+
+fn older_version_starts_only_on_request(Observation { site, instance, transition }: &Observation, world: &World) {
+    let Transition::Started(spec, Some(last)) = transition else { return };
+    let is_older = spec.version < *last && world.app.contents(spec.version) != world.app.contents(*last);
+    if is_older && world.has_all_protections(*site) {
+        assert!(
+            world.memory.leavable_versions.contains(&(instance.clone(), *last)),
+            "an older version starts on newer data: {instance} on site {site} has {} after {last}",
+            spec.version
+        );
+    }
+}
+
+fn data_is_scratch_only_while_its_version_says_so(world: &World) {
+    for site in &world.sites {
+        for spec in site.tasks.values().map(|task| task.machine.spec()) {
+            let is_scratch = site.data.get(&spec.instance).is_some_and(|data| data.policy == DataPolicy::Scratch);
+            let may_be_scratch = world.app.scratch_versions.contains(&spec.version);
+            assert!(!is_scratch || may_be_scratch, "data that must be kept is disposable: {}", spec.task);
+        }
     }
 }
 
@@ -49,8 +121,8 @@ fn working_process_is_stopped_only_for_a_prepared_one(Observation { site, instan
 
 /// A process gets an older value than one of its predecessors only after an explicit rollback of secrets.
 fn secrets_move_forward(Observation { site, instance, transition }: &Observation, app: &App, memory: &mut Memory) {
-    let Transition::Started(secrets) = transition else { return };
-    for version in secrets.values() {
+    let Transition::Started(spec, _) = transition else { return };
+    for version in spec.secrets.values() {
         let secret = &app.values[version].secret;
         for (newer, value) in app.values.range(version + 1..).filter(|(_, value)| value.secret == *secret) {
             let was_used = memory.used_values.contains(&(*site, instance.clone(), *newer));
@@ -65,7 +137,10 @@ fn secrets_move_forward(Observation { site, instance, transition }: &Observation
 
 /// No change lets the lease of a task expire while its worker is connected.
 fn connected_site_keeps_its_lease(Observation { site, instance, transition }: &Observation, world: &World) {
-    if matches!(transition, Transition::LeaseExpired) && world.sites[*site].is_online() {
+    if matches!(transition, Transition::LeaseExpired)
+        && world.sites[*site].is_online()
+        && !world.state().is_waiting_for_old_leases()
+    {
         let connected_ms = world.now - world.proxies[*site].attached_at;
         assert!(connected_ms < LEASE_TERM_MS, "a lease has expired on a connected site: {instance} on site {site}");
     }

@@ -1,18 +1,24 @@
 //! The operator's commands, and the record of what they allow.
 
-use super::app::{APP, Contents, LEDGER, SITE_LABEL, SecretValue, TILL};
-use super::cluster::worker_id;
-use super::world::World;
+use super::agenda::Event;
+use super::app::{APP, Contents, LEDGER, REPORT, SITE_LABEL, SecretValue};
+use super::cluster::Cluster;
+use super::site::{Host, Site};
+use super::world::{RESTART_MS, World};
 use longshore_state::{
-    Batch, Command, Distribution, InstanceSpec, RolloutDefaults, RolloutGates, Sealed, SecretCommand, SecretName,
-    UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, Distribution, InstanceSpec, Reply, RolloutDefaults, RolloutGates, Sealed, SecretCommand,
+    SecretName, State, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::Labels;
+use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::Window;
+use longshore_wire::task::DesiredNodeState;
 use std::collections::BTreeSet;
 
 /// The deadline of every rollout.
 pub(super) const DEADLINE_MS: u64 = 15_000;
+/// The cluster knows what has happened on a connected site after this time.
+const REPORT_MS: u64 = 2000;
 /// The id of the key under which values are sealed.
 const KEY: u64 = 1;
 
@@ -23,6 +29,8 @@ pub(super) struct Operator<'a> {
     pub(super) instances: Vec<&'static str>,
     /// Whether every rollout of this run uses auto-rollback.
     pub(super) always_rolls_back: bool,
+    /// The latest saved snapshot. A restore loses only the versions and rollouts since.
+    snapshot: State,
 }
 
 /// Whether storing a new value of a secret keeps or revokes its earlier values.
@@ -42,7 +50,7 @@ pub(super) enum Value {
 impl<'a> Operator<'a> {
     pub(super) fn new(world: &'a mut World) -> Self {
         let always_rolls_back = world.random.one_in(2);
-        Self { world, instances: Vec::new(), always_rolls_back }
+        Self { world, instances: Vec::new(), always_rolls_back, snapshot: State::default() }
     }
 
     /// Commits a command. Returns whether the cluster has accepted it.
@@ -53,12 +61,119 @@ impl<'a> Operator<'a> {
 
     /// Deploys a new version of the app.
     pub(super) fn deploy(&mut self, contents: Contents) {
-        let command = self.world.app.add_version(contents);
-        self.world.trace(format_args!("operator: version {} has {contents:?}", self.world.app.newest_version()));
-        self.world.commit(command).unwrap();
+        let data = self.world.random.pick(&[DataPolicy::Keep, DataPolicy::Keep, DataPolicy::Scratch]);
+        let command = self.world.app.install_command(contents, data);
+        let Ok(Reply::Installed { version, .. }) = self.world.commit(command) else { panic!("cannot deploy") };
+        self.world.trace(format_args!("operator: version {version} has {contents:?}, {data:?}"));
+        assert!(self.world.app.versions.insert(version, contents).is_none(), "a version number is reused: {version}");
+        if data == DataPolicy::Scratch {
+            self.world.app.scratch_versions.insert(version);
+        }
     }
 
-    /// Starts [`TILL`] or [`LEDGER`] with random stored options.
+    /// Sends an upgrade or an update. If the cluster accepts it, its canary must take effect.
+    pub(super) fn roll_out(&mut self, command: Command) -> bool {
+        let (name, version, options, gates) = match &command {
+            Command::Upgrade { instance, to: UpgradeTarget::Version(version), options, gates } => {
+                (instance, Some(*version), options, gates)
+            }
+            Command::Update(update) => (&update.instance, update.version, &update.options, &update.gates),
+            other => panic!("{other:?} starts no rollout"),
+        };
+        let before = self.world.state().without_outcomes();
+        if !self.send(command.clone()) {
+            return false;
+        }
+        if let Some(oldest) = if options.auto_rollback { Some(0) } else { version } {
+            self.allow_return_to(name, oldest);
+        }
+        if gates.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) && !self.world.memory.had_legacy_rules {
+            let plan = before.plan_change(&command, 0).unwrap().1.remove(0);
+            let rollout = self.world.state().instance(name).unwrap().rollout.as_ref();
+            let has_canary = rollout.is_some_and(|rollout| rollout.canary == gates.canary);
+            assert!(has_canary || (plan.restart.is_empty() && plan.end.is_empty()), "a canary is ignored: {plan:?}");
+        }
+        true
+    }
+
+    /// Records that an instance may leave the existing versions above this one for an older one.
+    fn allow_return_to(&mut self, instance: &str, version: u32) {
+        let newer = self.world.app.versions.range(version + 1..);
+        self.world.memory.leavable_versions.extend(newer.map(|(version, _)| (instance.to_owned(), *version)));
+    }
+
+    /// Runs `flow promote`. Without `force`, the cluster must refuse if the only canary has failed since its switch.
+    pub(super) fn promote(&mut self, instance: &str, force: bool) {
+        let before = self.world.state().without_outcomes();
+        if !self.send(Command::Promote { instance: instance.to_owned(), force }) || force {
+            return;
+        }
+        let target = before.instance(instance).unwrap().rollout.as_ref().unwrap().spec();
+        let canaries: Vec<_> = before.tasks_of_instance(instance).filter(|task| task.spec() == target).collect();
+        let [canary] = canaries[..] else { return };
+        let site = self.world.sites.iter().find(|site| site.host.node == canary.node).unwrap();
+        let is_known = site.is_online() && self.world.proxies[site.host.site].attached_at + REPORT_MS < self.world.now;
+        if is_known && !self.world.memory.had_legacy_rules && instance != REPORT {
+            let mut failures = site.task(instance).into_iter().flat_map(|task| &task.failures);
+            let has_failed =
+                failures.any(|(revision, time)| *revision == canary.revision && time + REPORT_MS < site.host.unix_ms);
+            assert!(!has_failed, "a canary that has failed is promoted: {}", canary.id);
+        }
+    }
+
+    /// Drains a worker, or makes it ready.
+    pub(super) fn set_state(&mut self, site: usize, desired: DesiredNodeState) {
+        let nodes = vec![self.world.sites[site].host.node];
+        assert!(self.send(Command::SetDesiredState { nodes, desired, grace_ms: None }));
+    }
+
+    /// Replaces a site's machine, and loads the old one's data onto it.
+    pub(super) fn replace_machine(&mut self, site: usize) {
+        let world = &mut *self.world;
+        world.trace(format_args!("operator: replaces the machine of site {site}"));
+        world.sites[site].tasks.clear();
+        world.run_for(RESTART_MS);
+        world.disconnect(site);
+        world.sites[site].tasks.clear();
+        let Host { node: old, level, .. } = world.sites[site].host;
+        let holds_lease = |state: &State| state.tasks_on(old).any(|task| task.leased && !task.is_done());
+        while !world.state().node(old).unwrap().is_disconnected() || holds_lease(world.state()) {
+            world.run_for(DEADLINE_MS);
+        }
+        let data = std::mem::take(&mut world.sites[site].data);
+        world.sites[site] = Site::new(site, level, &mut world.random);
+        world.sites[site].data = data;
+        world.join(site, Some(old));
+        self.set_state(site, DesiredNodeState::Ready);
+        self.save_snapshot();
+    }
+
+    pub(super) fn save_snapshot(&mut self) {
+        self.snapshot = self.world.state().without_outcomes();
+    }
+
+    /// Restores the latest snapshot, which may return to any older version, and to the secret values that it had.
+    pub(super) fn restore(&mut self) {
+        self.world.run_for(RESTART_MS);
+        self.world.trace(format_args!("operator: restores the snapshot"));
+        self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
+        for instance in self.instances.clone() {
+            self.allow_return_to(instance, 0);
+            self.allow_older_values(instance);
+        }
+        for site in 0..self.world.sites.len() {
+            self.world.restart(site, |_| ());
+            self.world.wake(Event::Proxy(site));
+        }
+    }
+
+    fn allow_older_values(&mut self, instance: &'static str) {
+        for value in self.world.app.values.values_mut() {
+            value.rolled_back_on.insert(instance);
+        }
+    }
+
+    /// Starts an instance with random stored options.
     pub(super) fn start(&mut self, instance: &'static str) {
         let UpgradeOptions { batch, max_failures, .. } = self.random_options();
         let rollout_defaults = RolloutDefaults {
@@ -66,7 +181,7 @@ impl<'a> Operator<'a> {
             max_failures: Some(max_failures),
             deadline_ms: Some(DEADLINE_MS),
             auto_rollback: Some(self.always_rolls_back),
-            canary: None,
+            canary: self.world.random.one_in(8).then_some(Canary::Count(1)),
         };
         let spec = InstanceSpec {
             instance: instance.to_owned(),
@@ -74,20 +189,27 @@ impl<'a> Operator<'a> {
             flow: instance.to_owned(),
             on: if instance == LEDGER { Distribution::One } else { Distribution::All },
             rollout_defaults,
-            window: (instance == TILL && self.world.random.one_in(3)).then(window),
+            window: (instance != LEDGER && self.world.random.one_in(3)).then(window),
             ..InstanceSpec::default()
         };
         assert!(self.send(Command::StartInstance(spec)));
         self.instances.push(instance);
+        self.save_snapshot();
     }
 
     pub(super) fn random_options(&mut self) -> UpgradeOptions {
         let random = &mut self.world.random;
         UpgradeOptions {
-            batch: Batch::Count(random.pick(&[1, 1, 2, 3])),
+            batch: random.pick(&[
+                Batch::Percent(10),
+                Batch::Count(1),
+                Batch::Count(2),
+                Batch::Count(3),
+                Batch::Percent(100),
+            ]),
             max_failures: random.pick(&[0, 0, 1, 3]),
             deadline_ms: DEADLINE_MS,
-            auto_rollback: self.always_rolls_back || random.one_in(2),
+            auto_rollback: self.always_rolls_back || random.one_in(4),
         }
     }
 
@@ -97,13 +219,13 @@ impl<'a> Operator<'a> {
         let command = Command::Upgrade {
             instance: instance.to_owned(),
             to: UpgradeTarget::Previous,
-            options: self.random_options(),
+            options: UpgradeOptions { auto_rollback: false, ..self.random_options() },
             gates: RolloutGates::default(),
         };
-        if self.send(command) && is_announced {
-            for value in self.world.app.values.values_mut() {
-                value.rolled_back_on.insert(instance);
-            }
+        match (self.send(command), is_announced) {
+            (true, true) => self.allow_older_values(instance),
+            (true, false) => self.allow_return_to(instance, 0),
+            (false, _) => (),
         }
     }
 
@@ -126,11 +248,13 @@ impl<'a> Operator<'a> {
         let is_wrong = value == Value::Wrong;
         let value = SecretValue { secret, is_wrong, is_erased: false, rolled_back_on: BTreeSet::new() };
         self.world.app.values.insert(version, value);
+        self.save_snapshot();
     }
 
     pub(super) fn remove_secret(&mut self, secret: &SecretName) {
         if self.send(Command::Secret(SecretCommand::Remove(secret.clone()))) {
             self.world.app.erase_values(secret);
+            self.save_snapshot();
         }
     }
 
@@ -140,7 +264,8 @@ impl<'a> Operator<'a> {
             Some(value) => (format!("{name}={value}").parse().unwrap(), Vec::new()),
             None => (Labels::default(), vec![name.to_owned()]),
         };
-        assert!(self.send(Command::SetLabels { nodes: vec![worker_id(site)], set, removed }));
+        assert!(self.send(Command::SetLabels { nodes: vec![self.world.sites[site].host.node], set, removed }));
+        self.save_snapshot();
     }
 }
 

@@ -2,10 +2,17 @@
 
 use super::SITES;
 use super::agenda::Event;
-use super::app::{ARGUMENT, Behavior, Contents, LEDGER, PRINTER_LABEL, SECRETS, SITE_LABEL, TILL, archive_digest};
-use super::operator::{Earlier, Operator, Value, secret_name, window};
+use super::app::{
+    ARGUMENT, Behavior, Contents, LEDGER, PRINTER_LABEL, REPORT, SECRETS, SITE_LABEL, TILL, archive_digest,
+};
+use super::operator::{DEADLINE_MS, Earlier, Operator, Value, secret_name, window};
+use super::site::Site;
 use super::world::World;
-use longshore_state::{Canary, Command, RolloutGates, SecretName, Update, UpgradeTarget, WindowChange};
+use longshore_state::{
+    Canary, Command, RolloutGates, RolloutState, SecretName, Update, UpgradeTarget, WhenLost, WindowChange,
+};
+use longshore_wire::level::{CURRENT, SAFE_CHANGES};
+use longshore_wire::task::{DesiredNodeState, RestartPolicy};
 
 /// The range of the number of commands and faults in a run.
 const MIN_ACTIONS: u64 = 4;
@@ -17,26 +24,56 @@ const PAUSES_MS: [u64; 5] = [1000, 5000, 15_000, 30_000, 80_000];
 pub(super) fn run(operator: &mut Operator) {
     start_app(operator);
     for _ in 0..MIN_ACTIONS + operator.world.random.below(MAX_ACTIONS - MIN_ACTIONS) {
-        if operator.world.random.one_in(3) {
-            inject_fault(operator.world);
-        } else {
-            send_command(operator);
+        match operator.world.random.below(8) {
+            0 | 1 => inject_fault(operator.world),
+            2 => maintain(operator),
+            _ => send_command(operator),
         }
         let bound = operator.world.random.pick(&PAUSES_MS);
         let pause = operator.world.random.below(bound);
         operator.world.run_for(pause);
     }
+    raise_level(operator);
+}
+
+fn raise_level(operator: &mut Operator) {
+    if operator.world.state().level() < CURRENT {
+        assert!(operator.send(Command::SetLevel { level: CURRENT }));
+    }
+}
+
+/// Drains a worker or makes it ready, replaces a machine, or saves or restores a snapshot.
+fn maintain(operator: &mut Operator) {
+    let site = operator.world.random.index(SITES);
+    match operator.world.random.below(8) {
+        0..=3 => {
+            operator.set_state(site, DesiredNodeState::Drained);
+            if !operator.world.random.one_in(3) {
+                operator.world.run_for(DEADLINE_MS);
+                operator.set_state(site, DesiredNodeState::Ready);
+            }
+        }
+        4 => operator.replace_machine(site),
+        5 => operator.save_snapshot(),
+        _ => operator.restore(),
+    }
+    raise_level(operator);
 }
 
 /// Deploys the first version with its secrets and labels, starts its instances, and lets them run for a while.
 fn start_app(operator: &mut Operator) {
+    let World { app, random, sites, .. } = &mut *operator.world;
+    app.has_health_check = random.one_in(2);
+    app.watches_files = sites.iter().all(|site| site.host.level >= SAFE_CHANGES);
+    app.restart = random.pick(&[RestartPolicy::Always, RestartPolicy::OnFailure]);
+    let last_site = random.pick(&[0, 1, SITES, SITES]);
     operator.deploy(Contents::FIRST);
     operator.put(secret_name(SECRETS[0], None), Value::Right, Earlier::Keep);
     if !operator.world.random.one_in(4) {
         operator.put(secret_name(SECRETS[1], None), Value::Right, Earlier::Keep);
     }
     for site in 0..SITES {
-        operator.label(site, SITE_LABEL, Some(site));
+        operator.label(site, SITE_LABEL, Some(site.min(last_site)));
         if operator.world.random.one_in(2) {
             operator.label(site, PRINTER_LABEL, Some(0));
         }
@@ -44,6 +81,9 @@ fn start_app(operator: &mut Operator) {
     operator.start(TILL);
     if operator.world.random.one_in(3) {
         operator.start(LEDGER);
+    }
+    if operator.world.random.one_in(6) {
+        operator.start(REPORT);
     }
     let startup_ms = operator.world.random.pick(&[2000, 50_000, 50_000, 50_000]);
     operator.world.run_for(startup_ms);
@@ -54,21 +94,23 @@ fn send_command(operator: &mut Operator) {
     let random = &mut operator.world.random;
     let site = random.index(SITES);
     let instance = if random.one_in(2) { TILL } else { random.pick(&operator.instances) };
-    match random.below(24) {
+    match random.below(26) {
         0..=6 => {
             let contents = random_contents(operator.world);
             operator.deploy(contents);
-            upgrade(operator, instance, UpgradeTarget::Newest);
+            let newest = operator.world.versions().pop().unwrap();
+            upgrade(operator, instance, newest);
         }
         7 => {
-            let version = 1 + random.below(operator.world.app.newest_version().into()) as u32;
-            upgrade(operator, instance, UpgradeTarget::Version(version));
+            let versions = operator.world.versions();
+            let version = operator.world.random.pick(&versions);
+            upgrade(operator, instance, version);
         }
-        8 | 9 => update(operator, instance),
+        8 | 9 | 23 | 24 => update(operator, instance),
         10..=12 => operator.roll_back(instance),
         13 | 14 => {
-            let force = random.one_in(2);
-            operator.send(Command::Promote { instance: instance.to_owned(), force });
+            let force = random.one_in(3);
+            operator.promote(instance, force);
         }
         15..=18 => {
             let value = if random.one_in(6) { Value::Wrong } else { Value::Right };
@@ -98,13 +140,20 @@ fn send_command(operator: &mut Operator) {
 /// Returns the contents of a new version: good, defective on one site, not renderable everywhere, or unchanged.
 fn random_contents(World { random, app, .. }: &mut World) -> Contents {
     let secret_count = random.pick(&[1, 1, 2]);
-    let good = Contents { first_version: app.newest_version() + 1, secret_count, ..Contents::FIRST };
-    let behavior = random.pick(&[Behavior::CrashesAtStart, Behavior::CrashesWhenReady, Behavior::NeverReady]);
-    match random.below(7) {
+    let good = Contents { first_archive: app.versions.len() + 1, secret_count, ..Contents::FIRST };
+    let behavior = random.pick(&[
+        Behavior::CrashesAtStart,
+        Behavior::CrashesWhenReady,
+        Behavior::NeverReady,
+        Behavior::ExitsAtStart,
+        Behavior::CrashesMachine,
+        if app.has_health_check { Behavior::Hangs } else { Behavior::ExitsAtStart },
+    ]);
+    match random.below(8) {
         0 | 1 => good,
-        2 | 3 => Contents { defect: Some((random.index(SITES), behavior)), ..good },
-        4 | 5 => Contents { needs_printer: true, ..good },
-        _ => random.pick(&app.versions),
+        2..=4 => Contents { defect: Some((random.index(SITES), behavior)), ..good },
+        5 | 6 => Contents { needs_printer: true, ..good },
+        _ => *app.versions.values().nth(random.index(app.versions.len())).unwrap(),
     }
 }
 
@@ -116,7 +165,7 @@ fn random_secret(World { random, .. }: &mut World) -> SecretName {
 /// Picks a random canary setting for a rollout, and whether it ignores the maintenance window.
 fn random_gates(World { random, .. }: &mut World) -> RolloutGates {
     let canary = match random.below(8) {
-        0 => Some(Canary::Count(1)),
+        0 => Some(Canary::Count(random.pick(&[1, 1, 2]))),
         1 => Some(Canary::Selector(format!("{SITE_LABEL}={}", random.index(SITES)))),
         2 => Some(Canary::Off),
         _ => None,
@@ -125,24 +174,43 @@ fn random_gates(World { random, .. }: &mut World) -> RolloutGates {
 }
 
 /// Upgrades an instance with random rollout options.
-fn upgrade(operator: &mut Operator, instance: &str, to: UpgradeTarget) {
+fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
+    let to = UpgradeTarget::Version(version);
     let options = operator.random_options();
     let gates = random_gates(operator.world);
-    operator.send(Command::Upgrade { instance: instance.to_owned(), to, options, gates });
+    operator.roll_out(Command::Upgrade { instance: instance.to_owned(), to, options, gates });
 }
 
-/// Changes an instance's argument or its window.
+/// Changes an instance's window, placement or argument.
 fn update(operator: &mut Operator, instance: &str) {
     let mut update = Update { instance: instance.to_owned(), options: operator.random_options(), ..Update::default() };
-    match operator.world.random.below(4) {
+    update.gates = random_gates(operator.world);
+    let is_rolling_out = operator
+        .world
+        .state()
+        .instance(instance)
+        .unwrap()
+        .rollout
+        .as_ref()
+        .is_some_and(|last| last.state != RolloutState::Complete);
+    let random = &mut operator.world.random;
+    match random.below(7) {
         0 => update.window = Some(WindowChange::Set(window())),
         1 => update.window = Some(WindowChange::Remove),
-        _ => {
-            update.args.insert(ARGUMENT.to_owned(), operator.world.random.below(3).into());
-            update.gates = random_gates(operator.world);
+        2 | 3 => {
+            update.selector = Some(random.pick(&["", "role=worker", PRINTER_LABEL]).to_owned());
+            // The versions that were rolled out before keep their protection.
+            update.options.auto_rollback &= is_rolling_out;
         }
+        4 if instance == TILL => {
+            let (on, per) = random.pick(&[("all", ""), ("2", ""), ("2", SITE_LABEL)]);
+            update.on = Some(on.to_owned());
+            update.per = Some(per.to_owned());
+            update.when_lost = Some(WhenLost::Wait);
+        }
+        _ => drop(update.args.insert(ARGUMENT.to_owned(), random.below(3).into())),
     }
-    operator.send(Command::Update(Box::new(update)));
+    operator.roll_out(Command::Update(Box::new(update)));
 }
 
 /// Causes one random fault: a lost or restored connection, a worker restart, a reboot, a lost archive or a new leader.
@@ -158,25 +226,18 @@ fn inject_fault(world: &mut World) {
             world.trace(format_args!("site {site} reconnects"));
             world.connect(site);
         }
-        kind @ 5..=7 => {
-            world.disconnect(site);
-            if kind == 5 {
-                world.trace(format_args!("fault: the worker of site {site} restarts"));
-                world.sites[site].restart_worker();
-            } else {
-                world.trace(format_args!("fault: site {site} reboots"));
-                world.sites[site].reboot();
-            }
-            world.run_supervisor(site);
-            if was_online {
-                world.run_for(1000);
-                world.connect(site);
-            }
+        5 => {
+            world.trace(format_args!("fault: the worker of site {site} restarts"));
+            world.restart(site, Site::restart_worker);
+        }
+        6 | 7 => {
+            world.trace(format_args!("fault: site {site} reboots"));
+            world.restart(site, Site::reboot);
         }
         8 => {
-            let version = 1 + world.random.below(world.app.newest_version().into()) as u32;
-            world.trace(format_args!("fault: site {site} loses the archive of version {version}"));
-            world.sites[site].lose_archive(archive_digest(version));
+            let number = 1 + world.random.index(world.app.versions.len());
+            world.trace(format_args!("fault: site {site} loses archive {number}"));
+            world.sites[site].lose_archive(archive_digest(number));
             world.run_supervisor(site);
         }
         _ => {

@@ -3,15 +3,16 @@
 use super::START_UNIX_MS;
 use super::app::{App, Contents, PRINTER_LABEL};
 use super::random::Random;
-use super::task::Task;
+use super::task::{Data, Task};
 use crate::tasks::guard::Lease;
-use crate::tasks::machine::Action;
+use crate::tasks::machine::{Action, TaskMachine};
 use crate::tasks::{STOP_GRACE_PERIOD, clock};
 use longshore_wire::deployment::Deployment;
 use longshore_wire::heartbeat::LeaseGrant;
-use longshore_wire::task::NodeState;
+use longshore_wire::level::CURRENT;
+use longshore_wire::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
 use longshore_wire::worker::Report;
-use longshore_wire::{Digest, Labels, TaskId};
+use longshore_wire::{Digest, Labels, NodeId, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -24,6 +25,9 @@ pub(super) enum Message {
     Labels(Arc<Labels>),
     /// A deployment, and the versions of the secret values that accompany it.
     Deploy(Box<Deployment>, Vec<u64>),
+    /// The same for a worker of 0.4.2.
+    Start(Box<TaskSpec>, Vec<u64>),
+    SetState(DesiredNodeState),
     Stop(TaskId),
     /// Downloads the archive with this digest, unless the worker has it.
     Fetch(Digest),
@@ -34,6 +38,11 @@ pub(super) enum Message {
 pub(super) struct Host {
     /// The index of this simulated worker.
     pub(super) site: usize,
+    pub(super) node: NodeId,
+    /// The feature level of the worker's release.
+    pub(super) level: u32,
+    /// How many more times a process can take the machine down. After that it only crashes, so that the run ends.
+    pub(super) crashes_left: u32,
     /// The boot clock in milliseconds, which restarts at each reboot.
     pub(super) now: u64,
     pub(super) unix_ms: u64,
@@ -56,9 +65,30 @@ pub(super) struct Host {
 pub(super) struct Site {
     pub(super) host: Host,
     pub(super) tasks: BTreeMap<TaskId, Task>,
+    /// The data directories, by instance.
+    pub(super) data: BTreeMap<String, Data>,
+    desired_state: DesiredNodeState,
 }
 
 impl Host {
+    /// A worker of an earlier release is the current task machine, without the fields that its release lacks.
+    const fn ignore_newer_fields(&self, spec: &mut TaskSpec) {
+        if self.level < CURRENT {
+            spec.long_running = false;
+            spec.data.chosen_revision = 0;
+        }
+    }
+
+    fn status_of(&self, task: &Task) -> TaskStatus {
+        let mut status = task.machine.status(self.now);
+        if self.level < CURRENT
+            && let Some(deployment) = &mut status.deployment
+        {
+            deployment.verdict = None;
+        }
+        status
+    }
+
     /// Renders the template of a version, if it has one.
     pub(super) fn render(&self, contents: &Contents) -> Result<Option<String>, String> {
         if !contents.needs_printer {
@@ -73,9 +103,12 @@ impl Host {
 
 impl Site {
     /// Returns a connected site without tasks. Its line and its machine may be slow.
-    pub(super) fn new(site: usize, random: &mut Random) -> Self {
+    pub(super) fn new(site: usize, level: u32, random: &mut Random) -> Self {
         let host = Host {
             site,
+            node: NodeId::from_u128(random.below(u64::MAX).into()),
+            level,
+            crashes_left: 5,
             now: 0,
             unix_ms: START_UNIX_MS,
             offline_since: None,
@@ -86,7 +119,7 @@ impl Site {
             prepare_ms: random.pick(&[1, 1, 3000]),
             stop_ms: random.pick(&[1, 1, 2000, 60_000]),
         };
-        Self { host, tasks: BTreeMap::new() }
+        Self { host, tasks: BTreeMap::new(), data: BTreeMap::new(), desired_state: DesiredNodeState::Ready }
     }
 
     pub(super) const fn is_online(&self) -> bool {
@@ -111,12 +144,29 @@ impl Site {
                 self.host.labels = labels;
                 self.tasks.values_mut().for_each(Task::labels_changed);
             }
-            Message::Deploy(deployment, values) => {
+            Message::Deploy(mut deployment, values) => {
+                self.host.ignore_newer_fields(&mut deployment.spec);
                 let id = deployment.spec.task.clone();
-                let task = self.tasks.entry(id).or_insert_with(|| Task::new((*deployment).clone()));
+                let task =
+                    self.tasks.entry(id).or_insert_with(|| Task::new(TaskMachine::deployed((*deployment).clone())));
                 task.stored_values.extend(values);
-                task.deploy(*deployment, now);
+                task.deploy((*deployment).clone(), now);
+                let lineage = self.data.get(&deployment.spec.instance).and_then(|data| data.lineage.as_ref());
+                if self.host.level == CURRENT
+                    && task.machine.is_new()
+                    && let Some(lineage) = lineage
+                {
+                    task.machine.inherit_last_good(lineage, &deployment);
+                }
             }
+            Message::Start(mut spec, values) => {
+                self.host.ignore_newer_fields(&mut spec);
+                let task = self.tasks.entry(spec.task.clone());
+                let task = task.or_insert_with(|| Task::new(TaskMachine::new((*spec).clone())));
+                task.stored_values.extend(values);
+                task.machine.apply_spec(*spec, now);
+            }
+            Message::SetState(desired) => self.desired_state = desired,
             Message::Stop(id) => {
                 if let Some(task) = self.tasks.get_mut(&id) {
                     task.machine.stop(clock::millis(STOP_GRACE_PERIOD), now);
@@ -153,7 +203,10 @@ impl Site {
         for (digest, _) in host.downloads.extract_if(.., |_, bytes| *bytes >= host.archive_size) {
             host.archives.insert(digest);
         }
-        self.tasks.retain(|_, task| task.advance(host, app) != Some(Action::Remove));
+        self.tasks.retain(|_, task| {
+            let data = self.data.entry(task.machine.spec().instance.clone()).or_default();
+            task.advance(host, app, data) != Some(Action::Remove)
+        });
         let download_ends = host.downloads.values().map(|bytes| host.archive_size - bytes);
         let deadlines = self.tasks.values().filter_map(|task| task.deadline(host.now));
         deadlines.map(|deadline| deadline.saturating_sub(host.now).max(1)).chain(download_ends).min()
@@ -161,8 +214,13 @@ impl Site {
 
     pub(super) fn report(&self) -> Report {
         Report {
-            state: NodeState::Ready,
-            tasks: self.tasks.values().map(|task| task.machine.status(self.host.now)).collect(),
+            state: match self.desired_state {
+                DesiredNodeState::Ready => NodeState::Ready,
+                DesiredNodeState::Standby => NodeState::Standby,
+                DesiredNodeState::Drained if self.tasks.is_empty() => NodeState::Stopped,
+                DesiredNodeState::Drained => NodeState::Stopping,
+            },
+            tasks: self.tasks.values().map(|task| self.host.status_of(task)).collect(),
             archives: self.host.archives.iter().copied().collect(),
         }
     }
@@ -183,6 +241,11 @@ impl Site {
         for task in self.tasks.values_mut() {
             task.reload(self.host.now);
         }
+    }
+
+    /// Whether a process takes the machine down now.
+    pub(super) fn is_crashing(&self) -> bool {
+        self.tasks.values().filter_map(|task| task.process.as_ref()).any(|it| it.crashes_machine(self.host.now))
     }
 
     /// Cuts the power, and boots again.

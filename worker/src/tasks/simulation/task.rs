@@ -1,10 +1,12 @@
 //! A task on a simulated worker: the real state machine, driven as the supervisor drives it, and a simulated process.
 
-use super::app::{App, Behavior};
+use super::app::{App, Behavior, TILL};
 use super::site::Host;
 use crate::tasks::guard::{DesiredState, RunOutcome, StopCause};
-use crate::tasks::machine::{Action, Environment, SocketActivity, StoredTask, TaskMachine};
+use crate::tasks::lineage::Lineage;
+use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
 use longshore_archive::window;
+use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::{Deployment, MIN_READY_TIME_MS};
 use longshore_wire::task::TaskSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,6 +15,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const STARTUP_MS: u64 = 200;
 /// The lifetime of a process that crashes when it is ready. It is too short to count as working.
 const CRASH_AFTER_MS: u64 = MIN_READY_TIME_MS / 2;
+/// The time until a process that hangs fails its health check. Its wave has usually passed by then.
+const HANG_AFTER_MS: u64 = 2 * MIN_READY_TIME_MS;
+/// The length of a scheduled run that works.
+const RUN_MS: u64 = 8000;
 /// The interval at which a download's progress is read. The supervisor reads it more often, but reports no more.
 const DOWNLOAD_POLL_INTERVAL_MS: u64 = longshore_wire::deployment::PROGRESS_INTERVAL_MS;
 
@@ -22,8 +28,10 @@ pub(super) struct Task {
     pub(super) process: Option<Process>,
     /// The versions of the secret values on the worker's disk.
     pub(super) stored_values: BTreeSet<u64>,
-    /// The last version whose process has worked for longer than a trial takes.
-    pub(super) proven_version: Option<u32>,
+    /// The revision and the Unix time of each failure of a process.
+    pub(super) failures: Vec<(u64, u64)>,
+    /// Whether the latest deployment allows a local rollback.
+    pub(super) has_trial: bool,
     /// What has happened to the process since the invariants were last checked.
     pub(super) transitions: VecDeque<Transition>,
     /// The latest [`Deployment::restart_revision`].
@@ -32,6 +40,18 @@ pub(super) struct Task {
     jobs: BTreeMap<u64, (u64, Result<(), String>)>,
     /// Whether the process has yet to be compared with the worker's labels.
     has_label_change: bool,
+}
+
+/// A data directory. It outlives its task.
+#[derive(Default)]
+pub(super) struct Data {
+    /// The version of the last process that has started on it.
+    pub(super) last_version: Option<u32>,
+    /// The last version whose process has worked for as long as a trial takes.
+    pub(super) proven_version: Option<u32>,
+    /// The policy that the worker has recorded.
+    pub(super) policy: DataPolicy,
+    pub(super) lineage: Option<Lineage>,
 }
 
 /// A running process and its guard.
@@ -54,8 +74,8 @@ pub(super) struct Process {
 /// A change of a task's process that an invariant must examine.
 #[derive(Debug)]
 pub(super) enum Transition {
-    /// A process has started with these secret versions.
-    Started(BTreeMap<String, u64>),
+    /// A process has started with this specification, on the data of that version.
+    Started(Box<TaskSpec>, Option<u32>),
     /// The worker has begun to replace a working process of its own accord. The result says whether the successor could
     /// start at that moment.
     Replacing(Result<(), String>),
@@ -70,7 +90,12 @@ impl Process {
     }
 
     fn is_ready(&self, now: u64) -> bool {
-        matches!(self.behavior, Behavior::Works | Behavior::CrashesWhenReady) && now >= self.started_at + STARTUP_MS
+        !matches!(self.behavior, Behavior::CrashesAtStart | Behavior::NeverReady | Behavior::ExitsAtStart)
+            && now >= self.started_at + STARTUP_MS
+    }
+
+    pub(super) fn crashes_machine(&self, now: u64) -> bool {
+        self.behavior == Behavior::CrashesMachine && now >= self.started_at + CRASH_AFTER_MS
     }
 
     /// Returns when the process exits, and its exit code.
@@ -78,20 +103,23 @@ impl Process {
         let crash = match self.behavior {
             Behavior::CrashesAtStart => Some((self.started_at + STARTUP_MS, 1)),
             Behavior::CrashesWhenReady => Some((self.started_at + CRASH_AFTER_MS, 1)),
-            Behavior::Works | Behavior::NeverReady => None,
+            Behavior::ExitsAtStart => Some((self.started_at + STARTUP_MS, 0)),
+            Behavior::Works if self.spec.settings.schedule.is_some() => Some((self.started_at + RUN_MS, 0)),
+            Behavior::Works | Behavior::NeverReady | Behavior::Hangs | Behavior::CrashesMachine => None,
         };
         crash.into_iter().chain(self.exits_at.map(|time| (time, 0))).min()
     }
 }
 
 impl Task {
-    pub(super) fn new(deployment: Deployment) -> Self {
+    pub(super) fn new(machine: TaskMachine) -> Self {
         Self {
-            restart_revision: deployment.restart_revision,
-            machine: TaskMachine::deployed(deployment),
+            restart_revision: 0,
+            machine,
             process: None,
             stored_values: BTreeSet::new(),
-            proven_version: None,
+            failures: Vec::new(),
+            has_trial: false,
             transitions: VecDeque::new(),
             jobs: BTreeMap::new(),
             has_label_change: false,
@@ -101,6 +129,7 @@ impl Task {
     pub(super) fn deploy(&mut self, deployment: Deployment, now: u64) {
         let is_forced_restart = deployment.restart_revision > self.restart_revision;
         self.restart_revision = deployment.restart_revision;
+        self.has_trial = deployment.trial.is_some();
         self.machine.deploy(deployment, now);
         // The operator has asked for this stop, so it is not recorded as the worker's decision.
         if is_forced_restart && let Some((process, run)) = self.process.as_mut().zip(self.machine.run()) {
@@ -131,10 +160,12 @@ impl Task {
     }
 
     /// Takes every step that is possible now. Returns [`Action::Remove`] if the task has ended.
-    pub(super) fn advance(&mut self, host: &Host, app: &App) -> Option<Action> {
+    pub(super) fn advance(&mut self, host: &Host, app: &App, data: &mut Data) -> Option<Action> {
         let now = host.now;
         self.observe(host);
-        self.reap_process(now);
+        self.check_health(host);
+        self.reap_process(host, data);
+        self.machine.advance_schedule(host.unix_ms);
         for (id, (_, result)) in self.jobs.extract_if(.., |_, (ends_at, _)| *ends_at <= now) {
             self.machine.finish_preparation(id, result, now);
         }
@@ -147,7 +178,7 @@ impl Task {
         let mut action = self.machine.tick(activity.clone(), now);
         // A failed start can cause a local rollback, after which the task starts again at once.
         while action == Some(Action::Start) {
-            self.start(host, app);
+            self.start(host, app, data);
             self.observe(host);
             action = self.machine.tick(SocketActivity::default(), now);
         }
@@ -155,6 +186,8 @@ impl Task {
         if self.machine.run().is_some_and(|run| run.desired_state().stop.is_some()) {
             self.machine.tick(activity, now);
         }
+        self.machine.data_use(None).record(&mut data.policy, &mut data.lineage);
+        self.machine.record_state_change(now, host.unix_ms);
         self.update_jobs(host, app);
         self.update_guard(host, app);
         let needed = self.machine.specs_with_secrets();
@@ -171,7 +204,12 @@ impl Task {
         let process = self.process.as_ref().and_then(|process| {
             let ready_at = Some(process.started_at + STARTUP_MS);
             let signal_at = process.desired.deadlines().map(|deadlines| deadlines.term);
-            let pending = [ready_at, signal_at].into_iter().flatten().filter(|time| *time > now);
+            let fails_at = match process.behavior {
+                Behavior::Hangs => Some(process.started_at + HANG_AFTER_MS),
+                Behavior::CrashesMachine => Some(process.started_at + CRASH_AFTER_MS),
+                _ => None,
+            };
+            let pending = [ready_at, signal_at, fails_at].into_iter().flatten().filter(|time| *time > now);
             pending.chain(process.exit().map(|(time, _)| time)).min()
         });
         [machine, job, process].into_iter().flatten().min()
@@ -181,16 +219,37 @@ impl Task {
     fn observe(&mut self, host: &Host) {
         let &Host { offline_since, unix_ms, .. } = host;
         let window = self.machine.window().map(|window| window::state(window, unix_ms));
-        self.machine.observe(Environment { archives: &host.archives, offline_since, window, unix_ms });
+        self.machine.observe(Environment {
+            archives: &host.archives,
+            offline_since,
+            window,
+            unix_ms,
+            window_time_ms: unix_ms,
+        });
+    }
+
+    fn check_health(&mut self, host: &Host) {
+        let (Some(process), Some(_)) = (&self.process, self.machine.spec_to_check()) else { return };
+        if process.behavior == Behavior::Hangs && host.now >= process.started_at + HANG_AFTER_MS {
+            self.failures.push((process.spec.revision, host.unix_ms));
+            self.machine.apply_verdict(HealthVerdict::Unhealthy("no response".to_owned()), host.now);
+        } else if process.is_ready(host.now) {
+            self.machine.apply_verdict(HealthVerdict::Healthy, host.now);
+        }
     }
 
     /// Finishes the run if its process has exited.
-    fn reap_process(&mut self, now: u64) {
+    fn reap_process(&mut self, host: &Host, data: &mut Data) {
+        let now = host.now;
         let Some(process) = &self.process else { return };
-        if process.is_working(now) && now > process.started_at + 2 * MIN_READY_TIME_MS {
-            self.proven_version = Some(process.spec.version);
+        let has_passed = process.is_working(now) && now > process.started_at + 2 * MIN_READY_TIME_MS;
+        if has_passed || (process.behavior == Behavior::Hangs && now >= process.started_at + MIN_READY_TIME_MS) {
+            data.proven_version = Some(process.spec.version);
         }
         if let Some((_, code)) = process.exit().filter(|(time, _)| *time <= now) {
+            if code != 0 {
+                self.failures.push((process.spec.revision, host.unix_ms));
+            }
             let description = format!("exited with code {code}");
             self.machine.finish_run(RunOutcome::Exited { code: Some(code), cause: process.cause, description }, now);
             self.process = None;
@@ -211,7 +270,7 @@ impl Task {
     }
 
     /// Checks everything that a process needs to start, and returns its rendered template.
-    fn prepare(&self, spec: &TaskSpec, host: &Host, app: &App) -> Result<Option<String>, String> {
+    pub(super) fn prepare(&self, spec: &TaskSpec, host: &Host, app: &App) -> Result<Option<String>, String> {
         if !host.archives.contains(&spec.digest) {
             return Err(format!("the archive of version {} is missing", spec.version));
         }
@@ -221,21 +280,28 @@ impl Task {
         host.render(app.contents(spec.version))
     }
 
-    fn start(&mut self, host: &Host, app: &App) {
+    fn start(&mut self, host: &Host, app: &App, data: &mut Data) {
         let now = host.now;
         let desired = self.machine.start_run(now).desired_state();
+        if !self.machine.admit_run(data.lineage.as_ref()) {
+            return;
+        }
         let spec = self.machine.spec().clone();
         let rendered = match self.prepare(&spec, host, app) {
             Ok(rendered) => rendered,
             Err(reason) => return self.machine.finish_run(RunOutcome::NotStarted { reason, permanent: false }, now),
         };
-        let behavior = if app.has_wrong_value(&spec.secrets) {
-            Behavior::CrashesAtStart
-        } else {
-            app.contents(spec.version).behavior(host.site)
+        let behavior = match app.contents(spec.version).behavior(host.site) {
+            _ if app.has_wrong_value(&spec.secrets) => Behavior::CrashesAtStart,
+            Behavior::Works => Behavior::Works,
+            _ if spec.settings.schedule.is_some() => Behavior::CrashesAtStart,
+            Behavior::CrashesMachine if host.crashes_left == 0 || spec.instance != TILL => Behavior::CrashesAtStart,
+            defect => defect,
         };
+        self.machine.data_use(None).record(&mut data.policy, &mut data.lineage);
         self.machine.run_mut().unwrap().record_guard_status(None, now);
-        self.transitions.push_back(Transition::Started(spec.secrets.clone()));
+        self.transitions
+            .push_back(Transition::Started(Box::new(spec.clone()), data.last_version.replace(spec.version)));
         self.process =
             Some(Process { spec, behavior, started_at: now, rendered, desired, exits_at: None, cause: None });
     }
@@ -257,7 +323,11 @@ impl Task {
         let mut desired = run.desired_state();
         // A guard retains its lease when a restarted worker has none.
         desired.lease = desired.lease.max(process.desired.lease);
-        if process.is_working(now) && desired.stop.is_some() && !self.machine.is_finished() {
+        if process.is_working(now)
+            && desired.stop.is_some()
+            && !self.machine.is_finished()
+            && self.machine.is_deployed()
+        {
             let successor = self.prepare(self.machine.spec(), host, app);
             self.transitions.push_back(Transition::Replacing(successor.map(drop)));
         }

@@ -31,13 +31,14 @@ pub(super) fn print_changes(world: &World, before: &State, outcome: &Outcome) {
 pub(super) fn print_statuses(world: &World, site: usize, before: &[TaskStatus], after: &[TaskStatus]) {
     for status in after.iter().filter(|status| !before.contains(status)) {
         let TaskStatus { task, revision, state, restarts, .. } = status;
-        let Some(deployment) = &status.deployment else { continue };
+        let deployment = status.deployment.clone().unwrap_or_default();
         let changes = [&deployment.change, &deployment.secrets_change].map(|change| Some(change.as_ref()?.phase));
         world.trace(format_args!(
-            "site {site}: {task}@{revision} {state} v{} good {:?} {:?} restarts {restarts} {changes:?} {}",
+            "site {site}: {task}@{revision} {state} v{} good {:?} {:?} restarts {restarts} {changes:?} {:?} {}",
             deployment.version,
             deployment.last_good_version,
             deployment.secrets,
+            deployment.verdict,
             status.message.as_ref().map(ToString::to_string).unwrap_or_default(),
         ));
     }
@@ -55,13 +56,14 @@ impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Deploy(deployment, _) => {
-                let Deployment { spec, attempt, restart_revision, secrets, hold, window, trial } = &**deployment;
+                let Deployment { spec, attempt, restart_revision, secrets, hold, window, trial, .. } = &**deployment;
                 write!(f, "{}@{} v{} {:?} {secrets:?} ", spec.task, spec.revision, spec.version, spec.args)?;
                 write!(f, "attempt {attempt} restart {restart_revision} {hold:?}")?;
                 write!(f, "{}", if window.is_some() { ", window" } else { "" })?;
                 write!(f, "{}", if trial.is_some() { ", trial" } else { "" })
             }
-            Self::Fetch(digest) => write!(f, "a request to download version {}", digest.0[0]),
+            Self::Start(spec, _) => write!(f, "{}@{} v{} {:?}", spec.task, spec.revision, spec.version, spec.secrets),
+            Self::Fetch(digest) => write!(f, "a request to download archive {}", digest.0[0]),
             other => write!(f, "{other:?}"),
         }
     }

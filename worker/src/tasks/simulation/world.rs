@@ -1,14 +1,15 @@
 //! The event loop that joins the cluster, the proxies and the sites. Every message takes a random time.
 
 use super::agenda::{Agenda, Event};
-use super::app::App;
-use super::cluster::{Cluster, EPOCH, set_connected, worker_id};
+use super::app::{APP, App};
+use super::cluster::{Cluster, join, set_connected};
 use super::invariants::{self, Memory};
 use super::random::Random;
 use super::site::{Message, Site};
 use super::trace;
 use longshore_state::reconcile::{Reconciliation, Step, StepKey};
 use longshore_state::{Command, Outcome, Rollout, RolloutState, State};
+use longshore_wire::NodeId;
 use longshore_wire::level::CURRENT;
 use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::worker::Report;
@@ -16,12 +17,15 @@ use std::fmt;
 
 /// The longest delay of a message or a wakeup.
 const MAX_DELAY_MS: u64 = 400;
-/// How often the leader evaluates its deadlines while one may be running.
+/// How often the leader evaluates its deadlines.
 const LEADER_INTERVAL_MS: u64 = 3500;
 /// How often a worker renews its leases.
 const HEARTBEAT_INTERVAL_MS: u64 = 10_000;
 /// The longest time that a proxy takes to notice that its worker is gone.
 const MAX_DETECTION_MS: u64 = 20_000;
+
+/// The time from a restart until the worker has reconnected.
+pub(super) const RESTART_MS: u64 = 1000;
 
 /// A cluster, its sites, and everything that is in flight between them.
 pub(super) struct World {
@@ -84,6 +88,16 @@ impl World {
         &self.cluster.state
     }
 
+    /// Whether both the cluster and this site's worker have been of the current release throughout.
+    pub(super) fn has_all_protections(&self, site: usize) -> bool {
+        !self.memory.had_legacy_rules && self.sites[site].host.level == CURRENT
+    }
+
+    /// The versions that the cluster has, oldest first.
+    pub(super) fn versions(&self) -> Vec<u32> {
+        self.state().app(APP).unwrap().versions.keys().copied().collect()
+    }
+
     pub(super) fn trace(&self, line: fmt::Arguments) {
         if self.is_traced {
             println!("{:8.3} {line}", self.now as f64 / 1000.0);
@@ -102,6 +116,7 @@ impl World {
                 Event::Supervisor(site) => self.run_supervisor(site),
                 Event::Report(site) => self.deliver_report(site),
                 Event::Heartbeat(site) => self.renew_leases(site),
+                Event::Reconnect(site) => self.connect(site),
             }
             invariants::check(self);
         }
@@ -115,14 +130,35 @@ impl World {
         if self.is_traced {
             trace::print_changes(self, &before, &outcome);
         }
+        invariants::wave_leaves_each_site_a_task(self, &before);
         let changed = self.state().changed_workers(&before);
         for site in 0..self.sites.len() {
-            if changed.as_ref().is_none_or(|changed| changed.contains(&worker_id(site))) {
+            if changed.as_ref().is_none_or(|changed| changed.contains(&self.sites[site].host.node)) {
                 self.wake(Event::Proxy(site));
             }
         }
         self.wake(Event::Leader);
         outcome
+    }
+
+    /// Registers a site's machine, possibly in place of another one.
+    pub(super) fn join(&mut self, site: usize, replaces: Option<NodeId>) {
+        self.sites[site].set_time(self.now);
+        self.proxies[site].report = self.sites[site].report();
+        self.proxies[site].pending_steps.clear();
+        for command in join(&self.sites[site].host, replaces) {
+            self.commit(command).unwrap();
+        }
+    }
+
+    /// Restarts a site's worker or machine. It reconnects if it was online.
+    pub(super) fn restart(&mut self, site: usize, restart: fn(&mut Site)) {
+        if self.sites[site].is_online() {
+            self.agenda.schedule(Event::Reconnect(site), self.now + RESTART_MS);
+        }
+        self.disconnect(site);
+        restart(&mut self.sites[site]);
+        self.run_supervisor(site);
     }
 
     /// Ends a site's session. The commands in flight are lost.
@@ -175,23 +211,21 @@ impl World {
             // An earlier command of the same round may have made this one obsolete.
             let _ = self.commit(command);
         }
-        if self.is_rolling_out() || self.state().workers().any(|worker| worker.closing.is_some()) {
-            self.agenda.schedule(Event::Leader, self.now + LEADER_INTERVAL_MS);
-        }
+        self.agenda.schedule(Event::Leader, self.now + LEADER_INTERVAL_MS);
     }
 
     /// Proposes what has changed on a site, and sends it the commands that it lacks.
     fn run_proxy(&mut self, site: usize) {
-        let worker = worker_id(site);
+        let worker = self.sites[site].host.node;
         let is_online = self.sites[site].is_online();
         let lost_at = self.proxies[site].lost_at;
         if !is_online && self.now < lost_at {
             return self.agenda.schedule(Event::Proxy(site), lost_at);
         }
-        let state = if is_online { NodeState::Ready } else { NodeState::NotConnected };
-        if self.state().node(worker).unwrap().state != state {
+        let state = if is_online { self.proxies[site].report.state } else { NodeState::NotConnected };
+        if self.state().node_state(self.state().node(worker).unwrap()) != state {
             self.trace(format_args!("proxy {site}: {state}"));
-            self.commit(set_connected(site, state, self.now)).unwrap();
+            self.commit(set_connected(self.state(), worker, state, self.now)).unwrap();
             // The report is a separate proposal, so the leader may act in between.
             return;
         }
@@ -200,7 +234,9 @@ impl World {
         }
         let Proxy { report, pending_steps, .. } = &self.proxies[site];
         let ended = if pending_steps.is_empty() { self.state().ended_tasks(worker, &report.tasks) } else { Vec::new() };
-        let proposal = self.state().report_command(worker, EPOCH, &report.tasks, ended);
+        let (_, epoch) = self.state().owner_of(worker).unwrap();
+        let trimmed = self.state().trim_report(worker, report.clone());
+        let proposal = self.state().report_command(worker, epoch, &trimmed.tasks, ended);
         // The proposal and the commands race, so either may take effect first.
         if proposal.is_none() || self.random.one_in(4) {
             self.send_commands(site);
@@ -213,13 +249,13 @@ impl World {
 
     fn send_commands(&mut self, site: usize) {
         let state = &self.cluster.state;
-        let node = state.node(worker_id(site)).unwrap();
+        let node = state.node(self.sites[site].host.node).unwrap();
         let host = &self.sites[site].host;
         let Proxy { report, in_flight, pending_steps, .. } = &mut self.proxies[site];
         if node.set_labels != host.labels || in_flight.iter().any(|message| matches!(message, Message::Labels(_))) {
             in_flight.push(Message::Labels(node.set_labels.clone()));
         }
-        let reconciliation = Reconciliation::new(state, node.id, CURRENT, report).unwrap();
+        let Some(reconciliation) = Reconciliation::new(state, node.id, host.level, report) else { return };
         for step in reconciliation.steps(|task| pending_steps.contains(&StepKey::Stop(task.clone()))) {
             let key = step.key();
             let message = match step {
@@ -232,7 +268,11 @@ impl World {
                 }
                 Step::Stop(task, ..) => Message::Stop(task),
                 Step::DropArchives(digests) => Message::DropArchives(digests),
-                Step::Start(_) | Step::SetState(_) => panic!("unexpected step for a current worker: {step:?}"),
+                Step::Start(spec) => {
+                    let values = state.deliverable_secrets(&spec, node.id, &node.credential).unwrap();
+                    Message::Start(spec, values.iter().map(|value| value.version).collect())
+                }
+                Step::SetState(desired) => Message::SetState(desired),
             };
             invariants::erased_value_is_not_sent(&message, &self.app);
             pending_steps.push(key);
@@ -252,6 +292,12 @@ impl World {
     }
 
     pub(super) fn run_supervisor(&mut self, site: usize) {
+        if self.sites[site].is_crashing() {
+            self.trace(format_args!("a process takes site {site} down"));
+            self.sites[site].host.crashes_left -= 1;
+            invariants::crashing_machine_is_rolled_back(self, site);
+            return self.restart(site, Site::reboot);
+        }
         if let Some(delay) = self.sites[site].supervise(&self.app) {
             self.agenda.schedule(Event::Supervisor(site), self.now + delay);
         }
@@ -286,7 +332,7 @@ impl World {
 
     fn renew_leases(&mut self, site: usize) {
         if self.sites[site].is_online() && self.sites[site].needs_leases() {
-            let grants = self.cluster.state.lease_grants(worker_id(site), &self.proxies[site].report.tasks);
+            let grants = self.cluster.state.lease_grants(self.sites[site].host.node, &self.proxies[site].report.tasks);
             self.sites[site].grant_leases(grants);
             self.run_supervisor(site);
             self.agenda.schedule(Event::Heartbeat(site), self.now + HEARTBEAT_INTERVAL_MS);

@@ -22,8 +22,16 @@ impl Fixture {
         let secrets: BTreeMap<_, _> = [("db".to_owned(), secret_version)].into();
         let spec = TaskSpec { revision, secrets: secrets.clone(), ..spec.clone() };
         let trial = Some(Trial { deadline_ms: 60_000 });
-        let deployment =
-            Deployment { spec, attempt: 1, restart_revision: 0, secrets, hold: Hold::Released, window: None, trial };
+        let deployment = Deployment {
+            fallbacks: Vec::new(),
+            spec,
+            attempt: 1,
+            restart_revision: 0,
+            secrets,
+            hold: Hold::Released,
+            window: None,
+            trial,
+        };
         let value = format!("password-{secret_version}");
         let values = vec![SecretValue { name: "db".into(), version: secret_version, value }];
         self.supervisor.submit(Epoch(1), WorkerCommand::Deploy(Box::new(deployment)), values).await.unwrap();

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 impl Flows {
     /// Validates an update, and returns the specification that results from it.
-    pub(super) fn updated_spec(&self, instance: &Instance, update: &Update) -> Result<Specification, Failure> {
+    pub(crate) fn updated_spec(&self, instance: &Instance, update: &Update) -> Result<Specification, Failure> {
         let name = &instance.name;
         let base = instance.base_spec();
         let version = update.version.unwrap_or(base.version);
@@ -65,7 +65,7 @@ impl Flows {
     }
 
     /// Checks that the instance can be rolled out to the specification with this number.
-    pub(super) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
+    pub(crate) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
         let target = instance.specification(number);
         let version = target.version;
         let flow = self.find_flow(instance, version)?;
@@ -101,7 +101,7 @@ impl Flows {
     }
 
     /// Checks that the tasks that stay have room for what the specification with this number reserves.
-    pub(super) fn check_room(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
+    pub(crate) fn check_room(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
         let target = instance.specification(number);
         let version = target.version;
         if self.declared_reservation(instance, version).is_zero() {

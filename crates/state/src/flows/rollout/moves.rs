@@ -19,24 +19,24 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The placement requirements of a specification.
-pub(super) struct TargetPlacement<'a> {
+pub(crate) struct TargetPlacement<'a> {
     selector: Selector,
     /// The runtime that a worker must offer.
-    pub(super) runtime: &'a String,
+    pub(crate) runtime: &'a String,
     /// The feature level that a worker must support.
     level: u32,
     /// The number of tasks or partitions.
     on: Distribution,
     when_lost: WhenLost,
     /// The instance as it is once it has this specification.
-    pub(super) target: Instance,
+    pub(crate) target: Instance,
     room: RoomCheck<'a>,
 }
 
 impl<'a> TargetPlacement<'a> {
     /// Derives the requirements of the instance's specification with this number; `None` if its flow is missing or its
     /// selector is invalid.
-    pub(super) fn for_spec(flows: &'a Flows, instance: &Instance, number: u32) -> Option<Self> {
+    pub(crate) fn for_spec(flows: &'a Flows, instance: &Instance, number: u32) -> Option<Self> {
         let spec = instance.specification(number);
         let manifest = &flows.flow_of(instance, spec.version)?.0.manifest;
         let selector = Selector::parse_for_flow(&spec.selector).ok()?;
@@ -54,28 +54,28 @@ impl<'a> TargetPlacement<'a> {
     }
 
     /// Whether the target's selector matches this worker, and the worker has the label of `--per`.
-    pub(super) fn matches(&self, node: &Node) -> bool {
+    pub(crate) fn matches(&self, node: &Node) -> bool {
         self.selector.matches(node, node.state)
             && self.target.per.as_ref().is_none_or(|label| node.group(label).is_some())
     }
 
     /// Whether a task's worker matches, and is still in the task's group.
-    pub(super) fn keeps(&self, flows: &Flows, task: &Task, node: &Node) -> bool {
+    pub(crate) fn keeps(&self, flows: &Flows, task: &Task, node: &Node) -> bool {
         self.matches(node) && flows.task_group(&self.target, task) == self.target.group_of(node)
     }
 
     /// Whether a task is exclusive and leased as the target requires. Both are fixed for a task's lifetime, so an
     /// incompatible task must be replaced.
-    pub(super) fn is_compatible(&self, task: &Task) -> bool {
+    pub(crate) fn is_compatible(&self, task: &Task) -> bool {
         (task.exclusive, task.leased) == (self.on != Distribution::All, self.when_lost == WhenLost::Replace)
     }
 
     /// The eligible workers that have no task of the instance and could accept one now.
-    pub(super) fn available_workers(&self, flows: &'a Flows) -> impl Iterator<Item = &'a Node> {
+    pub(crate) fn available_workers(&self, flows: &'a Flows) -> impl Iterator<Item = &'a Node> {
         flows.workers().filter(|node| self.is_available(flows, node))
     }
 
-    pub(super) fn is_available(&self, flows: &Flows, node: &Node) -> bool {
+    pub(crate) fn is_available(&self, flows: &Flows, node: &Node) -> bool {
         node.accepts_tasks()
             && node.runtimes.contains(self.runtime)
             && self.level <= node.supported_level()
@@ -104,7 +104,7 @@ impl Instance {
 
 impl Flows {
     /// Whether a rollout to this specification changes placement.
-    pub(super) fn moves_tasks(&self, instance: &Instance, to: u32) -> bool {
+    pub(crate) fn moves_tasks(&self, instance: &Instance, to: u32) -> bool {
         let Some(target) = instance.specs.get(&to) else { return false };
         let mut used: BTreeSet<u32> = self.placed_tasks(instance).map(|(task, _)| task.spec()).collect();
         used.extend(instance.unfinished_rollout().map(Rollout::spec).into_iter().chain([instance.spec()]));
@@ -119,7 +119,7 @@ impl Flows {
     }
 
     /// Whether a worker is available to which the rollout can move a task.
-    pub(super) fn can_move(&self, instance: &Instance, rollout: &Rollout) -> bool {
+    pub(crate) fn can_move(&self, instance: &Instance, rollout: &Rollout) -> bool {
         let placement = rollout.limit.and_then(|_| TargetPlacement::for_spec(self, instance, rollout.spec()));
         placement.is_some_and(|placement| placement.available_workers(self).next().is_some())
     }
@@ -147,7 +147,7 @@ impl Flows {
     }
 
     /// The workers on which the target's missing tasks can be placed now, one per task.
-    pub(super) fn workers_to_add(&self, instance: &Instance, placement: &TargetPlacement) -> Vec<NodeId> {
+    pub(crate) fn workers_to_add(&self, instance: &Instance, placement: &TargetPlacement) -> Vec<NodeId> {
         if placement.target.per.is_some() {
             return self.workers_to_add_by_group(placement);
         }
@@ -197,7 +197,7 @@ impl Flows {
 
     /// The workers whose tasks must be removed to reach the target. If there are too many tasks, completed ones are
     /// kept first, then healthy ones, then the oldest.
-    pub(super) fn workers_to_remove(&self, instance: &Instance, to: u32, placement: &TargetPlacement) -> Vec<NodeId> {
+    pub(crate) fn workers_to_remove(&self, instance: &Instance, to: u32, placement: &TargetPlacement) -> Vec<NodeId> {
         let target = instance.specification(to);
         let is_finished =
             |task: &Task| task.state() == TaskState::Complete && !self.needs_restart(instance, task, &target);
@@ -237,7 +237,7 @@ impl Flows {
     }
 
     /// Iterates over the instance's tasks, except those that are unassigned and must stop.
-    pub(super) fn assigned_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
+    pub(crate) fn assigned_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
         self.tasks_of_instance(&instance.name).filter(|task| task.assigned)
     }
 }

@@ -5,13 +5,13 @@
 
 use crate::flows::Flows;
 use crate::flows::deployments::SecretDelivery;
+use crate::flows::legacy::WaveResult;
 use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::rollout::{Rollout, RolloutState, WaveResult};
+use crate::flows::rollout::{Rollout, RolloutState};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::SecretName;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::NO_SECRET_VALUE;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
@@ -99,6 +99,7 @@ impl Flows {
         (kind, version): (SecretRolloutKind, Option<u64>),
     ) {
         for mut instance in self.instances_using(&secret.app, &secret.name).cloned().collect::<Vec<_>>() {
+            let name = instance.name.clone();
             let unfinished =
                 instance.secret_rollout.clone().filter(|last| last.rollout.state != RolloutState::Complete);
             let mut secrets = BTreeSet::from([format!("{}/{}", secret.app, secret.name)]);
@@ -135,6 +136,7 @@ impl Flows {
                     );
                 }
             }
+            self.outdate_plans(ctx, &name);
         }
     }
 
@@ -180,19 +182,27 @@ impl Flows {
         Rollout { first_revision: rollout.revision, limit: None, ..rollout }
     }
 
-    /// Stores a secret rollout in its instance, and starts the first wave.
-    pub(super) fn start_secret_rollout(&mut self, ctx: ApplyContext, mut instance: Instance, mut new: SecretRollout) {
+    /// Stores a secret rollout in its instance.
+    pub(in crate::flows) fn start_secret_rollout(
+        &mut self,
+        ctx: ApplyContext,
+        mut instance: Instance,
+        mut new: SecretRollout,
+    ) {
         // Forget pruned versions, so that the sets stay bounded.
         let stored: BTreeSet<u64> = self.secrets.versions().map(|secret| secret.version).collect();
         instance.withdrawn_secrets.retain(|version| stored.contains(version));
         new.rollback_withdraws.retain(|version| stored.contains(version));
         instance.secret_rollout = Some(new);
-        self.end_secret_wave(ctx, instance, &WaveResult::default());
+        if self.has_legacy_rollouts() {
+            return self.end_secret_wave(ctx, instance, &WaveResult::default());
+        }
+        self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
     }
 
     /// Records in each task the values that it had in `before` and that have changed since. Returns whether any task
     /// now waits for a wave.
-    pub(super) fn record_previous_secrets(
+    pub(in crate::flows) fn record_previous_secrets(
         &mut self,
         ctx: ApplyContext,
         before: &Self,
@@ -244,43 +254,6 @@ impl Flows {
             self.insert_task(task);
         }
         is_any_waiting
-    }
-
-    /// Records the result of a secret wave, then starts the next wave, or completes or fails the rollout.
-    pub(crate) fn end_secret_wave(&mut self, ctx: ApplyContext, mut instance: Instance, result: &WaveResult) {
-        let Some(mut current) = instance.secret_rollout.clone() else { return };
-        let erases = current.kind.erases();
-        current.rollout.record_result(result, self.next_revision(ctx));
-        let must_wait = self.secret_wait_reason(&instance, &current).is_some();
-        let rollout = &mut current.rollout;
-        let waiting =
-            self.placed_tasks(&instance).filter(|(task, node)| !node.is_disconnected() && self.awaits_secrets(task));
-        let mut wave: Vec<_> = waiting.collect();
-        wave.dyn_sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
-        wave.truncate(rollout.options.batch.size_for(self.placed_tasks(&instance).count()));
-        let wave: Vec<Task> = wave.into_iter().map(|(task, _)| task.clone()).collect();
-        let has_failed = rollout.failures > rollout.options.max_failures
-            || (wave.is_empty() && rollout.succeeded == 0 && rollout.failures > 0);
-        if has_failed && (!erases || wave.is_empty()) {
-            rollout.state = RolloutState::Failed;
-        } else if wave.is_empty() && !must_wait {
-            rollout.state = RolloutState::Complete;
-        } else if !must_wait {
-            rollout.wave += 1;
-            for mut task in wave {
-                let earlier = task.deployment.as_ref().and_then(|record| record.secret_delivery);
-                self.release_secrets(&mut task, rollout.wave_revision);
-                // A failure that this series of rollouts has caused excuses nothing.
-                if let Some(earlier) = earlier.filter(|earlier| earlier.revision >= rollout.first_revision)
-                    && let Some(delivery) = task.deployment.as_mut().and_then(|record| record.secret_delivery.as_mut())
-                {
-                    delivery.was_failing = earlier.was_failing;
-                }
-                self.insert_task(task);
-            }
-        }
-        instance.secret_rollout = Some(current);
-        self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
     }
 
     /// The reason why a running secret rollout cannot proceed at the moment, if any.
@@ -367,7 +340,7 @@ impl Flows {
     }
 
     /// Whether a task still has an older secret value that a rollout wave can replace.
-    fn awaits_secrets(&self, task: &Task) -> bool {
+    pub(crate) fn awaits_secrets(&self, task: &Task) -> bool {
         let mut waiting = task.previous_secrets.keys();
         waiting.any(|declared| !self.is_withheld(task, declared)) && task.should_run() && !task.is_done()
     }

@@ -41,6 +41,7 @@ fn deployment(version: u8, revision: u64) -> Deployment {
         hold: Hold::Released,
         window: None,
         trial: None,
+        fallbacks: Vec::new(),
     }
 }
 
@@ -91,7 +92,13 @@ impl Site {
             let state = WindowState { is_open: self.is_window_open, next_open_ms: Some(77), changes_ms: None };
             let window = self.machine.window().map(|_| Ok(state));
             let archives = &self.archives;
-            self.machine.observe(Environment { archives, offline_since: self.offline_since, window, unix_ms: now });
+            self.machine.observe(Environment {
+                window_time_ms: now,
+                archives,
+                offline_since: self.offline_since,
+                window,
+                unix_ms: now,
+            });
             self.machine.advance_schedule(now);
             let action = tick(&mut self.machine, now);
             let job = self.machine.prepare_jobs().next().map(|job| job.id);

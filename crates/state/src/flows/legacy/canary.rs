@@ -1,49 +1,17 @@
 //! Canaries: the first wave of a rollout is chosen by the operator, and the rest waits for a promotion.
 
-use super::{Rollout, WaveResult};
+use super::WaveResult;
 use crate::flows::Flows;
 use crate::flows::options::Canary;
 use crate::flows::record::Instance;
+use crate::flows::rollout::{CanaryPhase, Rollout};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
-use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome};
 use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure};
-use serde::{Deserialize, Serialize};
-
-/// How far a rollout with a canary has progressed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum CanaryPhase {
-    /// Only the canaries get the target specification.
-    Testing,
-    /// The canaries have succeeded, and the rollout waits for `flow promote`.
-    Held,
-    /// The remaining tasks follow in waves.
-    Promoted,
-}
-
-impl Canary {
-    /// Checks the syntax of a canary's selector.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
-        match self {
-            Self::Selector(text) => Selector::parse_for_flow(text).map(drop),
-            Self::Off | Self::Count(_) => Ok(()),
-        }
-    }
-
-    /// Returns a predicate for the workers that may be canaries.
-    fn matcher(&self) -> impl Fn(&Node) -> bool + use<> {
-        let selector = match self {
-            Self::Selector(text) => Selector::parse_for_flow(text).ok(),
-            Self::Off | Self::Count(_) => None,
-        };
-        move |node| selector.as_ref().is_none_or(|selector| selector.matches(node, node.state))
-    }
-}
 
 impl Flows {
     /// Chooses the canary of a new rollout to `to`: the requested one, or else that of a rollout which was never
@@ -113,7 +81,7 @@ impl Flows {
 
     /// For a rollout that waits for `flow promote`: why its canaries no longer show that the target works; `None` if
     /// they still do.
-    pub fn canary_problem(&self, instance: &Instance, rollout: &Rollout) -> Option<String> {
+    pub(crate) fn legacy_canary_problem(&self, instance: &Instance, rollout: &Rollout) -> Option<String> {
         let tested: Vec<&Task> = self.tested_canaries(instance, rollout).collect();
         let others = self.placed_tasks(instance).map(|(task, _)| task).filter(|task| task.spec() == rollout.spec());
         let describe = |task: &Task| {
@@ -144,7 +112,7 @@ impl Flows {
             let message = format!("cannot promote '{name}': it has no held rollout; see `longshore flow show {name}`");
             return Err(Failure::new(Code::Conflict, message));
         };
-        if !force && let Some(problem) = self.canary_problem(instance, rollout) {
+        if !force && let Some(problem) = self.legacy_canary_problem(instance, rollout) {
             let message = format!(
                 "cannot promote '{name}': {problem}; run `longshore flow rollback {name}`, or promote with --force"
             );

@@ -1,12 +1,12 @@
 //! Secrets below feature level 9, where each specification pins them to a revision and a new value needs a new
 //! specification. An old log must replay by these rules. [`Flows::unpin_secrets`] converts to the current ones.
 
-use super::{SecretRollout, SecretRolloutKind};
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, RolloutState};
+use crate::flows::secrets::{SecretRollout, SecretRolloutKind};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::{SecretName, SecretVersion};
@@ -17,7 +17,12 @@ use std::collections::{BTreeMap, BTreeSet};
 impl Flows {
     /// The value of a secret that a task gets under `spec`, which pins each secret to a revision. Used below feature
     /// level 9.
-    pub(super) fn pinned_secret(&self, task: &Task, spec: &Specification, name: &str) -> Option<&SecretVersion> {
+    pub(in crate::flows) fn pinned_secret(
+        &self,
+        task: &Task,
+        spec: &Specification,
+        name: &str,
+    ) -> Option<&SecretVersion> {
         self.secrets.resolve(&task.app, name, self.node(task.node)?, spec.secret_pin(name))
     }
 
@@ -50,7 +55,7 @@ impl Flows {
     }
 
     /// Rolls out a secret's new version to every instance that declares the secret and is pinned to an older one.
-    pub(super) fn advance_pins(&mut self, ctx: ApplyContext, secret: &SecretName, version: u64) {
+    pub(in crate::flows) fn advance_pins(&mut self, ctx: ApplyContext, secret: &SecretName, version: u64) {
         let outdated = self.active_instances().filter(|instance| {
             let base = instance.base_spec();
             self.declares(instance, base.version, (&secret.app, &secret.name))
@@ -103,7 +108,7 @@ impl Flows {
 
     /// Restarts those tasks on `workers` whose secret values have changed since `before` without a rollout, for example
     /// because of a label change.
-    pub(super) fn refresh_pinned_secrets(&mut self, ctx: ApplyContext, before: &Self, workers: &[NodeId]) {
+    pub(in crate::flows) fn refresh_pinned_secrets(&mut self, ctx: ApplyContext, before: &Self, workers: &[NodeId]) {
         let has_changed = |task: &&Task| {
             let earlier = before.task_at(&task.instance, task.node).filter(|earlier| earlier.revision == task.revision);
             !task.is_done()
@@ -118,7 +123,7 @@ impl Flows {
     }
 
     /// Removes old secret values that no specification refers to any more.
-    pub(super) fn prune_unpinned_secrets(&mut self) {
+    pub(in crate::flows) fn prune_unpinned_secrets(&mut self) {
         let mut secrets = self.secrets.clone();
         let mut pin_cache = BTreeMap::new();
         secrets.prune(|app, name| {

@@ -1,73 +1,14 @@
 //! Starts rollouts: for an upgrade, an update or a rollback.
-//!
-//! A change is based on the target of the running rollout, if there is one. After a failed rollout, it is based on the
-//! instance's current specification instead.
 
-use super::canary::CanaryPhase;
-use super::{Rollout, RolloutState, WaveResult};
+use super::WaveResult;
 use crate::flows::Flows;
 use crate::flows::instances::check_settings;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{
-    Canary, RolloutDefaults, RolloutGates, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
-};
-use crate::flows::record::{App, Instance};
+use crate::flows::options::{Canary, RolloutGates, UpgradeOptions, UpgradeTarget, WindowChange};
+use crate::flows::record::Instance;
+use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState, Update};
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::data::is_default;
 use longshore_wire::{Code, Failure};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use std::collections::BTreeMap;
-
-/// A change to an instance's specification. Unset fields are left unchanged.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct Update {
-    pub instance: String,
-    /// If set, the update is rejected unless this equals [`Instance::spec_revision`].
-    pub expected: Option<u64>,
-    /// The app's version.
-    pub version: Option<u32>,
-    /// Arguments to set.
-    pub args: BTreeMap<String, Value>,
-    /// Arguments to reset to their defaults.
-    pub unset_args: Vec<String>,
-    /// The value of `--on`, in text form.
-    pub on: Option<String>,
-    /// The label for each of whose values `on` applies; empty to remove it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub per: Option<String>,
-    /// The selector of eligible workers.
-    pub selector: Option<String>,
-    /// What happens to a task whose worker is lost.
-    pub when_lost: Option<WhenLost>,
-    /// The `name` field of the `longshore apply` file that manages the instance.
-    #[serde(rename = "owner")]
-    pub managed_by: Option<String>,
-    pub options: UpgradeOptions,
-    /// Overrides for the rollout's canary and for waiting for the maintenance window.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub gates: RolloutGates,
-    /// Replaces the instance's stored rollout options.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rollout_defaults: Option<RolloutDefaults>,
-    /// Sets or removes the instance's maintenance window.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub window: Option<WindowChange>,
-}
-
-impl Update {
-    /// Whether the update sets the window or the stored rollout options, which are not part of a specification.
-    pub(crate) const fn changes_settings(&self) -> bool {
-        self.rollout_defaults.is_some() || self.window.is_some()
-    }
-
-    /// Whether the update sets any field of the specification.
-    fn changes_spec(&self) -> bool {
-        let changes_placement =
-            self.on.is_some() || self.per.is_some() || self.selector.is_some() || self.when_lost.is_some();
-        changes_placement || self.version.is_some() || !self.args.is_empty() || !self.unset_args.is_empty()
-    }
-}
 
 /// The parameters of a rollout that an operator has requested.
 struct Request<'a> {
@@ -80,51 +21,7 @@ struct Request<'a> {
     retries_tasks: bool,
 }
 
-impl Instance {
-    /// The specification on which the next change is based.
-    pub(in crate::flows) fn base_spec(&self) -> Specification {
-        self.specification(self.running_rollout().map_or(self.spec(), Rollout::spec)).into_owned()
-    }
-
-    /// The number of the specification that a rollback returns to.
-    pub fn rollback_spec(&self) -> Option<u32> {
-        let target = |last: &Rollout| if last.is_rollback { last.spec() } else { self.spec() };
-        self.unfinished_rollout().filter(|last| !last.is_retry).map(target).or(self.previous_spec())
-    }
-
-    /// Returns the number of the desired specification, storing it if necessary. The secrets pins are preserved, so a
-    /// secret value that was rolled back does not return.
-    fn find_or_add_spec(&mut self, added_secrets: BTreeMap<String, u64>, desired: Specification) -> u32 {
-        if self.specs.is_empty() {
-            return desired.version;
-        }
-        let is_desired = |number: &u32| self.specification(*number).eq_ignoring_secrets(&desired);
-        let mut next = match self.unfinished_rollout().filter(|last| is_desired(&last.spec())) {
-            // Retry the failed target even if only its secrets differ. Returning to the current specification instead
-            // would look as if the new secrets had succeeded.
-            Some(last) if last.state == RolloutState::Failed && last.spec() != self.spec() => {
-                self.specification(last.spec()).into_owned()
-            }
-            Some(last) => return last.spec(),
-            None if is_desired(&self.spec()) => return self.spec(),
-            None => desired,
-        };
-        next.added_secrets.extend(added_secrets);
-        self.add_spec(next)
-    }
-}
-
 impl Flows {
-    /// Resolves an upgrade target to an app version; `None` if there is no version to roll back to.
-    pub fn resolve_version(&self, instance: &Instance, target: UpgradeTarget) -> Option<u32> {
-        match target {
-            UpgradeTarget::Version(version) => Some(version),
-            UpgradeTarget::Newest => self.app(&instance.app).and_then(App::newest).map(|newest| newest.version),
-            UpgradeTarget::Previous if instance.rolls_back_secrets() => Some(instance.version),
-            UpgradeTarget::Previous => instance.rollback_spec().map(|number| instance.specification(number).version),
-        }
-    }
-
     /// Starts a rollout of an instance to another app version, or a rollback to its previous specification.
     pub(crate) fn upgrade(
         &mut self,
@@ -188,15 +85,6 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Sends an instance's changed window to the tasks that wait for it.
-    fn resend_window(&mut self, ctx: ApplyContext, name: &str) {
-        let update = self.next_revision(ctx);
-        let waiting = self.tasks_of_instance(name).filter(|task| task.is_before_switch());
-        for node in waiting.map(|task| task.node).collect::<Vec<_>>() {
-            self.modify_task(name, node, |task| task.update = update);
-        }
-    }
-
     /// Starts a rollout, unless the instance already has that specification or is being rolled out to it.
     fn roll_out(&mut self, ctx: ApplyContext, mut instance: Instance, request: &Request) -> Outcome {
         let Request { to, options, gates, is_rollback, retries_tasks } = *request;
@@ -255,55 +143,11 @@ impl Flows {
         self.start_rollout(ctx, instance, Rollout { is_rollback: true, undoes, ..rollout })
     }
 
-    /// Builds a rollout to specification `to` under a new revision, without starting it.
-    pub(crate) fn new_rollout(
-        &mut self,
-        ctx: ApplyContext,
-        instance: &Instance,
-        to: u32,
-        options: UpgradeOptions,
-    ) -> Rollout {
-        let revision = self.next_revision(ctx);
-        Rollout {
-            revision,
-            first_revision: instance.unfinished_rollout().map_or(revision, |last| last.first_revision),
-            is_rollback: false,
-            long_running: self.replaces_long_running_tasks(instance),
-            to: instance.specification(to).version,
-            options,
-            state: RolloutState::Running,
-            wave: 0,
-            wave_revision: revision,
-            succeeded: 0,
-            failures: 0,
-            reason: None,
-            spec: instance.spec.map(|_| to),
-            wave_spec: None,
-            limit: self.moves_tasks(instance, to).then_some(0),
-            undoes: None,
-            canary: None,
-            canary_phase: None,
-            now: false,
-            excused: 0,
-            is_retry: false,
-            failed_task: None,
-        }
-    }
-
     /// Stores a rollout in its instance, and starts the first wave.
-    pub(crate) fn start_rollout(&mut self, ctx: ApplyContext, mut instance: Instance, rollout: Rollout) -> Outcome {
-        self.mark_rolled_back(&instance, rollout.to);
-        let per = instance.specification(rollout.spec()).per.clone();
-        self.record_groups(&instance.name, per.as_deref());
-        if per != instance.per && !self.awaits_adoption(&instance) {
-            // No task from before a restore can belong to the new groups.
-            instance.adopt_after = None;
-        }
+    pub(crate) fn start_rollout(&mut self, ctx: ApplyContext, instance: Instance, rollout: Rollout) -> Outcome {
         let start =
             WaveResult { instance: instance.name.clone(), wave_revision: rollout.revision, ..WaveResult::default() };
-        instance.rollout = Some(rollout);
-        self.prune_specs(&mut instance);
-        self.modify_instance(&start.instance, |stored| *stored = instance);
+        self.store_rollout(instance, rollout);
         self.end_wave(ctx, &start)
     }
 }

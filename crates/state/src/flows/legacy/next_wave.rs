@@ -1,11 +1,9 @@
 //! Chooses the tasks of a rollout's next wave. Nothing here changes the state.
 
-use super::Rollout;
-use super::canary::CanaryPhase;
-use super::moves::TargetPlacement;
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::record::Instance;
+use crate::flows::rollout::{CanaryPhase, Rollout, TargetPlacement};
 use crate::flows::tasks::Task;
 use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
@@ -123,7 +121,7 @@ impl Flows {
     }
 
     /// Whether every connected worker has prepared the running rollout's target, and none is switching to it.
-    pub fn is_waiting_for_window(&self, instance: &Instance) -> bool {
+    pub(crate) fn legacy_waits_for_window(&self, instance: &Instance) -> bool {
         let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
             return false;
         };

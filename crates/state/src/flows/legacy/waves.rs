@@ -1,18 +1,30 @@
 //! Finishes a wave, then starts the next one.
 
-use super::canary::CanaryPhase;
+use super::WaveResult;
 use super::next_wave::Wave;
-use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
-use crate::flows::deployments::{CatchUp, Switch};
+use crate::flows::deployments::{CatchUp, DeploymentRecord, Terms};
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
+use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::deployment::{Hold, Phase};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
+
+/// When a worker may switch to a deployed specification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Switch {
+    /// As soon as the worker has prepared the specification.
+    Now,
+    /// When the instance's maintenance window is open.
+    InWindow,
+    /// When a later rollout wave releases the task. A worker that is offline and can roll back locally may also switch
+    /// on its own, during the maintenance window.
+    InLaterWave,
+}
 
 impl Flows {
     /// Records the result of a rollout wave, then starts the next wave, or completes or fails the rollout.
@@ -40,15 +52,8 @@ impl Flows {
         self.update_version_warning(&instance, &rollout);
         let from = instance.spec();
         let to = rollout.spec();
-        if rollout.state == RolloutState::Complete && to != from {
-            if self.work_differs(&instance, &instance.specification(from), &instance.specification(to)) {
-                instance.completed = 0;
-                instance.completed_by_group.clear();
-                instance.completed_partitions.clear();
-            }
-            instance.previous = Some(instance.version);
-            instance.previous_spec = instance.spec;
-            instance.set_spec(to);
+        if rollout.state == RolloutState::Complete {
+            self.adopt_spec(&mut instance, to);
         }
         if rollout.state != RolloutState::Running || rollout.is_rollback {
             instance.started_specs.clear();
@@ -205,5 +210,46 @@ impl Flows {
             }
             self.insert_task(task);
         }
+    }
+
+    /// Gives a task the specification `to` under a new revision. Returns its record, for the caller to complete.
+    fn deploy<'a>(
+        &self,
+        instance: &Instance,
+        task: &'a mut Task,
+        (to, revision): (u32, u64),
+        switch: Switch,
+    ) -> &'a mut DeploymentRecord {
+        // A rollback needs the trial too: its target may never have worked on this worker.
+        let trial = if instance.specification(to).auto_rollback { self.trial(instance, task, to) } else { None };
+        let hold = match switch {
+            Switch::Now | Switch::InWindow => Hold::Released,
+            Switch::InLaterWave if trial.is_some() => Hold::WhileConnected,
+            Switch::InLaterWave => Hold::Always,
+        };
+        let uses_window = self.is_autonomous(task) && to > task.running_spec() && switch != Switch::Now;
+        let follows_local_rollback = task.phase() == Some(Phase::RolledBack);
+        let record = task.deploy(instance, to, Terms { hold, uses_window, trial }, revision);
+        record.was_failing = false;
+        record.was_behind = false;
+        record.follows_local_rollback = follows_local_rollback;
+        record.failure_counted = false;
+        record
+    }
+
+    /// Brings a task that has missed a rollout to its instance's specification.
+    pub(crate) fn catch_up(&self, instance: &Instance, task: &mut Task, revision: u64) {
+        let to = instance.spec();
+        let target = instance.specification(to);
+        let needs_restart = self.needs_restart(instance, task, &target);
+        if self.has_deployments() && (needs_restart || task.is_staged()) {
+            let switch = if target.ignores_window { Switch::Now } else { Switch::InWindow };
+            self.deploy(instance, task, (to, revision), switch).catch_up = Some(CatchUp::default());
+            return;
+        }
+        if needs_restart {
+            task.restart(revision);
+        }
+        task.set_spec(instance, to);
     }
 }

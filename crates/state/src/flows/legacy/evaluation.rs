@@ -1,13 +1,14 @@
 //! Decides whether the tasks of a rollout wave have succeeded or failed.
 
-use super::{Deadlines, Timer};
+use super::WaveResult;
+use crate::flows::Flows;
 use crate::flows::deployments::ready_deadline_ms;
 use crate::flows::record::Instance;
-use crate::flows::rollout::{Rollout, WaveResult};
+use crate::flows::rollout::Rollout;
 use crate::flows::secrets::SecretRollout;
 use crate::flows::tasks::Task;
-use crate::machine::State;
 use crate::nodes::record::Node;
+use crate::timers::{Timer, Timers};
 use longshore_wire::deployment::{Change, MIN_READY_TIME_MS, PROGRESS_INTERVAL_MS, Phase};
 use longshore_wire::task::{NodeState, TaskState};
 
@@ -20,7 +21,7 @@ const UNPACK_MS_PER_MIB: u64 = 1000;
 const UNEXPECTED_EXIT_REASON: &str = "exited with code 0, but the previous version kept running; a long-running task must stay in the foreground, and a job can declare restart.policy = \"never\"";
 
 /// The evaluation of one task in a rollout wave, which is a batch of tasks that are updated together.
-enum Verdict {
+enum Judgement {
     /// The task has neither succeeded nor failed yet.
     Undecided,
     Succeeded,
@@ -37,7 +38,7 @@ enum Verdict {
 
 /// The deadlines and other inputs by which all tasks of a rollout wave are evaluated.
 struct Criteria<'a> {
-    state: &'a State,
+    state: &'a Flows,
     /// How long a prepared task may take to become ready.
     ready_deadline_ms: u64,
     /// How long a download may make no progress.
@@ -50,7 +51,7 @@ struct Criteria<'a> {
 
 impl<'a> Criteria<'a> {
     /// Derives the criteria from the rollout's options and the instance's flow in app version `version`.
-    fn new(state: &'a State, instance: &Instance, rollout: &Rollout, version: u32) -> Option<Self> {
+    fn new(state: &'a Flows, instance: &Instance, rollout: &Rollout, version: u32) -> Option<Self> {
         let downloads = state.tasks_of_instance(&instance.name).filter_map(|task| task.change()?.download);
         Some(Self {
             state,
@@ -69,7 +70,7 @@ impl WaveResult {
     }
 
     /// Counts a task's failure. It is excused if the task was failing before, and then does not replace another reason.
-    fn add_failure(&mut self, state: &State, task: &Task, reason: &str, was_failing: bool) {
+    fn add_failure(&mut self, state: &Flows, task: &Task, reason: &str, was_failing: bool) {
         if was_failing {
             self.excused += 1;
         } else {
@@ -82,15 +83,27 @@ impl WaveResult {
     }
 }
 
-impl Deadlines {
+/// Evaluates waves on the leader.
+pub(crate) struct Evaluator<'a> {
+    pub(crate) timers: &'a mut Timers,
+    /// Explains why an instance lacks tasks.
+    pub(crate) unplaced_reason: &'a dyn Fn(&Instance) -> Option<String>,
+}
+
+impl Evaluator<'_> {
+    /// Returns the results of the waves that have ended.
+    pub(crate) fn evaluate(&mut self, state: &Flows) -> Vec<WaveResult> {
+        let waves = state.instances().filter_map(|it| self.evaluate_wave(state, it, it.running_rollout()?));
+        let mut results: Vec<_> = waves.collect();
+        let waves =
+            state.instances().filter_map(|it| self.evaluate_secret_wave(state, it, it.running_secret_rollout()?));
+        results.extend(waves);
+        results
+    }
+
     /// Returns the result of the current wave, or `None` while it is undecided. Disconnected workers are ignored,
     /// unless the new version may have caused the disconnect.
-    pub(super) fn evaluate_wave(
-        &mut self,
-        state: &State,
-        instance: &Instance,
-        rollout: &Rollout,
-    ) -> Option<WaveResult> {
+    fn evaluate_wave(&mut self, state: &Flows, instance: &Instance, rollout: &Rollout) -> Option<WaveResult> {
         if state.rollout_wait_reason(instance, rollout).is_some() {
             return None;
         }
@@ -104,7 +117,7 @@ impl Deadlines {
             let was_failing = task.is_excused();
             // A staged task delays no wave, but its failure is known long before its window opens.
             if rollout.has_staged(task)
-                && let Some(Verdict::Failed(reason)) = self.judge_staged_task(&criteria, task, node)
+                && let Some(Judgement::Failed(reason)) = self.judge_staged_task(&criteria, task, node)
             {
                 result.add_failure(state, task, &reason, was_failing);
                 result.failed_staged.push(node.id);
@@ -113,11 +126,11 @@ impl Deadlines {
                 continue;
             }
             match self.judge_wave_task(&criteria, task, node) {
-                Verdict::Undecided => is_undecided = true,
-                Verdict::Succeeded => result.succeeded += 1,
-                Verdict::Skipped => (),
-                Verdict::Lost { is_overdue } => lost_worker = Some((node, is_overdue)),
-                Verdict::Failed(reason) => result.add_failure(state, task, &reason, was_failing),
+                Judgement::Undecided => is_undecided = true,
+                Judgement::Succeeded => result.succeeded += 1,
+                Judgement::Skipped => (),
+                Judgement::Lost { is_overdue } => lost_worker = Some((node, is_overdue)),
+                Judgement::Failed(reason) => result.add_failure(state, task, &reason, was_failing),
             }
         }
         if let Some((node, is_overdue)) = lost_worker
@@ -141,9 +154,9 @@ impl Deadlines {
     }
 
     /// Returns the result of the current wave of a secret rollout, or `None` while it is undecided.
-    pub(super) fn evaluate_secret_wave(
+    fn evaluate_secret_wave(
         &mut self,
-        state: &State,
+        state: &Flows,
         instance: &Instance,
         current: &SecretRollout,
     ) -> Option<WaveResult> {
@@ -162,12 +175,12 @@ impl Deadlines {
             let is_changing = task.attempt() > delivery.revision
                 || instance.unfinished_rollout().is_some_and(|other| other.is_in_wave(task));
             match self.judge_secret_task(&criteria, task, node, delivery.revision) {
-                Verdict::Undecided => is_undecided = true,
-                Verdict::Succeeded => result.succeeded += 1,
-                Verdict::Failed(reason) if !is_changing => {
+                Judgement::Undecided => is_undecided = true,
+                Judgement::Succeeded => result.succeeded += 1,
+                Judgement::Failed(reason) if !is_changing => {
                     result.add_failure(state, task, &reason, delivery.was_failing)
                 }
-                Verdict::Failed(_) | Verdict::Skipped | Verdict::Lost { .. } => (),
+                Judgement::Failed(_) | Judgement::Skipped | Judgement::Lost { .. } => (),
             }
         }
         let has_failed = !current.kind.erases() && rollout.failures + result.failures > rollout.options.max_failures;
@@ -175,9 +188,9 @@ impl Deadlines {
     }
 
     /// Evaluates a task in the wave of a specification's rollout.
-    fn judge_wave_task(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Verdict {
+    fn judge_wave_task(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Judgement {
         if node.is_disconnected() && task.status_since_attempt().is_none() {
-            return Verdict::Skipped;
+            return Judgement::Skipped;
         }
         if let Some(change) = task.change() {
             let verdict = self.judge_change(criteria, task, node, change);
@@ -191,13 +204,13 @@ impl Deadlines {
             && !is_restarting(task)
             && !is_unproved
         {
-            return Verdict::Succeeded;
+            return Judgement::Succeeded;
         }
         self.judge_process(criteria, task, node)
     }
 
     /// Evaluates a task that waits for its wave. Its worker must acknowledge the deployment within the deadline.
-    fn judge_staged_task(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Option<Verdict> {
+    fn judge_staged_task(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Option<Judgement> {
         match task.change() {
             Some(change) => self.judge_change(criteria, task, node, change),
             None if node.is_disconnected() => None,
@@ -206,49 +219,49 @@ impl Deadlines {
     }
 
     /// Evaluates a task that was sent new secret values under `revision`.
-    fn judge_secret_task(&mut self, criteria: &Criteria, task: &Task, node: &Node, revision: u64) -> Verdict {
+    fn judge_secret_task(&mut self, criteria: &Criteria, task: &Task, node: &Node, revision: u64) -> Judgement {
         if node.is_disconnected() {
-            return Verdict::Skipped;
+            return Judgement::Skipped;
         }
         if task.current_status().is_none() {
             return self.judge_process(criteria, task, node);
         }
         match task.deployment_status().and_then(|reported| reported.secrets_change.as_ref()) {
-            Some(Change { phase: Phase::AfterRun, .. }) => Verdict::Succeeded,
+            Some(Change { phase: Phase::AfterRun, .. }) => Judgement::Succeeded,
             Some(Change { phase: Phase::PrepareFailed, reason, .. }) => {
                 let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-                Verdict::Failed(format!("cannot use the new value{reason}"))
+                Judgement::Failed(format!("cannot use the new value{reason}"))
             }
             Some(_) => self.await_switch(criteria, task, node),
-            None if task.was_not_restarted_since(revision) || task.state() == TaskState::Paused => Verdict::Succeeded,
+            None if task.was_not_restarted_since(revision) || task.state() == TaskState::Paused => Judgement::Succeeded,
             None => self.judge_process(criteria, task, node),
         }
     }
 
     /// Evaluates a change that has not taken effect. Returns `None` while the previous process is stopping.
-    fn judge_change(&mut self, criteria: &Criteria, task: &Task, node: &Node, change: &Change) -> Option<Verdict> {
+    fn judge_change(&mut self, criteria: &Criteria, task: &Task, node: &Node, change: &Change) -> Option<Judgement> {
         Some(match change.phase {
-            Phase::PrepareFailed | Phase::RolledBack => Verdict::Failed(task.recorded_change_failure()?),
-            Phase::AfterRun => Verdict::Succeeded,
-            Phase::Staged => Verdict::Skipped,
-            Phase::Downloading | Phase::Preparing | Phase::Due if node.is_disconnected() => Verdict::Skipped,
+            Phase::PrepareFailed | Phase::RolledBack => Judgement::Failed(task.recorded_change_failure()?),
+            Phase::AfterRun => Judgement::Succeeded,
+            Phase::Staged => Judgement::Skipped,
+            Phase::Downloading | Phase::Preparing | Phase::Due if node.is_disconnected() => Judgement::Skipped,
             Phase::Downloading => self.judge_download(criteria, task, change),
             // A released task is due only until its worker learns that the instance was resumed.
-            Phase::Preparing | Phase::Due => Verdict::Undecided,
+            Phase::Preparing | Phase::Due => Judgement::Undecided,
             Phase::Switching => return None,
         })
     }
 
     /// Fails a download that has made no progress for the deadline. One that has not started may be queued behind the
     /// others at its control node, so their progress counts for it.
-    fn judge_download(&mut self, criteria: &Criteria, task: &Task, change: &Change) -> Verdict {
+    fn judge_download(&mut self, criteria: &Criteria, task: &Task, change: &Change) -> Judgement {
         let download = change.download.filter(|download| download.bytes > 0);
         let progress = download.map_or(criteria.downloaded_bytes, |download| download.bytes);
         let unpacking_mib =
             download.filter(|download| download.bytes >= download.size).map_or(0, |done| done.size >> 20);
         let deadline_ms = criteria.stall_deadline_ms.saturating_add(unpacking_mib * UNPACK_MS_PER_MIB);
-        if self.poll_timer(Timer::Download(task.attempt(), task.node, progress)) < deadline_ms {
-            return Verdict::Undecided;
+        if self.timers.poll(Timer::Download(task.attempt(), task.node, progress)) < deadline_ms {
+            return Judgement::Undecided;
         }
         let detail = match (&task.start_error, download) {
             (Some(error), _) => format!(": {error}"),
@@ -256,26 +269,26 @@ impl Deadlines {
             (None, None) => String::new(),
         };
         let seconds = deadline_ms / 1000;
-        Verdict::Failed(format!("made no progress downloading version {} for {seconds} s{detail}", task.version))
+        Judgement::Failed(format!("made no progress downloading version {} for {seconds} s{detail}", task.version))
     }
 
     /// Waits for the previous process to exit. Its health says nothing about the new one.
-    fn await_switch(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Verdict {
-        let is_overdue = self.poll_timer(Timer::InWave(task.revision, node.id)) >= criteria.ready_deadline_ms;
+    fn await_switch(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Judgement {
+        let is_overdue = self.timers.poll(Timer::InWave(task.revision, node.id)) >= criteria.ready_deadline_ms;
         if node.is_disconnected() {
-            Verdict::Lost { is_overdue }
+            Judgement::Lost { is_overdue }
         } else if is_overdue {
             let seconds = criteria.ready_deadline_ms / 1000;
-            Verdict::Failed(format!("was not ready within {seconds} s: its previous process is still stopping"))
+            Judgement::Failed(format!("was not ready within {seconds} s: its previous process is still stopping"))
         } else {
-            Verdict::Undecided
+            Judgement::Undecided
         }
     }
 
     /// Evaluates the process that a wave has started.
-    fn judge_process(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Verdict {
+    fn judge_process(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Judgement {
         let state = criteria.state;
-        let is_overdue = self.poll_timer(Timer::InWave(task.revision, node.id)) >= criteria.ready_deadline_ms;
+        let is_overdue = self.timers.poll(Timer::InWave(task.revision, node.id)) >= criteria.ready_deadline_ms;
         let is_ready = task.state() == TaskState::Running && state.node_state(node) != NodeState::Connecting;
         let is_stable = self.is_stable(task, is_ready && !node.is_disconnected());
         let missed_deadline_ms = (is_overdue && !node.is_disconnected()).then_some(criteria.ready_deadline_ms);
@@ -286,13 +299,13 @@ impl Deadlines {
         if let Some(reason) = reason {
             let cause = state.worker_too_old_reason(task).or_else(|| state.secret_error(task));
             let detail = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
-            Verdict::Failed(format!("{reason}{detail}"))
+            Judgement::Failed(format!("{reason}{detail}"))
         } else if node.is_disconnected() && !task.is_done() {
-            Verdict::Lost { is_overdue }
+            Judgement::Lost { is_overdue }
         } else if task.is_done() || is_stable || task.is_on_schedule() {
-            Verdict::Succeeded
+            Judgement::Succeeded
         } else {
-            Verdict::Undecided
+            Judgement::Undecided
         }
     }
 
@@ -300,19 +313,19 @@ impl Deadlines {
     fn is_stable(&mut self, task: &Task, is_ready: bool) -> bool {
         let stable_timer = Timer::Stable(task.revision, task.node);
         let is_stable = match task.state() {
-            TaskState::Complete => self.previous_timers.contains_key(&stable_timer),
-            _ => is_ready && self.poll_timer(Timer::Ready(task.revision, task.node)) >= MIN_READY_TIME_MS,
+            TaskState::Complete => self.timers.was_running(stable_timer),
+            _ => is_ready && self.timers.poll(Timer::Ready(task.revision, task.node)) >= MIN_READY_TIME_MS,
         };
         if is_stable {
-            self.poll_timer(stable_timer);
+            self.timers.poll(stable_timer);
         }
         is_stable
     }
 
     /// Whether the wave is still waiting for a task to stop or to be placed. Past the deadline, this adds a failure to
     /// `result` instead.
-    fn poll_moves(&mut self, state: &State, instance: &Instance, deadline_ms: u64, result: &mut WaveResult) -> bool {
-        let is_overdue = self.poll_timer(Timer::Wave(result.wave_revision)) >= deadline_ms;
+    fn poll_moves(&mut self, state: &Flows, instance: &Instance, deadline_ms: u64, result: &mut WaveResult) -> bool {
+        let is_overdue = self.timers.poll(Timer::Wave(result.wave_revision)) >= deadline_ms;
         let delay = match state.stopping_task_in_wave(instance) {
             // The task's lease will expire, so the wait is bounded.
             Some((_, node)) if node.is_disconnected() => return true,
@@ -321,7 +334,7 @@ impl Deadlines {
             None => return false,
         };
         if is_overdue {
-            let detail = state.unplaced(instance, 0).map(|unplaced| format!(": {}", unplaced.reason));
+            let detail = (self.unplaced_reason)(instance).map(|reason| format!(": {reason}"));
             result.failures += 1;
             result.reason = Some(format!("{delay} within {} s{}", deadline_ms / 1000, detail.unwrap_or_default()));
         }

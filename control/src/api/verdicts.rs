@@ -1,0 +1,38 @@
+//! Converts a task's verdict and its stage in a rollout to the API's types.
+
+use crate::clock::now_ms;
+use longshore_api::tasks as api;
+use longshore_state::{Stage, State, Task};
+use longshore_wire::task::TaskState;
+use longshore_wire::verdict::{Course, Verdict};
+
+/// `shown` is the task's displayed state, which it has had since `since_ms`.
+pub(super) fn verdict(state: &State, task: &Task, shown: TaskState, since_ms: Option<u64>) -> api::Verdict {
+    let age_ms = since_ms.map_or(0, |since_ms| now_ms().abs_diff(since_ms));
+    match state.verdict_after(task, age_ms) {
+        _ if matches!(shown, TaskState::Lost | TaskState::Unknown) && shown != task.state() => api::Verdict::Lost,
+        // The last report is about an earlier attempt.
+        _ if task.current_status().is_none() && shown != TaskState::Running => api::Verdict::Pending,
+        Verdict::Pending => api::Verdict::Pending,
+        Verdict::Healthy => api::Verdict::Healthy,
+        Verdict::Completed => api::Verdict::Completed,
+        Verdict::Failed(fault) => match fault.course {
+            Course::Recovered => api::Verdict::Recovered,
+            Course::Retrying => api::Verdict::Retrying,
+            Course::Persistent => api::Verdict::Failed,
+        },
+    }
+}
+
+pub(super) const fn stage(stage: &Stage) -> api::RolloutStage {
+    match stage {
+        Stage::Waiting => api::RolloutStage::Waiting,
+        Stage::Preparing => api::RolloutStage::Preparing,
+        Stage::Staged => api::RolloutStage::Staged,
+        Stage::Switching => api::RolloutStage::Switching,
+        Stage::Verifying => api::RolloutStage::Verifying,
+        Stage::Passed => api::RolloutStage::Passed,
+        Stage::Failed(_) => api::RolloutStage::Failed,
+        Stage::Skipped(_) => api::RolloutStage::Skipped,
+    }
+}

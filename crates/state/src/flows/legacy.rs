@@ -1,0 +1,53 @@
+//! The rollout rules of feature levels up to 9, under which apply itself chooses each wave. They replay old logs, and
+//! serve clusters below level 10, so they are frozen. The current rules are in `rollouts`.
+//!
+//! `conversion` hands their rollouts over when the level rises, and `verdict` judges the tasks of older workers.
+
+mod canary;
+mod conversion;
+pub(crate) mod evaluation;
+mod next_wave;
+mod pinned_secrets;
+mod predicates;
+mod secret_waves;
+mod start;
+pub(super) mod verdict;
+mod waves;
+
+use crate::flows::Flows;
+use longshore_wire::data::is_default;
+use longshore_wire::level::PLANNED_ROLLOUTS;
+use longshore_wire::{NodeId, TaskId};
+use serde::{Deserialize, Serialize};
+
+/// The leader's evaluation of a wave.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct WaveResult {
+    pub(crate) instance: String,
+    /// The revision that identifies the evaluated wave.
+    pub(crate) wave_revision: u64,
+    /// The number of the wave's tasks that succeeded.
+    #[serde(rename = "good")]
+    pub(crate) succeeded: usize,
+    /// The number of the wave's tasks that failed.
+    pub(crate) failures: usize,
+    /// A description of one of the failures.
+    pub(crate) reason: Option<String>,
+    /// The number of the wave's tasks that failed, but had been failing before.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) excused: usize,
+    /// The workers whose tasks failed while they were waiting for a later wave, and are counted in `failures` or
+    /// `excused`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) failed_staged: Vec<NodeId>,
+    /// The task that `reason` is about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) failed_task: Option<TaskId>,
+}
+
+impl Flows {
+    /// Whether the cluster's feature level is below 10, so that the rules of this module apply.
+    pub(crate) fn has_legacy_rollouts(&self) -> bool {
+        self.level() < PLANNED_ROLLOUTS
+    }
+}

@@ -1,0 +1,79 @@
+//! Converts all rollouts when the cluster reaches feature level 10. No task gets another revision or attempt, because a
+//! higher one would retry a version that its worker has rolled back.
+
+use crate::flows::Flows;
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Baseline, Rollout, RolloutState, Turn, TurnResult};
+use crate::flows::tasks::Task;
+use crate::outcome::ApplyContext;
+
+impl Flows {
+    pub(crate) fn convert_rollouts(&mut self, ctx: ApplyContext) {
+        let update = self.next_revision(ctx);
+        for mut instance in self.active_instances().map(|it| self.with_stored_specs(it)).collect::<Vec<_>>() {
+            convert_specs(&mut instance);
+            let secret_rollout = instance.secret_rollout.as_ref().map(|last| &last.rollout);
+            let secret_rollout = secret_rollout.filter(|rollout| rollout.state != RolloutState::Complete);
+            for mut task in self.tasks_of_instance(&instance.name).cloned().collect::<Vec<_>>() {
+                task.turn = instance.unfinished_rollout().and_then(|rollout| turn(&instance, rollout, &task));
+                task.secret_turn = secret_rollout.and_then(|rollout| secret_turn(rollout, &task));
+                if task.turn.is_some() {
+                    // Its worker must learn the new fields of the specification.
+                    task.update = update;
+                }
+                self.insert_task(task);
+            }
+            self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
+        }
+        self.choose_specs_again(ctx);
+    }
+}
+
+/// Derives the fields that level 10 adds. Each `chosen_revision` is only a rank until the specifications are chosen.
+fn convert_specs(instance: &mut Instance) {
+    let current = instance.spec();
+    let last = instance.rollout.as_ref();
+    let is_unfinished = last.is_some_and(|last| last.state != RolloutState::Complete);
+    let mut protected = None;
+    for (number, spec) in &mut instance.specs {
+        protected.take_if(|(_, version)| *version != spec.version);
+        if spec.auto_rollback {
+            protected = Some((*number, spec.version));
+        }
+        spec.protects_below = protected.map_or(0, |(number, _)| number);
+        let rollout = last.filter(|last| last.spec() == *number);
+        spec.long_running = rollout.is_some_and(|last| last.long_running && !last.is_rollback);
+        spec.chosen_revision = if rollout.is_some() && is_unfinished { 2 } else { u64::from(*number == current) };
+    }
+    instance.started_specs.retain(|_, number| instance.specs.contains_key(number));
+}
+
+fn turn(instance: &Instance, rollout: &Rollout, task: &Task) -> Option<Turn> {
+    let baseline = match task.deployment.as_deref() {
+        Some(record) if record.was_failing => Baseline::Failing,
+        Some(record) if record.was_behind => Baseline::Behind,
+        _ => Baseline::Working,
+    };
+    if task.spec() != rollout.spec() || task.attempt() < rollout.revision {
+        let is_of_series = task.attempt() >= rollout.first_revision && task.spec() != instance.spec();
+        return is_of_series.then_some(Turn { rollout: rollout.first_revision, baseline, result: None });
+    }
+    let was_skipped =
+        task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some() && !record.failure_counted);
+    let result = if rollout.is_in_wave(task) || rollout.has_staged(task) || was_skipped {
+        None
+    } else if task.is_failing() {
+        Some(TurnResult::Failed)
+    } else {
+        task.runs_desired_spec().then_some(TurnResult::Passed)
+    };
+    Some(Turn { rollout: rollout.revision, baseline, result })
+}
+
+fn secret_turn(rollout: &Rollout, task: &Task) -> Option<Turn> {
+    let delivery = task.deployment.as_ref()?.secret_delivery.filter(|it| it.revision >= rollout.first_revision)?;
+    let baseline = if delivery.was_failing { Baseline::Failing } else { Baseline::Working };
+    let earlier_result = if task.is_down() { TurnResult::Failed } else { TurnResult::Passed };
+    let result = task.delivery_in_wave(rollout).is_none().then_some(earlier_result);
+    Some(Turn { rollout: rollout.revision, baseline, result })
+}

@@ -1,0 +1,205 @@
+//! Checks and stores the steps of a plan. Nothing here decides which task changes, or when.
+
+use super::{CanaryPhase, Purpose, Rollout, RolloutPlan, RolloutState, Step, TaskStep, Track, Turn, TurnResult};
+use crate::flows::Flows;
+use crate::flows::deployments::CatchUp;
+use crate::flows::options::{Canary, Distribution, UpgradeOptions};
+use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
+use crate::outcome::ApplyContext;
+use longshore_wire::{Code, Failure, NodeId};
+use std::sync::Arc;
+
+impl Flows {
+    /// Whether a plan's instance is as the plan has seen it.
+    pub(crate) fn is_plan_current(&self, plan: &RolloutPlan) -> bool {
+        self.instance(&plan.instance).is_some_and(|it| it.revision.max(it.plan_revision) <= plan.based_on)
+    }
+
+    /// Makes the plans stale that were made for an instance until now.
+    pub(crate) fn outdate_plans(&mut self, ctx: ApplyContext, name: &str) {
+        if !self.has_legacy_rollouts() {
+            let revision = self.next_revision(ctx);
+            self.modify_instance(name, |instance| instance.plan_revision = revision);
+        }
+    }
+
+    /// Applies one step. After an error, the caller must discard the state.
+    pub(crate) fn apply_step(&mut self, ctx: ApplyContext, name: &str, step: &Step) -> Result<(), Failure> {
+        let mut instance = self.active_instance(name)?.clone();
+        let revision = self.next_revision(ctx);
+        match step {
+            Step::Configure(managed_by, defaults, window) => {
+                if instance.window != *window {
+                    self.resend_window(ctx, name);
+                }
+                instance.managed_by.clone_from(managed_by);
+                instance.rollout_defaults = defaults.clone();
+                instance.window.clone_from(window);
+            }
+            Step::DefineSpec(number, spec) => {
+                let replaced = instance.specs.insert(*number, (**spec).clone());
+                ensure(replaced.is_none_or(|replaced| replaced.eq_ignoring_secrets(spec)))?;
+            }
+            Step::Choose(number) => instance.specs.get_mut(number).ok_or_else(misfit)?.chosen_revision = revision,
+            Step::Begin(to, purpose, canary) => return self.begin(ctx, instance, *to, (*purpose, canary.clone())),
+            Step::SetOptions(options, now) => {
+                let rollout = running(&mut instance, Track::Spec)?;
+                rollout.options = *options;
+                rollout.now = *now;
+            }
+            Step::BeginSecretRollback(options) => {
+                let rollout = Rollout { options: *options, ..self.new_secret_rollout(ctx, &instance) };
+                return self.roll_back_secrets(ctx, instance, rollout).map(drop);
+            }
+            Step::StartWave(track) => {
+                let rollout = running(&mut instance, *track)?;
+                rollout.wave += 1;
+                rollout.wave_revision = revision;
+            }
+            Step::SetLimit(limit) => running(&mut instance, Track::Spec)?.limit = Some(*limit),
+            Step::Tasks(TaskStep::Add, workers) => self.add_tasks(&instance, workers, revision)?,
+            Step::Tasks(step, workers) => {
+                workers.iter().try_for_each(|worker| self.change_task(&mut instance, *worker, *step, revision))?;
+            }
+            Step::FailMove => {
+                let rollout = running(&mut instance, Track::Spec)?;
+                rollout.failures += 1;
+                rollout.wave_revision = revision;
+            }
+            Step::SetReason(track, reason, task) => {
+                let rollout = running(&mut instance, *track)?;
+                rollout.reason = Some(reason.clone());
+                rollout.failed_task.clone_from(task);
+            }
+            Step::Hold => running(&mut instance, Track::Spec)?.canary_phase = Some(CanaryPhase::Held),
+            Step::Promote => running(&mut instance, Track::Spec)?.canary_phase = Some(CanaryPhase::Promoted),
+            Step::Fail(track) => self.end(&mut instance, *track, RolloutState::Failed, revision)?,
+            Step::Complete(track) => self.end(&mut instance, *track, RolloutState::Complete, revision)?,
+        }
+        self.instances.insert(name.to_owned(), Arc::new(instance));
+        Ok(())
+    }
+
+    fn begin(
+        &mut self,
+        ctx: ApplyContext,
+        mut instance: Instance,
+        to: u32,
+        (purpose, canary): (Purpose, Option<Canary>),
+    ) -> Result<(), Failure> {
+        self.check_runnable(&instance, to)?;
+        let mut rollout = self.new_rollout(ctx, &instance, to, UpgradeOptions::default());
+        rollout.is_retry = purpose == Purpose::Retry;
+        rollout.is_rollback = matches!(purpose, Purpose::Rollback | Purpose::AutoRollback);
+        rollout.canary_phase = canary.is_some().then_some(CanaryPhase::Testing);
+        rollout.canary = canary;
+        if purpose == Purpose::AutoRollback {
+            rollout.undoes = instance.rollout.clone().map(|failed| Box::new(Rollout { undoes: None, ..failed }));
+        }
+        if to <= instance.spec() {
+            instance.started_specs.clear();
+        }
+        self.store_rollout(instance, rollout);
+        Ok(())
+    }
+
+    fn end(
+        &mut self,
+        instance: &mut Instance,
+        track: Track,
+        state: RolloutState,
+        revision: u64,
+    ) -> Result<(), Failure> {
+        let rollout = running(instance, track)?;
+        rollout.state = state;
+        rollout.wave_revision = revision;
+        if track == Track::Spec {
+            let rollout = rollout.clone();
+            self.update_version_warning(instance, &rollout);
+            if state == RolloutState::Complete {
+                self.adopt_spec(instance, rollout.spec());
+                instance.started_specs.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Exclusive tasks are added only by the placer, whose assignments are checked against the instance's count.
+    fn add_tasks(&mut self, instance: &Instance, workers: &[NodeId], revision: u64) -> Result<(), Failure> {
+        let target = instance.for_placement();
+        for worker in workers {
+            let node = self.node(*worker).ok_or_else(misfit)?;
+            ensure(target.on == Distribution::All && self.task_at(&instance.name, *worker).is_none())?;
+            ensure(self.room_check(&target, self.new_task_reservation(&target)).fits(node))?;
+            let mut task = Task::new(&target, node, revision);
+            self.initialize_task(instance, &mut task);
+            self.insert_task(task);
+        }
+        Ok(())
+    }
+
+    fn change_task(
+        &mut self,
+        instance: &mut Instance,
+        worker: NodeId,
+        step: TaskStep,
+        revision: u64,
+    ) -> Result<(), Failure> {
+        let Some(mut task) = self.task_at(&instance.name, worker).cloned() else { return Ok(()) };
+        match step {
+            TaskStep::Remove => task.assigned = false,
+            _ if !task.should_run() => return Ok(()),
+            TaskStep::Add => return Err(misfit()),
+            TaskStep::Enroll(track, baseline) => {
+                *task.turn_mut(track) =
+                    Some(Turn { rollout: running(instance, track)?.revision, baseline, result: None });
+            }
+            TaskStep::Record(track, result) => {
+                let rollout = running(instance, track)?;
+                let turn = task.turn_mut(track).as_mut().ok_or_else(misfit)?;
+                ensure(turn.rollout == rollout.revision && turn.result.replace(result).is_none())?;
+                match result {
+                    TurnResult::Passed => rollout.succeeded += 1,
+                    TurnResult::Failed => rollout.failures += 1,
+                    TurnResult::AlreadyFailing => rollout.excused += 1,
+                }
+            }
+            TaskStep::Renumber(to) => {
+                let target = instance.specs.get(&to).ok_or_else(misfit)?;
+                ensure(!self.work_differs(instance, &instance.specification(task.spec()), target))?;
+                task.set_spec(instance, to);
+            }
+            TaskStep::Deploy(to, terms) => {
+                self.check_runnable(instance, to)?;
+                task.deploy(instance, to, terms, revision);
+                task.retain_fallbacks(instance);
+            }
+            TaskStep::SetTerms(terms) => task.amend_deployment(revision, |record| record.set_terms(terms)),
+            TaskStep::Restart => task.restart(task.revision),
+            TaskStep::Resend => task.update = revision,
+            TaskStep::Watch => task.amend_deployment(task.update, |record| record.catch_up = Some(CatchUp::default())),
+            TaskStep::DeliverSecrets if task.is_done() => (),
+            TaskStep::DeliverSecrets => self.release_secrets(&mut task, revision),
+        }
+        self.insert_task(task);
+        Ok(())
+    }
+
+    /// Checks that a specification is stored, and that its version has not been pruned.
+    fn check_runnable(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
+        ensure(instance.specs.get(&number).is_some_and(|spec| self.flow_of(instance, spec.version).is_some()))
+    }
+}
+
+fn running(instance: &mut Instance, track: Track) -> Result<&mut Rollout, Failure> {
+    instance.rollout_mut(track).filter(|rollout| rollout.state == RolloutState::Running).ok_or_else(misfit)
+}
+
+fn ensure(condition: bool) -> Result<(), Failure> {
+    if condition { Ok(()) } else { Err(misfit()) }
+}
+
+fn misfit() -> Failure {
+    Failure::new(Code::Conflict, "a step of the rollout does not fit the instance's state")
+}

@@ -1,0 +1,87 @@
+//! What a new task inherits from the previous one on its worker, for example after a drain.
+
+use super::{Baseline, Rollout, Turn};
+use crate::flows::Flows;
+use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
+use longshore_wire::NodeId;
+
+impl Flows {
+    /// The number of the specification with which a task starts on this worker.
+    pub(crate) fn spec_for_new_task(&self, instance: &Instance, worker: NodeId) -> u32 {
+        match instance.started_specs.get(&worker) {
+            Some(number) if self.forward_rollout(instance).is_some() && instance.specs.contains_key(number) => *number,
+            _ => instance.spec(),
+        }
+    }
+
+    /// Records the specification of a task that is ending, if a rollout has moved it past the instance's.
+    pub(crate) fn record_started_spec(&mut self, name: &str, worker: NodeId) {
+        let (Some(instance), Some(task)) = (self.instance(name), self.task_at(name, worker)) else { return };
+        let Some(rollout) = self.forward_rollout(instance) else { return };
+        let started = task.running_spec();
+        let is_ahead = started > instance.spec() && task.attempt() >= rollout.first_revision;
+        if self.has_deployments() && task.status.is_some() && is_ahead {
+            self.modify_instance(name, |instance| {
+                instance.started_specs.insert(worker, started);
+            });
+        }
+    }
+
+    /// Passes the specifications that a replaced worker had started on to its successor, which gets its data.
+    pub(crate) fn move_started_specs(&mut self, old: NodeId, new: NodeId) {
+        if self.has_legacy_rollouts() {
+            return;
+        }
+        let affected = self.instances().filter(|instance| instance.started_specs.contains_key(&old));
+        for name in affected.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
+            self.modify_instance(&name, |instance| {
+                let started = instance.started_specs.remove(&old);
+                instance.started_specs.extend(started.map(|number| (new, number)));
+            });
+        }
+    }
+
+    /// Gives a task that its worker does not have yet its local rollback, and its turn in the unfinished rollout.
+    pub(crate) fn initialize_task(&self, instance: &Instance, task: &mut Task) {
+        if self.has_legacy_rollouts() {
+            return;
+        }
+        let rollout = instance.unfinished_rollout().and_then(|rollout| match task.spec() {
+            number if number == rollout.spec() => Some(rollout.revision),
+            number => (number != instance.spec()).then_some(rollout.first_revision),
+        });
+        task.turn = rollout.map(|rollout| Turn { rollout, baseline: Baseline::Working, result: None });
+        if instance.specification(task.spec()).protects_below > 0
+            && let Some(trial) = self.trial(instance, task, task.spec())
+        {
+            task.reissue(task.revision).trial = Some(trial);
+            task.retain_fallbacks(instance);
+        }
+    }
+
+    /// The rollout whose tasks may be ahead of the instance's specification.
+    fn forward_rollout<'a>(&self, instance: &'a Instance) -> Option<&'a Rollout> {
+        let rollout =
+            if self.has_legacy_rollouts() { instance.running_rollout() } else { instance.unfinished_rollout() };
+        rollout.filter(|rollout| !rollout.is_rollback)
+    }
+}
+
+impl Task {
+    /// The specifications that may be the last good one of a new task's data, newest first. Only its worker knows
+    /// which one is.
+    pub(in crate::flows) fn fallback_specs<'a>(&self, instance: &'a Instance) -> impl Iterator<Item = u32> + use<'a> {
+        let is_protected = self.status.is_none() && self.terms().trial.is_some();
+        let end = if is_protected { instance.specification(self.spec()).protects_below } else { 0 };
+        instance.specs.range(..end).rev().map(|(number, _)| *number)
+    }
+
+    /// Keeps the archives and secrets of [`Task::fallback_specs`] available until the worker has reported.
+    pub(super) fn retain_fallbacks(&mut self, instance: &Instance) {
+        let versions = self.fallback_specs(instance).map(|number| instance.specification(number).version);
+        if let Some(record) = &mut self.deployment {
+            record.versions.extend(versions);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The steps that a rollout's plan commits, and what they record in a task. These types are stored in the Raft log.
+
+use crate::flows::deployments::Terms;
+use crate::flows::numbered_specs::Specification;
+use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions};
+use crate::flows::record::Instance;
+use crate::flows::rollout::Rollout;
+use crate::flows::tasks::Task;
+use longshore_wire::deployment::Window;
+use longshore_wire::{NodeId, TaskId};
+use serde::{Deserialize, Serialize};
+
+/// Changes to one instance and its tasks, which are applied together or not at all.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RolloutPlan {
+    pub instance: String,
+    /// The last revision of the state that the plan was made from.
+    pub(crate) based_on: u64,
+    pub(crate) steps: Vec<Step>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Step {
+    /// Replaces the instance's `managed_by`, stored options and window, which belong to no specification.
+    Configure(Option<String>, RolloutDefaults, Option<Window>),
+    /// Stores a specification under this number.
+    DefineSpec(u32, Box<Specification>),
+    /// Allows this specification to start on the data of every version that was chosen before.
+    Choose(u32),
+    /// Replaces the instance's rollout with one to this specification.
+    Begin(u32, Purpose, Option<Canary>),
+    /// Sets the rollout's options, and whether it ignores the window.
+    SetOptions(UpgradeOptions, bool),
+    BeginSecretRollback(UpgradeOptions),
+    StartWave(Track),
+    /// Lets the placer add tasks up to this total.
+    SetLimit(usize),
+    /// Changes the tasks on these workers. A task that has ended meanwhile is skipped.
+    Tasks(TaskStep, Vec<NodeId>),
+    /// Counts a failure to stop or place a task.
+    FailMove,
+    /// Describes the latest failure.
+    SetReason(Track, String, Option<TaskId>),
+    Hold,
+    Promote,
+    Fail(Track),
+    Complete(Track),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TaskStep {
+    /// Gives the task a turn in the rollout.
+    Enroll(Track, Baseline),
+    /// Ends its turn, and counts the result.
+    Record(Track, TurnResult),
+    /// Gives it a specification with the same version and arguments.
+    Renumber(u32),
+    /// Starts an attempt at this specification: the worker stages it, and switches as the terms allow.
+    Deploy(u32, Terms),
+    SetTerms(Terms),
+    /// Makes the attempt that has just started replace the process, even if the workload is the same.
+    Restart,
+    /// Sends the worker the same attempt again, because a detail of the specification has changed.
+    Resend,
+    /// Has a failure soon after the switch reported, because no wave evaluates it.
+    Watch,
+    DeliverSecrets,
+    /// Creates a task that is not exclusive.
+    Add,
+    Remove,
+}
+
+/// What a rollout changes. An instance can have one of each at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Track {
+    Spec,
+    Secrets,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Purpose {
+    Change,
+    /// Brings the tasks that could not switch to the instance's current specification.
+    Retry,
+    Rollback,
+    /// Undoes the rollout that has just failed.
+    AutoRollback,
+}
+
+/// A task's part in one rollout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Turn {
+    /// The revision that identifies the rollout.
+    pub(crate) rollout: u64,
+    pub(crate) baseline: Baseline,
+    pub(crate) result: Option<TurnResult>,
+}
+
+/// A task's condition before the first of a series of unfinished rollouts reached it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Baseline {
+    Working,
+    /// It worked, but its last change had failed.
+    Behind,
+    Failing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TurnResult {
+    Passed,
+    Failed,
+    /// It has failed as it did before the rollout.
+    AlreadyFailing,
+}
+
+impl Instance {
+    pub(crate) fn rollout_of(&self, track: Track) -> Option<&Rollout> {
+        match track {
+            Track::Spec => self.rollout.as_ref(),
+            Track::Secrets => self.secret_rollout.as_ref().map(|last| &last.rollout),
+        }
+    }
+
+    pub(super) fn rollout_mut(&mut self, track: Track) -> Option<&mut Rollout> {
+        match track {
+            Track::Spec => self.rollout.as_mut(),
+            Track::Secrets => self.secret_rollout.as_mut().map(|last| &mut last.rollout),
+        }
+    }
+}
+
+impl Task {
+    /// The task's turn in a rollout that has started at `revision` or later.
+    pub(crate) fn turn_since(&self, track: Track, revision: u64) -> Option<Turn> {
+        let turn = if track == Track::Spec { self.turn } else { self.secret_turn };
+        turn.filter(|turn| turn.rollout >= revision)
+    }
+
+    pub(super) fn turn_mut(&mut self, track: Track) -> &mut Option<Turn> {
+        if track == Track::Spec { &mut self.turn } else { &mut self.secret_turn }
+    }
+}

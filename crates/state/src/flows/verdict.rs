@@ -1,0 +1,41 @@
+//! Reads the verdict on a task, from which rollouts, `status` and the CLI all learn whether it works.
+
+use crate::flows::tasks::Task;
+use crate::flows::{Flows, legacy};
+use longshore_wire::deployment::Phase;
+use longshore_wire::settings::TaskSettings;
+use longshore_wire::verdict::{Lifetime, Verdict};
+
+impl Flows {
+    /// The verdict on what a task last reported to run.
+    pub fn verdict(&self, task: &Task) -> Verdict {
+        self.verdict_after(task, u64::MAX)
+    }
+
+    /// Like [`Self::verdict`], for a task that has been in its state for `age_ms`. Only the tasks of workers before
+    /// 0.6.0 are judged by that time.
+    pub fn verdict_after(&self, task: &Task, age_ms: u64) -> Verdict {
+        if let Some(verdict) = task.deployment_status().and_then(|reported| reported.verdict.clone()) {
+            return verdict;
+        }
+        let restart = self.running_settings(task).map(|settings| settings.restart).unwrap_or_default();
+        legacy::verdict::derive(task, self.lifetime(task), restart, age_ms)
+    }
+
+    /// Why the task's desired specification does not work on its worker: it cannot be prepared, it was rolled back
+    /// there, or it has been failing since the worker caught up.
+    pub fn change_failure(&self, task: &Task) -> Option<String> {
+        let failure = task.recorded_change_failure()?;
+        (task.phase().is_some_and(Phase::is_failure) || self.verdict(task).is_failing()).then_some(failure)
+    }
+
+    pub(crate) fn lifetime(&self, task: &Task) -> Lifetime {
+        let spec = self.instance(&task.instance).and_then(|instance| instance.specs.get(&task.running_spec()));
+        let long_running = spec.is_some_and(|spec| spec.long_running);
+        self.running_settings(task).map_or(Lifetime::Job, |settings| Lifetime::of(settings, long_running))
+    }
+
+    fn running_settings(&self, task: &Task) -> Option<&TaskSettings> {
+        Some(&self.flow_of(self.instance(&task.instance)?, task.running_version())?.1.settings)
+    }
+}

@@ -1,0 +1,34 @@
+//! Applies the plans of rollouts, all or none.
+
+use super::State;
+use crate::command::Command;
+use crate::flows::rollout::RolloutPlan;
+use crate::outcome::{ApplyContext, Outcome, Reply};
+
+impl State {
+    pub(super) fn apply_plans(
+        &mut self,
+        ctx: ApplyContext,
+        request: Option<&Command>,
+        plans: &[RolloutPlan],
+    ) -> Outcome {
+        if !plans.iter().all(|plan| self.is_plan_current(plan)) {
+            return Ok(Reply::Stale);
+        }
+        let before = self.inner.clone();
+        if let Some(secret @ Command::Secret(_)) = request {
+            self.execute(ctx, secret)?;
+        }
+        for RolloutPlan { instance, steps, .. } in plans {
+            if steps.iter().any(|step| self.apply_step(ctx, instance, step).is_err()) {
+                self.inner = before;
+                return Ok(Reply::Stale);
+            }
+            self.outdate_plans(ctx, instance);
+            if self.tick_rules_differ(&before, instance) {
+                self.reject_ticks_before(instance, ctx.now_ms);
+            }
+        }
+        Ok(Reply::Done)
+    }
+}

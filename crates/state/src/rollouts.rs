@@ -1,0 +1,119 @@
+//! Plans rollouts. This runs outside apply: on the node that serves a command or a dry run, and afterwards on the
+//! leader. It commits explicit steps, so a change to these rules needs no feature level.
+//!
+//! ```text
+//! request ─▶ target ─┐
+//!                    ├─▶ survey: each task's stage ─▶ planner: the next wave ─▶ draft: steps ─▶ apply
+//! leader's clock ────┘
+//! ```
+//!
+//! Read `stage` and `planner` first. `request` and `options` decide what a command means, and `terms` what a worker may
+//! do by itself. This file chooses between them and `flows::legacy`, once for each command.
+
+mod draft;
+mod options;
+mod planner;
+mod request;
+mod stage;
+mod survey;
+mod terms;
+
+pub(crate) use options::unused_options;
+pub use options::{ChangeKind, resolve_options};
+pub use stage::Stage;
+
+use crate::command::Command;
+use crate::flows::legacy::evaluation::Evaluator;
+use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::rollout::{Rollout, Track};
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use crate::secrets::SecretCommand;
+use crate::timers::Timers;
+use draft::Draft;
+use longshore_wire::Failure;
+use survey::Survey;
+
+/// The rollouts of a state.
+#[derive(Debug, Clone, Copy)]
+pub struct Rollouts<'a> {
+    state: &'a State,
+}
+
+impl State {
+    pub const fn rollouts(&self) -> Rollouts<'_> {
+        Rollouts { state: self }
+    }
+}
+
+impl Rollouts<'_> {
+    /// Returns the command to commit for an operator's request: with its first steps, if it concerns a rollout. If its
+    /// outcome is [`Reply::Stale`](crate::Reply::Stale), plan again from a newer state.
+    ///
+    /// # Errors
+    /// If the request is invalid, or one of its options cannot take effect.
+    pub fn plan(self, request: Command) -> Result<Command, Failure> {
+        let state = self.state;
+        let plans = match &request {
+            _ if state.has_legacy_rollouts() => return Ok(request),
+            Command::Upgrade { instance, to, options, gates } => {
+                vec![Draft::plan(state, instance, |draft| request::upgrade(draft, *to, *options, gates))?]
+            }
+            Command::Update(update) => {
+                vec![Draft::plan(state, &update.instance, |draft| request::update(draft, update))?]
+            }
+            Command::Promote { instance, force } => {
+                vec![Draft::plan(state, instance, |draft| request::promote(draft, *force))?]
+            }
+            Command::Secret(SecretCommand::Put { .. } | SecretCommand::Revoke { .. } | SecretCommand::Remove(_)) => {
+                request::change_secret(state, &request)?
+            }
+            _ => return Ok(request),
+        };
+        Ok(Command::Planned { request: Some(Box::new(request)), plans })
+    }
+
+    /// The commands that advance the rollouts, and the tasks that have missed one.
+    pub(crate) fn due_commands(self, timers: &mut Timers) -> Vec<Command> {
+        let state = self.state;
+        if state.has_legacy_rollouts() {
+            let unplaced_reason = &|instance: &Instance| Some(state.unplaced(instance, 0)?.reason);
+            let results = Evaluator { timers, unplaced_reason }.evaluate(state);
+            return results.into_iter().map(Command::EndWave).collect();
+        }
+        let active = state.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
+        let plans = active.filter_map(|instance| Draft::plan_progress(state, instance, timers));
+        plans.map(|plan| Command::Planned { request: None, plans: vec![plan] }).collect()
+    }
+
+    /// A task's stage in its instance's unfinished rollout of a specification. Only the leader sees deadlines pass.
+    pub fn stage(self, task: &Task) -> Option<Stage> {
+        let instance = self.state.instance(&task.instance)?;
+        let rollout = instance.unfinished_rollout()?;
+        if self.state.has_legacy_rollouts() || !task.should_run() {
+            return None;
+        }
+        let survey = Survey::new(self.state, instance, Track::Spec, Some(rollout));
+        Some(survey.stage(task, self.state.node(task.node)?, 0, &mut Timers::default()))
+    }
+
+    /// For a held rollout: why its canaries do not show that its target works; `None` if they do.
+    pub fn canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
+        if self.state.has_legacy_rollouts() {
+            return self.state.legacy_canary_problem(instance, rollout);
+        }
+        request::canary_problem(self.state, instance, rollout)
+    }
+
+    /// Whether every connected worker has staged the running rollout's target, and waits for the window to open.
+    pub fn is_waiting_for_window(self, instance: &Instance) -> bool {
+        if self.state.has_legacy_rollouts() {
+            return self.state.legacy_waits_for_window(instance);
+        }
+        let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
+            return false;
+        };
+        let survey = Survey::new(self.state, instance, Track::Spec, Some(rollout));
+        planner::waits_for_window(&survey.input(&mut Timers::default()))
+    }
+}

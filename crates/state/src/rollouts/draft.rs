@@ -1,0 +1,299 @@
+//! Turns the planner's decisions into steps. Each step is applied to a copy of the state, from which planning
+//! continues. So a target and its first wave form one plan, and so do a failure and its automatic rollback.
+
+use super::planner::{self, Availability, Decision, Input, Next, Wave};
+use super::stage::Stage;
+use super::survey::{Need, Survey};
+use super::terms;
+use crate::flows::deployments::Terms;
+use crate::flows::options::{Distribution, UpgradeOptions};
+use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::rollout::{Purpose, Rollout, RolloutPlan, RolloutState, Step, TaskStep, Track};
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use crate::outcome::ApplyContext;
+use crate::timers::Timers;
+use longshore_wire::deployment::Phase;
+use longshore_wire::task::TaskState;
+use longshore_wire::verdict::Cause;
+use longshore_wire::{Failure, NodeId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A plan for one instance, while it is being made.
+pub(super) struct Draft {
+    /// The state after the steps so far.
+    pub(super) state: State,
+    plan: RolloutPlan,
+}
+
+type TaskSteps = Vec<(NodeId, TaskStep)>;
+
+impl Draft {
+    /// Plans the steps of a request, and those that follow at once.
+    pub(super) fn plan(
+        state: &State,
+        name: &str,
+        request: impl FnOnce(&mut Self) -> Result<(), Failure>,
+    ) -> Result<RolloutPlan, Failure> {
+        let mut draft = Self::new(state, state.active_instance(name)?);
+        request(&mut draft)?;
+        draft.advance(&mut Timers::default())?;
+        Ok(draft.plan)
+    }
+
+    /// Plans the steps that are due, if there are any.
+    pub(super) fn plan_progress(state: &State, instance: &Instance, timers: &mut Timers) -> Option<RolloutPlan> {
+        if !has_work(state, instance, Track::Spec) && !has_work(state, instance, Track::Secrets) {
+            return None;
+        }
+        let mut draft = Self::new(state, instance);
+        let result = draft.advance(timers);
+        debug_assert_eq!(result, Ok(()), "after {:?}", draft.plan);
+        (!draft.plan.steps.is_empty()).then_some(draft.plan)
+    }
+
+    fn new(state: &State, instance: &Instance) -> Self {
+        let plan = RolloutPlan { instance: instance.name.clone(), based_on: state.last_revision, steps: Vec::new() };
+        Self { state: state.clone(), plan }
+    }
+
+    pub(super) fn instance(&self) -> Arc<Instance> {
+        Arc::clone(&self.state.instances[&self.plan.instance])
+    }
+
+    pub(super) fn push(&mut self, step: Step) -> Result<(), Failure> {
+        let ctx = draft_context(&self.state);
+        self.state.apply_step(ctx, &self.plan.instance, &step)?;
+        self.plan.steps.push(step);
+        Ok(())
+    }
+
+    /// Adds one step for each group of workers with the same one. A worker may occur only once.
+    fn push_tasks(&mut self, mut steps: TaskSteps) -> Result<(), Failure> {
+        while let Some(&(_, step)) = steps.first() {
+            let workers = steps.extract_if(.., |(_, other)| *other == step).map(|(worker, _)| worker).collect();
+            self.push(Step::Tasks(step, workers))?;
+        }
+        Ok(())
+    }
+
+    /// Adds a step for the tasks that satisfy a condition.
+    fn push_where(&mut self, step: TaskStep, condition: &dyn Fn(&State, &Task) -> bool) -> Result<(), Failure> {
+        let tasks = self.state.tasks_of_instance(&self.plan.instance).filter(|task| condition(&self.state, task));
+        self.push_tasks(tasks.map(|task| (task.node, step)).collect())
+    }
+
+    /// Allows a specification to start on the data of newer versions, and tells the tasks that may wait for that.
+    pub(super) fn choose(&mut self, spec: u32) -> Result<(), Failure> {
+        self.push(Step::Choose(spec))?;
+        self.push_where(TaskStep::Resend, &|state, task| {
+            let is_refused = state.verdict(task).fault().is_some_and(|fault| fault.cause == Cause::NewerData);
+            task.spec() == spec && (is_refused || !task.runs_desired_spec())
+        })
+    }
+
+    /// Secrets come first, so that a task which catches up with both starts its new version with the new values.
+    fn advance(&mut self, timers: &mut Timers) -> Result<(), Failure> {
+        self.advance_track(Track::Secrets, timers)?;
+        self.advance_track(Track::Spec, timers)
+    }
+
+    fn advance_track(&mut self, track: Track, timers: &mut Timers) -> Result<(), Failure> {
+        let instance = self.instance();
+        if !has_work(&self.state, &instance, track) {
+            return Ok(());
+        }
+        let rollout = active_rollout(&instance, track);
+        let must_wait = match rollout {
+            Some(rollout) => self.state.rollout_wait_reason(&instance, rollout).is_some(),
+            None => instance.desired_state == DesiredInstanceState::Paused,
+        };
+        if track == Track::Spec {
+            self.update_terms()?;
+        }
+        if must_wait {
+            return Ok(());
+        }
+        if track == Track::Spec {
+            self.adopt_unchanged(timers)?;
+        }
+        let state = self.state.clone();
+        let survey = Survey::new(&state, &instance, track, rollout);
+        let mut input = survey.input(timers);
+        mark_other_wave(&state, &instance, track, &mut input, timers);
+        if rollout.is_none() {
+            return self.send_wave(&survey, track, &planner::next_wave(&input), timers);
+        }
+        let Decision { results, reason, next } = planner::plan(&input);
+        self.push_tasks(
+            results.into_iter().map(|(worker, result)| (worker, TaskStep::Record(track, result))).collect(),
+        )?;
+        if matches!(input.moves, Stage::Failed(_)) {
+            self.push(Step::FailMove)?;
+        }
+        if let Some((worker, reason)) = reason {
+            let task = worker.and_then(|worker| state.task_at(&instance.name, worker));
+            let subject = task.map(|task| format!("task {} on '{}' ", task.id, state.node_name(task.node)));
+            self.push(Step::SetReason(track, subject.unwrap_or_default() + &reason, task.map(|task| task.id.clone())))?;
+        }
+        match (next, track) {
+            (Next::Wait, _) => return Ok(()),
+            (Next::Wave(wave), _) => return self.start_wave(&survey, track, &wave, timers),
+            (Next::Hold, _) => self.push(Step::Hold)?,
+            (Next::Fail, Track::Spec) => self.fail()?,
+            (Next::Complete, Track::Spec) => self.complete()?,
+            // Secrets are never rolled back automatically: the old value may have leaked.
+            (Next::Fail, Track::Secrets) => self.push(Step::Fail(track))?,
+            (Next::Complete, Track::Secrets) => self.push(Step::Complete(track))?,
+        }
+        self.advance_track(track, timers)
+    }
+
+    fn update_terms(&mut self) -> Result<(), Failure> {
+        let instance = self.instance();
+        let mut steps = Vec::new();
+        for (task, node) in self.state.placed_tasks(&instance).filter(|(task, _)| terms::is_pending(task)) {
+            let terms = terms::current(&self.state, &instance, task, node);
+            if terms != task.terms() {
+                steps.push((node.id, TaskStep::SetTerms(terms)));
+            }
+        }
+        self.push_tasks(steps)
+    }
+
+    /// Gives the target's number to the tasks that stay and need no restart. Before the promotion, only to canaries.
+    fn adopt_unchanged(&mut self, timers: &mut Timers) -> Result<(), Failure> {
+        let (state, instance) = (self.state.clone(), self.instance());
+        let survey = Survey::new(&state, &instance, Track::Spec, active_rollout(&instance, Track::Spec));
+        let leaving =
+            survey.moving_placement().map(|placement| state.workers_to_remove(&instance, survey.to, placement));
+        let leaving = BTreeSet::from_iter(leaving.unwrap_or_default());
+        let can_be_canary = survey.canary_matcher();
+        let (mut renumbered, mut enrolled) = (Vec::new(), Vec::new());
+        for (task, node) in state.placed_tasks(&instance) {
+            let is_included = if survey.canary().is_some() { can_be_canary(node) } else { !leaving.contains(&node.id) };
+            let need = survey.need(task, node, timers);
+            if is_included && matches!(need, Need::Renumber | Need::Verify) {
+                renumbered.push((node.id, TaskStep::Renumber(survey.to)));
+            }
+            if is_included && need == Need::Verify {
+                enrolled.push((node.id, TaskStep::Enroll(Track::Spec, survey.baseline(task))));
+            }
+        }
+        self.push_tasks(renumbered)?;
+        self.push_tasks(enrolled)
+    }
+
+    fn start_wave(&mut self, survey: &Survey, track: Track, wave: &Wave, timers: &mut Timers) -> Result<(), Failure> {
+        if wave.switch.len() + wave.add.len() + wave.remove.len() > 0 {
+            self.push(Step::StartWave(track))?;
+        }
+        self.send_wave(survey, track, wave, timers)?;
+        let Some(placement) = survey.moving_placement() else { return Ok(()) };
+        // A removed task leaves room for its replacement, which the placer adds once it has exited.
+        self.push(Step::SetLimit(self.state.assigned_tasks(&placement.target).count() + wave.add.len()))?;
+        self.push_tasks(wave.remove.iter().map(|worker| (*worker, TaskStep::Remove)).collect())?;
+        if placement.target.on == Distribution::All {
+            self.push_tasks(wave.add.iter().map(|worker| (*worker, TaskStep::Add)).collect())?;
+        }
+        Ok(())
+    }
+
+    /// Sends the target to the tasks that a wave stages or switches.
+    fn send_wave(&mut self, survey: &Survey, track: Track, wave: &Wave, timers: &mut Timers) -> Result<(), Failure> {
+        let (state, instance, to) = (&self.state, self.instance(), survey.to);
+        let (mut sent, mut restarted, mut evaluated) = (Vec::new(), Vec::new(), Vec::new());
+        let staged = wave.stage.iter().map(|worker| (*worker, true));
+        for (worker, is_staged) in staged.chain(wave.switch.iter().map(|worker| (*worker, false))) {
+            let Some((task, node)) = state.task_at(&instance.name, worker).zip(state.node(worker)) else { continue };
+            let need = survey.need(task, node, timers);
+            let released = terms::released(state, &instance, task, to);
+            let step = match need {
+                _ if track == Track::Secrets => TaskStep::DeliverSecrets,
+                _ if is_staged => TaskStep::Deploy(to, terms::staged(state, &instance, task, to)),
+                Need::Sent => TaskStep::SetTerms(released),
+                _ => TaskStep::Deploy(to, Terms { uses_window: false, ..released }),
+            };
+            sent.push((worker, step));
+            if need == Need::Retry {
+                restarted.push((worker, TaskStep::Restart));
+            }
+            if active_rollout(&instance, track).is_some() {
+                evaluated.push((worker, TaskStep::Enroll(track, survey.baseline(task))));
+            } else if track == Track::Spec {
+                evaluated.push((worker, TaskStep::Watch));
+            }
+        }
+        [sent, restarted, evaluated].into_iter().try_for_each(|steps| self.push_tasks(steps))
+    }
+
+    fn fail(&mut self) -> Result<(), Failure> {
+        self.push(Step::Fail(Track::Spec))?;
+        let instance = self.instance();
+        let current = instance.spec();
+        match &instance.rollout {
+            Some(failed) if failed.options.auto_rollback && failed.spec() != current => {
+                self.choose(current)?;
+                self.push(Step::Begin(current, Purpose::AutoRollback, None))?;
+                self.push(Step::SetOptions(UpgradeOptions { auto_rollback: false, ..failed.options }, false))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn complete(&mut self) -> Result<(), Failure> {
+        let before = self.instance();
+        let revision = before.rollout.as_ref().map_or(0, |rollout| rollout.revision);
+        self.push_where(TaskStep::Watch, &|_, task| {
+            task.turn_since(Track::Spec, revision).is_some_and(|turn| turn.result.is_none())
+        })?;
+        self.push(Step::Complete(Track::Spec))?;
+        // A task's data policy depends on the instance's version too.
+        if self.state.data_policy(&before) != self.state.data_policy(&self.instance()) {
+            self.push_where(TaskStep::Resend, &|_, _| true)?;
+        }
+        Ok(())
+    }
+}
+
+/// The context for steps that are only tried. No step depends on the time.
+pub(super) fn draft_context(state: &State) -> ApplyContext {
+    ApplyContext { index: state.applied() + 1, now_ms: 0, reply_budget: 0 }
+}
+
+/// The rollout that has waves. While it is held or has failed, other tasks catch up as if there were none.
+fn active_rollout(instance: &Instance, track: Track) -> Option<&Rollout> {
+    instance.rollout_of(track).filter(|rollout| rollout.state == RolloutState::Running && !rollout.is_held())
+}
+
+/// A quick test that spares an idle instance the survey, which the leader would repeat several times a second.
+fn has_work(state: &State, instance: &Instance, track: Track) -> bool {
+    let is_connected = |task: &Task| state.node(task.node).is_some_and(|node| !node.is_disconnected());
+    let is_behind = |task: &Task| match track {
+        Track::Spec => terms::is_pending(task) || (task.spec() != instance.spec() && is_connected(task)),
+        Track::Secrets => !task.previous_secrets.is_empty() && is_connected(task),
+    };
+    active_rollout(instance, track).is_some() || state.tasks_of_instance(&instance.name).any(is_behind)
+}
+
+/// Marks the members that the instance's other rollout is restarting, so that both together leave each site a task.
+fn mark_other_wave(state: &State, instance: &Instance, track: Track, input: &mut Input, timers: &mut Timers) {
+    let other = if track == Track::Spec { Track::Secrets } else { Track::Spec };
+    if !has_work(state, instance, other) {
+        return;
+    }
+    let others = Survey::new(state, instance, other, active_rollout(instance, other)).input(timers).members;
+    let mut changing = BTreeSet::new();
+    for member in others.iter().filter(|member| member.availability == Availability::Changing) {
+        let Some(task) = state.task_at(&instance.name, member.worker) else { continue };
+        // A download may take hours, during which the task serves.
+        let is_serving = member.stage == Stage::Verifying || task.phase() == Some(Phase::Downloading);
+        if !is_serving || task.state() != TaskState::Running {
+            changing.insert(member.worker);
+        }
+    }
+    for member in input.members.iter_mut().chain(&mut input.leaving).filter(|it| changing.contains(&it.worker)) {
+        member.availability = Availability::Changing;
+    }
+}

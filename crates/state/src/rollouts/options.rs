@@ -1,0 +1,108 @@
+//! Resolves the options of a rollout. One that a command gives takes effect, or the command is refused. A stored one
+//! that cannot apply causes a warning. A command that changes no task satisfies every option.
+
+use crate::flows::Flows;
+use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions, UpgradeTarget};
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Rollout, TargetPlacement};
+use longshore_wire::{Code, Failure};
+
+/// The command for which options are resolved.
+#[derive(Debug, Clone, Copy)]
+pub enum ChangeKind<'a> {
+    Upgrade(UpgradeTarget),
+    /// An update, with the options that it stores.
+    Update(Option<&'a RolloutDefaults>),
+}
+
+/// An option comes from the command, or else from the rollout that the command continues, or else from the instance's
+/// stored options.
+pub fn resolve_options(
+    flows: &Flows,
+    instance: &Instance,
+    kind: ChangeKind,
+    given: &RolloutDefaults,
+) -> UpgradeOptions {
+    let stored = instance.rollout_defaults.options();
+    let inherited = match (kind, instance.running_rollout()) {
+        (ChangeKind::Upgrade(to), Some(running)) if flows.resolve_version(instance, to) == Some(running.to) => {
+            running.options
+        }
+        (ChangeKind::Upgrade(UpgradeTarget::Previous), _) => UpgradeOptions {
+            batch: instance.latest_rollout().map_or(stored.batch, |last| last.options.batch),
+            ..stored
+        },
+        // This continues the rollout of the current version, for the workers that have missed it.
+        (ChangeKind::Upgrade(to), None) if flows.resolve_version(instance, to) == Some(instance.version) => {
+            UpgradeOptions { auto_rollback: instance.specification(instance.spec()).protects_below > 0, ..stored }
+        }
+        (ChangeKind::Upgrade(_), _) => stored,
+        (ChangeKind::Update(storing), None) => storing.map_or(stored, RolloutDefaults::options),
+        (ChangeKind::Update(storing), Some(running)) => {
+            // A rollback never has automatic rollback, which must not disable it for the next change.
+            let source =
+                if running.is_rollback { storing.map_or(stored, RolloutDefaults::options) } else { running.options };
+            let running = UpgradeOptions { auto_rollback: source.auto_rollback, ..running.options };
+            storing.filter(|new| **new != instance.rollout_defaults).map_or(running, |new| new.over(running))
+        }
+    };
+    given.over(inherited)
+}
+
+/// The canary of a new rollout to specification `to`: the given one, or else that of a rollout which was never
+/// promoted, or else the stored one. A canary tries a new process, so a rollout that starts none has no canary.
+pub(super) fn resolve_canary(
+    flows: &Flows,
+    instance: &Instance,
+    to: u32,
+    given: Option<&Canary>,
+) -> Result<Option<Canary>, Failure> {
+    let inherited = instance.unfinished_rollout().and_then(Rollout::pending_canary);
+    let canary = match given.or(inherited).or(instance.rollout_defaults.canary.as_ref()) {
+        None | Some(Canary::Off) => return Ok(None),
+        Some(canary) => canary,
+    };
+    canary.check()?;
+    let name = &instance.name;
+    let tasks = || flows.placed_tasks(instance);
+    let is_testable = tasks().next().is_some() && flows.process_differs(instance, instance.spec(), to);
+    let is_canary = canary.matcher();
+    let placement = TargetPlacement::for_spec(flows, instance, to);
+    let stays = |node| placement.as_ref().is_none_or(|placement| placement.matches(node));
+    let mut workers = tasks().map(|(_, node)| node).filter(|node| is_canary(node) && stays(node)).peekable();
+    let refusal = if !is_testable && given.is_none() {
+        return Ok(None);
+    } else if !is_testable && flows.moves_tasks(instance, to) {
+        "`--canary` cannot apply to a change of placement alone; omit it, and limit the waves with `--batch`".to_owned()
+    } else if !is_testable && tasks().any(|(task, _)| flows.would_restart(instance, task, to)) {
+        format!("`--canary` cannot apply: the tasks of '{name}' restart only with what the others already run; omit it")
+    } else if workers.peek().is_none() {
+        format!("the canary `{canary}` matches no task of '{name}'; see `longshore flow show {name}`")
+    } else if is_testable && workers.all(|node| node.is_disconnected()) {
+        format!("no worker that matches the canary `{canary}` of '{name}' is connected; choose another `--canary`")
+    } else {
+        return Ok(is_testable.then(|| canary.clone()));
+    };
+    Err(Failure::new(Code::Conflict, refusal))
+}
+
+/// Warns of the stored options that do not apply to the rollouts which an instance has started since `before`.
+pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance) -> Vec<String> {
+    let stored = &after.rollout_defaults;
+    let is_new = |rollout: &&Rollout| rollout.revision > before.spec_revision() && !rollout.is_rollback;
+    let mut unused = Vec::new();
+    if let Some(rollout) = after.moving_rollout().filter(is_new) {
+        let starts_new_process = flows.process_differs(after, after.spec(), rollout.spec());
+        unused.push((stored.canary.is_some() && !starts_new_process, "--canary", "a change of placement"));
+        unused.push((after.window.is_some() && !rollout.now, "--window", "the tasks that are added or removed"));
+    }
+    if after.running_secret_rollout().is_some_and(|secrets| is_new(&&secrets.rollout)) {
+        unused.push((stored.auto_rollback == Some(true), "--auto-rollback", "secrets"));
+        unused.push((stored.canary.is_some(), "--canary", "secrets"));
+        unused.push((after.window.is_some(), "--window", "secrets"));
+    }
+    let unused = unused.into_iter().filter(|(is_stored, ..)| *is_stored);
+    unused
+        .map(|(_, option, change)| format!("the stored `{option}` of '{}' does not apply to {change}", after.name))
+        .collect()
+}

@@ -1,0 +1,301 @@
+//! Decides what a rollout does next. This pure function serves specifications, secret values and catch-ups alike.
+//!
+//! 1. A failure counts at once. More than [`Policy::max_failures`] of them fail the rollout.
+//! 2. A wave ends when none of its tasks is active. Its tasks that have passed are counted then.
+//! 3. The next wave replaces tasks, adds tasks and removes tasks, in that order, up to the batch size. It takes tasks
+//!    that are not ready first, and then from each site in turn. It never takes a site's last ready task together with
+//!    another of that site. A task whose window is closed is only staged.
+//! 4. While there are canaries, only they change, and none may fail. The rollout is then held.
+//! 5. When no task on a connected worker is left, the rollout is complete, unless tasks have failed and none has passed.
+//!
+//! A lost worker is ignored once another task has passed. Until then, the change may be what took it down.
+
+use super::stage::{Skip, Stage};
+use crate::flows::rollout::TurnResult;
+use longshore_util::sort::DynSort as _;
+use longshore_wire::NodeId;
+use std::collections::BTreeMap;
+
+pub(super) struct Input<'a> {
+    pub(super) policy: Policy,
+    /// The results that have been counted.
+    pub(super) tally: Tally,
+    /// The tasks that stay. Earlier ones change first.
+    pub(super) members: Vec<Member<'a>>,
+    /// The tasks that the target's placement removes. Earlier ones go first.
+    pub(super) leaving: Vec<Member<'a>>,
+    /// The workers that can take the tasks which the target's placement lacks.
+    pub(super) joining: Vec<NodeId>,
+    /// How far the last wave's tasks have been stopped and placed: switching, passed or failed.
+    pub(super) moves: Stage,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Policy {
+    pub(super) batch: usize,
+    /// False for `--batch 100%`, which means all at once.
+    pub(super) spares_sites: bool,
+    pub(super) max_failures: usize,
+    /// False if the old secret values are erased, so that every task must get the new ones.
+    pub(super) stops_early: bool,
+    /// Whether the target has to pass somewhere. A rollback or a secret value is not blamed for tasks that it could
+    /// not repair.
+    pub(super) needs_proof: bool,
+    /// Until the rollout is held: how many of the members that can be canaries become one.
+    pub(super) canaries: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tally {
+    pub(super) passed: usize,
+    pub(super) failed: usize,
+    pub(super) already_failing: usize,
+}
+
+/// A task, as the planner sees it.
+#[derive(Debug, Clone)]
+pub(super) struct Member<'a> {
+    pub(super) worker: NodeId,
+    pub(super) site: Option<&'a str>,
+    pub(super) stage: Stage,
+    pub(super) position: Position,
+    pub(super) availability: Availability,
+    pub(super) can_be_canary: bool,
+}
+
+/// Where a task is relative to the waves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Position {
+    /// No wave can take it until its worker reports the window as open.
+    BeforeWindow,
+    /// The next wave can take it.
+    Eligible,
+    /// It only gives up a change that has not taken effect. Nothing restarts, so no limit applies.
+    Withdrawal,
+    InWave,
+    /// Its result is in the tally.
+    Counted,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Availability {
+    Ready,
+    NotReady,
+    /// A wave of this rollout, or of the instance's other one, is replacing its process.
+    Changing,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Decision {
+    /// The results to count.
+    pub(super) results: Vec<(NodeId, TurnResult)>,
+    /// A new failure to show as the rollout's reason, with its task's worker.
+    pub(super) reason: Option<(Option<NodeId>, String)>,
+    pub(super) next: Next,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Wait,
+    Wave(Wave),
+    Hold,
+    Fail,
+    Complete,
+}
+
+/// The workers that a wave affects.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Wave {
+    /// They prepare the change, and switch in a later wave.
+    pub(super) stage: Vec<NodeId>,
+    pub(super) switch: Vec<NodeId>,
+    pub(super) add: Vec<NodeId>,
+    pub(super) remove: Vec<NodeId>,
+}
+
+impl Member<'_> {
+    /// Whether the task is on a connected worker, and has yet to be part of a wave.
+    fn awaits_wave(&self) -> bool {
+        self.position != Position::InWave && matches!(self.stage, Stage::Waiting | Stage::Preparing | Stage::Staged)
+    }
+}
+
+pub(super) fn plan(input: &Input) -> Decision {
+    let policy = input.policy;
+    let uncounted = || input.members.iter().filter(|member| member.position != Position::Counted);
+    let passed: Vec<NodeId> = uncounted().filter(|it| it.stage == Stage::Passed).map(|it| it.worker).collect();
+    let mut tally = Tally { passed: input.tally.passed + passed.len(), ..input.tally };
+    let lacks_proof = policy.needs_proof && tally.passed == 0;
+
+    let mut decision = Decision { results: Vec::new(), reason: None, next: Next::Wait };
+    let mut is_wave_active = input.moves.is_active();
+    for member in uncounted() {
+        let (result, reason) = match &member.stage {
+            Stage::Failed(reason) => (TurnResult::Failed, reason.as_str()),
+            Stage::Skipped(Skip::AlreadyFailing(reason)) => (TurnResult::AlreadyFailing, reason.as_str()),
+            Stage::Skipped(Skip::Lost { is_overdue: true }) if lacks_proof => {
+                (TurnResult::Failed, "was lost after it had started this version")
+            }
+            stage => {
+                let is_awaited = lacks_proof && matches!(stage, Stage::Skipped(Skip::Lost { .. }));
+                is_wave_active |= is_awaited || (member.position == Position::InWave && stage.is_active());
+                continue;
+            }
+        };
+        // The reason of a task that was already failing never replaces that of a failure.
+        if result == TurnResult::Failed || tally.failed == 0 {
+            decision.reason = Some((Some(member.worker), reason.to_owned()));
+        }
+        tally.failed += usize::from(result == TurnResult::Failed);
+        tally.already_failing += usize::from(result == TurnResult::AlreadyFailing);
+        decision.results.push((member.worker, result));
+    }
+    if let Stage::Failed(reason) = &input.moves {
+        tally.failed += 1;
+        decision.reason = Some((None, reason.clone()));
+    }
+
+    let max_failures = if policy.canaries.is_some() { 0 } else { policy.max_failures };
+    if tally.failed > max_failures && policy.stops_early {
+        decision.next = Next::Fail;
+    } else if is_wave_active {
+        return decision;
+    } else {
+        decision.next = after_wave(input, tally);
+    }
+    decision.results.extend(passed.into_iter().map(|worker| (worker, TurnResult::Passed)));
+    decision
+}
+
+fn after_wave(input: &Input, tally: Tally) -> Next {
+    let policy = input.policy;
+    let wave = next_wave(input);
+    let has_failures = tally.failed > 0 || (policy.needs_proof && tally.already_failing > 0);
+    if wave != Wave::default() {
+        Next::Wave(wave)
+    } else if has_tasks_left(input) {
+        Next::Wait
+    } else if tally.failed > policy.max_failures || (has_failures && tally.passed == 0) {
+        Next::Fail
+    } else if policy.canaries.is_none() {
+        Next::Complete
+    } else if tally.passed == 0 && (input.members.is_empty() || input.members.iter().any(|it| it.can_be_canary)) {
+        // A canary's worker has yet to connect.
+        Next::Wait
+    } else {
+        Next::Hold
+    }
+}
+
+/// Chooses the next wave. A catch-up consists of this alone: it has no batch size, and nothing stops it.
+pub(super) fn next_wave(input: &Input) -> Wave {
+    let mut wave = Wave::default();
+    let mut eligible = Vec::new();
+    for member in candidates(input) {
+        match member.position {
+            Position::BeforeWindow if member.stage == Stage::Waiting => wave.stage.push(member.worker),
+            Position::Withdrawal => wave.switch.push(member.worker),
+            Position::Eligible => eligible.push(member),
+            _ => (),
+        }
+    }
+    let is_testing = input.policy.canaries.is_some();
+    let mut eligible = in_turns(eligible);
+    // A canary that is not ready would prove nothing.
+    eligible.dyn_sort_by_key(|member| (member.availability == Availability::Ready) != is_testing);
+
+    let mut sites = Sites::new(input);
+    let mut room = missing_canaries(input).unwrap_or(input.policy.batch);
+    let replaced = sites.take(eligible, room);
+    room -= replaced.len();
+    wave.switch.extend(replaced);
+    if !is_testing {
+        wave.add = input.joining.iter().copied().take(room).collect();
+        wave.remove = sites.take(in_turns(input.leaving.iter().collect()), room - wave.add.len());
+    }
+    wave
+}
+
+/// Whether nothing happens until a window opens.
+pub(super) fn waits_for_window(input: &Input) -> bool {
+    plan(input) == Decision { results: Vec::new(), reason: None, next: Next::Wait }
+        && !input.moves.is_active()
+        && input.members.iter().all(|member| !member.stage.is_active())
+        && input.members.iter().any(|member| member.stage == Stage::Staged)
+}
+
+fn candidates<'a>(input: &'a Input) -> impl Iterator<Item = &'a Member<'a>> {
+    let is_testing = input.policy.canaries.is_some();
+    input.members.iter().filter(move |member| member.awaits_wave() && (member.can_be_canary || !is_testing))
+}
+
+fn has_tasks_left(input: &Input) -> bool {
+    let has_candidates = candidates(input).next().is_some();
+    match missing_canaries(input) {
+        Some(missing) => has_candidates && missing > 0,
+        None => has_candidates || !input.leaving.is_empty(),
+    }
+}
+
+fn missing_canaries(input: &Input) -> Option<usize> {
+    let has_changed = |member: &&Member| matches!(member.position, Position::InWave | Position::Counted);
+    Some(input.policy.canaries?.saturating_sub(input.members.iter().filter(has_changed).count()))
+}
+
+/// Orders members so that the first of every site come before the second of any.
+fn in_turns<'a>(members: Vec<&'a Member<'a>>) -> Vec<&'a Member<'a>> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    let mut turns = Vec::new();
+    for member in members {
+        let count = counts.entry(member.site).or_default();
+        turns.push((if member.site.is_some() { *count } else { 0 }, member));
+        *count += 1;
+    }
+    turns.dyn_sort_by_key(|(turn, _)| *turn);
+    turns.into_iter().map(|(_, member)| member).collect()
+}
+
+/// Keeps a wave from taking a site's last ready task together with another of that site.
+struct Sites<'a>(BTreeMap<&'a str, Site>);
+
+#[derive(Default)]
+struct Site {
+    ready: usize,
+    changing: usize,
+}
+
+impl<'a> Sites<'a> {
+    fn new(input: &Input<'a>) -> Self {
+        let mut sites = BTreeMap::<_, Site>::new();
+        for member in input.members.iter().chain(&input.leaving) {
+            if input.policy.spares_sites
+                && let Some(name) = member.site
+            {
+                let site = sites.entry(name).or_default();
+                site.ready += usize::from(member.availability == Availability::Ready);
+                site.changing += usize::from(member.availability == Availability::Changing);
+            }
+        }
+        Self(sites)
+    }
+
+    /// Returns the workers of the first `limit` members that can change together.
+    fn take(&mut self, members: Vec<&Member>, limit: usize) -> Vec<NodeId> {
+        members.into_iter().filter(|member| self.try_take(member)).take(limit).map(|member| member.worker).collect()
+    }
+
+    fn try_take(&mut self, member: &Member) -> bool {
+        let Some(site) = member.site.and_then(|name| self.0.get_mut(name)) else { return true };
+        if member.availability == Availability::Ready {
+            if site.ready == 1 && site.changing > 0 {
+                return false;
+            }
+            site.ready -= 1;
+        }
+        site.changing += 1;
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,84 @@
+//! Tests of the planner alone. Worker N is the member at index N.
+
+use super::*;
+
+/// Returns ready, waiting tasks at these sites.
+fn waiting(sites: &[&'static str], batch: usize) -> Input<'static> {
+    let member = |(number, site): (u128, &&'static str)| Member {
+        worker: NodeId::from_u128(number),
+        site: Some(site),
+        stage: Stage::Waiting,
+        position: Position::Eligible,
+        availability: Availability::Ready,
+        can_be_canary: true,
+    };
+    Input {
+        policy: Policy {
+            batch,
+            spares_sites: true,
+            max_failures: 0,
+            stops_early: true,
+            needs_proof: true,
+            canaries: None,
+        },
+        tally: Tally::default(),
+        members: (0..).zip(sites).map(member).collect(),
+        leaving: Vec::new(),
+        joining: Vec::new(),
+        moves: Stage::Passed,
+    }
+}
+
+/// Returns a wave whose tasks have these stages, and one more task that waits.
+fn in_wave(stages: &[Stage]) -> Input<'static> {
+    let mut input = waiting(&["a", "b", "c"][..=stages.len()], 1);
+    for (member, stage) in input.members.iter_mut().zip(stages) {
+        member.stage = stage.clone();
+        member.position = Position::InWave;
+    }
+    input
+}
+
+fn switch(workers: &[u128]) -> Next {
+    Next::Wave(Wave { switch: workers.iter().copied().map(NodeId::from_u128).collect(), ..Wave::default() })
+}
+
+#[test]
+fn wave_takes_sites_in_turn_and_leaves_each_a_task() {
+    let mut input = waiting(&["a", "a", "a", "b", "b", "c"], 6);
+    assert_eq!(plan(&input).next, switch(&[0, 3, 5, 1]));
+    input.policy.canaries = Some(2);
+    assert_eq!(plan(&input).next, switch(&[0, 3]));
+    input.policy = Policy { canaries: None, spares_sites: false, ..input.policy };
+    assert_eq!(plan(&input).next, switch(&[0, 3, 5, 1, 4, 2]));
+}
+
+#[test]
+fn last_ready_task_waits_for_the_other_one_of_its_site() {
+    let mut input = waiting(&["a", "a"], 2);
+    input.members[1].availability = Availability::NotReady;
+    assert_eq!(plan(&input).next, switch(&[1]));
+    input.members[1].availability = Availability::Changing;
+    input.members[1].stage = Stage::Skipped(Skip::Unaffected);
+    assert_eq!(plan(&input).next, Next::Wait);
+}
+
+#[test]
+fn lost_worker_counts_only_until_a_task_has_passed() {
+    let lost = |is_overdue| Stage::Skipped(Skip::Lost { is_overdue });
+    assert_eq!(plan(&in_wave(&[lost(false)])).next, Next::Wait);
+    assert_eq!(plan(&in_wave(&[lost(true)])).next, Next::Fail);
+    assert_eq!(plan(&in_wave(&[lost(true), Stage::Passed])).next, switch(&[2]));
+}
+
+#[test]
+fn tolerated_failure_stops_only_canaries_or_a_rollout_without_success() {
+    let mut input = in_wave(&[Stage::Failed("crashed".into())]);
+    input.policy.max_failures = 1;
+    assert_eq!(plan(&input).next, switch(&[1]));
+    input.policy.canaries = Some(2);
+    assert_eq!(plan(&input).next, Next::Fail);
+    input.policy.canaries = None;
+    input.members.pop();
+    assert_eq!(plan(&input).next, Next::Fail);
+}

@@ -1,0 +1,281 @@
+//! Decides what an operator's command does to an instance: which rollout it starts, continues or is refused.
+
+use super::draft::{Draft, draft_context};
+use super::options::resolve_canary;
+use super::stage::is_kept_since;
+use crate::command::Command;
+use crate::flows::Flows;
+use crate::flows::instances::check_settings;
+use crate::flows::numbered_specs::Specification;
+use crate::flows::options::{Canary, RolloutGates, UpgradeOptions, UpgradeTarget, WindowChange};
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Baseline, Purpose, Rollout, RolloutPlan, Step, Track, TurnResult, Update};
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use longshore_wire::deployment::Phase;
+use longshore_wire::task::TaskState;
+use longshore_wire::verdict::{Lifetime, Verdict};
+use longshore_wire::{Code, Failure};
+use std::collections::BTreeMap;
+
+/// An upgrade or an update.
+struct Change<'a> {
+    desired: Specification,
+    options: UpgradeOptions,
+    gates: &'a RolloutGates,
+    /// Whether the command names the version, which may then start on the data of a newer one.
+    names_version: bool,
+    /// Whether the command, if it asks for the current specification, is meant for the tasks that have not reached it.
+    is_upgrade: bool,
+}
+
+pub(super) fn upgrade(
+    draft: &mut Draft,
+    target: UpgradeTarget,
+    options: UpgradeOptions,
+    gates: &RolloutGates,
+) -> Result<(), Failure> {
+    if target == UpgradeTarget::Previous {
+        return roll_back(draft, UpgradeOptions { auto_rollback: false, ..options });
+    }
+    let instance = draft.instance();
+    let version = draft.state.resolve_version(&instance, target).unwrap_or(instance.version);
+    let desired = Specification { version, ..instance.base_spec() };
+    change(draft, &Change { desired, options, gates, names_version: true, is_upgrade: true })
+}
+
+pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> {
+    let instance = draft.instance();
+    if update.expected.is_some_and(|expected| expected != instance.spec_revision()) {
+        return Err(conflict(format!("the instance '{}' was modified concurrently; try again", instance.name)));
+    }
+    let desired = draft.state.updated_spec(&instance, update)?;
+    let defaults = update.rollout_defaults.as_ref().unwrap_or(&instance.rollout_defaults);
+    let window = match &update.window {
+        Some(WindowChange::Set(window)) => Some(window),
+        Some(WindowChange::Remove) => None,
+        None => instance.window.as_ref(),
+    };
+    check_settings(window, defaults, desired.when_lost)?;
+    let managed_by = update.managed_by.as_ref().or(instance.managed_by.as_ref());
+    draft.push(Step::Configure(managed_by.cloned(), defaults.clone(), window.cloned()))?;
+    let Update { options, gates, .. } = update;
+    // The options of a command that only stores them, or only sets the window, start no rollout.
+    let continues_rollout = update.rollout_defaults.is_none() && instance.running_rollout().is_some();
+    if update.changes_settings() && !update.changes_spec() && !gates.now && !continues_rollout {
+        return Ok(());
+    }
+    change(
+        draft,
+        &Change { desired, options: *options, gates, names_version: update.version.is_some(), is_upgrade: false },
+    )
+}
+
+/// Continues a held rollout. Unless `force` is set, its canaries must still show that the target works.
+pub(super) fn promote(draft: &mut Draft, force: bool) -> Result<(), Failure> {
+    let instance = draft.instance();
+    let name = &instance.name;
+    let Some(rollout) = instance.rollout.as_ref().filter(|rollout| rollout.is_held()) else {
+        return Err(conflict(format!(
+            "cannot promote '{name}': it has no held rollout; see `longshore flow show {name}`"
+        )));
+    };
+    if !force && let Some(problem) = canary_problem(&draft.state, &instance, rollout) {
+        let advice = format!("run `longshore flow rollback {name}`, or promote with --force");
+        return Err(conflict(format!("cannot promote '{name}': {problem}; {advice}")));
+    }
+    draft.push(Step::Promote)
+}
+
+/// Plans the first waves of the rollouts that a change of a secret starts.
+pub(super) fn change_secret(state: &State, command: &Command) -> Result<Vec<RolloutPlan>, Failure> {
+    let mut after = state.clone();
+    after.execute(draft_context(state), command)?;
+    let mut plans = Vec::new();
+    for instance in after.instances().filter(|instance| instance.plan_revision > state.last_revision) {
+        // With a wrong value, a server may exit with code 0.
+        let long_running = is_long_running(state, instance);
+        let spec = Specification { long_running, ..instance.specification(instance.spec()).into_owned() };
+        let plan = Draft::plan(&after, &instance.name, |draft| define(draft, instance.spec(), spec))?;
+        plans.push(RolloutPlan { based_on: state.last_revision, ..plan });
+    }
+    Ok(plans)
+}
+
+/// As in a wave, no canary may have failed, and one must work.
+pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollout) -> Option<String> {
+    let must_keep_running = instance.specification(rollout.spec()).long_running && is_long_running(flows, instance);
+    let mut lack_of_proof = Some("no canary task is left".to_owned());
+    for (task, node) in flows.placed_tasks(instance).filter(|(task, _)| task.spec() == rollout.spec()) {
+        let Some(turn) = task.turn_since(Track::Spec, rollout.first_revision) else { continue };
+        let describe = |problem: &str| format!("the canary task {} on '{}' {problem}", task.id, node.name);
+        let verdict = flows.verdict(task);
+        let failure = match &verdict {
+            _ if task.phase().is_some_and(Phase::is_failure) => task.recorded_change_failure(),
+            _ if !task.runs_desired_spec() => None,
+            Verdict::Failed(_) if !verdict.is_failing() && is_kept_since(task, rollout.first_revision) => None,
+            Verdict::Failed(fault) => Some(fault.to_string()),
+            Verdict::Completed if must_keep_running => {
+                Some("has exited, while the other tasks keep running".to_owned())
+            }
+            _ => None,
+        };
+        let was_failing = turn.baseline != Baseline::Working && turn.result != Some(TurnResult::Passed);
+        let is_ready =
+            task.phase() == Some(Phase::AfterRun) || (task.runs_desired_spec() && verdict != Verdict::Pending);
+        let doubt = match &failure {
+            Some(failure) if !was_failing => return Some(describe(failure)),
+            Some(failure) => Some(failure.as_str()),
+            None if node.is_disconnected() && !task.is_done() => Some("is out of contact"),
+            None => (!is_ready).then_some("has not proved to be healthy"),
+        };
+        lack_of_proof = lack_of_proof.and(doubt.map(describe));
+    }
+    lack_of_proof
+}
+
+fn roll_back(draft: &mut Draft, options: UpgradeOptions) -> Result<(), Failure> {
+    let instance = draft.instance();
+    if instance.rolls_back_secrets() {
+        return draft.push(Step::BeginSecretRollback(options));
+    }
+    let name = &instance.name;
+    let Some(to) = instance.rollback_spec() else {
+        let advice = format!("choose one with `longshore flow upgrade {name} --to VERSION`");
+        return Err(conflict(format!("the instance '{name}' has no previous version; {advice}")));
+    };
+    draft.choose(to)?;
+    if instance.running_rollout().is_none_or(|running| running.spec() != to || !running.is_rollback) {
+        // A rollback may overcommit a worker: refusing it would leave a faulty version running.
+        draft.state.check_target(&instance, to)?;
+        draft.push(Step::Begin(to, Purpose::Rollback, None))?;
+    }
+    draft.push(Step::SetOptions(options, false))
+}
+
+/// Starts a rollout, or gives the running one to the same target the command's options.
+fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
+    let Change { options, gates, .. } = *change;
+    let mut instance = Instance::clone(&draft.instance());
+    let to = instance.find_or_add_spec(BTreeMap::new(), change.desired.clone());
+    let running = instance.running_rollout().filter(|running| running.spec() == to);
+    let now = gates.now || running.is_some_and(|running| running.now);
+    if !running.is_some_and(Rollout::is_rollback) {
+        define(draft, to, with_protections(&draft.state, &instance, to, change, now))?;
+    }
+    if change.names_version {
+        draft.choose(to)?;
+    } else if running.is_none() {
+        check_keeps_version(&draft.state, &instance, &change.desired)?;
+    }
+    if let Some(running) = running
+        && keeps_canary(&instance, running, gates.canary.as_ref())?
+    {
+        let auto_rollback = options.auto_rollback && !running.is_rollback;
+        return draft.push(Step::SetOptions(UpgradeOptions { auto_rollback, ..options }, now));
+    }
+
+    let flows: &Flows = &draft.state;
+    let is_behind =
+        |task: &Task| task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged));
+    let retries_tasks = (change.is_upgrade || now) && flows.placed_tasks(&instance).any(|(task, _)| is_behind(task));
+    let purpose = match instance.unfinished_rollout() {
+        _ if to != instance.spec() => Purpose::Change,
+        Some(last) if !last.is_retry => Purpose::Change,
+        None if !retries_tasks => return Ok(()),
+        _ => Purpose::Retry,
+    };
+    flows.check_target(&instance, to)?;
+    flows.check_room(&instance, to)?;
+    let canary = resolve_canary(flows, &instance, to, gates.canary.as_ref())?;
+    draft.push(Step::Begin(to, purpose, canary))?;
+    draft.push(Step::SetOptions(options, now))
+}
+
+/// Whether a running rollout already does what the given canary asks for. Another one starts the rollout again.
+fn keeps_canary(instance: &Instance, running: &Rollout, given: Option<&Canary>) -> Result<bool, Failure> {
+    match given {
+        Some(Canary::Off) if running.pending_canary().is_some() => Err(conflict(format!(
+            "`--no-canary` cannot apply: the rollout of '{0}' has started its canaries; continue it with `longshore flow promote {0}`",
+            instance.name
+        ))),
+        None | Some(Canary::Off) => Ok(true),
+        Some(_) => Ok(running.canary.as_ref() == given),
+    }
+}
+
+/// Returns specification `to` with what a worker needs that gets it outside a wave.
+fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change, now: bool) -> Specification {
+    let current = instance.specification(instance.spec());
+    let mut spec = instance.specification(to).into_owned();
+    let auto_rollback = change.options.auto_rollback;
+    if flows.work_differs(instance, &current, &spec) {
+        let inherited = if spec.version == current.version { current.protects_below } else { 0 };
+        spec.protects_below = if auto_rollback { to } else { inherited };
+        spec.auto_rollback = auto_rollback;
+        spec.ignores_window = now;
+    } else {
+        // The protections belong to the rollout that brought this version and these arguments. Only a repetition of
+        // that upgrade changes them.
+        spec.protects_below = current.protects_below;
+        spec.auto_rollback = current.auto_rollback;
+        spec.ignores_window = current.ignores_window || now;
+        let is_repetition = change.is_upgrade && instance.unfinished_rollout().is_none_or(|last| last.is_retry);
+        if is_repetition && auto_rollback != (current.protects_below > 0) {
+            spec.protects_below = if auto_rollback { to } else { 0 };
+            spec.auto_rollback = auto_rollback;
+        }
+    }
+    if to != instance.spec() {
+        let flow = flows.flow_of(instance, spec.version);
+        let is_job = flow.is_some_and(|(_, flow)| Lifetime::of(&flow.settings, true) == Lifetime::Job);
+        spec.long_running = !is_job && is_long_running(flows, instance);
+    }
+    spec
+}
+
+/// Whether the instance's tasks keep running: none of its current specification has completed, and one runs or did so
+/// at an earlier rollout.
+fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
+    let tasks = || flows.assigned_tasks(instance).filter(|task| task.running_spec() == instance.spec());
+    let has_completed = instance.completed > 0
+        || !instance.completed_partitions.is_empty()
+        || tasks().any(|task| task.state() == TaskState::Complete && !flows.verdict(task).is_failing());
+    let mut statuses = tasks().filter_map(|task| task.status.as_ref()).filter(|status| status.schedule.is_none());
+    let mut earlier = instance.unfinished_rollout().map(Rollout::spec).into_iter().chain([instance.spec()]);
+    !has_completed
+        && (statuses.any(|status| matches!(status.state, TaskState::Running | TaskState::Paused))
+            || earlier.any(|number| instance.specification(number).long_running))
+}
+
+/// Refuses a change that names no version, but would return tasks of a failed rollout to an older one.
+fn check_keeps_version(flows: &Flows, instance: &Instance, desired: &Specification) -> Result<(), Failure> {
+    let mut started = flows.started_specs(instance);
+    for task in flows.tasks_of_instance(&instance.name).filter(|task| task.revision > instance.revision) {
+        started.insert(task.running_spec());
+        let is_connected = flows.node(task.node).is_some_and(|node| !node.is_disconnected());
+        if !is_connected || matches!(task.phase(), None | Some(Phase::Switching)) {
+            started.insert(task.spec());
+        }
+    }
+    let is_newer =
+        |spec: &&Specification| spec.version > desired.version && spec.chosen_revision > desired.chosen_revision;
+    let Some(newer) = started.iter().filter_map(|number| instance.specs.get(number)).rfind(is_newer) else {
+        return Ok(());
+    };
+    Err(conflict(format!(
+        "this change would start version {0} on the data of version {1}, whose rollout has failed; add `--app-version {0}` or `--app-version {1}`, or run `longshore flow rollback {2}` first",
+        desired.version, newer.version, instance.name
+    )))
+}
+
+fn define(draft: &mut Draft, number: u32, spec: Specification) -> Result<(), Failure> {
+    if draft.instance().specs.get(&number) == Some(&spec) {
+        return Ok(());
+    }
+    draft.push(Step::DefineSpec(number, Box::new(spec)))
+}
+
+fn conflict(message: String) -> Failure {
+    Failure::new(Code::Conflict, message)
+}

@@ -1,0 +1,347 @@
+//! Builds the planner's input: what each task needs, and its stage.
+//!
+//! Without a running rollout, the target is the instance's current specification or its newest secret values, and the
+//! tasks that have missed them *catch up*.
+//!
+//! Rollouts that follow each other without one completing form a *series*. A task that an earlier one of the series has
+//! changed must prove itself again, and is not excused for a failure that the series has caused.
+
+use super::planner::{Availability, Input, Member, Policy, Position, Tally};
+use super::stage::{Attempt, Skip, Stage, has_current_terms, is_kept_since};
+use super::terms;
+use crate::flows::deployments::ready_deadline_ms;
+use crate::flows::options::{Batch, Canary, UpgradeOptions};
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Baseline, CanaryPhase, Rollout, TargetPlacement, Track, Turn, TurnResult};
+use crate::flows::tasks::Task;
+use crate::machine::State;
+use crate::nodes::record::Node;
+use crate::timers::{Timer, Timers};
+use longshore_util::sort::DynSort as _;
+use longshore_wire::deployment::Phase;
+use longshore_wire::task::TaskState;
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+
+/// The label that names a worker's site, for an instance without `--per`.
+const SITE_LABEL: &str = "site";
+/// A worker's report has been committed by this time after it has connected.
+const FIRST_REPORT_MS: u64 = 10_000;
+
+/// The tasks of one instance, relative to one target.
+pub(super) struct Survey<'a> {
+    state: &'a State,
+    instance: &'a Instance,
+    track: Track,
+    /// `None` for a catch-up.
+    rollout: Option<&'a Rollout>,
+    /// The target specification.
+    pub(super) to: u32,
+    placement: OnceCell<Option<TargetPlacement<'a>>>,
+}
+
+/// What a task needs to reach the target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    Nothing,
+    /// It has been sent the target.
+    Sent,
+    /// It has the target's version and arguments under another number.
+    Renumber,
+    /// It runs the target already, and is judged without a restart.
+    Verify,
+    /// It still runs the target, and gives up another change.
+    Withdraw,
+    Change,
+    /// The same process has failed or never became ready. It is restarted, without waiting for the window.
+    Retry,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(state: &'a State, instance: &'a Instance, track: Track, rollout: Option<&'a Rollout>) -> Self {
+        let to = match (track, rollout) {
+            (Track::Spec, Some(rollout)) => rollout.spec(),
+            _ => instance.spec(),
+        };
+        Self { state, instance, track, rollout, to, placement: OnceCell::new() }
+    }
+
+    pub(super) fn input(&self, timers: &mut Timers) -> Input<'a> {
+        let Self { state, instance, .. } = *self;
+        let (joining, removed) = match self.moving_placement() {
+            Some(placement) if self.canary().is_none() => {
+                (state.workers_to_add(instance, placement), state.workers_to_remove(instance, self.to, placement))
+            }
+            _ => (Vec::new(), Vec::new()),
+        };
+        let mut tasks: Vec<_> = state.placed_tasks(instance).collect();
+        let policy = self.policy(tasks.len() + joining.len());
+        let downloads = tasks.iter().filter_map(|(task, _)| task.change()?.download);
+        let downloaded_bytes = downloads.fold(0, |sum: u64, download| sum.wrapping_add(download.bytes));
+        let is_leaving = BTreeSet::from_iter(removed.iter().copied());
+        tasks.retain(|(_, node)| !is_leaving.contains(&node.id));
+        // Tasks that are not on the instance's specification come first, so earlier canaries are used again.
+        tasks.dyn_sort_by_key(|(task, node)| (task.running_spec() == instance.spec(), node.short_id));
+
+        let can_be_canary = self.canary_matcher();
+        let mut member = |(task, node): (&'a Task, &'a Node)| {
+            let stage = self.stage(task, node, downloaded_bytes, timers);
+            let position = self.position(task, self.need(task, node, timers), &stage);
+            let availability = self.availability(task, node, position == Position::InWave && stage.is_active());
+            Member {
+                worker: node.id,
+                site: self.site(node),
+                stage,
+                position,
+                availability,
+                can_be_canary: can_be_canary(node),
+            }
+        };
+        let members = tasks.into_iter().map(&mut member).collect();
+        let leaving = removed.iter().filter_map(|id| state.task_at(&instance.name, *id).zip(state.node(*id)));
+        let leaving = leaving.map(member).collect();
+        let tally =
+            self.rollout.map(|it| Tally { passed: it.succeeded, failed: it.failures, already_failing: it.excused });
+        Input { policy, tally: tally.unwrap_or_default(), members, leaving, joining, moves: self.moves(timers) }
+    }
+
+    pub(super) fn need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
+        match (self.track, self.rollout) {
+            (Track::Secrets, Some(_)) if self.state.awaits_secrets(task) => Need::Change,
+            (_, Some(_)) if self.turn(task).is_some() => Need::Sent,
+            (Track::Secrets, Some(_)) => Need::Nothing,
+            (Track::Secrets, None) if self.state.must_catch_up_secrets(self.instance, task, node) => Need::Change,
+            (Track::Secrets, None) => secrets_revision(task).map_or(Need::Nothing, |_| Need::Sent),
+            (Track::Spec, Some(rollout)) => self.rollout_need(rollout, task),
+            (Track::Spec, None) => self.catch_up_need(task, node, timers),
+        }
+    }
+
+    fn rollout_need(&self, rollout: &Rollout, task: &Task) -> Need {
+        let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
+        let is_target_new = !self.has_target_work(self.instance.spec());
+        let is_unproven = || {
+            let has_failed = self.state.verdict(task).fault().is_some();
+            let is_starting = task.state() == TaskState::Starting && !task.is_on_schedule();
+            (has_failed || is_starting) && !is_kept_since(task, rollout.first_revision)
+        };
+        let keeps_process =
+            || task.runs_desired_spec() && !self.state.process_differs(self.instance, task.spec(), self.to);
+        if is_of_series && is_unproven() && keeps_process() {
+            Need::Retry
+        } else if !self.has_target_work(task.spec()) {
+            let runs_target = task.is_before_switch() && self.has_target_work(task.running_spec());
+            if runs_target { Need::Withdraw } else { Need::Change }
+        } else if is_of_series || is_target_new {
+            if task.runs_desired_spec() { Need::Verify } else { Need::Change }
+        } else if rollout.is_retry && task.change().is_some() {
+            Need::Change
+        } else if task.spec() == self.to {
+            Need::Nothing
+        } else {
+            Need::Renumber
+        }
+    }
+
+    fn catch_up_need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
+        if task.spec() == self.to {
+            let is_watched = task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some());
+            return if is_watched || task.is_staged() { Need::Sent } else { Need::Nothing };
+        }
+        if node.is_disconnected() || !self.placement().is_some_and(|it| it.keeps(self.state, task, node)) {
+            return Need::Nothing;
+        }
+        // What a failed or held rollout has changed stays until the operator decides, and so does what a failed
+        // rollback has not reached.
+        if let Some(rollout) = self.instance.unfinished_rollout().filter(|rollout| !rollout.is_retry) {
+            let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
+            // A worker before 0.5.0 gets no command at all for a task that is on hold.
+            let is_cut_off = task.is_staged()
+                && !self.state.can_stage(node.id)
+                && timers.poll(Timer::Connected(node.id)) >= FIRST_REPORT_MS;
+            if (is_of_series || [task.spec(), self.to].contains(&rollout.spec())) && !is_cut_off {
+                return Need::Nothing;
+            }
+        }
+        if self.has_target_work(task.spec()) { Need::Renumber } else { Need::Change }
+    }
+
+    /// `downloaded_bytes` is that of [`Attempt`].
+    pub(super) fn stage(&self, task: &Task, node: &Node, downloaded_bytes: u64, timers: &mut Timers) -> Stage {
+        let turn = self.turn(task);
+        match (self.need(task, node, timers), turn.and_then(|turn| turn.result)) {
+            (Need::Nothing | Need::Renumber | Need::Verify, _) => return Stage::Skipped(Skip::Unaffected),
+            (Need::Change | Need::Retry, _) if node.is_disconnected() => return Stage::Skipped(Skip::Offline),
+            (Need::Change | Need::Retry | Need::Withdraw, _) => return Stage::Waiting,
+            (Need::Sent, Some(result)) => return counted_stage(result),
+            (Need::Sent, None) => (),
+        }
+        let attempt = Attempt {
+            flows: self.state,
+            task,
+            node,
+            baseline: turn.map_or(Baseline::Working, |turn| turn.baseline),
+            since: task.attempt().max(self.rollout.map_or(0, |rollout| rollout.first_revision)),
+            stall_deadline_ms: self.options().deadline_ms,
+            ready_deadline_ms: self.ready_deadline_ms(task.version),
+            downloaded_bytes,
+        };
+        if self.track == Track::Spec {
+            return attempt.spec_stage(timers);
+        }
+        let since = secrets_revision(task).unwrap_or(task.revision);
+        match (Attempt { since, ..attempt }).secrets_stage(timers) {
+            // A task that changes its version at the same time says nothing about the new value.
+            Stage::Failed(_) if self.is_changing_spec(task, since) => Stage::Skipped(Skip::Unaffected),
+            stage => stage,
+        }
+    }
+
+    fn position(&self, task: &Task, need: Need, stage: &Stage) -> Position {
+        let is_of_spec = self.track == Track::Spec;
+        let is_due = task.phase() == Some(Phase::Due) && has_current_terms(task);
+        match need {
+            Need::Sent if self.turn(task).is_some_and(|turn| turn.result.is_some()) => Position::Counted,
+            Need::Sent if !is_of_spec || !terms::is_pending(task) || !task.is_on_hold() => match stage {
+                Stage::Skipped(Skip::Offline) => Position::Eligible,
+                _ => Position::InWave,
+            },
+            Need::Sent if task.terms().uses_window && !is_due => Position::BeforeWindow,
+            Need::Change if is_of_spec && terms::uses_window(self.state, self.instance, task, self.to) => {
+                Position::BeforeWindow
+            }
+            Need::Withdraw => Position::Withdrawal,
+            _ => Position::Eligible,
+        }
+    }
+
+    fn availability(&self, task: &Task, node: &Node, is_in_active_wave: bool) -> Availability {
+        if is_in_active_wave {
+            return Availability::Changing;
+        }
+        // A task keeps serving until its worker has received a new revision.
+        let is_up =
+            task.status.as_ref().is_some_and(|it| matches!(it.state, TaskState::Running | TaskState::Scheduled));
+        if is_up && !node.is_disconnected() && !self.state.verdict(task).is_failing() {
+            Availability::Ready
+        } else {
+            Availability::NotReady
+        }
+    }
+
+    /// The task's condition before this series of rollouts.
+    pub(super) fn baseline(&self, task: &Task) -> Baseline {
+        match self.rollout.and_then(|rollout| task.turn_since(self.track, rollout.first_revision)) {
+            Some(earlier) => earlier.baseline,
+            None if self.state.verdict(task).is_failing() => Baseline::Failing,
+            None if self.track == Track::Spec && task.phase().is_some_and(Phase::is_failure) => Baseline::Behind,
+            None => Baseline::Working,
+        }
+    }
+
+    /// The rollout's canary, until the rollout is held.
+    pub(super) fn canary(&self) -> Option<&'a Canary> {
+        self.rollout.filter(|rollout| rollout.canary_phase == Some(CanaryPhase::Testing))?.canary.as_ref()
+    }
+
+    /// A worker can have a canary if the canary's selector and the target's both match it.
+    pub(super) fn canary_matcher(&self) -> impl Fn(&Node) -> bool {
+        let selector = self.canary().map(Canary::matcher);
+        move |node| {
+            selector.as_ref().is_some_and(|matches| matches(node))
+                && self.moving_placement().is_none_or(|placement| placement.matches(node))
+        }
+    }
+
+    /// The target's placement, if the rollout moves tasks.
+    pub(super) fn moving_placement(&self) -> Option<&TargetPlacement<'a>> {
+        self.rollout?.limit?;
+        self.placement()
+    }
+
+    fn placement(&self) -> Option<&TargetPlacement<'a>> {
+        self.placement.get_or_init(|| TargetPlacement::for_spec(self.state, self.instance, self.to)).as_ref()
+    }
+
+    fn policy(&self, task_count: usize) -> Policy {
+        let options = self.options();
+        let is_of_spec = self.track == Track::Spec;
+        let erases = !is_of_spec && self.instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
+        Policy {
+            batch: if self.rollout.is_some() { options.batch.size_for(task_count) } else { usize::MAX },
+            spares_sites: options.batch != Batch::Percent(100) || matches!(self.canary(), Some(Canary::Count(_))),
+            max_failures: options.max_failures,
+            stops_early: !erases,
+            needs_proof: is_of_spec && self.rollout.is_some_and(|rollout| !rollout.is_rollback),
+            canaries: self.canary().map(|canary| if let Canary::Count(count) = canary { *count } else { usize::MAX }),
+        }
+    }
+
+    /// See [`Input::moves`].
+    fn moves(&self, timers: &mut Timers) -> Stage {
+        let Self { state, instance, .. } = *self;
+        let Some(rollout) = self.rollout.filter(|rollout| rollout.limit.is_some() && rollout.wave > 0) else {
+            return Stage::Passed;
+        };
+        let delay = match state.stopping_task_in_wave(instance) {
+            // The task's lease will expire, so the wait is bounded.
+            Some((_, node)) if node.is_disconnected() => return Stage::Switching,
+            Some((task, node)) => format!("task {} on '{}' did not stop", task.id, node.name),
+            None if state.is_placing_wave(instance) => "a new task was not placed".to_owned(),
+            None => return Stage::Passed,
+        };
+        let deadline_ms = self.ready_deadline_ms(rollout.to);
+        if timers.poll(Timer::Wave(rollout.wave_revision)) < deadline_ms {
+            return Stage::Switching;
+        }
+        let detail = state.unplaced(instance, 0).map(|unplaced| format!(": {}", unplaced.reason));
+        Stage::Failed(format!("{delay} within {} s{}", deadline_ms / 1000, detail.unwrap_or_default()))
+    }
+
+    /// A catch-up has the options of the rollout that it has missed.
+    fn options(&self) -> UpgradeOptions {
+        self.instance.rollout_of(self.track).map_or_else(UpgradeOptions::default, |rollout| rollout.options)
+    }
+
+    fn ready_deadline_ms(&self, version: u32) -> u64 {
+        let options = self.options();
+        let flow = self.state.flow_of(self.instance, version);
+        flow.map_or(options.deadline_ms, |(_, flow)| ready_deadline_ms(flow, &options))
+    }
+
+    fn turn(&self, task: &Task) -> Option<Turn> {
+        let turn = task.turn_since(self.track, self.rollout?.revision)?;
+        (self.track == Track::Secrets || task.spec() == self.to).then_some(turn)
+    }
+
+    fn site(&self, node: &'a Node) -> Option<&'a str> {
+        let target_per = self.instance.specs.get(&self.to).and_then(|spec| spec.per.as_deref());
+        node.label(target_per.or(self.instance.per.as_deref()).unwrap_or(SITE_LABEL)).flatten()
+    }
+
+    /// Whether this specification has the target's version and arguments.
+    fn has_target_work(&self, number: u32) -> bool {
+        let Self { state, instance, to, .. } = *self;
+        number == to || !state.work_differs(instance, &instance.specification(number), &instance.specification(to))
+    }
+
+    fn is_changing_spec(&self, task: &Task, since: u64) -> bool {
+        let turn = self.instance.unfinished_rollout().and_then(|other| task.turn_since(Track::Spec, other.revision));
+        let is_unproven = turn.is_some_and(|turn| turn.result != Some(TurnResult::Passed));
+        !task.is_staged() && (task.attempt() > since || is_unproven)
+    }
+}
+
+/// The revision at which the task was last sent new secret values.
+fn secrets_revision(task: &Task) -> Option<u64> {
+    Some(task.deployment.as_ref()?.secret_delivery?.revision)
+}
+
+fn counted_stage(result: TurnResult) -> Stage {
+    let reason = || "has failed in its wave".to_owned();
+    match result {
+        TurnResult::Passed => Stage::Passed,
+        TurnResult::Failed => Stage::Failed(reason()),
+        TurnResult::AlreadyFailing => Stage::Skipped(Skip::AlreadyFailing(reason())),
+    }
+}

@@ -1,0 +1,73 @@
+//! Decides what a worker may do by itself with a change that has not taken effect.
+//!
+//! - It switches only while its task is in a wave. A task leaves its wave if its worker disconnects or its window
+//!   closes, and a later wave or the catch-up takes it again.
+//! - Offline, it may switch in the window if it can roll back by itself.
+//! - It never switches to the target of a rollout that has failed, is held, or was replaced.
+//!
+//! The terms are derived anew in every plan, so a changed option reaches the tasks that are already staged.
+
+use super::stage::has_current_terms;
+use crate::flows::Flows;
+use crate::flows::deployments::Terms;
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Rollout, Track};
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use longshore_wire::deployment::{Hold, Phase};
+
+/// Whether a task has been sent a change for which its process has not been stopped.
+pub(super) fn is_pending(task: &Task) -> bool {
+    task.is_before_switch() || (task.is_staged() && task.phase() != Some(Phase::Switching))
+}
+
+/// Whether a task's switch to specification `to` waits for the window. A return to an earlier one never does.
+pub(super) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> bool {
+    let applies = match rollout_to(instance, to) {
+        Some(rollout) => instance.uses_window(rollout),
+        None => instance.window.is_some() && !instance.specification(to).ignores_window,
+    };
+    applies && flows.is_autonomous(task) && to > task.running_spec()
+}
+
+/// The terms of a task whose wave has come.
+pub(super) fn released(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
+    let target = instance.specification(to);
+    let is_protected = target.auto_rollback || task.running_spec() < target.protects_below;
+    Terms {
+        hold: Hold::Released,
+        uses_window: uses_window(flows, instance, task, to),
+        trial: if is_protected { flows.trial(instance, task, to) } else { None },
+    }
+}
+
+/// The terms of a task that waits for its wave.
+pub(super) fn staged(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
+    let terms = released(flows, instance, task, to);
+    Terms {
+        hold: if terms.uses_window && terms.trial.is_some() { Hold::WhileConnected } else { Hold::Always },
+        ..terms
+    }
+}
+
+/// The terms that a task with a pending change must have now.
+pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &Node) -> Terms {
+    let (to, last) = (task.spec(), task.terms());
+    let is_target = rollout_to(instance, to).is_some_and(|it| task.turn_since(Track::Spec, it.revision).is_some())
+        || !flows.work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()));
+    let has_window_closed = last.uses_window && task.phase() == Some(Phase::Staged) && has_current_terms(task);
+    let is_in_wave = last.hold == Hold::Released && !node.is_disconnected() && !has_window_closed;
+    if !is_target && (flows.can_stage(node.id) || !is_in_wave) {
+        Terms { hold: Hold::Always, ..last }
+    } else if is_in_wave {
+        let terms = released(flows, instance, task, to);
+        // A task that was released outside the window, as a canary or by `task restart`, does not wait for it later.
+        Terms { uses_window: terms.uses_window && last.uses_window, ..terms }
+    } else {
+        staged(flows, instance, task, to)
+    }
+}
+
+fn rollout_to(instance: &Instance, to: u32) -> Option<&Rollout> {
+    instance.running_rollout().filter(|rollout| rollout.spec() == to)
+}

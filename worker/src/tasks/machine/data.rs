@@ -1,0 +1,49 @@
+//! What a task takes from the record of its data directory, and what it adds to it.
+
+use super::TaskMachine;
+use crate::tasks::lineage::{DataUse, Lineage, Origin, VersionStamp};
+use longshore_wire::ClusterId;
+use longshore_wire::deployment::Deployment;
+
+impl TaskMachine {
+    /// Returns what must be recorded with the data, at the latest before a process starts.
+    pub(in crate::tasks) fn data_use(&self, cluster: Option<ClusterId>) -> DataUse {
+        let is_running = self.run.as_ref().is_some_and(|run| !self.is_replaced(run));
+        DataUse {
+            origin: Origin::new(cluster, &self.spec),
+            policy: self.spec.data.policy,
+            running: is_running.then(|| VersionStamp::of(&self.spec)),
+            last_good: self.deployment.as_ref().and_then(|state| state.last_good.as_ref()).map(VersionStamp::of),
+        }
+    }
+
+    /// Whether the task is deployed, and has never started on this worker.
+    pub(in crate::tasks) fn is_new(&self) -> bool {
+        self.deployment.as_ref().is_some_and(|state| state.is_new)
+    }
+
+    /// Gives a new task the last good specification that its data remembers, if the deployment has it.
+    pub(in crate::tasks) fn inherit_last_good(&mut self, lineage: &Lineage, deployment: &Deployment) {
+        let (Some(state), Some(good)) = (&mut self.deployment, lineage.last_good) else { return };
+        if state.last_good.is_none() {
+            let spec = [&deployment.spec].into_iter().chain(&deployment.fallbacks).find(|spec| good.matches(spec));
+            state.last_good = spec.filter(|spec| super::trial::can_return_to(spec)).cloned();
+        }
+    }
+
+    /// Cancels the run that is about to start if a newer version has run on the data. Returns whether it may start.
+    /// Otherwise the task waits for its next command.
+    pub(in crate::tasks) fn admit_run(&mut self, lineage: Option<&Lineage>) -> bool {
+        self.history.data_conflict = lineage.and_then(|lineage| lineage.last_run.conflict_with(&self.spec));
+        if self.history.data_conflict.is_some() {
+            self.run = None;
+        }
+        self.run.is_some()
+    }
+
+    /// Returns why the staged specification must not follow the active one on its data, if that is so.
+    pub(super) fn staged_data_conflict(&self) -> Option<String> {
+        let staged = self.staged()?;
+        VersionStamp::of(&self.spec).conflict_with(&staged.spec)
+    }
+}

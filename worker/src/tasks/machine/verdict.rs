@@ -1,0 +1,143 @@
+//! Judges whether the task works. The local rollback, the window and the cluster all go by this verdict.
+
+use super::{Run, StopReason, TaskMachine};
+use crate::tasks::guard::{RunOutcome, StopCause};
+use longshore_wire::data::is_default;
+use longshore_wire::task::TaskState;
+use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, Course, Lifetime, STABLE_RUN_MS, Verdict};
+use serde::{Deserialize, Serialize};
+
+/// What the runs of an attempt have shown. It is stored in `task.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Evidence {
+    /// Whether a run has been ready for long enough.
+    pub(super) has_been_healthy: bool,
+    /// The latest failure, with its message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) failure: Option<(Cause, String)>,
+    /// How often the machine or the worker has gone down before any run was healthy.
+    #[serde(skip_serializing_if = "is_default")]
+    interruptions: u32,
+}
+
+impl TaskMachine {
+    pub(super) fn verdict(&self) -> Verdict {
+        let history = &self.history;
+        let failed =
+            |cause, course, message: Option<&String>| Verdict::failed(cause, course, message.cloned().map(Into::into));
+        let is_idle = self.run.is_none() && history.result.is_none();
+        match self.blocked_state() {
+            Some((_, Some(reason))) if is_idle => {
+                let cause = if history.data_conflict.is_some() { Cause::NewerData } else { Cause::Unprepared };
+                return failed(cause, Course::Persistent, Some(&reason));
+            }
+            Some(_) if is_idle => return Verdict::Pending,
+            _ => (),
+        }
+        if let Some(run) = self.run.as_ref().filter(|run| run.failure.is_some() && run.spec.settings.schedule.is_none())
+        {
+            let (cause, message) = self.stop_failure(run);
+            let course = if history.failures >= CRASH_LOOP_FAILURES { Course::Persistent } else { Course::Retrying };
+            return failed(cause, course, Some(&message));
+        }
+        let state = self.run.as_ref().filter(|run| !run.is_health_unknown()).map(|run| run.state().0);
+        let is_ready = matches!(state, Some(TaskState::Running | TaskState::Paused));
+        let course = match history.failures {
+            CRASH_LOOP_FAILURES.. => Course::Persistent,
+            0 => Course::Recovered,
+            1 if is_ready => Course::Recovered,
+            _ => Course::Retrying,
+        };
+        match (history.result, &history.evidence.failure) {
+            (Some(TaskState::Complete), None) => Verdict::Completed,
+            (Some(TaskState::Complete), Some((cause, message))) if *cause != Cause::Exited => {
+                failed(*cause, Course::Recovered, Some(message))
+            }
+            (Some(_), Some((cause, message))) => failed(*cause, Course::Persistent, Some(message)),
+            (Some(_), None) => failed(Cause::Crashed, Course::Persistent, history.message.as_ref()),
+            (None, _) if self.spec.settings.schedule.is_some() => self.schedule_verdict(),
+            (None, Some((cause, message))) => failed(*cause, course, Some(message)),
+            // Release 0.5.0 has stored only the counts.
+            (None, None) if history.health.failures > 0 => failed(Cause::Unhealthy, course, None),
+            (None, None) if history.failures > 1 => failed(Cause::Crashed, course, history.message.as_ref()),
+            (None, None) if is_ready && history.evidence.has_been_healthy => Verdict::Healthy,
+            (None, None) => Verdict::Pending,
+        }
+    }
+
+    /// A scheduled task has no readiness to test, so it is healthy unless its last run has failed.
+    fn schedule_verdict(&self) -> Verdict {
+        let started = self.deployment.as_ref().map_or(0, |state| state.started_revision);
+        let last_run = self.calendar.as_ref().and_then(|calendar| calendar.last_result());
+        match last_run.filter(|run| run.revision >= started && run.failure.is_some()) {
+            Some(run) => Verdict::failed(Cause::RunFailed, Course::Retrying, run.failure.clone()),
+            None if self.history.failures > 0 => Verdict::Pending,
+            None => Verdict::Healthy,
+        }
+    }
+
+    /// Judges a run of an unscheduled task whose outcome has just been recorded. Returns whether it has failed.
+    pub(super) fn judge_run(&mut self, run: &Run, outcome: &RunOutcome, now: u64) -> bool {
+        let has_been_healthy = self.history.evidence.has_been_healthy;
+        let failure = match (outcome, self.history.result) {
+            _ if run.failure.is_some() => self.stop_failure(run),
+            (RunOutcome::Exited { description, .. }, Some(TaskState::Complete)) => {
+                if !Lifetime::of(&self.spec.settings, self.spec.long_running).must_keep_running(has_been_healthy) {
+                    return false;
+                }
+                (Cause::Exited, description.clone())
+            }
+            _ if run.is_interrupted(outcome) => {
+                if has_been_healthy || !run.was_shut_down(outcome) {
+                    return false;
+                }
+                let count = self.history.evidence.interruptions.saturating_add(1);
+                self.history.evidence.interruptions = count;
+                if count < CRASH_LOOP_FAILURES {
+                    return false;
+                }
+                self.history.failures = self.history.failures.max(count);
+                (
+                    Cause::Interrupted,
+                    format!("the machine or its worker went down {count} times before the task was healthy"),
+                )
+            }
+            // Under the policy `always`, a process may end itself from time to time.
+            (RunOutcome::Exited { code: Some(0), .. }, None) if has_been_healthy && run.age(now) >= STABLE_RUN_MS => {
+                return false;
+            }
+            (RunOutcome::Exited { code: Some(0), description, .. }, None) => (Cause::Exited, description.clone()),
+            (RunOutcome::Exited { description: message, .. } | RunOutcome::NotStarted { reason: message, .. }, _) => {
+                (Cause::Crashed, message.clone())
+            }
+        };
+        self.history.evidence.failure = Some(failure);
+        true
+    }
+
+    /// Why the worker has stopped a run as failed.
+    fn stop_failure(&self, run: &Run) -> (Cause, String) {
+        match &self.history.health.reason {
+            Some(reason) => (Cause::Unhealthy, reason.to_string()),
+            None => (Cause::Crashed, run.failure.clone().unwrap_or_default()),
+        }
+    }
+}
+
+impl Run {
+    /// Whether the run has ended for a reason that says nothing about its specification, such as a reboot.
+    pub(super) fn is_interrupted(&self, outcome: &RunOutcome) -> bool {
+        match (self.stop_reason(), outcome) {
+            (Some(reason), _) => reason != StopReason::Failure,
+            (None, RunOutcome::NotStarted { .. }) => self.cause.is_some(),
+            (None, RunOutcome::Exited { code, cause, .. }) => cause.is_some() || (code.is_none() && !self.is_confirmed),
+        }
+    }
+
+    /// Whether an interrupted run has ended with its machine or its worker.
+    fn was_shut_down(&self, outcome: &RunOutcome) -> bool {
+        let has_lost_lease = matches!(outcome, RunOutcome::Exited { cause: Some(StopCause::Lease), .. });
+        !has_lost_lease && matches!(self.stop_reason(), None | Some(StopReason::Stop))
+    }
+}
