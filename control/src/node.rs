@@ -201,7 +201,8 @@ impl ControlNode {
     /// voters, which have no quorum without this node.
     pub fn shortest_lease_at_risk(&self) -> Option<LeaseLength> {
         let group = &self.handover.group;
-        let shortest = group.state().tasks().filter(|task| task.leased && !task.is_done()).map(|task| task.lease).min();
+        let shortest =
+            group.state().flows().tasks().filter(|task| task.leased && !task.is_done()).map(|task| task.lease).min();
         if group.status().voters.len() < 3 { shortest } else { None }
     }
 
@@ -275,7 +276,7 @@ async fn own_verifier(
     }
     let mut changed = group.changed();
     let name = credential.clone();
-    let joined = async { while group.state().credential(&name).is_none() && changed.changed().await.is_ok() {} };
+    let joined = async { while group.state().auth().credential(&name).is_none() && changed.changed().await.is_ok() {} };
     let derivation =
         longshore_spawn::spawn_blocking(move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS));
     // On a slow CPU the node may become a voter before the keys are derived, and it must be listening by then.

@@ -93,7 +93,7 @@ impl SecretKeys {
         let group = &self.0.group;
         group.read_index().await?;
         self.check_level()?;
-        let current = group.state().secrets().key();
+        let current = group.state().flows().secrets().key();
         let candidate_key = self.candidate_key();
         let create_key = Command::Secret(SecretCommand::UseKey { key: candidate_key.id(), replaces: current });
         let key = match self.get_or_fetch(current).await? {
@@ -105,7 +105,7 @@ impl SecretKeys {
                 group.read_index().await?;
                 let not_received =
                     || Failure::new(Code::Unavailable, "the new secret key has not reached this node; try again");
-                self.get_or_fetch(group.state().secrets().key()).await?.ok_or_else(not_received)?
+                self.get_or_fetch(group.state().flows().secrets().key()).await?.ok_or_else(not_received)?
             }
         };
         self.replicate(&key).await?;
@@ -197,7 +197,7 @@ impl SecretKeys {
     /// Returns the candidate for a new key. One that was in use is replaced, because it may have been rotated out.
     fn candidate_key(&self) -> SecretKey {
         let mut candidate = self.0.candidate_key.write().unwrap_or_else(PoisonError::into_inner);
-        if self.0.group.state().secrets().keys().contains(&candidate.id()) {
+        if self.0.group.state().flows().secrets().keys().contains(&candidate.id()) {
             *candidate = SecretKey(rand::random());
         }
         candidate.clone()
@@ -205,7 +205,7 @@ impl SecretKeys {
 
     /// Returns the ids of the keys that the state refers to and this node lacks.
     pub(crate) fn missing_ids(&self) -> Vec<u64> {
-        self.0.group.state().secrets().keys().iter().copied().filter(|id| self.get(*id).is_none()).collect()
+        self.0.group.state().flows().secrets().keys().iter().copied().filter(|id| self.get(*id).is_none()).collect()
     }
 
     /// Returns this node's copy of a key, after fetching it from another node if necessary.

@@ -10,7 +10,8 @@ use longshore_wire::lease::LeaseLength;
 pub(crate) enum Flow {
     /// Start a flow of an app on workers
     #[command(after_help = "--batch, --max-failures, --deadline, --auto-rollback and --canary are stored with the \
-instance, and apply to its later rollouts.")]
+instance, and apply to its later upgrades and updates. A new secret value uses only the first three, and is never \
+rolled back automatically.")]
     Start(Start),
     /// List all instances (started flows)
     List(ReadOptions),

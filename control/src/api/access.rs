@@ -95,9 +95,9 @@ impl CallerToken {
 
     /// Resolves when the token is revoked or expires. Requests and streams that it authorized must then be closed.
     pub(super) async fn invalidated(self, group: Group) -> Failure {
-        let key = group.state().ticket_key();
+        let key = group.state().auth().ticket_key();
         while let Some(session) = self.session {
-            if group.state().ticket_key() != key {
+            if group.state().auth().ticket_key() != key {
                 return Failure::new(Code::Unauthenticated, "dashboard session revoked by `credential rekey`");
             }
             if let Err(failure) = session.validate(&group.state(), now_ms()) {
@@ -106,7 +106,7 @@ impl CallerToken {
             sleep(TOKEN_CHECK_INTERVAL).await;
         }
         let Some(digest) = self.digest else { return pending().await };
-        while group.state().tokens().any(|token| token.digest == digest && !has_expired(token)) {
+        while group.state().auth().tokens().any(|token| token.digest == digest && !has_expired(token)) {
             sleep(TOKEN_CHECK_INTERVAL).await;
         }
         Failure::new(Code::Unauthenticated, "the token was revoked or has expired")
@@ -228,7 +228,10 @@ fn authorize(
     if auth_mode == AuthMode::FilePermissions {
         let is_control_node_name = |name: &str| {
             let advertised = |address: &ClusterUri| address.host.eq_ignore_ascii_case(name);
-            state.controls().any(|node| node.name.eq_ignore_ascii_case(name) || node.addresses.iter().any(advertised))
+            state
+                .nodes()
+                .controls()
+                .any(|node| node.name.eq_ignore_ascii_case(name) || node.addresses.iter().any(advertised))
         };
         check_host(headers, is_control_node_name).map_err(reject_page)?;
         return Ok(("socket".to_owned(), CallerToken::NONE, Site::default()));
@@ -247,7 +250,7 @@ fn authorize(
         return Err(reject("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
     }
     let token = match session.map(|session| session.validate(&state, now_ms())).transpose().map_err(reject_session)? {
-        None => find_token(state.tokens(), presented),
+        None => find_token(state.auth().tokens(), presented),
         Some(Some(parent)) => Some(parent),
         Some(None) => {
             if let Some(connection) = request.extensions().get::<ClientConnection>() {

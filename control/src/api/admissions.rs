@@ -18,7 +18,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 /// readmitted.
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Problem> {
     let state = api.read(input.query.consistency).await?;
-    Ok(state.admissions().filter_map(|admission| describe(&state, admission)).collect())
+    Ok(state.auth().admissions().filter_map(|admission| describe(&state, admission)).collect())
 }
 
 /// Readmits the named workers, or all waiting ones, and reports the result for each.
@@ -30,10 +30,10 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
     let labels = labels.map(|text| text.parse::<Labels>()).transpose();
     let labels = labels.map_err(|error| Problem::invalid(format!("labels: {error}")))?;
     let state = api.read(Consistency::Linearizable).await?;
-    let mut selected = nodes.iter().map(|node| state.find_admission(node)).collect::<Result<Vec<_>, _>>()?;
+    let mut selected = nodes.iter().map(|node| state.auth().find_admission(node)).collect::<Result<Vec<_>, _>>()?;
     if all {
-        let waiting = state.admissions().filter(|admission| admission.is_waiting());
-        selected.extend(waiting.filter(|admission| state.replaced_worker(admission.node).is_none()));
+        let waiting = state.auth().admissions().filter(|admission| admission.is_waiting());
+        selected.extend(waiting.filter(|admission| state.auth().replaced_worker(admission.node).is_none()));
     }
     // Secret rotations that the cluster has lost are replayed in their original order.
     selected.dyn_sort_by_key(|admission| (admission.ticket.secret.created_ms, admission.node));
@@ -75,7 +75,7 @@ async fn rekey(api: Api, _: Input<0>) -> Result<KeyReplaced, Problem> {
 fn describe(cluster: &stored::State, admission: &stored::Admission) -> Option<Admission> {
     let (state, reason, address) = match &admission.status {
         AdmissionStatus::Waiting { removed, address } => {
-            let reason = if cluster.replaced_worker(admission.node).is_some() {
+            let reason = if cluster.auth().replaced_worker(admission.node).is_some() {
                 AdmissionReason::Replaced
             } else if *removed {
                 AdmissionReason::Removed

@@ -59,14 +59,14 @@ async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem
 }
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<App>, Problem> {
-    Ok(api.read(input.query.consistency).await?.apps().filter_map(describe::app).collect())
+    Ok(api.read(input.query.consistency).await?.flows().apps().filter_map(describe::app).collect())
 }
 
 /// Describes an app. A missing archive costs only the list of files, because starting a flow needs the rest.
 async fn show(api: Api, Input { path: [app], query, parts, .. }: Input<1, ReadQuery>) -> Result<AppDetails, Problem> {
     let state = api.read(query.consistency).await?;
-    let mut details = state.app(&app).and_then(describe::details).ok_or_else(|| not_found(&app))?;
-    let newest = state.app(&app).and_then(|app| app.newest()).cloned().ok_or_else(|| not_found(&app))?;
+    let mut details = state.flows().app(&app).and_then(describe::details).ok_or_else(|| not_found(&app))?;
+    let newest = state.flows().app(&app).and_then(|app| app.newest()).cloned().ok_or_else(|| not_found(&app))?;
     drop(state);
     if parts.headers.get_all("prefer").iter().any(|preference| preference == "return=minimal") {
         return Ok(details);
@@ -93,18 +93,18 @@ async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved,
     let group_warnings = abandoned_group_warnings(&state, &app);
     let mut response = AppRemoved { app: app.clone(), removed: true, group_warnings, ..AppRemoved::default() };
     response.outbox_warning = super::outbox::app_warning(&state, &app);
-    response.backlog_bytes = state.last_backlog_bytes(&app);
+    response.backlog_bytes = state.flows().last_backlog_bytes(&app);
     if input.query.purge {
         api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;
         let state = api.read_after_write().await;
         response.data = Some(RemovedData::Purged);
         response.workers_pending = Some(announce_removal(&api, &state, &app, caller).await);
     } else {
-        state.app(&app).ok_or_else(|| not_found(&app))?;
+        state.flows().app(&app).ok_or_else(|| not_found(&app))?;
         api.group.propose_one(Command::RemoveApp { app }).await?;
         response.data = Some(RemovedData::SetAside);
-        response.retention_days = state.tracks_data().then_some(RETENTION_DAYS);
-        response.data_warning = expiry_warning(state.workers());
+        response.retention_days = state.flows().tracks_data().then_some(RETENTION_DAYS);
+        response.data_warning = expiry_warning(state.nodes().workers());
     }
     Ok(response)
 }

@@ -42,14 +42,15 @@ pub(super) fn plan_before_commit(state: &State, command: &Command) -> Vec<api::I
 /// Whether a task runs its wanted specification with the newest secret values, or has ended.
 pub(super) fn is_up_to_date(state: &State, task: &Task) -> bool {
     let runs_wanted_spec = !task.assigned || task.is_done() || (task.runs_desired_spec() && !task.is_staged());
-    runs_wanted_spec && state.outdated_secrets(task).is_empty()
+    runs_wanted_spec && state.flows().resolver().outdated_secrets(task).is_empty()
 }
 
 /// Whether a change has failed on a task, or the task has an old secret value that no running rollout is replacing.
 pub(super) fn is_left_behind(state: &State, task: &Task) -> bool {
-    let secret_rollout = state.instance(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
+    let secret_rollout = state.flows().instance(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
     let is_replacing_secrets = secret_rollout.is_some_and(|secrets| secrets.rollout.state == RolloutState::Running);
-    state.change_failure(task).is_some() || (!is_replacing_secrets && !state.outdated_secrets(task).is_empty())
+    state.flows().change_failure(task).is_some()
+        || (!is_replacing_secrets && !state.flows().resolver().outdated_secrets(task).is_empty())
 }
 
 /// Formats a secret's name as `APP/NAME`, without its selector.
@@ -59,7 +60,7 @@ pub(super) fn qualified_name(secret: &SecretName) -> String {
 
 /// Returns the names of the nodes, sorted.
 pub(super) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
-    let mut names: Vec<String> = nodes.into_iter().map(|node| state.node_name(node)).collect();
+    let mut names: Vec<String> = nodes.into_iter().map(|node| state.nodes().node_name(node)).collect();
     names.sort_unstable();
     names
 }

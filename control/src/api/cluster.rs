@@ -40,7 +40,7 @@ async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
         cluster_id: state.cluster().map(|cluster| cluster.id.to_string()),
         node: api.node_id.to_string(),
         leader: leader.map(|id| id.to_string()),
-        leader_name: leader.and_then(|id| state.node(id)).map(|node| node.name.clone()),
+        leader_name: leader.and_then(|id| state.nodes().node(id)).map(|node| node.name.clone()),
         term: status.term,
         committed: status.committed,
         applied: status.applied,
@@ -48,7 +48,7 @@ async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
         saved_snapshots: api.snapshot_schedule.describe(),
         feature_level: state.level(),
         level_held: state.is_level_held(),
-        held_back_by: state.outdated_controls().map(|node| node.name.clone()).collect(),
+        held_back_by: state.nodes().outdated_controls().map(|node| node.name.clone()).collect(),
         voters_wanted: state.cluster().map(|cluster| cluster.desired_voters),
         voters_changing: status.pending_voters.is_some(),
         members,
@@ -76,11 +76,11 @@ fn describe_voters(api: &Context) -> Voters {
 /// Makes this control node leave the cluster permanently.
 async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
     // Commit the audit record first: after leaving, this node cannot commit anything.
-    let name = api.group.state().node_name(api.node_id);
+    let name = api.group.state().nodes().node_name(api.node_id);
     let event = NewEvent::action("cluster.leave", format!("asked {name} to leave the cluster"));
     api.group.record_action(event.with("outcome", "requested").with_node(api.node_id, &name));
     api.group.audit().queue.wait_until_committed().await;
-    let valid_credentials = api.group.state().valid_credentials_of(api.node_id);
+    let valid_credentials = api.group.state().auth().valid_credentials_of(api.node_id);
     api.lifecycle.leave().await?;
     Ok(NodeLeft { id: api.node_id.to_string(), left: true, valid_credentials })
 }
@@ -115,7 +115,14 @@ async fn set_limits(api: Api, input: Input<0, (), SetLimits>) -> Result<ClusterL
 fn describe_limits(state: &State) -> ClusterLimits {
     let (used, quota) = state.kv_usage();
     let write_limit = state.cluster().and_then(|cluster| cluster.kv_write_limit);
-    ClusterLimits { quota, used, write_limit, brake: write_limit, worker_limit: state.worker_limit(), warning: None }
+    ClusterLimits {
+        quota,
+        used,
+        write_limit,
+        brake: write_limit,
+        worker_limit: state.nodes().worker_limit(),
+        warning: None,
+    }
 }
 
 /// Describes all registered control nodes, followed by any Raft members that are not registered.
@@ -137,7 +144,7 @@ fn describe_members(
     // The highest log index among the members that responded, which is normally the leader's.
     let max_index = health.values().filter_map(|health| health.last).max();
     let lag = |id: &NodeId| Some(max_index?.saturating_sub(health.get(id)?.last.unwrap_or(0)));
-    let mut controls: Vec<&Node> = state.controls().collect();
+    let mut controls: Vec<&Node> = state.nodes().controls().collect();
     controls.dyn_sort_by_key(|node| (&node.name, node.short_id));
     let registered = controls.into_iter().map(|node| Member {
         id: node.id.to_string(),
@@ -157,10 +164,11 @@ fn describe_members(
         lag: lag(&node.id).or(status.lag.get(&node.id).copied().flatten()),
         health: health.get(&node.id).map(member_health),
     });
-    let unregistered = status.voters.union(&status.learners).filter(|id| state.node(**id).is_none()).map(|id| {
-        let alive = *id == api.node_id || api.peers.session(*id).is_some();
-        Member { id: id.to_string(), role: role(id), alive, ..Member::default() }
-    });
+    let unregistered =
+        status.voters.union(&status.learners).filter(|id| state.nodes().node(**id).is_none()).map(|id| {
+            let alive = *id == api.node_id || api.peers.session(*id).is_some();
+            Member { id: id.to_string(), role: role(id), alive, ..Member::default() }
+        });
     registered.chain(unregistered).collect()
 }
 

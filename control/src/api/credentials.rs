@@ -25,7 +25,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Credential>, Problem> {
     let state = api.read(input.query.consistency).await?;
     let report = api.credential_usage.cluster_report(None).await;
-    Ok(state.credentials().map(|credential| describe(&state, credential, &report)).collect())
+    Ok(state.auth().credentials().map(|credential| describe(&state, credential, &report)).collect())
 }
 
 async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) -> Result<CredentialDetails, Problem> {
@@ -70,7 +70,7 @@ fn convert_verifier(uploaded: credentials::Verifier) -> Result<Verifier, Problem
 
 /// Resolves the node that a credential is bound to: a registered node, or else a future node with this name.
 fn resolve_holder(state: &State, role: Role, text: &str) -> Result<Holder, Problem> {
-    match state.find_node_as(text, role) {
+    match state.nodes().find_node_as(text, role) {
         Ok(node) if node.roles.contains(&role) => Ok(Holder::Node(node.id)),
         Ok(node) => Err(Problem::invalid(format!("node '{}' is not a {role} node", node.name))),
         Err(failure) if failure.code != Code::NotFound => Err(failure.into()),
@@ -145,7 +145,7 @@ fn describe(state: &State, credential: &stored::Credential, report: &UsageReport
             Role::Joiner => CredentialRole::Other,
         },
         node: node.map(|node| node.to_string()),
-        node_name: node.and_then(|node| state.node(node)).map(|node| node.name.clone()),
+        node_name: node.and_then(|node| state.nodes().node(node)).map(|node| node.name.clone()),
         awaits: awaits.cloned(),
         created: credential.created_ms,
         revoked: credential.revoked_ms,
@@ -157,7 +157,7 @@ fn describe(state: &State, credential: &stored::Credential, report: &UsageReport
 }
 
 fn sorted_node_names(state: &State, nodes: Vec<NodeId>) -> Vec<String> {
-    let mut names: Vec<String> = nodes.into_iter().map(|node| state.node_name(node)).collect();
+    let mut names: Vec<String> = nodes.into_iter().map(|node| state.nodes().node_name(node)).collect();
     names.sort();
     names
 }

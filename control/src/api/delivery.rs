@@ -22,15 +22,15 @@ pub(super) struct Totals<'a> {
 impl<'a> Totals<'a> {
     pub(super) fn new(state: &'a State, instance: &Instance, now_ms: u64) -> Self {
         let mut totals = Self { losses: instance.losses_of_removed_tasks().clone(), ..Self::default() };
-        for task in state.tasks_of_instance(&instance.name).filter(|task| may_have_data(state, task)) {
-            let worker = state.node(task.node).map(|node| state.node_state(node));
+        for task in state.flows().tasks_of_instance(&instance.name).filter(|task| may_have_data(state, task)) {
+            let worker = state.nodes().node(task.node).map(|node| state.nodes().node_state(node));
             if let Some(tasks::Blockage { since, .. }) = blockage(state, task, worker, now_ms) {
                 totals.blocked += 1;
                 if totals.longest_blocked.is_none_or(|(_, earliest)| since < earliest) {
                     totals.longest_blocked = Some((task, since));
                 }
             }
-            let Backlog { bytes, lag } = state.backlog(task, worker, now_ms);
+            let Backlog { bytes, lag } = state.flows().backlog(task, worker, now_ms);
             totals.backlog.bytes = totals.backlog.bytes.saturating_add(bytes);
             totals.backlog.lag = totals.backlog.lag.saturating_add(lag);
             totals.losses.merge(&task.losses());
@@ -45,10 +45,10 @@ impl<'a> Totals<'a> {
             return None;
         }
         let longest_blocked = longest_blocked.and_then(|(task, _)| {
-            let worker = state.node(task.node).map(|node| state.node_state(node));
+            let worker = state.nodes().node(task.node).map(|node| state.nodes().node_state(node));
             Some(BlockedTask {
                 task: task.id.to_string(),
-                node: state.node_name(task.node),
+                node: state.nodes().node_name(task.node),
                 blocked: blockage(state, task, worker, now_ms)?,
             })
         });
@@ -72,7 +72,9 @@ pub(super) fn may_have_data(state: &State, task: &Task) -> bool {
 
 /// Why a running task, or its outbox, makes no progress.
 pub(super) fn blockage(state: &State, task: &Task, worker: Option<NodeState>, now_ms: u64) -> Option<tasks::Blockage> {
-    let Some(blockage) = state.blockage(task, worker, now_ms) else { return outbox::blockage(state, task, now_ms) };
+    let Some(blockage) = state.flows().blockage(task, worker, now_ms) else {
+        return outbox::blockage(state, task, now_ms);
+    };
     Some(tasks::Blockage {
         cause: blockage.cause.to_string(),
         since: blockage.since_ms,
@@ -97,8 +99,8 @@ fn advice(state: &State, task: &Task) -> String {
 /// Finds a topic that the task's flow declares and reads, with its consumer group. A Troy source names its group after
 /// the instance or the task.
 fn consumed_topic<'a>(state: &'a State, task: &'a Task) -> Option<(&'a str, &'a str)> {
-    let instance = state.instance(&task.instance)?;
-    let flow = state.app(&task.app)?.versions.get(&task.version)?.manifest.flows.get(&instance.flow)?;
+    let instance = state.flows().instance(&task.instance)?;
+    let flow = state.flows().app(&task.app)?.versions.get(&task.version)?.manifest.flows.get(&instance.flow)?;
     flow.topics.iter().find_map(|name| {
         let topic = state.topics().get(name)?;
         let group = [task.id.as_str(), &task.instance].into_iter().find(|group| topic.has_group(group))?;

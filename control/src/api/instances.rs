@@ -84,7 +84,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         let state = api.read(Consistency::Linearizable).await?;
         state.check_command(&Command::StartInstance(spec.clone()))?;
         let state = state.dry_run_start(&spec, now_ms())?;
-        let plan = describe::instance(&api, &state, state.find_instance(&instance)?);
+        let plan = describe::instance(&api, &state, state.flows().find_instance(&instance)?);
         return Ok(Reply::json(&Instance { dry_run, ..plan }).status(StatusCode::OK));
     }
     Ok(Reply::json(&commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?))
@@ -139,7 +139,7 @@ async fn describe_after_commit(api: &Context, instance: &str) -> Result<Instance
         Failure { message, outcome: Outcome::Done, ..failure }
     })?;
     let state = api.group.state();
-    Ok(describe::instance(api, &state, state.find_instance(instance)?))
+    Ok(describe::instance(api, &state, state.flows().find_instance(instance)?))
 }
 
 /// Returns the default instance name. It includes the app, because two apps may have flows with the same name.
@@ -152,7 +152,7 @@ async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec
     let InstanceQuery { instance, brief, limit, after, consistency } = input.query;
     let cluster = api.read(consistency).await?;
     let state = site.view(Arc::clone(&cluster));
-    let matching = state.instances().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
+    let matching = state.flows().instances().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
     let describe = |each| {
         let described = if brief { describe::brief(&state, each) } else { describe::instance(&api, &state, each) };
         describe::redact_for_site(&site, &cluster, described)
@@ -171,13 +171,14 @@ async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summ
         Some(_) => return Err(Problem::invalid("by: expected `state`, `app` or `upgrade`")),
     };
     let state = site.view(api.read(query.consistency).await?);
-    Ok(state.instances().map(|each| group_key(&state, each)).collect())
+    Ok(state.flows().instances().map(|each| group_key(&state, each)).collect())
 }
 
 /// Returns an instance's group for `by=upgrade`: the state of its latest rollout, or `degraded` if no rollout is
 /// unfinished and yet a change has left tasks behind.
 fn rollout_group(state: &State, instance: &longshore_state::Instance) -> String {
-    let is_degraded = || state.tasks_of_instance(&instance.name).any(|task| changes::is_left_behind(state, task));
+    let is_degraded =
+        || state.flows().tasks_of_instance(&instance.name).any(|task| changes::is_left_behind(state, task));
     match instance.latest_rollout().map(rollout_state) {
         None | Some(RolloutState::Complete) if is_degraded() => "degraded".to_owned(),
         None => "none".to_owned(),
@@ -190,7 +191,11 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<Instance, Problem>
     let Input { path: [name], query, .. } = input;
     let cluster = api.read(query.consistency).await?;
     let state = site.view(Arc::clone(&cluster));
-    Ok(describe::redact_for_site(&site, &cluster, describe::instance(&api, &state, state.find_instance(&name)?)))
+    Ok(describe::redact_for_site(
+        &site,
+        &cluster,
+        describe::instance(&api, &state, state.flows().find_instance(&name)?),
+    ))
 }
 
 async fn pause(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {
@@ -206,8 +211,8 @@ async fn stop(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Resu
     let data_warning = {
         let state = api.group.state();
         let started_tasks =
-            state.tasks_of_instance(&name).filter(|task| task.current_status().is_some() || task.is_done());
-        expiry_warning(started_tasks.filter_map(|task| state.node(task.node)))
+            state.flows().tasks_of_instance(&name).filter(|task| task.current_status().is_some() || task.is_done());
+        expiry_warning(started_tasks.filter_map(|task| state.nodes().node(task.node)))
     };
     Ok(InstanceStopped { instance: set_desired_state(&api, &name, DesiredInstanceState::Stopped).await?, data_warning })
 }
@@ -223,7 +228,7 @@ async fn run(
     Input { path: [name], body, .. }: Input<1, (), instances::RunFlow>,
 ) -> Result<Instance, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
-    let node = body.node.map(|node| state.find_node(&node).map(|node| node.id)).transpose()?;
+    let node = body.node.map(|node| state.nodes().find_node(&node).map(|node| node.id)).transpose()?;
     commit_and_describe(&api, &name, Command::RunNow { instance: name.clone(), node }).await
 }
 

@@ -84,18 +84,19 @@ async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Line
     let selection = parse_selection(&api, (&query, &site), &instance, None)?;
     let not_found =
         || Failure::new(Code::NotFound, format!("there is no instance '{instance}'; see `longshore flow list`"));
-    state.instance(&instance).ok_or_else(not_found)?;
+    state.flows().instance(&instance).ok_or_else(not_found)?;
     let state = site.view(state);
     if let Some(selector) = &selection.selector
         && selection.workers(&state).is_empty()
     {
         return Err(selector.no_match_error().into());
     }
-    let name_width = state.tasks_of_instance(&instance).map(|task| state.node_name(task.node).len()).max();
+    let name_width =
+        state.flows().tasks_of_instance(&instance).map(|task| state.nodes().node_name(task.node).len()).max();
     let mut reader = api.logs.read(&caller, selection)?;
     let mut first_items = Vec::new();
     // If the instance has no task at this site, it is visible only if an earlier task left a log there.
-    if state.instance(&instance).is_none() {
+    if state.flows().instance(&instance).is_none() {
         first_items = reader.step().await?.unwrap_or_default();
         if !reader.has_found_log() {
             return Err(not_found().into());
@@ -114,9 +115,9 @@ async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<Lo
     let state = site.view(api.read_best_effort().await);
     // A task that has exited may no longer be in the state, but its id contains the short id of its worker.
     let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(not_found)?;
-    let worker = state.workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(not_found)?;
+    let worker = state.nodes().workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(not_found)?;
     let selection = parse_selection(&api, (&query, &site), instance, Some(worker.id))?;
-    let exists = state.task(&task).is_some();
+    let exists = state.flows().task(&task).is_some();
     let waits_for_worker = exists && selection.follow != Follow::No;
     let mut reader = api.logs.read(&caller, selection)?;
     let first_items = reader.step().await?.unwrap_or_default();

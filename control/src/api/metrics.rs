@@ -113,7 +113,7 @@ impl Collector for ApiMetrics {
         let state = self.group.state();
         let now = now_ms();
         let next_token_expiry =
-            state.tokens().filter_map(|token| token.expires_ms).filter(|expires| *expires > now).min();
+            state.auth().tokens().filter_map(|token| token.expires_ms).filter(|expires| *expires > now).min();
         let certificate_expiry =
             self.tls.as_ref().and_then(ServerTls::not_after).and_then(|end| u64::try_from(end).ok());
         let api_memory = self.api_memory.iter().map(|memory| memory.used() as u64).sum();

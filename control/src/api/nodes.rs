@@ -56,13 +56,13 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
     let describe = |node: &Node| nodes::Node {
         stranded: state.is_drained(node).then(|| shortages.for_worker(node).into_iter().map(stranded).collect()),
         stop_timeout_ms: (node.desired_state == DesiredNodeState::Drained)
-            .then(|| state.longest_stop_timeout(node.id))
+            .then(|| state.flows().longest_stop_timeout(node.id))
             .flatten(),
         machine: machines.get(&node.id).map(describe::machine),
         ..api.describe_node(&state, node)
     };
     let key = |node: &&Node| format!("{}\0{:010}", node.name, node.short_id);
-    paginate(state.select(&selector), (query.limit, query.after), key, describe)
+    paginate(state.nodes().select(&selector), (query.limit, query.after), key, describe)
 }
 
 /// Counts the selected nodes by state, role, version or label.
@@ -71,7 +71,7 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
     let query = input.query;
     let selector = parse_selector(&query.selector.unwrap_or_default(), &api.group.state())?;
     let state = site.view(api.read(query.consistency).await?);
-    let nodes = state.select(&selector).into_iter();
+    let nodes = state.nodes().select(&selector).into_iter();
     let by = query.by.as_deref().unwrap_or("state");
     let values: &dyn Fn(&Node) -> Vec<String> = match (by, by.strip_prefix("label:")) {
         ("state", _) => &|node| vec![api.api_node_state(&state, node).to_string()],
@@ -101,7 +101,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Probl
     let site = input.extension::<Site>();
     let Input { path: [node], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
-    Ok(api.describe_node(&state, state.find_node(&node)?))
+    Ok(api.describe_node(&state, state.nodes().find_node(&node)?))
 }
 
 /// Removes a node (both roles, if its machine has two), or a worker that is waiting for readmission.
@@ -110,14 +110,15 @@ async fn remove(
     Input { path: [node], query, .. }: Input<1, RemoveNodeQuery>,
 ) -> Result<RemovedNode, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
-    if state.find_node(&node).is_err_and(|failure| failure.code == Code::NotFound)
-        && let Some(worker) = state.find_admission(&node).ok().filter(|each| each.status != AdmissionStatus::Removed)
+    if state.nodes().find_node(&node).is_err_and(|failure| failure.code == Code::NotFound)
+        && let Some(worker) =
+            state.auth().find_admission(&node).ok().filter(|each| each.status != AdmissionStatus::Removed)
     {
         api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.node))).await?;
-        let valid_credentials = state.valid_credentials_of(worker.node);
+        let valid_credentials = state.auth().valid_credentials_of(worker.node);
         return Ok(RemovedNode { valid_credentials, ..removal_response(worker.node, &worker.ticket.name, &[]) });
     }
-    let machine = state.find_machine(&node)?;
+    let machine = state.nodes().find_machine(&node)?;
     let mut response = RemovedNode::default();
     // Check both roles first, so that neither is removed unless both can be. The response describes the last one, which
     // is the worker.
@@ -125,10 +126,10 @@ async fn remove(
         response = removal_response(node.id, &node.name, &check_removal(&state, node, &query)?);
     }
     response.outbox_warning = machine.iter().find_map(|node| super::outbox::node_warning(&state, node));
-    response.valid_credentials = machine.iter().flat_map(|node| state.valid_credentials_of(node.id)).collect();
+    response.valid_credentials = machine.iter().flat_map(|node| state.auth().valid_credentials_of(node.id)).collect();
     for node in machine {
         if !query.force
-            && let Some(instance) = state.instances_pinned_to(node.id).first()
+            && let Some(instance) = state.flows().instances_pinned_to(node.id).first()
         {
             let message = format!(
                 "the instance '{instance}' is pinned to worker '{}', which has its data; --force (force=true) releases the pin, and \
@@ -160,15 +161,17 @@ fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveNodeQuery) -> 
     if (node.is_control() && node.alive) || (node.is_worker() && !node.is_disconnected()) {
         let mut message =
             format!("cannot remove node '{}': it is connected and would register again; stop it first", node.name);
-        if let Some(other) = state.other_role(node).filter(|other| state.node_state(other) == NodeState::NotConnected) {
+        if let Some(other) =
+            state.nodes().other_role(node).filter(|other| state.nodes().node_state(other) == NodeState::NotConnected)
+        {
             message += &format!(", or remove only its disconnected role by the short id {}", other.short_id);
         }
         return Err(Failure::new(Code::Conflict, message).into());
     }
-    state.check_no_leases(node, now_ms())?;
+    state.flows().check_no_leases(node, now_ms())?;
     // A disconnected worker may still be running the tasks that it last reported.
     let unfinished: Vec<&TaskId> =
-        state.tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
+        state.flows().tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
     if !query.force && !unfinished.is_empty() {
         let message = format!(
             "worker '{}' is not connected, and its tasks may still run there: {}. Reconnect the worker and stop them, \
@@ -195,7 +198,7 @@ async fn connect(api: Api, Input { body, .. }: Input<0, (), Connect>) -> Result<
     let uri: ClusterUri = body.uri.parse().map_err(|error| Problem::invalid(format!("uri: {error}")))?;
     let event = NewEvent::action("node.dialled", format!("dialled the worker at {}", uri.host));
     let peer = api.dialer.connect(&[uri], None).await?;
-    api.group.record_action(event.with_node(peer.node, &api.group.state().node_name(peer.node)));
+    api.group.record_action(event.with_node(peer.node, &api.group.state().nodes().node_name(peer.node)));
     Ok(Connected {
         node: peer.node.to_string(),
         address: peer.remote.map(|remote| remote.to_string()),

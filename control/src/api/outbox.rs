@@ -11,14 +11,14 @@ use std::collections::BTreeSet;
 /// The backlogs on a task's worker for the topics that its flow declares. Tasks of one app share them.
 pub(super) fn of_task<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a OutboxBacklog> {
     let backlogs = state.outboxes().on(task.node).iter();
-    backlogs.filter(|backlog| backlog.app == task.app && state.check_topic_access(task, &backlog.topic).is_ok())
+    backlogs.filter(|backlog| backlog.app == task.app && state.flows().check_topic_access(task, &backlog.topic).is_ok())
 }
 
 /// Why a task's outbox is blocked. As for other causes, only a running task counts as blocked.
 pub(super) fn blockage(state: &State, task: &Task, now_ms: u64) -> Option<tasks::Blockage> {
     let blockage = of_task(state, task).find_map(|backlog| describe(state, task.node, backlog).blocked)?;
-    let worker = state.node(task.node).map(|node| state.node_state(node));
-    if state.task_view(task, worker, now_ms).state != TaskState::Running {
+    let worker = state.nodes().node(task.node).map(|node| state.nodes().node_state(node));
+    if state.flows().task_view(task, worker, now_ms).state != TaskState::Running {
         return None;
     }
     Some(tasks::Blockage { cause: format!("outbox: {}", blockage.cause), ..blockage })
@@ -32,7 +32,7 @@ pub(super) fn describe(state: &State, node: NodeId, backlog: &OutboxBacklog) -> 
         advice: format!(
             "the records stay on the worker, and are delivered once the cause is removed. To delete them instead, run `longshore data remove {} {}`",
             backlog.data_name(),
-            state.node(node).map_or_else(|| node.to_string(), |node| node.short_id.to_string()),
+            state.nodes().node(node).map_or_else(|| node.to_string(), |node| node.short_id.to_string()),
         ),
     });
     let OutboxBacklog { records, bytes, oldest_ms: oldest, .. } = *backlog;
@@ -58,11 +58,13 @@ pub(super) fn app_warning(state: &State, app: &str) -> Option<String> {
     let (mut nodes, backlogs): (BTreeSet<_>, Vec<_>) =
         state.outboxes().iter().filter(|(_, backlog)| backlog.app == app).unzip();
     let has_run_app = |node: &Node| state.outbox_grants(node.id).any(|(granted, _)| granted == app);
-    nodes.extend(state.workers().filter(|node| may_hold_unreported(node) && has_run_app(node)).map(|node| node.id));
+    nodes.extend(
+        state.nodes().workers().filter(|node| may_hold_unreported(node) && has_run_app(node)).map(|node| node.id),
+    );
     if nodes.is_empty() {
         return None;
     }
-    let names = list_names(&nodes.into_iter().map(|node| state.node_name(node)).collect::<Vec<_>>());
+    let names = list_names(&nodes.into_iter().map(|node| state.nodes().node_name(node)).collect::<Vec<_>>());
     let holds = match count_records(backlogs) {
         0 => "may hold".to_owned(),
         count => format!("holds at least {count}"),

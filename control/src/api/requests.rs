@@ -98,7 +98,7 @@ async fn send(api: Api, input: Input<0, (), FleetRequest>) -> LinesResponse<Requ
     let id = RequestId::from(Ulid::generate());
     // Add the per-worker hint only for a single worker. It would prevent the CLI from grouping identical errors.
     let only_worker = match targets.as_slice() {
-        [(worker, _)] => state.node(*worker).cloned(),
+        [(worker, _)] => state.nodes().node(*worker).cloned(),
         _ => None,
     };
     let responses =
@@ -167,7 +167,7 @@ impl WorkerCall<'_> {
             handler::NODE => return Ok(build(handler::NODE, body, timeout)),
             _ => {}
         }
-        let app_version = state.version_for_request(app, name).ok_or_else(|| {
+        let app_version = state.flows().version_for_request(app, name).ok_or_else(|| {
             let message = match site.selector() {
                 Some(site) => {
                     format!("no app '{app}' has a task on the nodes that match `{site}`; see `longshore flow list`")
@@ -191,7 +191,7 @@ impl WorkerCall<'_> {
             // it.
             entry: handler.map(|handler| handler.entry.clone()).unwrap_or_default(),
             declared: handler.is_some(),
-            app_removed: state.last_removal(app),
+            app_removed: state.flows().last_removal(app),
             task,
             body,
         };

@@ -22,7 +22,8 @@ async fn find(api: Api, input: Input<0, SearchQuery>) -> Result<SearchResults, P
     let site: Site = input.extension();
     let state = site.view(api.read(input.query.consistency).await?);
 
-    let nodes: Vec<&Node> = state.nodes().filter(|node| search.matches(&[&node.name, &node.format_labels()])).collect();
+    let nodes: Vec<&Node> =
+        state.nodes().iter().filter(|node| search.matches(&[&node.name, &node.format_labels()])).collect();
     let labels = matching_labels(&search, &nodes);
     let instances = matching_instances(&search, &state);
     let apps = matching_apps(&search, &state);
@@ -60,6 +61,7 @@ fn matching_labels(search: &Search, nodes: &[&Node]) -> Vec<LabelMatch> {
 
 fn matching_instances(search: &Search, state: &State) -> Vec<InstanceMatch> {
     state
+        .flows()
         .instances()
         .filter(|each| search.matches(&[&each.name, &each.app, &each.flow]))
         .map(|each| InstanceMatch { instance: each.name.clone(), app: each.app.clone(), flow: each.flow.clone() })
@@ -67,8 +69,9 @@ fn matching_instances(search: &Search, state: &State) -> Vec<InstanceMatch> {
 }
 
 fn matching_apps(search: &Search, state: &State) -> Vec<AppMatch> {
-    let instance_count = |app: &str| state.instances().filter(|instance| instance.app == app).count();
+    let instance_count = |app: &str| state.flows().instances().filter(|instance| instance.app == app).count();
     state
+        .flows()
         .apps()
         .filter(|app| search.matches(&[&app.name]))
         .map(|app| AppMatch { name: app.name.clone(), instances: instance_count(&app.name) })

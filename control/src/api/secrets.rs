@@ -32,7 +32,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn list(api: Api, Input { query, .. }: Input<0, SecretsQuery>) -> Result<Reply<Json<Vec<Secret>>>, Problem> {
     let state = api.read(query.consistency).await?;
     api.secret_keys.fetch_missing().await;
-    let matching = state.secrets().iter().filter(|each| query.app.as_ref().is_none_or(|app| *app == each.secret.app));
+    let matching =
+        state.flows().secrets().iter().filter(|each| query.app.as_ref().is_none_or(|app| *app == each.secret.app));
     let outdated = OutdatedIndex::new(&state);
     paginate(
         matching,
@@ -49,9 +50,9 @@ async fn put(api: Api, Input { path, query, body, .. }: Input<2, SecretScope, By
     let sealed =
         if query.dry_run { placeholder_value(&api, &body).await? } else { api.secret_keys.seal(&body).await? };
     let before = api.read(Consistency::Linearizable).await?;
-    let mut previous_values = before.secrets().iter().filter_map(|each| each.value.as_ref());
+    let mut previous_values = before.flows().secrets().iter().filter_map(|each| each.value.as_ref());
     let new_key = !query.dry_run && previous_values.all(|value| value.key != sealed.key);
-    let stored = before.secrets().newest(&secret).and_then(|newest| newest.value.as_ref());
+    let stored = before.flows().secrets().newest(&secret).and_then(|newest| newest.value.as_ref());
     // If the value is unchanged, reuse the stored ciphertext. That creates no new version, so only the tasks that still
     // lack the value restart.
     let unchanged = stored.filter(|stored| api.secret_keys.unseal(stored).is_some_and(|plain| plain == body));
@@ -64,12 +65,14 @@ async fn put(api: Api, Input { path, query, body, .. }: Input<2, SecretScope, By
     let (state, plan) = commit_or_simulate(&api, &before, command, &query).await?;
     // The secret may have been removed again in the meantime.
     let removed = SecretVersion { secret: secret.clone(), version: 0, created_ms: 0, value: None };
-    let described = describe(&api, &OutdatedIndex::new(&state), state.secrets().newest(&secret).unwrap_or(&removed));
+    let described =
+        describe(&api, &OutdatedIndex::new(&state), state.flows().secrets().newest(&secret).unwrap_or(&removed));
     Ok(SecretStored {
         secret: Secret { key_missing: described.key_missing && !query.dry_run, ..described },
         changed: unchanged.is_none(),
-        workers: selector.map(|selector| state.workers().filter(|node| node.matches_trusted(&selector)).count() as u64),
-        rollouts: state.secret_rollouts(&secret.app, &secret.name),
+        workers: selector
+            .map(|selector| state.nodes().workers().filter(|node| node.matches_trusted(&selector)).count() as u64),
+        rollouts: state.flows().secret_rollouts(&secret.app, &secret.name),
         new_key,
         unreached: usage::unreached_workers(&state, &secret),
         plan,
@@ -81,7 +84,7 @@ async fn put(api: Api, Input { path, query, body, .. }: Input<2, SecretScope, By
 async fn placeholder_value(api: &Context, value: &[u8]) -> Result<Sealed, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
     api.secret_keys.fetch_missing().await;
-    Ok(Sealed { key: state.secrets().key().unwrap_or_default(), bytes: vec![0; value.len()] })
+    Ok(Sealed { key: state.flows().secrets().key().unwrap_or_default(), bytes: vec![0; value.len()] })
 }
 
 async fn remove(api: Api, Input { path, query, .. }: Input<2, SecretScope>) -> Result<SecretRemoved, Problem> {
@@ -92,7 +95,7 @@ async fn remove(api: Api, Input { path, query, .. }: Input<2, SecretScope>) -> R
     let before = api.read(Consistency::Linearizable).await?;
     let (state, plan) = commit_or_simulate(&api, &before, SecretCommand::Remove(secret.clone()), &query).await?;
     Ok(SecretRemoved {
-        rollouts: state.secret_rollouts(&secret.app, &secret.name),
+        rollouts: state.flows().secret_rollouts(&secret.app, &secret.name),
         unreached: usage::unreached_workers(&state, &secret),
         app: secret.app,
         name: secret.name,
@@ -125,17 +128,18 @@ async fn commit_or_simulate(
 /// is none, so that it can be backed up before the first secret is stored.
 async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let keys = &api.secret_keys;
-    if api.read_best_effort().await.secrets().key().is_none() {
+    if api.read_best_effort().await.flows().secrets().key().is_none() {
         keys.seal(&[]).await?;
     }
     keys.fetch_missing().await;
     let state = api.group.state();
-    if state.secrets().key().and_then(|id| keys.get(id)).is_none() {
+    if state.flows().secrets().key().and_then(|id| keys.get(id)).is_none() {
         let reason = "no reachable control node has the secret key; restore it from your backup with \
                    `longshore secret key load FILE`";
         return Err(Failure::new(Code::NotFound, reason).into());
     }
-    let text: String = state.secrets().keys().iter().filter_map(|id| keys.get(*id)).map(|key| key.to_line()).collect();
+    let text: String =
+        state.flows().secrets().keys().iter().filter_map(|id| keys.get(*id)).map(|key| key.to_line()).collect();
     let CallerName(caller) = input.extension();
     api.group.record(&caller, NewEvent::action("secret.key_saved", "downloaded the secret key".to_owned()));
     Ok(Reply::stream(([(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store")], Body::from(text))))
@@ -148,7 +152,7 @@ async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<S
         return Err(Problem::invalid("invalid key file: expected a file written by `longshore secret key save`"));
     }
     let state = api.read(Consistency::Linearizable).await?;
-    keys.retain(|key| state.secrets().keys().contains(&key.id()));
+    keys.retain(|key| state.flows().secrets().keys().contains(&key.id()));
     if keys.is_empty() {
         let reason = "cannot load the key, because nothing in this cluster is encrypted with it: the key is corrupt, \
                    belongs to another cluster, or is newer than the restored snapshot";
@@ -158,7 +162,7 @@ async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<S
         api.secret_keys.replicate(key).await?;
     }
     api.group.record_action(NewEvent::action("secret.key_loaded", "loaded the secret key".to_owned()));
-    let key_missing = state.secrets().iter().filter(|each| is_key_missing(&api, each)).count() as u64;
+    let key_missing = state.flows().secrets().iter().filter(|each| is_key_missing(&api, each)).count() as u64;
     Ok(SecretKeyLoaded { loaded: true, key_missing })
 }
 

@@ -83,7 +83,7 @@ impl WorkerFilter {
 
     fn matches(&self, state: &State, node: &Node) -> bool {
         self.site.contains(state, node.id)
-            && self.selector.as_ref().is_none_or(|selector| selector.matches(node, state.node_state(node)))
+            && self.selector.as_ref().is_none_or(|selector| selector.matches(node, state.nodes().node_state(node)))
     }
 }
 

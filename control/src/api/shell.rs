@@ -31,8 +31,8 @@ async fn open_in_task(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> 
     let site = input.extension::<Site>();
     let state = site.view(api.read_best_effort().await);
     let task = TaskId(input.path[0].clone());
-    if state.task(&task).is_none()
-        && let Some(example) = state.tasks_of_instance(task.as_str()).next()
+    if state.flows().task(&task).is_none()
+        && let Some(example) = state.flows().tasks_of_instance(task.as_str()).next()
     {
         let message = format!(
             "'{task}' is an instance; name one of its tasks, such as '{}': see `longshore flow show {task}`",
@@ -40,7 +40,7 @@ async fn open_in_task(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> 
         );
         return Err(Failure::new(Code::NotFound, message).into());
     }
-    let Some(worker) = state.node(state.find_task(&task)?.node) else {
+    let Some(worker) = state.nodes().node(state.flows().find_task(&task)?.node) else {
         return Err(Failure::new(Code::NotFound, format!("the worker of task '{task}' was removed")).into());
     };
     open(&api, input, worker, Some(task))

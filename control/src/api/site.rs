@@ -34,7 +34,8 @@ impl Site {
 
     /// Whether the caller's token covers this node.
     pub(super) fn contains(&self, state: &State, node: NodeId) -> bool {
-        self.selector().is_none_or(|selector| state.node(node).is_some_and(|node| node.matches_trusted(selector)))
+        self.selector()
+            .is_none_or(|selector| state.nodes().node(node).is_some_and(|node| node.matches_trusted(selector)))
     }
 
     /// Fails with `Forbidden` if the caller's token is limited to some nodes by a selector. `action` completes the

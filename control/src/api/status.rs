@@ -93,8 +93,12 @@ async fn current_scan(api: Arc<Context>) -> Result<Arc<Scan>, Failure> {
             me: api.node_id,
             now_ms: now_ms(),
             quorum: has_quorum(&api),
-            controls: state.controls().map(|node| node.id).chain(raft.voters).chain(raft.learners).collect(),
-            worker_states: state.workers().filter_map(|node| Some((node.id, api.node_state(&state, node)?))).collect(),
+            controls: state.nodes().controls().map(|node| node.id).chain(raft.voters).chain(raft.learners).collect(),
+            worker_states: state
+                .nodes()
+                .workers()
+                .filter_map(|node| Some((node.id, api.node_state(&state, node)?)))
+                .collect(),
             state,
             health,
             diagnostics,

@@ -47,7 +47,7 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
     paginate(
         sorted(&state, tasks),
         (limit, after),
-        |task| format!("{}\0{}\0{}", task.instance, state.node_name(task.node), task.id),
+        |task| format!("{}\0{}\0{}", task.instance, state.nodes().node_name(task.node), task.id),
         |task| describe(&api, &state, task),
     )
 }
@@ -77,7 +77,7 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
     let group_key: &dyn Fn(&Task) -> String = match by.as_deref() {
         None | Some("state") => &state_name,
         Some("instance") => &|task| task.instance.clone(),
-        Some("node") => &|task| state.node_name(task.node),
+        Some("node") => &|task| state.nodes().node_name(task.node),
         Some("version") => &|task| task.running_version().to_string(),
         Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
     };
@@ -98,8 +98,8 @@ pub(super) fn filter_by_instance_and_node(
     instance: Option<String>,
     node: Option<String>,
 ) -> Result<impl Iterator<Item = &Task>, Failure> {
-    let node = node.map(|node| state.find_node(&node).map(|node| node.id)).transpose()?;
-    Ok(state.tasks().filter(move |task| {
+    let node = node.map(|node| state.nodes().find_node(&node).map(|node| node.id)).transpose()?;
+    Ok(state.flows().tasks().filter(move |task| {
         node.is_none_or(|node| task.node == node) && instance.as_ref().is_none_or(|instance| task.instance == *instance)
     }))
 }
@@ -138,7 +138,7 @@ fn filter_by_status<'a>(
     let states: Option<Vec<_>> = states.map(|names| names.split(',').map(parse).collect()).transpose()?;
     Ok(tasks.filter(move |task| {
         let matches = |selector: &Selector| {
-            state.node(task.node).is_some_and(|node| selector.matches(node, state.node_state(node)))
+            state.nodes().node(task.node).is_some_and(|node| selector.matches(node, state.nodes().node_state(node)))
         };
         let has_health = |wanted| health(task, effective_state(api, state, task)) == Some(wanted);
         selector.as_ref().is_none_or(matches)
@@ -155,12 +155,12 @@ fn filter_by_status<'a>(
 
 /// Returns the state to report for a task, taking into account whether its worker is connected.
 pub(super) fn effective_state(api: &Context, state: &State, task: &Task) -> TaskState {
-    let node_state = state.node(task.node).and_then(|node| api.node_state(state, node));
-    state.task_view(task, node_state, now_ms()).state
+    let node_state = state.nodes().node(task.node).and_then(|node| api.node_state(state, node));
+    state.flows().task_view(task, node_state, now_ms()).state
 }
 
 fn is_blocked(api: &Context, state: &State, task: &Task) -> bool {
-    let node_state = || state.node(task.node).and_then(|node| api.node_state(state, node));
+    let node_state = || state.nodes().node(task.node).and_then(|node| api.node_state(state, node));
     delivery::may_have_data(state, task) && delivery::blockage(state, task, node_state(), now_ms()).is_some()
 }
 
@@ -170,7 +170,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     let state = site.view(api.read(query.consistency).await?);
     let task = TaskId(task);
     let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-    let task = state.task(&task).ok_or_else(not_found)?;
+    let task = state.flows().task(&task).ok_or_else(not_found)?;
     let mut description = describe(&api, &state, task);
     // The pid is asked for, not reported: it is then never stale, and costs no log entry.
     if matches!(
@@ -199,11 +199,11 @@ async fn commit_task_command(
     let site = input.extension::<Site>();
     let [task] = input.path.map(TaskId);
     if site.selector().is_some() {
-        site.view(api.read(Consistency::Linearizable).await?).find_task(&task)?;
+        site.view(api.read(Consistency::Linearizable).await?).flows().find_task(&task)?;
     }
     api.group.propose_one(command(task.clone())).await?;
     let state = site.view(api.read_after_write().await);
-    Ok(match state.task(&task) {
+    Ok(match state.flows().task(&task) {
         Some(task) => TaskChanged::Task(Box::new(describe(api, &state, task))),
         None => TaskChanged::Gone(TaskGone { task: task.0 }),
     })
@@ -212,18 +212,18 @@ async fn commit_task_command(
 /// Sorts tasks by instance and worker name.
 pub(super) fn sorted<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> impl Iterator<Item = &'a Task> {
     let mut tasks: Vec<&Task> = tasks.collect();
-    tasks.dyn_sort_by_key(|task| (&task.instance, state.node(task.node).map(|node| &node.name)));
+    tasks.dyn_sort_by_key(|task| (&task.instance, state.nodes().node(task.node).map(|node| &node.name)));
     tasks.into_iter()
 }
 
 pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task {
-    let node = state.node(task.node);
+    let node = state.nodes().node(task.node);
     let node_state = node.and_then(|node| api.node_state(state, node));
     let status = task.current_status();
-    let view = state.task_view(task, node_state, now_ms());
-    let outdated = state.outdated_secrets(task);
+    let view = state.flows().task_view(task, node_state, now_ms());
+    let outdated = state.flows().resolver().outdated_secrets(task);
     let blocked = delivery::blockage(state, task, node_state, now_ms());
-    let backlog = state.backlog(task, node_state, now_ms());
+    let backlog = state.flows().backlog(task, node_state, now_ms());
     let losses = task.losses();
     tasks::Task {
         task: task.id.to_string(),
@@ -254,7 +254,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         wanted_version: Some(task.version),
         specification: Some(task.spec()),
         change: task.change().map(describe_change),
-        change_failure: state.change_failure(task),
+        change_failure: state.flows().change_failure(task),
         verdict: Some(verdicts::verdict(state, task, view.state, view.since_ms)),
         rollout_stage: state.rollouts().stage(task).as_ref().map(verdicts::stage),
         withdrawn_version: task.withdrawn_version(),
@@ -300,7 +300,7 @@ fn describe_change(change: &Change) -> TaskChange {
 
 /// Describes the runs of a scheduled task. Returns `None` if the task has no schedule.
 fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
-    let schedule = state.schedule_of(task)?;
+    let schedule = state.flows().schedule_of(task)?;
     let status = task.schedule_status().cloned().unwrap_or_default();
     let run = |result: RunResult| TaskRun {
         tick: result.tick_ms,

@@ -21,7 +21,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>, Problem> {
     let state = api.read(input.query.consistency).await?;
-    Ok(state.tokens().map(|token| describe(&state, token)).collect())
+    Ok(state.auth().tokens().map(|token| describe(&state, token)).collect())
 }
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
@@ -43,7 +43,7 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
         Some(_) if scope != Scope::Join => {
             return Err(Problem::invalid("replaces: only tokens with the scope join can replace a worker"));
         }
-        Some(node) => Some(api.read(Consistency::Linearizable).await?.find_node(&node)?.clone()),
+        Some(node) => Some(api.read(Consistency::Linearizable).await?.nodes().find_node(&node)?.clone()),
         None => None,
     };
     let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
@@ -86,7 +86,7 @@ fn join_verifier(token: &JoinToken) -> Result<Verifier, Problem> {
 /// addresses of all control nodes.
 fn join_uris(api: &Context) -> Vec<ClusterUri> {
     match api.peers.uris() {
-        [] => api.group.state().controls().flat_map(|node| node.addresses.to_vec()).collect(),
+        [] => api.group.state().nodes().controls().flat_map(|node| node.addresses.to_vec()).collect(),
         uris => uris.to_vec(),
     }
 }
@@ -109,8 +109,9 @@ fn describe(state: &State, token: &Token) -> tokens::Token {
             Scope::Admin => tokens::Scope::Admin,
         },
         selector: token.selector.clone(),
-        replaces: replaces
-            .map(|old| state.replaced_worker(old).map_or_else(|| state.node_name(old), |it| it.name.clone())),
+        replaces: replaces.map(|old| {
+            state.auth().replaced_worker(old).map_or_else(|| state.nodes().node_name(old), |it| it.name.clone())
+        }),
         created: token.created_ms,
         expires: token.expires_ms,
         expired: token.expires_ms.is_some_and(|expires| expires <= now_ms()),

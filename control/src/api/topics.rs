@@ -80,10 +80,10 @@ async fn describe_usage(api: &Api, quota: u64) -> TopicUsage {
 /// Returns a warning for each consumer group of an app that keeps a topic from dropping records. The groups outlive the
 /// app, so that it resumes where it stopped if it is deployed again.
 pub(super) fn abandoned_group_warnings(state: &State, app: &str) -> Vec<String> {
-    let versions = state.app(app).into_iter().flat_map(|app| app.versions.values());
+    let versions = state.flows().app(app).into_iter().flat_map(|app| app.versions.values());
     let declared: BTreeSet<&String> =
         versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).collect();
-    let is_own_instance = |name: &str| state.instance(name).map(|instance| instance.app == app);
+    let is_own_instance = |name: &str| state.flows().instance(name).map(|instance| instance.app == app);
     // A group is named after an instance, or after one of its tasks: `INSTANCE-SHORTID`.
     let is_own_group = |group: &&str| {
         let of_task = || is_own_instance(group.rsplit_once('-').filter(|(_, id)| id.parse::<u32>().is_ok())?.0);

@@ -43,7 +43,7 @@ async fn measure(api: Api, input: Input<0, UsageQuery>) -> Result<UsageReport, P
     for (worker, reply) in replies {
         if let Err(failure) = reply {
             let (cause, detail) = explain(&failure);
-            let node_name = state.node_name(worker);
+            let node_name = state.nodes().node_name(worker);
             report.unanswered.push(UnansweredWorker { node: worker.to_string(), node_name, cause, detail });
         }
     }
@@ -54,17 +54,17 @@ async fn measure(api: Api, input: Input<0, UsageQuery>) -> Result<UsageReport, P
 /// Returns the tasks that the query selects, sorted by instance and worker.
 fn select<'a>(state: &'a State, query: &UsageQuery) -> Result<Vec<&'a Task>, Problem> {
     if let Some(instance) = &query.instance {
-        state.find_instance(instance)?;
+        state.flows().find_instance(instance)?;
     }
     let mut tasks: Vec<&Task> =
         filter_by_instance_and_node(state, query.instance.clone(), query.node.clone())?.collect();
     if let Some(id) = &query.task {
-        let wanted = state.find_task(&TaskId(id.clone()))?;
+        let wanted = state.flows().find_task(&TaskId(id.clone()))?;
         tasks.retain(|task| task.id == wanted.id);
     }
     if let Some(text) = &query.selector {
         let selector = super::read::parse_selector(text, state)?;
-        let nodes: BTreeSet<NodeId> = state.select(&selector).into_iter().map(|node| node.id).collect();
+        let nodes: BTreeSet<NodeId> = state.nodes().select(&selector).into_iter().map(|node| node.id).collect();
         if nodes.is_empty() {
             return Err(selector.no_match_error().into());
         }
@@ -104,7 +104,7 @@ fn describe(api: &Context, state: &State, task: &Task, sample: UsageSample) -> T
         task: task.id.to_string(),
         instance: task.instance.clone(),
         node: task.node.to_string(),
-        node_name: state.node_name(task.node),
+        node_name: state.nodes().node_name(task.node),
         state: api_task_state(effective_state(api, state, task)),
         restarts: task.current_status().map_or(0, |status| status.restarts),
         pid: sample.pid,

@@ -9,7 +9,7 @@ use longshore_wire::verdict::{Course, Verdict};
 /// `shown` is the task's displayed state, which it has had since `since_ms`.
 pub(super) fn verdict(state: &State, task: &Task, shown: TaskState, since_ms: Option<u64>) -> api::Verdict {
     let age_ms = since_ms.map_or(0, |since_ms| now_ms().abs_diff(since_ms));
-    match state.verdict_after(task, age_ms) {
+    match state.flows().verdict_after(task, age_ms) {
         _ if matches!(shown, TaskState::Lost | TaskState::Unknown) && shown != task.state() => api::Verdict::Lost,
         // The last report is about an earlier attempt.
         _ if task.current_status().is_none() && shown != TaskState::Running => api::Verdict::Pending,

@@ -88,7 +88,7 @@ impl Group {
         mark_audited();
         let state = self.state();
         for nodes in nodes.chunks(MAX_NODES_PER_COMMAND) {
-            let names: Vec<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
+            let names: Vec<String> = nodes.iter().map(|node| state.nodes().node_name(*node)).collect();
             self.record(caller, event.clone().with("outcome", "requested").on_nodes(&names).with_node_ids(nodes));
         }
     }
@@ -100,7 +100,7 @@ impl Group {
         let mut started = self.audit().last_requested_binary.lock().unwrap_or_else(PoisonError::into_inner);
         let (verb, digest) = match step {
             UpgradeStep::Send { content, .. } => {
-                started.retain(|node, _| state.node(*node).is_some());
+                started.retain(|node, _| state.nodes().node(*node).is_some());
                 for node in &nodes {
                     started.remove(node);
                 }
@@ -162,5 +162,5 @@ impl Group {
 
 /// Whether the feature level allows audit records, or nothing prevents it from being raised that far.
 fn is_history_expected(state: &State) -> bool {
-    state.level() >= TOPICS || (!state.is_level_held() && state.controls().all(|node| node.level >= TOPICS))
+    state.level() >= TOPICS || (!state.is_level_held() && state.nodes().controls().all(|node| node.level >= TOPICS))
 }

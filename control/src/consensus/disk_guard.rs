@@ -116,7 +116,7 @@ async fn query_disks(group: &Group, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, bo
 /// Builds the `NoSpace` error that names the control nodes whose disks are nearly full.
 fn no_space_failure(group: &Group, low_on_space: &BTreeSet<NodeId>) -> Failure {
     let state = group.state();
-    let name = |node: &NodeId| state.node_name(*node);
+    let name = |node: &NodeId| state.nodes().node_name(*node);
     let names: Vec<String> = low_on_space.iter().map(name).collect();
     let disk = &group.engine().disk;
     let message = format!(

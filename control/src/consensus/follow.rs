@@ -54,7 +54,7 @@ pub(super) async fn track_leader(engine: Arc<Engine>, leader_timeout: Duration) 
         let before = engine.leadership.send_replace(current);
         if before != current {
             let state = engine.view.state();
-            let leader = current.leader.map_or_else(|| "none".to_owned(), |leader| state.node_name(leader));
+            let leader = current.leader.map_or_else(|| "none".to_owned(), |leader| state.nodes().node_name(leader));
             tracing::info!(leader, term = current.term, "leadership changed");
         }
         tokio::select! {
@@ -86,7 +86,7 @@ pub(super) async fn update_peers(engine: Arc<Engine>) {
         let state = engine.view.state();
         let mut known: BTreeMap<NodeId, Vec<ClusterUri>> =
             members.into_iter().map(|node| (node, Vec::new())).collect_map();
-        known.extend(state.controls().map(|node| (node.id, node.addresses.to_vec())));
+        known.extend(state.nodes().controls().map(|node| (node.id, node.addresses.to_vec())));
         engine.peers.set_known(known);
         if let Some(cluster) = state.cluster() {
             let _ = engine.peers.me().cluster_id.set(cluster.id);

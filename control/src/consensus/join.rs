@@ -184,7 +184,7 @@ fn is_member(group: &Group, me: &Join) -> bool {
 
 /// Whether this node's record in the state matches its current boot id, name, addresses, release and feature level.
 fn is_registration_current(state: &State, me: &Join) -> bool {
-    state.node(me.node).is_some_and(|node| {
+    state.nodes().node(me.node).is_some_and(|node| {
         node.boot(Role::Control) == Some(me.boot)
             && node.name == me.name
             && *node.addresses == *me.addresses

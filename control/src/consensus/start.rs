@@ -187,7 +187,7 @@ impl Group {
             write_gate: WriteGate::default(),
         };
         let group = spawn_loops(Arc::new(engine), options.election.1 * 2);
-        options.peers.set_banned(group.state().banned_control_nodes());
+        options.peers.set_banned(group.state().auth().banned_control_nodes());
         options.peers.set_raft_handler(Arc::new(group.clone()));
         group.spawn_loop(disk_guard::run(group.clone()));
         group.spawn_loop(freshness::refresh_loop(group.clone()));
@@ -255,7 +255,7 @@ fn check_no_gap(dir: &Path, log: &Log, machine: &StateMachine) -> Result<(), Gro
 /// Checks that the stored state belongs to the configured cluster, and that this binary supports its feature level.
 fn check_cluster(options: &GroupOptions, state: &State) -> Result<(), GroupError> {
     let too_old = |error| GroupError::TooOld { dir: options.dir.clone(), error };
-    state.check_binary_level(options.me.level).map_err(too_old)?;
+    state.nodes().check_binary_level(options.me.level).map_err(too_old)?;
     match state.cluster() {
         Some(cluster) if cluster.name != options.cluster => Err(GroupError::OtherCluster {
             dir: options.dir.clone(),

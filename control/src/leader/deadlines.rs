@@ -26,7 +26,8 @@ pub(super) async fn run(mut leader: LeaderContext) {
             deadlines.due_commands(&state, u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX));
         if last_gc_at.elapsed() >= VERSION_GC_INTERVAL {
             last_gc_at = Instant::now();
-            let apps_with_old_versions = state.apps().filter(|app| !state.prunable_versions(app, now_ms()).is_empty());
+            let apps_with_old_versions =
+                state.flows().apps().filter(|app| !state.flows().prunable_versions(app, now_ms()).is_empty());
             commands.extend(apps_with_old_versions.map(|app| Command::DropVersions(app.name.clone())));
         }
         drop(state);

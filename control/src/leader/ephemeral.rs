@@ -24,8 +24,12 @@ pub(super) async fn run(mut leader: LeaderContext) {
         let state = leader.group.state();
         let now = Instant::now();
         let since = |worker: NodeId| (worker, lost_since.get(&worker).copied().unwrap_or(now));
-        lost_since =
-            state.workers().filter(|worker| state.is_expirable(worker)).map(|worker| since(worker.id)).collect();
+        lost_since = state
+            .nodes()
+            .workers()
+            .filter(|worker| state.is_expirable(worker))
+            .map(|worker| since(worker.id))
+            .collect();
         let due = lost_since.iter().filter(|(_, since)| since.elapsed() >= leader.timers.ephemeral_grace);
         let workers: Vec<NodeId> = due.map(|(worker, _)| *worker).take(MAX_WORKERS_PER_COMMAND).collect();
         let count = workers.len();

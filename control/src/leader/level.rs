@@ -23,9 +23,9 @@ pub(super) async fn run(mut leader: LeaderContext) {
 /// receives the log until it has left the group, and must be able to read it.
 fn next_level(state: &State, status: &GroupStatus) -> Option<u32> {
     let mut members = status.voters.union(&status.learners);
-    let all_registered = members.all(|member| state.node(*member).is_some_and(Node::is_control));
+    let all_registered = members.all(|member| state.nodes().node(*member).is_some_and(Node::is_control));
     if !all_registered || state.is_level_held() {
         return None;
     }
-    state.next_level()
+    state.nodes().next_level()
 }

@@ -35,14 +35,14 @@ async fn reconcile(LeaderContext { group, peers, timers, .. }: &LeaderContext, t
     let Some(change) = next_change(&state, &group.status(), presence, timers.voter_grace) else { return };
     match &change {
         MembershipChange::AddLearner(node) => {
-            tracing::info!(node = state.node_name(*node), "adding a control node to the Raft group")
+            tracing::info!(node = state.nodes().node_name(*node), "adding a control node to the Raft group")
         }
         MembershipChange::SetVoters(voters) => {
-            let voters = voters.iter().map(|voter| state.node_name(*voter)).collect::<Vec<_>>().join(", ");
+            let voters = voters.iter().map(|voter| state.nodes().node_name(*voter)).collect::<Vec<_>>().join(", ");
             tracing::info!(voters, "changing the voters of the Raft group");
         }
         MembershipChange::Remove(node) => {
-            tracing::info!(node = state.node_name(*node), "removing a control node from the Raft group")
+            tracing::info!(node = state.nodes().node_name(*node), "removing a control node from the Raft group")
         }
     }
     if let Err(failure) = apply_change(group, tenure.term, change).await {
@@ -69,7 +69,7 @@ fn next_change(
     if let Some(pending) = &status.pending_voters {
         return Some(MembershipChange::SetVoters(pending.clone()));
     }
-    let registered: BTreeSet<NodeId> = state.controls().map(|node| node.id).collect();
+    let registered: BTreeSet<NodeId> = state.nodes().controls().map(|node| node.id).collect();
     let members: BTreeSet<NodeId> = status.voters.union(&status.learners).copied().collect();
     let connected = |node: &NodeId| presence(*node) == Presence::Connected;
     if let Some(joiner) = registered.difference(&members).find(|node| connected(node)) {

@@ -57,11 +57,13 @@ async fn reconcile(
     for command in &commands {
         match command {
             Command::SetAlive { node, alive: true } => {
-                tracing::info!(node = state.node_name(*node), "a control node is up")
+                tracing::info!(node = state.nodes().node_name(*node), "a control node is up")
             }
-            Command::SetAlive { node, .. } => tracing::info!(node = state.node_name(*node), "a control node is down"),
+            Command::SetAlive { node, .. } => {
+                tracing::info!(node = state.nodes().node_name(*node), "a control node is down")
+            }
             Command::SetRing { owners } => {
-                let owners = owners.iter().map(|owner| state.node_name(*owner)).collect::<Vec<_>>().join(", ");
+                let owners = owners.iter().map(|owner| state.nodes().node_name(*owner)).collect::<Vec<_>>().join(", ");
                 tracing::info!(owners, "rebalancing workers");
             }
             _ => (),
@@ -151,8 +153,8 @@ fn plan(
 ) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut owners = Vec::new();
-    nodes.retain(|node, _| state.node(*node).is_some());
-    for node in state.controls() {
+    nodes.retain(|node, _| state.nodes().node(*node).is_some());
+    for node in state.nodes().controls() {
         let observation = observe(node.id);
         let alive = match observation.presence {
             Presence::Connected => true,
@@ -161,7 +163,7 @@ fn plan(
         if alive != node.alive {
             commands.push(Command::SetAlive { node: node.id, alive });
         }
-        let owns_workers = state.ring().owners().contains(&node.id);
+        let owns_workers = state.nodes().ring().owners().contains(&node.id);
         let eligibility = nodes.entry(node.id).or_insert_with(|| Eligibility::new(owns_workers, timing.leader_since));
         eligibility.update(observation, timing);
         if eligibility.is_eligible {
@@ -169,7 +171,7 @@ fn plan(
         }
     }
     owners.sort_unstable();
-    if !owners.is_empty() && owners != state.ring().owners() {
+    if !owners.is_empty() && owners != state.nodes().ring().owners() {
         commands.push(Command::SetRing { owners });
     }
     commands
@@ -257,7 +259,7 @@ mod tests {
                     self.apply(command);
                 }
             }
-            self.state.ring().owners().iter().map(|owner| owner.as_u128()).collect()
+            self.state.nodes().ring().owners().iter().map(|owner| owner.as_u128()).collect()
         }
 
         /// Sets whether the control node with the numeric id `node` stops applying log entries while it stays
@@ -287,11 +289,11 @@ mod tests {
         sim.set_disconnected(3, true);
         assert_eq!(sim.advance(1750), [1, 2, 3]);
         assert_eq!(sim.advance(250), [1, 2]);
-        assert!(!sim.state.node(id(3)).unwrap().alive);
+        assert!(!sim.state.nodes().node(id(3)).unwrap().alive);
         sim.set_stalled(2, true);
         assert_eq!(sim.advance(4750), [1, 2]);
         assert_eq!(sim.advance(250), [1]);
-        assert!(sim.state.node(id(2)).unwrap().alive, "a stalled node with a session is still alive");
+        assert!(sim.state.nodes().node(id(2)).unwrap().alive, "a stalled node with a session is still alive");
         sim.set_stalled(1, true);
         assert_eq!(sim.advance(9000), [1], "the last owner must keep its workers");
     }

@@ -57,8 +57,8 @@ async fn leave(departure: &Departure) -> Result<(), Failure> {
                    first add other voters (`longshore cluster voters 3`)";
         return Err(Failure::new(Code::Conflict, reason));
     }
-    if let Some(node) = group.state().node(*me) {
-        group.state().check_no_leases(node, now_ms())?;
+    if let Some(node) = group.state().nodes().node(*me) {
+        group.state().flows().check_no_leases(node, now_ms())?;
     }
     wait_for_other_owner(handover).await?;
     hand_over_data(departure).await.map_err(|failure| {
@@ -88,7 +88,7 @@ async fn hand_over_data(departure: &Departure) -> Result<(), Failure> {
     let Departure { handover, replication, secret_keys } = departure;
     // A lagging node does not know all apps and keys.
     handover.group.read_index().await?;
-    let key_ids = handover.group.state().secrets().keys().to_vec();
+    let key_ids = handover.group.state().flows().secrets().keys().to_vec();
     for key in key_ids.iter().filter_map(|id| secret_keys.get(*id)) {
         secret_keys.replicate(&key).await?;
     }
@@ -101,7 +101,8 @@ async fn wait_for_other_owner(handover: &WorkerHandover) -> Result<(), Failure> 
     let WorkerHandover { me, group, .. } = handover;
     let mut changed = group.changed();
     let other_owner = async {
-        while group.state().ring().owners().iter().all(|owner| owner == me) && changed.changed().await.is_ok() {}
+        while group.state().nodes().ring().owners().iter().all(|owner| owner == me) && changed.changed().await.is_ok() {
+        }
     };
     timeout(LEAVE_TIMEOUT / 3, other_owner).await.map_err(|_| {
         let reason = "cannot leave the cluster: no other control node is ready to own workers; see \

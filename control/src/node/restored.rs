@@ -60,13 +60,13 @@ impl RestoredNode {
         let this = self.clone();
         let state = group.state();
         let name = &self.credential;
-        if state.node(self.node).is_none() {
+        if state.nodes().node(self.node).is_none() {
             return Err(Failure::new(
                 Code::NotReady,
                 "this control node is not registered yet in the restored cluster",
             ));
         }
-        let planning = spawn_blocking(move || this.plan_commands(state.credential(&this.credential)));
+        let planning = spawn_blocking(move || this.plan_commands(state.auth().credential(&this.credential)));
         let commands = planning.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))??;
         if commands.is_empty() {
             return Ok(());

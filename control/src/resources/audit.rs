@@ -157,7 +157,7 @@ async fn record_leader_terms(group: &Group, me: NodeId) {
         .await
         .map(|current| current.term)
     {
-        let name = group.state().node_name(me);
+        let name = group.state().nodes().node_name(me);
         let event = NewEvent::new(Category::Cluster, "leader.changed", format!("{name} leads in term {term}"));
         group.record(CLUSTER_ACTOR, event.with_node(me, &name).with("term", term));
         recorded_term = Some(term);

@@ -18,7 +18,7 @@ pub(super) struct TaskCaller<'a> {
 impl<'a> TaskCaller<'a> {
     /// Looks up task `id`, and checks that it is assigned to `worker`.
     pub(super) fn find(state: &'a State, worker: NodeId, id: &TaskId, fence: Option<Fence>) -> Result<Self, Failure> {
-        match state.task(id) {
+        match state.flows().task(id) {
             Some(task) if task.node == worker => Ok(Self { state, task, fence }),
             // The outcome is unknown: this may be a retry of a write that succeeded before the assignment ended.
             None if fence.is_some() => Err(Failure::unknown(
@@ -44,7 +44,7 @@ impl<'a> TaskCaller<'a> {
 
     /// Checks that the calling task may access this topic.
     pub(super) fn authorize_topic(&self, topic: &str) -> Result<(), Failure> {
-        self.state.check_topic_access(self.task, topic)
+        self.state.flows().check_topic_access(self.task, topic)
     }
 
     /// Checks that the task may access every topic in both branches of a transaction. An offset commit without a

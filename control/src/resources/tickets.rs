@@ -16,7 +16,7 @@ const KEY_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// snapshot without the key could not open tickets that were issued later.
 pub(crate) async fn ensure_ticket_key(group: &Group) {
     let state = group.state();
-    if state.ticket_key().is_some() || state.level() < DURABLE_WORKERS {
+    if state.auth().ticket_key().is_some() || state.level() < DURABLE_WORKERS {
         return;
     }
     let create_key = async {
@@ -33,14 +33,14 @@ pub(crate) async fn ensure_ticket_key(group: &Group) {
 /// the credential's secret that the worker uses. Returns `None` if there is no ticket key yet or no ticket can be
 /// issued.
 pub(crate) fn issue(state: &State, node: Option<NodeId>, credential: &str, secret: u32) -> Option<Vec<u8>> {
-    let key = SessionKey::new(state.ticket_key()?.0);
-    let ticket = state.ticket(node, credential, secret)?;
+    let key = SessionKey::new(state.auth().ticket_key()?.0);
+    let ticket = state.auth().ticket(node, credential, secret)?;
     Some(key.seal(&encode(&ticket)))
 }
 
 /// Decrypts a worker's admission ticket. Returns `None` unless it was encrypted with this cluster's ticket key.
 pub(crate) fn open(state: &State, sealed: &[u8]) -> Option<Ticket> {
-    let key = SessionKey::new(state.ticket_key()?.0);
+    let key = SessionKey::new(state.auth().ticket_key()?.0);
     let mut ticket: Ticket = decode(&key.open(sealed)?).ok()?;
     // A snapshot with a held feature level may be older than the ticket, whose labels could then not enter the log.
     if state.level() < SAFE_CHANGES {

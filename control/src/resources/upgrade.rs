@@ -100,7 +100,7 @@ impl ControlUpgrader {
 
     /// Rejects a binary that is too old to read the Raft log.
     fn check_feature_level(&self, binary: &VersionInfo) -> Result<(), Failure> {
-        let result = self.group.state().check_binary_level(binary.feature_level);
+        let result = self.group.state().nodes().check_binary_level(binary.feature_level);
         result.map_err(|too_old| Failure::new(Code::Unsupported, too_old.to_string()))
     }
 }

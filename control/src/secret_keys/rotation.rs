@@ -40,7 +40,8 @@ impl SecretKeys {
         let state = group.state();
         // Never reuse the key of a failed attempt: it is in the key file, which may be what has leaked.
         let key = SecretKey(rand::random());
-        let start = Command::KeyRotation(KeyRotationCommand::Start { key: key.id(), replaces: state.secrets().key() });
+        let start =
+            Command::KeyRotation(KeyRotationCommand::Start { key: key.id(), replaces: state.flows().secrets().key() });
         state.check_command(&start)?;
         self.replicate(&key).await?;
         group.propose_one(start).await.map(drop)
@@ -58,7 +59,7 @@ impl SecretKeys {
         let state = group.state();
         state.check_command(&Command::KeyRotation(KeyRotationCommand::Reseal(Vec::new())))?;
         self.fetch_missing().await;
-        let Some(key) = state.secrets().key().and_then(|id| self.get(id)) else {
+        let Some(key) = state.flows().secrets().key().and_then(|id| self.get(id)) else {
             let reason = "no reachable control node has a current secret key; load it with `longshore secret key load \
                           FILE`, or generate one with `longshore secret key rotate`";
             return Err(Failure::new(Code::NotFound, reason));

@@ -39,12 +39,12 @@ impl Services {
             } else {
                 rebuild(Arc::clone(&state), previous.index).await
             };
-            let key = state.secrets().key().and_then(|id| secret_keys.get(id));
+            let key = state.flows().secrets().key().and_then(|id| secret_keys.get(id));
             if key != previous.key {
                 workers.extend(index.workers());
             }
             key_creation.try_join_next();
-            let lacks_key = state.secrets().key().is_none() && index.needs_pair_secrets();
+            let lacks_key = state.flows().secrets().key().is_none() && index.needs_pair_secrets();
             if lacks_key && key_creation.is_empty() && group.leadership().borrow().is_leader {
                 key_creation.spawn(create_key(secret_keys.clone()));
             }

@@ -116,7 +116,7 @@ impl Services {
     async fn connect_task(&self, worker: &Peer, connect: Connect) -> Result<(ServiceRequest, NodeId, Stream), Failure> {
         let state = self.fresh_state()?;
         let request = match &connect.caller {
-            ServiceCaller::Task { task, app } if state.task(task).is_none_or(|task| task.app == *app) => {
+            ServiceCaller::Task { task, app } if state.flows().task(task).is_none_or(|task| task.app == *app) => {
                 let session = (worker.node, worker.credential.as_str());
                 ServiceRequest::for_task(&state, session, task, &connect.upstream, connect.node.as_deref())?
             }
@@ -208,7 +208,7 @@ impl Services {
         }
         // Any other code describes the provider's connection, which the caller must not mistake for its own.
         let service = &request.upstream().service;
-        let worker = state.node_name(worker);
+        let worker = state.nodes().node_name(worker);
         let message = format!("no provider of {service} accepted the connection; the last was on '{worker}': {reason}");
         Failure::new(Code::Unavailable, message)
     }

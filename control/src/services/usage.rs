@@ -84,10 +84,10 @@ fn page(mut workers: WorkersUsage, after: Option<NodeId>) -> WorkersUsage {
 }
 
 fn trim(state: &State, worker: NodeId, reported: Vec<UpstreamUsage>) -> Arc<[UpstreamUsage]> {
-    let limit = (state.tasks_on(worker).count() * MAX_SERVICES_PER_FLOW).min(MAX_ENTRIES);
+    let limit = (state.flows().tasks_on(worker).count() * MAX_SERVICES_PER_FLOW).min(MAX_ENTRIES);
     let is_valid = |entry: &UpstreamUsage| {
         entry.name.len().max(entry.service.len()) <= MAX_NAME_BYTES
-            && state.task(&entry.task).is_some_and(|task| task.node == worker)
+            && state.flows().task(&entry.task).is_some_and(|task| task.node == worker)
     };
     // A truncated string keeps its capacity, and its clone does not.
     let truncate = |message: String| shorten(message, MAX_MESSAGE_BYTES).as_str().to_owned();

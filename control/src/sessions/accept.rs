@@ -46,9 +46,9 @@ impl Verifiers for Acceptor {
     fn find(&self, credential: &str, node: NodeId) -> Option<KnownCredential> {
         let state = self.group.state();
         if let Some(token) = credential.strip_prefix(JOIN_CREDENTIAL_PREFIX) {
-            return state.join_token(token).map(credentials::token_to_known_credential);
+            return state.auth().join_token(token).map(credentials::token_to_known_credential);
         }
-        if let Some(stored) = state.credential(credential) {
+        if let Some(stored) = state.auth().credential(credential) {
             return Some(credentials::to_known_credential(&state, stored, node));
         }
         let own_verifier = self.own_verifier.as_deref().filter(|verifier| verifier.credential == credential);
@@ -60,7 +60,7 @@ impl Verifiers for Acceptor {
     fn unadmitted_verifiers(&self, hello: &Hello) -> Vec<Verifier> {
         let state = self.group.state();
         admission::find_ticket(&state, hello)
-            .map(|ticket| state.unadmitted_verifiers(hello.node, &ticket))
+            .map(|ticket| state.auth().unadmitted_verifiers(hello.node, &ticket))
             .unwrap_or_default()
     }
 
@@ -72,7 +72,7 @@ impl Verifiers for Acceptor {
     }
 
     fn is_known_node(&self, node: NodeId) -> bool {
-        self.group.state().node(node).is_some()
+        self.group.state().nodes().node(node).is_some()
     }
 
     fn throttle(&self) -> Option<&ProofThrottle> {

@@ -34,8 +34,9 @@ impl TicketSender {
         tickets::ensure_ticket_key(group).await;
         let state = group.state();
         let peer = session.peer();
-        let labels = state.ticket_labels(Some(peer.node), &peer.credential).cloned();
-        let current = (state.ticket_key(), labels, state.ticket_succession(Some(peer.node), &peer.credential));
+        let labels = state.auth().ticket_labels(Some(peer.node), &peer.credential).cloned();
+        let current =
+            (state.auth().ticket_key(), labels, state.auth().ticket_succession(Some(peer.node), &peer.credential));
         let previous =
             std::mem::replace(&mut *self.last_sent.lock().unwrap_or_else(PoisonError::into_inner), current.clone());
         if previous != current
@@ -51,9 +52,9 @@ impl TicketSender {
 /// Returns the admission ticket that a worker presents, or else the one that was stored when the worker was removed.
 pub(super) fn find_ticket(state: &State, hello: &Hello) -> Option<Ticket> {
     let stored_ticket = || {
-        let ticket = &state.admission(hello.node)?.ticket;
+        let ticket = &state.auth().admission(hello.node)?.ticket;
         // The worker may be using the credential's shared secret, so the challenge must use that secret's salt.
-        let salt = &state.credential(&hello.credential)?.secrets.last()?.verifier.salt;
+        let salt = &state.auth().credential(&hello.credential)?.secrets.last()?.verifier.salt;
         (ticket.secret.verifier.salt == *salt).then(|| ticket.clone())
     };
     let ticket = hello.ticket.as_ref().and_then(|sealed| tickets::open(state, sealed)).or_else(stored_ticket)?;
@@ -63,7 +64,7 @@ pub(super) fn find_ticket(state: &State, hello: &Hello) -> Option<Ticket> {
 /// Adds a worker to the list of nodes that wait for `longshore node admit`, after it has authenticated with the secret
 /// in its admission ticket. If that fails, the worker's next connection attempt retries it.
 pub(super) async fn add_to_waiting_list(group: Group, node: NodeId, ticket: Ticket, remote: Option<SocketAddr>) {
-    if group.state().is_waiting(node, &ticket) {
+    if group.state().auth().is_waiting(node, &ticket) {
         return;
     }
     let name = ticket.name.clone();

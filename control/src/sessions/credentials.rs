@@ -25,7 +25,7 @@ pub(super) fn to_known_credential(state: &State, credential: &Credential, node: 
         retired: !credential.valid_secrets().any(|valid| valid.number == secret.number),
     };
     // The credential's newest secret must come last, because its salt is sent in the challenge.
-    let secrets = state.own_secrets(credential, node).into_iter().chain(&credential.secrets);
+    let secrets = state.auth().own_secrets(credential, node).into_iter().chain(&credential.secrets);
     KnownCredential {
         secrets: secrets.map(to_known_secret).collect(),
         node: match &credential.holder {
@@ -54,7 +54,7 @@ pub(super) fn unseal(peer: &Peer, sealed: &[u8]) -> Result<Verifier, Failure> {
 /// the state does not contain the credential: this node was then still joining, and checked the peer against its own
 /// secret.
 pub(super) fn invalid_secret_failure(state: &State, peer: &Peer) -> Option<Failure> {
-    let credential = state.credential(&peer.credential)?;
+    let credential = state.auth().credential(&peer.credential)?;
     if credential.accepts(peer.secret_number) {
         return None;
     }
@@ -77,7 +77,7 @@ pub(super) fn invalid_secret_failure(state: &State, peer: &Peer) -> Option<Failu
 /// If the credential was bound to another node first, or the binding cannot be committed now.
 pub(crate) async fn bind(group: &Group, peer: &Peer) -> Result<(), Failure> {
     let is_unbound = |credential: &Credential| matches!(credential.holder, Some(Holder::Awaited(_)));
-    if !group.state().credential(&peer.credential).is_some_and(is_unbound) {
+    if !group.state().auth().credential(&peer.credential).is_some_and(is_unbound) {
         return Ok(());
     }
     let command = Command::BindCredential { credential: peer.credential.clone(), node: peer.node };

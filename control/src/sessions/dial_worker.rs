@@ -137,7 +137,7 @@ impl WorkerDialer {
         }
         let state = self.acceptor.group.state();
         let proxies = &self.proxies;
-        let disconnected = state.workers().filter(|worker| {
+        let disconnected = state.nodes().workers().filter(|worker| {
             !worker.is_control()
                 && !worker.addresses.is_empty()
                 && proxies.owned_epoch(worker.id).is_some()

@@ -105,9 +105,10 @@ impl LiveSessions {
             let state = self.group.state();
             // Sessions of workers and clients were checked when they registered, so they need another check only if the
             // credentials change. Sessions of control nodes are few, and are always checked.
-            let is_unchanged = previous_state.as_ref().is_some_and(|previous| previous.same_credentials(&state));
+            let is_unchanged =
+                previous_state.as_ref().is_some_and(|previous| previous.auth().same_credentials(state.auth()));
             if !is_unchanged {
-                self.peers.set_banned(state.banned_control_nodes());
+                self.peers.set_banned(state.auth().banned_control_nodes());
             }
             close_invalid(&state, &if is_unchanged { self.peers.sessions() } else { self.all_sessions() });
             previous_state = Some(state);

@@ -90,8 +90,8 @@ impl ShellRelay {
             return failure;
         }
         let state = self.group.state();
-        let Some(worker) = state.node(self.worker) else { return failure };
-        let outdated = match state.owner_of(self.worker).and_then(|(owner, _)| state.node(owner)) {
+        let Some(worker) = state.nodes().node(self.worker) else { return failure };
+        let outdated = match state.nodes().owner_of(self.worker).and_then(|(owner, _)| state.nodes().node(owner)) {
             Some(owner) if owner.level < level::SHELL => {
                 format!("worker '{}' is connected to control node '{}', which", worker.name, owner.name)
             }
@@ -182,7 +182,7 @@ impl ShellAudit<'_> {
             .with("duration_ms", started_at.elapsed().as_millis())
             .with("exit_code", result.ok())
             .with("reason", result.err().map(|reason| shorten(reason.to_owned(), MAX_RECORDED_BYTES)));
-        group.record(caller, event.on_nodes(&[group.state().node_name(*worker)]).with_node_ids(&[*worker]));
+        group.record(caller, event.on_nodes(&[group.state().nodes().node_name(*worker)]).with_node_ids(&[*worker]));
     }
 
     fn subject(&self) -> String {

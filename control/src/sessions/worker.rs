@@ -107,7 +107,7 @@ impl WorkerContext {
     async fn serve_download(&self, content: FileContent, options: SendOptions, stream: Stream) {
         let state = self.attacher.group.state();
         let is_blob = state.queue().has_file(content.digest)
-            || (!self.files.can_serve(content) && state.blobs().contains_key(&content.digest));
+            || (!self.files.can_serve(content) && state.flows().blobs().contains_key(&content.digest));
         drop(state);
         if !is_blob {
             return self.files.serve_worker(content, options, stream).await;
@@ -117,7 +117,7 @@ impl WorkerContext {
 
     /// Sends a worker an archive or a binary as a difference.
     async fn serve_delta(&self, request: &DeltaGet, mut stream: Stream) {
-        let result = if self.attacher.group.state().blobs().contains_key(&request.content.digest) {
+        let result = if self.attacher.group.state().flows().blobs().contains_key(&request.content.digest) {
             self.attacher.proxies.send_archive_delta(self.files.deltas(), request, &mut stream).await
         } else {
             self.files.send_delta(request, &mut stream).await
@@ -316,7 +316,7 @@ impl SessionHandler for WorkerHandler {
 async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure>) -> Result<Bytes, Failure> {
     let claim = claim?;
     // Check first, so that a worker cannot fill the Raft log with arbitrary task names.
-    group.state().find_task(&claim.task)?;
+    group.state().flows().find_task(&claim.task)?;
     group.propose_one(Command::ClaimTick { node, claim }).await.map(|_| Bytes::new())
 }
 
@@ -326,7 +326,7 @@ impl WorkerSession {
         self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
         let now = now_ms();
-        Ok(apps.iter().flat_map(|app| state.removals(app, now)).collect())
+        Ok(apps.iter().flat_map(|app| state.flows().removals(app, now)).collect())
     }
 
     /// Filters `apps` down to those whose data may be deleted. Only the owner responds, because its state is certain to
@@ -334,7 +334,7 @@ impl WorkerSession {
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
-        apps.retain(|app| state.may_delete_data(app, now_ms()));
+        apps.retain(|app| state.flows().may_delete_data(app, now_ms()));
         Ok(apps)
     }
 
@@ -373,7 +373,7 @@ impl WorkerSession {
                 platform: attach.platform.into(),
                 session: session.clone(),
             };
-            let report = self.context.attacher.group.state().trim_report(worker, attach.report);
+            let report = self.context.attacher.group.state().flows().trim_report(worker, attach.report);
             *connection = self.context.attacher.proxies.attach(worker, attached, report);
             if let Some(connection) = connection.as_ref()
                 && session.is_closed()
@@ -438,7 +438,7 @@ impl WorkerSession {
             return None;
         }
         let state = self.context.attacher.group.state();
-        let newest = state.credential(&self.peer.credential)?.valid_secrets().last()?;
+        let newest = state.auth().credential(&self.peer.credential)?.valid_secrets().last()?;
         let salt = newest.verifier.salt.clone();
         let iterations = newest.verifier.iterations;
         (newest.number != self.peer.secret_number).then_some(NewSecret { secret: newest.number, salt, iterations })

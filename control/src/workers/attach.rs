@@ -70,7 +70,7 @@ impl Attacher {
     async fn find_owner(&self, peer: &Peer, attach: &Attach, deadline: Instant) -> Result<AttachReply, Failure> {
         let started_at = Instant::now();
         // Only its owner may register a known worker again, so that a clone cannot replace the worker's record.
-        if self.group.state().node(peer.node).is_none() {
+        if self.group.state().nodes().node(peer.node).is_none() {
             self.register(peer, attach).await?;
             // Record the platform before the worker is ready, or a selector like `arch!=arm` could wrongly match it.
             if let Some(command) = self.group.state().platform_update(peer.node, &attach.platform) {
@@ -112,7 +112,7 @@ impl Attacher {
                 ))),
             };
         }
-        if state.owner_of(worker).is_some_and(|(_, epoch)| epoch < min_epoch) {
+        if state.nodes().owner_of(worker).is_some_and(|(_, epoch)| epoch < min_epoch) {
             return OwnerLookup::MayChange(retry_later(
                 "this control node has not yet applied the latest change of the worker's owner".to_owned(),
             ));
@@ -146,7 +146,8 @@ impl Attacher {
         self.register(peer, attach).await?;
         self.group.read_index().await?;
         let state = self.group.state();
-        let (Some((owner, epoch)), Some(record)) = (state.owner_of(peer.node), state.node(peer.node)) else {
+        let (Some((owner, epoch)), Some(record)) = (state.nodes().owner_of(peer.node), state.nodes().node(peer.node))
+        else {
             return Ok(retry_later("no control node owns workers yet".to_owned()));
         };
         if owner != self.me || epoch < attach.epoch {
@@ -172,7 +173,7 @@ impl Attacher {
         }
         let worker = WorkerNode {
             node: peer.node,
-            name: self.group.state().registered_name(peer.node, &attach.name),
+            name: self.group.state().auth().registered_name(peer.node, &attach.name),
             boot: attach.boot,
             labels: attach.labels.clone(),
             release: attach.release.clone(),
@@ -183,7 +184,7 @@ impl Attacher {
             ephemeral: attach.ephemeral,
         };
         // Check first, so that a rejected worker costs no log entry.
-        self.group.state().check_worker(&worker)?;
+        self.group.state().nodes().check_worker(&worker)?;
         self.group.state().check_succession(&worker, now_ms())?;
         self.group.propose_one(Command::RegisterWorker(worker)).await?;
         self.group.read_index().await
@@ -192,9 +193,9 @@ impl Attacher {
 
 /// Whether the worker's node record already matches its attach request and credential.
 fn is_registered(state: &State, peer: &Peer, attach: &Attach) -> bool {
-    state.node(peer.node).is_some_and(|node| {
+    state.nodes().node(peer.node).is_some_and(|node| {
         node.boot(Role::Worker) == Some(attach.boot)
-            && node.name == state.registered_name(node.id, &attach.name)
+            && node.name == state.auth().registered_name(node.id, &attach.name)
             && *node.labels == attach.labels
             && node.release == attach.release
             && *node.runtimes == *attach.runtimes

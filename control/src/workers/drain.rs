@@ -79,8 +79,8 @@ impl WorkerHandover {
 
 /// Whether the control node that took over a worker from `me` has reported its status, or there is nothing to wait for.
 fn has_moved(state: &State, me: NodeId, worker: NodeId) -> bool {
-    let Some(node) = state.node(worker) else { return true };
-    match state.owner_of(worker) {
+    let Some(node) = state.nodes().node(worker) else { return true };
+    match state.nodes().owner_of(worker) {
         Some((owner, epoch)) => owner != me && (node.state == NodeState::NotConnected || node.reported_epoch == epoch),
         None => true,
     }

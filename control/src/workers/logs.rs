@@ -162,9 +162,11 @@ impl LogSelection {
     /// The selected workers.
     pub(crate) fn workers<'a>(&self, state: &'a State) -> Vec<&'a Node> {
         let mut workers: Vec<&Node> = match (self.worker, &self.selector) {
-            (Some(worker), _) => state.node(worker).into_iter().collect(),
-            (None, Some(selector)) => state.select(selector).into_iter().filter(|node| node.is_worker()).collect(),
-            (None, None) => state.workers().collect(),
+            (Some(worker), _) => state.nodes().node(worker).into_iter().collect(),
+            (None, Some(selector)) => {
+                state.nodes().select(selector).into_iter().filter(|node| node.is_worker()).collect()
+            }
+            (None, None) => state.nodes().workers().collect(),
         };
         workers.retain(|node| self.may_read(node));
         workers
@@ -184,7 +186,7 @@ impl LogSelection {
     /// The instance's tasks on the selected workers, by worker.
     fn tasks<'a>(&'a self, state: &'a State) -> BTreeMap<NodeId, &'a Task> {
         let mut tasks: BTreeMap<_, _> =
-            state.tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect_map();
+            state.flows().tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect_map();
         if self.worker.is_some() || self.selector.is_some() || self.site.is_some() {
             let workers: BTreeSet<NodeId> = self.workers(state).iter().map(|node| node.id).collect();
             tasks.retain(|worker, _| workers.contains(worker));
@@ -228,7 +230,7 @@ impl LogReader {
     /// token.
     fn check_site(&self) -> Result<(), Failure> {
         let state = self.group.state();
-        let mut workers = self.sources.keys().filter_map(|worker| state.node(*worker));
+        let mut workers = self.sources.keys().filter_map(|worker| state.nodes().node(*worker));
         if self.selection.site.is_none() || workers.all(|node| self.selection.may_read(node)) {
             return Ok(());
         }
@@ -241,17 +243,18 @@ impl LogReader {
         let state = self.group.state();
         let selection = &self.selection;
         let tasks = selection.tasks(&state);
-        for node in tasks.keys().filter_map(|worker| state.node(*worker)) {
+        for node in tasks.keys().filter_map(|worker| state.nodes().node(*worker)) {
             self.sources.entry(node.id).or_insert_with(|| LogSource::new(&selection.instance, node, None));
         }
         for (worker, source) in &mut self.sources {
             source.update_task(tasks.get(worker).map(|task| (task.revision, has_finished(task))));
         }
         let should_run = state
+            .flows()
             .instance(&selection.instance)
             .is_some_and(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let awaits_task = tasks.is_empty() && should_run && selection.worker.is_none();
-        let is_disconnected = |task: &Task| state.node(task.node).is_none_or(Node::is_disconnected);
+        let is_disconnected = |task: &Task| state.nodes().node(task.node).is_none_or(Node::is_disconnected);
         let may_write = |task: &&Task| !has_finished(task) && (should_run || !is_disconnected(task));
         let expects_output = selection.follow == Follow::Forever || awaits_task || tasks.values().any(may_write);
         self.is_following = expects_output && !selection.has_ended();

@@ -55,7 +55,10 @@ pub(super) fn write_metrics(proxies: &Proxies, encoder: &mut DescriptorEncoder<'
     for (name, help, value) in WORKER_METRICS {
         let series = machines.iter().filter_map(|machine| {
             // The short id is needed because several workers may have the same name.
-            state.node(machine.node).map(|node| ([node.name.clone(), node.short_id.to_string()], value(machine)))
+            state
+                .nodes()
+                .node(machine.node)
+                .map(|node| ([node.name.clone(), node.short_id.to_string()], value(machine)))
         });
         write_family(encoder, (name, help), ["worker", "short_id"], series)?;
     }

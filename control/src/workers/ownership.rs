@@ -31,9 +31,9 @@ pub(crate) enum Owner<'a> {
 
 /// Looks up the control node that manages `worker`. `me` is this control node's id.
 pub(crate) fn owner(state: &State, me: NodeId, worker: NodeId) -> Owner<'_> {
-    match state.owner_of(worker) {
+    match state.nodes().owner_of(worker) {
         Some((owner, _)) if owner == me => Owner::ThisNode,
-        Some((owner, _)) => state.node(owner).map_or(Owner::None, Owner::Other),
+        Some((owner, _)) => state.nodes().node(owner).map_or(Owner::None, Owner::Other),
         None => Owner::None,
     }
 }

@@ -77,10 +77,10 @@ pub(crate) struct ProxyOptions {
 impl Collector for Proxies {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let state = self.options.group.state();
-        let connected = state.workers().filter(|worker| worker.state != NodeState::NotConnected).count();
-        let clones = state.workers().filter(|worker| worker.clone.is_some()).count();
+        let connected = state.nodes().workers().filter(|worker| worker.state != NodeState::NotConnected).count();
+        let clones = state.nodes().workers().filter(|worker| worker.clone.is_some()).count();
         let gauges = [
-            ("longshore_workers", "Number of workers in the cluster.", Some(state.workers().count() as u64)),
+            ("longshore_workers", "Number of workers in the cluster.", Some(state.nodes().workers().count() as u64)),
             ("longshore_workers_connected", "Number of connected workers in the cluster.", Some(connected as u64)),
             (
                 "longshore_clone_alarms",
@@ -175,8 +175,8 @@ impl Proxies {
     /// worker.
     pub(crate) fn owned_epoch(&self, worker: NodeId) -> Option<Epoch> {
         let state = self.options.group.state();
-        state.node(worker)?;
-        state.owner_of(worker).filter(|(owner, _)| *owner == self.options.me).map(|(_, epoch)| epoch)
+        state.nodes().node(worker)?;
+        state.nodes().owner_of(worker).filter(|(owner, _)| *owner == self.options.me).map(|(_, epoch)| epoch)
     }
 
     /// Hands a worker's session to its proxy. Returns `None` if this node no longer owns the worker.
@@ -200,7 +200,7 @@ impl Proxies {
         let state = self.options.group.state();
         let workers: Vec<NodeId> = match changed {
             // Include the proxies of workers that were just removed, so that they exit.
-            None => self.read().keys().copied().chain(state.workers().map(|worker| worker.id)).collect(),
+            None => self.read().keys().copied().chain(state.nodes().workers().map(|worker| worker.id)).collect(),
             Some(changed) => changed.iter().copied().collect(),
         };
         let mut missing = Vec::new();
@@ -209,12 +209,12 @@ impl Proxies {
             for worker in workers {
                 match connections.get(&worker) {
                     Some(connection) => connection.wake_proxy(),
-                    None if state.node(worker).is_some_and(|node| node.is_worker()) => missing.push(worker),
+                    None if state.nodes().node(worker).is_some_and(|node| node.is_worker()) => missing.push(worker),
                     None => (),
                 }
             }
         }
-        missing.retain(|worker| state.owner_of(*worker).is_some_and(|(owner, _)| owner == self.options.me));
+        missing.retain(|worker| state.nodes().owner_of(*worker).is_some_and(|(owner, _)| owner == self.options.me));
         if !missing.is_empty() {
             let mut connections = self.write();
             for worker in missing {
@@ -261,7 +261,7 @@ impl Proxies {
     /// Notifies a worker that another control node now manages it.
     pub(crate) async fn notify_moved(&self, worker: NodeId, session: &Session) {
         let state = self.options.group.state();
-        let owner = state.owner_of(worker).and_then(|(owner, _)| state.node(owner));
+        let owner = state.nodes().owner_of(worker).and_then(|(owner, _)| state.nodes().node(owner));
         let Some(owner) = owner else { return };
         let moved = Moved { owner: owner.id, name: owner.name.clone(), addresses: owner.addresses.to_vec() };
         if let Err(failure) = session.notify(class::MOVED, encode(&moved)).await {

@@ -86,7 +86,7 @@ impl QueueDispatcher {
     fn scan(&mut self, state: &State) {
         let mut free_slots = HashMap::new();
         for (worker, entry) in state.queue().heads() {
-            let Some((owner, epoch)) = state.owner_of(worker) else { continue };
+            let Some((owner, epoch)) = state.nodes().owner_of(worker) else { continue };
             if owner != self.context.me || self.active.contains_key(&worker) {
                 continue;
             }

@@ -48,14 +48,14 @@ pub(crate) fn session_limit_reached(state: &State, me: NodeId, peer: &Peer, limi
 
 /// Whether the peer is assigned to the control node `me`, or to none.
 fn belongs_here(state: &State, me: NodeId, peer: &Peer) -> bool {
-    state.owner_of(peer.node).is_none_or(|(owner, _)| owner == me)
+    state.nodes().owner_of(peer.node).is_none_or(|(owner, _)| owner == me)
 }
 
 /// Returns the addresses to try: first those of the peer's owner, then those of the other live control nodes, in an
 /// order that differs between peers.
 pub(super) fn redirect_addresses(state: &State, me: NodeId, peer: NodeId) -> Vec<ClusterUri> {
-    let owner = state.owner_of(peer).map(|(owner, _)| owner);
-    let mut others: Vec<_> = state.controls().filter(|node| node.id != me && node.alive).collect();
+    let owner = state.nodes().owner_of(peer).map(|(owner, _)| owner);
+    let mut others: Vec<_> = state.nodes().controls().filter(|node| node.id != me && node.alive).collect();
     if !others.is_empty() {
         let offset = usize::from(peer.slot().0) % others.len();
         others.rotate_left(offset);

@@ -63,7 +63,7 @@ impl WorkerRouter {
             return Route::Found(attached.session);
         }
         let state = self.group.state();
-        let Some(node) = state.node(worker).filter(|node| node.is_worker()) else {
+        let Some(node) = state.nodes().node(worker).filter(|node| node.is_worker()) else {
             return Route::None(Failure::new(Code::NotFound, format!("no worker {worker}; see `longshore node list`")));
         };
         match (ownership::owner(&state, self.me, worker), hop) {
@@ -88,7 +88,7 @@ impl WorkerRouter {
 
     /// The worker's boot id, if the state has one.
     pub(super) fn boot_id(&self, worker: NodeId) -> Option<RequestId> {
-        self.group.state().node(worker)?.boot(Role::Worker)
+        self.group.state().nodes().node(worker)?.boot(Role::Worker)
     }
 
     /// Opens a stream to a worker.

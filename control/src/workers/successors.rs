@@ -16,10 +16,10 @@ impl Successors {
     /// Returns the control node that would take over `worker` if `me` failed, or `None` if there is no other.
     pub(crate) fn next_owner<'a>(&self, state: &'a State, me: NodeId, worker: NodeId) -> Option<&'a Node> {
         let mut rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if rings.0 != *state.ring() {
-            *rings = (state.ring().clone(), state.ring().without(me));
+        if rings.0 != *state.nodes().ring() {
+            *rings = (state.nodes().ring().clone(), state.nodes().ring().without(me));
         }
         let (next, _) = rings.1.owner(worker.slot()).filter(|(next, _)| *next != me)?;
-        state.node(next)
+        state.nodes().node(next)
     }
 }

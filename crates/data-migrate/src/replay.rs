@@ -177,10 +177,10 @@ impl Replay {
 
     /// Replays the old command that removes a node from the cluster.
     fn remove_node(&mut self, node: NodeId) -> io::Result<Outcome> {
-        if self.state.ring().owners() != [node] {
+        if self.state.nodes().ring().owners() != [node] {
             // Remove the tasks first. Otherwise the current rules would count completed tasks in their instances.
             let removals: Vec<Edit> =
-                self.state.tasks_on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node)).collect();
+                self.state.flows().tasks_on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node)).collect();
             for edit in removals {
                 self.apply_edit(edit)?;
             }
@@ -191,7 +191,7 @@ impl Replay {
     /// Binds a credential to a node under the old rules, which also let an already registered worker claim an unbound
     /// credential.
     fn bind_credential(&mut self, name: String, node: NodeId) -> io::Result<Outcome> {
-        match self.state.credential(&name).filter(|credential| credential.revoked_ms.is_none()).cloned() {
+        match self.state.auth().credential(&name).filter(|credential| credential.revoked_ms.is_none()).cloned() {
             Some(mut credential) if matches!(credential.holder, Some(Holder::Awaited(_))) => {
                 credential.holder = Some(Holder::Node(node));
                 self.apply_edit(put_record("credential", &credential))?;

@@ -12,8 +12,8 @@ pub fn translate_if_old(text: &str, state: &State) -> String {
     // `node=NAME` now compares a label, so it retains its old meaning only if no node has that label.
     let name = text.trim().trim_start_matches('!').strip_prefix("node=");
     let refers_to_node = name.is_some_and(|name| {
-        state.nodes().any(|node| node.name == name || name.parse() == Ok(node.id))
-            && state.nodes().all(|node| node.label("node").is_none())
+        state.nodes().iter().any(|node| node.name == name || name.parse() == Ok(node.id))
+            && state.nodes().iter().all(|node| node.label("node").is_none())
     });
     if refers_to_node && let Some(translated) = translate(text) {
         return translated;

@@ -14,14 +14,12 @@ use crate::nodes::Nodes;
 use imbl::OrdMap;
 use longshore_wire::NodeId;
 use std::fmt;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 /// The layer of the replicated state that adds credentials, tokens and worker readmissions to [`Nodes`].
 #[derive(Clone, Default)]
 pub struct Auth {
-    /// The next lower state layer.
-    pub(crate) inner: Nodes,
+    pub(crate) nodes: Nodes,
     /// All credentials by name, including revoked ones.
     pub(crate) credentials: OrdMap<String, Arc<Credential>>,
     /// All API and join tokens by name.
@@ -32,20 +30,6 @@ pub struct Auth {
     /// The readmission state of workers that were removed, or lost in a restore.
     pub(crate) admissions: OrdMap<NodeId, Arc<Admission>>,
     pub(crate) replaced_workers: OrdMap<NodeId, Arc<ReplacedWorker>>,
-}
-
-impl Deref for Auth {
-    type Target = Nodes;
-
-    fn deref(&self) -> &Nodes {
-        &self.inner
-    }
-}
-
-impl DerefMut for Auth {
-    fn deref_mut(&mut self) -> &mut Nodes {
-        &mut self.inner
-    }
 }
 
 impl fmt::Debug for Auth {

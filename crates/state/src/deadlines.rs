@@ -21,7 +21,7 @@ impl Deadlines {
     pub fn due_commands(&mut self, state: &State, now_ms: u64) -> Vec<Command> {
         self.timers.start_round(now_ms);
         let mut commands = self.release_expired_leases(state);
-        if state.is_waiting_for_old_leases() && self.timers.poll(Timer::LeaseWait) >= LEASE_WAIT_MS {
+        if state.flows.is_waiting_for_old_leases() && self.timers.poll(Timer::LeaseWait) >= LEASE_WAIT_MS {
             commands.push(Command::EndLeaseWait);
         }
         commands.extend(state.rollouts().due_commands(&mut self.timers));
@@ -31,9 +31,9 @@ impl Deadlines {
     /// Returns the commands that free the tasks of disconnected workers, each task once its own lease has expired.
     fn release_expired_leases(&mut self, state: &State) -> Vec<Command> {
         let mut expired = BTreeMap::<LeaseLength, Vec<_>>::new();
-        for (worker, revision) in state.nodes().filter_map(|node| Some((node.id, node.closing?.revision))) {
+        for (worker, revision) in state.nodes().iter().filter_map(|node| Some((node.id, node.closing?.revision))) {
             let age = self.timers.poll(Timer::Closing(revision));
-            let lengths = state.tasks_on(worker).filter(|task| task.has_lease()).map(|task| task.lease);
+            let lengths = state.flows.tasks_on(worker).filter(|task| task.has_lease()).map(|task| task.lease);
             // The closing itself lasts for the default lease length, so that length applies even without a task.
             let lengths = lengths.chain([LeaseLength::DEFAULT]);
             if let Some(length) = lengths.filter(|length| length.wait_ms() <= age).max() {

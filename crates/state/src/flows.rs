@@ -28,20 +28,21 @@ use crate::auth::Auth;
 use crate::flows::data::Locations;
 use crate::flows::record::{App, Instance};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
+use crate::nodes::cluster::Cluster;
+use crate::outcome::ApplyContext;
 use crate::secrets::Secrets;
 use imbl::{OrdMap, OrdSet};
 use longshore_util::sort::CollectMap as _;
 use longshore_wire::{Digest, NodeId, ShortId, TaskId};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 /// The layer of the replicated state that adds apps, instances and tasks to [`Auth`].
 #[derive(Clone, Default)]
 pub struct Flows {
-    /// The next lower state layer.
-    pub(crate) inner: Auth,
+    pub(crate) auth: Auth,
     pub(crate) apps: OrdMap<String, Arc<App>>,
     pub(crate) instances: OrdMap<String, Arc<Instance>>,
     /// All tasks, keyed by instance name and worker.
@@ -53,20 +54,6 @@ pub struct Flows {
     pub(crate) secrets: Secrets,
 }
 
-impl Deref for Flows {
-    type Target = Auth;
-
-    fn deref(&self) -> &Auth {
-        &self.inner
-    }
-}
-
-impl DerefMut for Flows {
-    fn deref_mut(&mut self) -> &mut Auth {
-        &mut self.inner
-    }
-}
-
 impl fmt::Debug for Flows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Flows").finish_non_exhaustive()
@@ -74,6 +61,32 @@ impl fmt::Debug for Flows {
 }
 
 impl Flows {
+    pub const fn auth(&self) -> &Auth {
+        &self.auth
+    }
+
+    pub const fn nodes(&self) -> &Nodes {
+        &self.auth.nodes
+    }
+
+    pub(crate) const fn nodes_mut(&mut self) -> &mut Nodes {
+        &mut self.auth.nodes
+    }
+
+    /// The cluster's current feature level.
+    pub fn level(&self) -> u32 {
+        self.nodes().level()
+    }
+
+    /// The cluster record; `None` before the cluster is bootstrapped.
+    pub fn cluster(&self) -> Option<&Cluster> {
+        self.nodes().cluster()
+    }
+
+    pub(crate) fn next_revision(&mut self, ctx: ApplyContext) -> u64 {
+        self.nodes_mut().next_revision(ctx)
+    }
+
     /// Iterates over all apps in name order.
     pub fn apps(&self) -> impl Iterator<Item = &App> {
         self.apps.values().map(Arc::as_ref)
@@ -125,7 +138,7 @@ impl Flows {
 
     pub fn task(&self, id: &TaskId) -> Option<&Task> {
         let (instance, short_id) = id.as_str().rsplit_once('-')?;
-        let node = self.short_ids.get(&ShortId(short_id.parse().ok()?))?;
+        let node = self.nodes().short_ids.get(&ShortId(short_id.parse().ok()?))?;
         self.tasks.get(&(instance.into(), *node)).map(Arc::as_ref).filter(|task| task.id == *id)
     }
 }

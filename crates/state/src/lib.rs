@@ -9,8 +9,8 @@
 //! eviction from the `dedup` cache. So can rollout failure reasons, which the leader composes and the log carries.
 //!
 //! Each module owns its records and rules. `kv` and `topics` are independent. The others are layers: [`State`] contains
-//! [`Flows`], which contains [`Auth`], which contains [`Nodes`]. Each layer dereferences to the one below, so a rule
-//! cannot reach a higher layer, and callers find every method on [`State`].
+//! [`Flows`], which contains [`Auth`], which contains [`Nodes`]. A rule cannot reach a higher layer, and a caller
+//! names the layer that it reads. [`Rollouts`], [`placement::Placer`] and [`SecretResolver`] only read the state.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -63,7 +63,7 @@ pub use flows::options::{
 };
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 pub use flows::rollout::{Rollout, RolloutPlan, RolloutState, Update, VersionWarning};
-pub use flows::secrets::{OutdatedSecret, SecretRollout, SecretRolloutKind};
+pub use flows::secrets::{OutdatedSecret, SecretResolver, SecretRollout, SecretRolloutKind};
 pub use flows::tasks::Task;
 pub use flows::view::TaskView;
 pub use history::{History, HistoryItem};

@@ -24,11 +24,14 @@ mod topics;
 
 pub use restore::Counts;
 
+use crate::auth::Auth;
 use crate::command::{Command, Proposal};
 use crate::dedup::{Dedup, read_bytes};
 use crate::flows::Flows;
 use crate::flows::apps::StoredArchive;
 use crate::kv::Store;
+use crate::nodes::Nodes;
+use crate::nodes::cluster::Cluster;
 use crate::nodes::record::ConnectionInfo;
 use crate::outboxes::Outboxes;
 use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
@@ -39,7 +42,6 @@ use crate::webhooks::Webhooks;
 use longshore_wire::kv::MAX_TXN_BYTES;
 use longshore_wire::{Code, Failure};
 use std::fmt;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 /// Limit on the bytes of keys and values in all outcomes of one log entry, which are sent in a single message.
@@ -48,8 +50,7 @@ const MAX_ENTRY_REPLY_BYTES: usize = MAX_TXN_BYTES;
 /// Everything that the control nodes agree on. A clone is cheap, and is unaffected by later changes.
 #[derive(Clone, Default)]
 pub struct State {
-    /// The next lower state layer.
-    pub(crate) inner: Flows,
+    pub(crate) flows: Flows,
     pub(crate) kv: Store,
     pub(crate) topics: Topics,
     pub(crate) outboxes: Outboxes,
@@ -62,12 +63,47 @@ pub struct State {
 }
 
 impl State {
+    pub const fn flows(&self) -> &Flows {
+        &self.flows
+    }
+
+    pub const fn auth(&self) -> &Auth {
+        &self.flows.auth
+    }
+
+    pub(crate) const fn auth_mut(&mut self) -> &mut Auth {
+        &mut self.flows.auth
+    }
+
+    pub const fn nodes(&self) -> &Nodes {
+        &self.flows.auth.nodes
+    }
+
+    pub(crate) const fn nodes_mut(&mut self) -> &mut Nodes {
+        &mut self.flows.auth.nodes
+    }
+
+    /// The cluster's current feature level.
+    pub fn level(&self) -> u32 {
+        self.nodes().level()
+    }
+
+    /// The cluster record; `None` before the cluster is bootstrapped.
+    pub fn cluster(&self) -> Option<&Cluster> {
+        self.nodes().cluster()
+    }
+
+    /// The index of the last applied log entry; 0 before the first.
+    pub fn applied(&self) -> u64 {
+        self.nodes().applied()
+    }
+
     /// Applies the proposals of one log entry in order, and returns one outcome for each.
     ///
     /// This is deterministic and infallible: the same entries produce the same state and outcomes on every node, and an
     /// invalid command produces a rejection as its outcome.
     pub fn apply(&mut self, index: u64, proposals: &[Proposal]) -> Vec<Outcome> {
-        self.applied = index;
+        self.nodes_mut().applied = index;
         let mut reply_budget = MAX_ENTRY_REPLY_BYTES;
         let mut outcomes = Vec::with_capacity(proposals.len());
         for proposal in proposals {
@@ -119,44 +155,46 @@ impl State {
 
     /// A copy of the state for readers, without the cache of request outcomes that deduplicates retries.
     pub fn without_outcomes(&self) -> Self {
-        Self { dedup: Arc::new(self.dedup.evicted_up_to(self.applied)), ..self.clone() }
+        Self { dedup: Arc::new(self.dedup.evicted_up_to(self.nodes().applied)), ..self.clone() }
     }
 
     /// Dispatches a command to the module that handles it, without deduplication or derived events.
     #[allow(clippy::too_many_lines, reason = "one arm for each command")]
     pub(crate) fn execute(&mut self, ctx: ApplyContext, command: &Command) -> Outcome {
-        if self.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
+        if self.nodes().cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
             let message = "the cluster is not bootstrapped yet; bootstrap its first control node";
             return Err(Failure::new(Code::Conflict, message));
         }
         self.check_sealing_key(command)?;
         match command {
             Command::InitCluster { cluster_id, name, verifiers } => self.init(ctx, *cluster_id, name, verifiers),
-            Command::SetVoters { desired } => self.set_voters(*desired),
-            Command::RegisterControl(control) => self.register_control(ctx, control),
+            Command::SetVoters { desired } => self.nodes_mut().set_voters(*desired),
+            Command::RegisterControl(control) => self.nodes_mut().register_control(ctx, control),
             Command::RegisterWorker(worker) => self.enroll_worker(ctx, worker),
             Command::SetConnected { node, epoch, owner, state, since_ms, transport, remote, clone } => {
-                self.check_owner(*node, *owner, *epoch)?;
+                self.nodes().check_owner(*node, *owner, *epoch)?;
                 let via = ConnectionInfo { transport: transport.clone(), remote: remote.clone() };
                 let via = (!transport.is_empty()).then_some(via);
-                self.set_connected(*node, *epoch, (*state, *since_ms), (via, clone.clone()))?;
-                if self.node(*node).is_some_and(|node| !node.is_disconnected()) {
-                    self.finish_admission(*node);
+                self.nodes_mut().set_connected(*node, *epoch, (*state, *since_ms), (via, clone.clone()))?;
+                if self.nodes().node(*node).is_some_and(|node| !node.is_disconnected()) {
+                    self.auth_mut().finish_admission(*node);
                 }
                 Ok(Reply::Done)
             }
-            Command::SetAlive { node, alive } => self.set_alive(ctx, *node, *alive),
-            Command::SetRing { owners } => self.set_ring(owners),
-            Command::RemoveNode { node } => self.remove_node(ctx, *node).inspect(|_| self.release_pins(*node)),
-            Command::SetDesiredState { nodes, desired, grace_ms } => self.set_desired_state(nodes, *desired, *grace_ms),
-            Command::SetLabels { nodes, set, removed } => self.relabel(nodes, set, removed),
+            Command::SetAlive { node, alive } => self.nodes_mut().set_alive(ctx, *node, *alive),
+            Command::SetRing { owners } => self.nodes_mut().set_ring(owners),
+            Command::RemoveNode { node } => self.remove_node(ctx, *node).inspect(|_| self.flows.release_pins(*node)),
+            Command::SetDesiredState { nodes, desired, grace_ms } => {
+                self.nodes_mut().set_desired_state(nodes, *desired, *grace_ms)
+            }
+            Command::SetLabels { nodes, set, removed } => self.flows.relabel(nodes, set, removed),
             Command::RemoveExpiredWorkers { workers } => self.remove_expired_workers(ctx, workers),
-            Command::SetWorkerLimit { workers } => self.set_worker_limit(*workers),
-            Command::SetLevel { level } => self.set_level(*level),
+            Command::SetWorkerLimit { workers } => self.nodes_mut().set_worker_limit(*workers),
+            Command::SetLevel { level } => self.nodes_mut().set_level(*level),
             Command::SetPlatform { node, platform } => self.set_platform(*node, platform),
             Command::SetCapacity { node, capacity } => self.set_capacity(*node, *capacity),
             Command::SetSiteAddresses { node, addresses } => self.set_site_addresses(*node, addresses),
-            Command::SetWorkerLevel { node, boot, level } => self.set_worker_level(*node, *boot, *level),
+            Command::SetWorkerLevel { node, boot, level } => self.nodes_mut().set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
             Command::Txn(txn) => self.txn(ctx, txn),
             Command::Append(append) => self.append(ctx, append),
@@ -164,7 +202,7 @@ impl State {
             Command::Response(command) => self.responses.apply(ctx, command),
             Command::Topic(command) => self.apply_topic_command(ctx, command),
             Command::GrantLease { ttl_ms } => {
-                let id = self.next_revision(ctx);
+                let id = self.flows.next_revision(ctx);
                 self.kv.grant(id, *ttl_ms)
             }
             Command::RenewLease { lease } => self.kv.renew(*lease),
@@ -176,82 +214,74 @@ impl State {
                 Ok(Reply::Done)
             }
             Command::InstallApp { manifest, digest, size } => {
-                self.install_app(ctx, manifest, StoredArchive { digest: *digest, size: *size })
+                self.flows.install_app(ctx, manifest, StoredArchive { digest: *digest, size: *size })
             }
-            Command::RemoveApp { app } => self.remove_app_keeping_data(ctx, app),
-            Command::PurgeApp { app } => self.purge_app(ctx, app),
+            Command::RemoveApp { app } => self.flows.remove_app_keeping_data(ctx, app),
+            Command::PurgeApp { app } => self.flows.purge_app(ctx, app),
             Command::SetDataLocation { instance, app, node, present } => {
-                self.set_data_location((instance.clone(), app.clone(), *node), *present)
+                self.flows.set_data_location((instance.clone(), app.clone(), *node), *present)
             }
             Command::StartInstance(spec) => self.start_flow(ctx, spec),
-            Command::DropVersions(app) => self.drop_versions(ctx, app),
-            Command::SetInstance { instance, desired } => self.set_instance(ctx, instance, *desired),
+            Command::DropVersions(app) => self.flows.drop_versions(ctx, app),
+            Command::SetInstance { instance, desired } => self.flows.set_instance(ctx, instance, *desired),
             Command::Planned { request, plans } => self.apply_plans(ctx, request.as_deref(), plans),
             // The level has risen since the command was proposed.
             Command::Upgrade { .. } | Command::Promote { .. } | Command::Update(_) | Command::EndWave(_)
-                if !self.has_legacy_rollouts() =>
+                if !self.flows.has_legacy_rollouts() =>
             {
                 Ok(Reply::Stale)
             }
-            Command::Upgrade { instance, to, options, gates } => self.upgrade(ctx, instance, *to, (*options, gates)),
-            Command::Promote { instance, force } => self.promote(ctx, instance, *force),
-            Command::Update(update) => self.update(ctx, update),
-            Command::EndWave(result) => self.end_wave(ctx, result),
-            Command::RestartTask(task) => self.restart_task(ctx, task),
-            Command::StopTask(task) => self.stop_task(task),
-            Command::RunNow { instance, node } => self.run_now(ctx, instance, *node),
-            Command::ClaimTick { node, claim } => self.claim_tick(ctx, *node, claim),
-            Command::Assign(assignment) => self.assign(ctx, assignment),
-            Command::CloseWorkers(workers) => self.close_workers(ctx, workers),
-            Command::ReleaseWorkers(workers) => self.release_workers(workers),
-            Command::ReleaseLeases { workers, up_to } => self.release_leases(workers, *up_to),
-            Command::SetStartError { task, revision, error } => self.set_start_error(task, *revision, error),
+            Command::Upgrade { instance, to, options, gates } => {
+                self.flows.upgrade(ctx, instance, *to, (*options, gates))
+            }
+            Command::Promote { instance, force } => self.flows.promote(ctx, instance, *force),
+            Command::Update(update) => self.flows.update(ctx, update),
+            Command::EndWave(result) => self.flows.end_wave(ctx, result),
+            Command::RestartTask(task) => self.flows.restart_task(ctx, task),
+            Command::StopTask(task) => self.flows.stop_task(task),
+            Command::RunNow { instance, node } => self.flows.run_now(ctx, instance, *node),
+            Command::ClaimTick { node, claim } => self.flows.claim_tick(ctx, *node, claim),
+            Command::Assign(assignment) => self.flows.assign(ctx, assignment),
+            Command::CloseWorkers(workers) => self.flows.close_workers(ctx, workers),
+            Command::ReleaseWorkers(workers) => self.flows.release_workers(workers),
+            Command::ReleaseLeases { workers, up_to } => self.flows.release_leases(workers, *up_to),
+            Command::SetStartError { task, revision, error } => self.flows.set_start_error(task, *revision, error),
             Command::Fenced { task, fence, write } => self.execute_fenced(ctx, task, *fence, write),
             Command::ReportTasks { node, epoch, tasks, ended } => {
-                self.report_tasks(ctx, (*node, *epoch), tasks, None, ended)
+                self.flows.report_tasks(ctx, (*node, *epoch), tasks, None, ended)
             }
             Command::ReportChanges { node, epoch, tasks, gone, ended } => {
-                self.report_tasks(ctx, (*node, *epoch), tasks, Some(gone), ended)
+                self.flows.report_tasks(ctx, (*node, *epoch), tasks, Some(gone), ended)
             }
-            Command::CreateCredential { verifier, holder } => self.create_credential(ctx, verifier, holder.as_ref()),
-            Command::AddSecret { verifier } => self.add_secret(ctx, verifier),
-            Command::RetireSecret { credential, secret } => self.retire_secret(ctx, credential, *secret),
-            Command::RevokeCredential { credential } => self.revoke_credential(ctx, credential),
-            Command::BindCredential { credential, node } => self.bind_credential(credential, *node),
-            Command::AddOwnSecret { node, secret, verifier } => self.add_own_secret(ctx, *node, *secret, verifier),
-            Command::Join { token, name, verifier } => self.join(ctx, token, name, verifier),
-            Command::Admission(command) => self.apply_admission_command(ctx, command),
+            Command::CreateCredential { verifier, holder } => {
+                self.auth_mut().create_credential(ctx, verifier, holder.as_ref())
+            }
+            Command::AddSecret { verifier } => self.auth_mut().add_secret(ctx, verifier),
+            Command::RetireSecret { credential, secret } => self.auth_mut().retire_secret(ctx, credential, *secret),
+            Command::RevokeCredential { credential } => self.auth_mut().revoke_credential(ctx, credential),
+            Command::BindCredential { credential, node } => self.auth_mut().bind_credential(credential, *node),
+            Command::AddOwnSecret { node, secret, verifier } => {
+                self.auth_mut().add_own_secret(ctx, *node, *secret, verifier)
+            }
+            Command::Join { token, name, verifier } => self.auth_mut().join(ctx, token, name, verifier),
+            Command::Admission(command) => self.auth_mut().apply_admission_command(ctx, command),
             Command::Audited { command, .. } => self.execute(ctx, command),
             Command::RecordEvent { who, time_ms, event } => {
                 let level = self.level();
                 self.topics.record_event(level, who, *time_ms, event);
                 Ok(Reply::Done)
             }
-            Command::EndLeaseWait => self.end_lease_wait(),
-            Command::ReleaseInstance(instance) => self.release_instance(ctx, instance),
+            Command::EndLeaseWait => self.flows.end_lease_wait(),
+            Command::ReleaseInstance(instance) => self.flows.release_instance(ctx, instance),
             Command::KeyRotation(command) => self.apply_key_rotation(command),
-            Command::Secret(command) => self.apply_secret_command(ctx, command),
+            Command::Secret(command) => self.flows.apply_secret_command(ctx, command),
             Command::Webhook(command) => self.webhooks.apply(ctx, command, self.topics.last_event_id()),
-            Command::CreateToken(token) => self.create_token(ctx, token),
+            Command::CreateToken(token) => self.auth_mut().create_token(ctx, token),
             Command::RevokeToken { name } => {
-                self.revoke_token(name).inspect(|_| self.update_queue(ctx).cancel_revoked())
+                self.auth_mut().revoke_token(name).inspect(|_| self.update_queue(ctx).cancel_revoked())
             }
             Command::Queue(command) => self.update_queue(ctx).apply(command),
         }
-    }
-}
-
-impl Deref for State {
-    type Target = Flows;
-
-    fn deref(&self) -> &Flows {
-        &self.inner
-    }
-}
-
-impl DerefMut for State {
-    fn deref_mut(&mut self) -> &mut Flows {
-        &mut self.inner
     }
 }
 
@@ -259,12 +289,12 @@ impl fmt::Debug for State {
     /// Prints only counts, because values may be secrets and very numerous.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("State")
-            .field("applied", &self.applied)
-            .field("cluster", &self.cluster)
-            .field("nodes", &self.nodes.len())
-            .field("apps", &self.apps.len())
-            .field("instances", &self.instances.len())
-            .field("tasks", &self.tasks.len())
+            .field("applied", &self.nodes().applied)
+            .field("cluster", &self.nodes().cluster)
+            .field("nodes", &self.nodes().by_id.len())
+            .field("apps", &self.flows.apps.len())
+            .field("instances", &self.flows.instances.len())
+            .field("tasks", &self.flows.tasks.len())
             .finish_non_exhaustive()
     }
 }

@@ -30,7 +30,7 @@ pub struct Nodes {
     pub(crate) last_revision: u64,
     /// The cluster record; `None` before the cluster is bootstrapped.
     pub(crate) cluster: Option<Arc<Cluster>>,
-    pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
+    pub(crate) by_id: OrdMap<NodeId, Arc<Node>>,
     /// An index of the nodes by short id.
     pub(crate) short_ids: OrdMap<ShortId, NodeId>,
     /// An index of the few control nodes, which many loops read on every change.
@@ -61,8 +61,8 @@ impl Nodes {
     }
 
     /// Iterates over all nodes in id order.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values().map(Arc::as_ref)
+    pub fn iter(&self) -> impl Iterator<Item = &Node> {
+        self.by_id.values().map(Arc::as_ref)
     }
 
     /// Iterates over all control nodes in id order.
@@ -72,11 +72,11 @@ impl Nodes {
 
     /// Iterates over all workers in id order.
     pub fn workers(&self) -> impl Iterator<Item = &Node> {
-        self.nodes().filter(|node| node.is_worker())
+        self.iter().filter(|node| node.is_worker())
     }
 
     pub fn node(&self, id: NodeId) -> Option<&Node> {
-        self.nodes.get(&id).map(Arc::as_ref)
+        self.by_id.get(&id).map(Arc::as_ref)
     }
 
     /// A node's display name, or its id if the node is unknown.

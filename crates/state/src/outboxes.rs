@@ -58,7 +58,7 @@ impl Outboxes {
         let Some(outbox) = self.by_node.get_mut(&node).map(Arc::make_mut) else { return };
         outbox.backlogs.clear();
         outbox.removed = nodes.applied;
-        if self.by_node.len() > nodes.nodes.len() + MAX_REMOVED_WORKERS {
+        if self.by_node.len() > nodes.by_id.len() + MAX_REMOVED_WORKERS {
             let removed = self.by_node.iter().filter(|(id, _)| nodes.node(**id).is_none());
             let mut removed = Vec::from_iter(removed.map(|(id, outbox)| (outbox.removed, *id)));
             removed.sort_unstable();

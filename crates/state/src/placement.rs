@@ -83,12 +83,12 @@ impl Requirements {
         if instance.desired_state == DesiredInstanceState::Stopped {
             return None;
         }
-        let (app, _) = state.flow_of(instance, instance.version)?;
+        let (app, _) = state.flows.flow_of(instance, instance.version)?;
         Some(Self {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime.clone(),
             level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
-            reserve: state.new_task_reservation(instance),
+            reserve: state.flows.new_task_reservation(instance),
             other_selectors: instance
                 .specifications()
                 .filter(|(_, spec)| {
@@ -133,11 +133,11 @@ impl Placer {
         let mut commands = Vec::new();
         let mut to_close = BTreeSet::new();
         for (name, tracker) in &mut self.instances {
-            let Some(instance) = state.instance(name) else { continue };
+            let Some(instance) = state.flows.instance(name) else { continue };
             let moves = tracker.plan(state, instance, &load, self.now_ms, &mut to_close);
             let reserve = tracker.requirements.as_ref().map(|required| required.reserve).unwrap_or_default();
             for (node, _) in moves.iter().filter(|(_, change)| *change == Move::Add) {
-                load.add(state.node(*node), reserve);
+                load.add(state.nodes().node(*node), reserve);
             }
             commands.extend(moves.chunks(MAX_NODES_PER_COMMAND).map(|moves| {
                 Command::Assign(Assignment {
@@ -159,12 +159,12 @@ impl Placer {
     fn track_changes(&mut self, state: &State) {
         let last_state = std::mem::replace(&mut self.last_state, state.for_placer());
         let changed_instances: Vec<&String> =
-            last_state.instances.diff(&state.instances).map(|item| diff_key(&item)).collect();
+            last_state.flows.instances.diff(&state.flows.instances).map(|item| diff_key(&item)).collect();
         for name in &changed_instances {
             self.instances.remove(*name);
             self.load.update_instance(&last_state, state, name);
         }
-        for item in last_state.nodes.diff(&state.nodes) {
+        for item in last_state.nodes().by_id.diff(&state.nodes().by_id) {
             if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item {
                 self.load.loads.set_capacity(new);
             }
@@ -175,7 +175,7 @@ impl Placer {
                 }
             }
         }
-        for item in last_state.tasks.diff(&state.tasks) {
+        for item in last_state.flows.tasks.diff(&state.flows.tasks) {
             let (instance, node) = diff_key(&item);
             if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
                 self.load.remove_task(&last_state, old);
@@ -187,18 +187,18 @@ impl Placer {
                 tracker.changed.push(*node);
             }
         }
-        for item in last_state.locations.all.diff(&state.locations.all) {
+        for item in last_state.flows.locations.all.diff(&state.flows.locations.all) {
             let (instance, _, node) = diff_key(&item);
             if let Some(tracker) = self.instances.get_mut(instance) {
                 tracker.changed.push(*node);
             }
         }
-        for instance in changed_instances.into_iter().filter_map(|name| state.instance(name)) {
+        for instance in changed_instances.into_iter().filter_map(|name| state.flows.instance(name)) {
             if self.only_instance.as_ref().is_none_or(|name| *name == instance.name) {
                 let requirements = Requirements::for_instance(state, &instance.for_placement());
                 // Data locations outlive the registration of their workers.
-                let with_data = state.vacant_locations(instance).into_iter().map(|location| location.node);
-                let changed = state.nodes.keys().copied().chain(with_data).collect();
+                let with_data = state.flows.vacant_locations(instance).into_iter().map(|location| location.node);
+                let changed = state.nodes().by_id.keys().copied().chain(with_data).collect();
                 let tracker = InstanceTracker { requirements, changed, ..InstanceTracker::default() };
                 self.instances.insert(instance.name.clone(), tracker);
             }
@@ -223,9 +223,9 @@ impl InstanceTracker {
         // While a rollout moves tasks, its waves add them instead.
         let adds_all = instance.on == Distribution::All && instance.moving_rollout().is_none();
         for id in &changed {
-            let task = state.tasks.get(&(Arc::clone(&name), *id));
+            let task = state.flows.tasks.get(&(Arc::clone(&name), *id));
             let bound_group = self.track_holder(state, &placing, *id, task.map(Arc::as_ref));
-            let Some(node) = state.node(*id) else { continue };
+            let Some(node) = state.nodes().node(*id) else { continue };
             if node.is_disconnected() && node.closing.is_none() && task.is_some_and(|task| task.has_lease()) {
                 to_close.insert(node.id);
                 self.changed.push(node.id);
@@ -246,11 +246,13 @@ impl InstanceTracker {
                 }
                 None if is_free && adds_all => moves.push((node.id, Move::Add)),
                 Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
-                Some(task) if !fits && !node.is_draining() && state.is_ended_job(task) => (),
+                Some(task) if !fits && !node.is_draining() && state.flows.is_ended_job(task) => (),
                 Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((node.id, Move::Drop)),
-                _ if !state.has_legacy_rollouts() => (),
+                _ if !state.flows.has_legacy_rollouts() => (),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
-                Some(task) if state.must_catch_up_secrets(instance, task, node) => moves.push((node.id, Move::CatchUp)),
+                Some(task) if state.flows.must_catch_up_secrets(instance, task, node) => {
+                    moves.push((node.id, Move::CatchUp))
+                }
                 _ => (),
             }
         }
@@ -268,7 +270,7 @@ impl InstanceTracker {
         changed.append(&mut self.deferred.delayed);
         if let Some(requirements) = &self.requirements {
             let with_room = self.deferred.lacking_room.extract_if(.., |id| loads.has_room(*id, requirements.reserve));
-            changed.extend(with_room.filter_map(|id| state.short_ids.get(&id)));
+            changed.extend(with_room.filter_map(|id| state.nodes().short_ids.get(&id)));
         }
         changed.sort_unstable();
         changed.dedup();
@@ -285,9 +287,9 @@ impl InstanceTracker {
     ) -> Option<&'a str> {
         instance.per.as_ref()?;
         let (group, is_bound) = match task {
-            Some(task) => (state.task_group(instance, task), true),
-            None => match state.location_at(instance, worker) {
-                Some(location) => (state.location_group(instance, location), location.pinned),
+            Some(task) => (state.flows.task_group(instance, task), true),
+            None => match state.flows.location_at(instance, worker) {
+                Some(location) => (state.flows.location_group(instance, location), location.pinned),
                 None => (None, false),
             },
         };
@@ -304,7 +306,7 @@ impl InstanceTracker {
         now_ms: Option<u64>,
     ) -> Vec<(NodeId, Move)> {
         let Self { requirements: Some(requirements), free, deferred, groups, .. } = self else { return Vec::new() };
-        let capacity = state.wave_capacity(instance);
+        let capacity = state.flows.moves().wave_capacity(instance);
         let affinity = Affinity { state, instance, requirements, free, loads, now_ms };
         let mut chosen = Vec::new();
         if instance.per.is_some() {
@@ -315,7 +317,7 @@ impl InstanceTracker {
                 chosen.extend(affinity.choose(&group, group.remaining(), members.candidates.iter().copied(), deferred));
             }
         } else if !instance.is_adopting(None) {
-            let mut whole = state.groups(instance);
+            let mut whole = state.flows.groups(instance);
             let group = whole.entry(None);
             let candidates = (0..).take(affinity.free.len()).map(ShortId);
             if matches!(instance.on, Distribution::Partitions(_)) {
@@ -340,10 +342,10 @@ impl State {
     /// A copy with only the parts that the placer compares. It omits the keys, so that old values are not retained.
     fn for_placer(&self) -> Self {
         let mut copy = Self::default();
-        copy.nodes.clone_from(&self.nodes);
-        copy.tasks.clone_from(&self.tasks);
-        copy.instances.clone_from(&self.instances);
-        copy.locations.clone_from(&self.locations);
+        copy.nodes_mut().by_id.clone_from(&self.nodes().by_id);
+        copy.flows.tasks.clone_from(&self.flows.tasks);
+        copy.flows.instances.clone_from(&self.flows.instances);
+        copy.flows.locations.clone_from(&self.flows.locations);
         copy
     }
 
@@ -353,7 +355,7 @@ impl State {
     /// The error with which a real start would be rejected.
     pub fn dry_run_start(&self, spec: &InstanceSpec, now_ms: u64) -> Result<Self, Failure> {
         let mut state = self.clone();
-        let ctx = ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 };
+        let ctx = ApplyContext { index: self.nodes().applied + 1, now_ms, reply_budget: 0 };
         state.execute(ctx, &Command::StartInstance(spec.clone()))?;
         for command in Placer::for_instance(&spec.instance).plan(&state) {
             state.execute(ctx, &command)?;
@@ -377,17 +379,17 @@ mod tests {
     /// Builds a state with `workers` ready workers and two unplaced instances, `a` and `b`, with the distribution `on`.
     fn state(workers: u32, on: Distribution) -> State {
         let mut state = State::default();
-        state.apps.clone_from(&populated_state().apps);
+        state.flows.apps.clone_from(&populated_state().flows.apps);
         for number in 1..=workers {
             let mut node = worker(&format!("w{number}"), "");
             node.id = NodeId::from_u128(number.into());
             node.short_id = ShortId(number);
             node.state = NodeState::Ready;
             node.runtimes = ["exec".into()].into();
-            state.insert_node(node);
+            state.nodes_mut().insert_node(node);
         }
         for name in ["a", "b"] {
-            state.instances.insert(name.into(), Arc::new(instance(name, on)));
+            state.flows.instances.insert(name.into(), Arc::new(instance(name, on)));
         }
         state
     }

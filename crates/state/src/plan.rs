@@ -61,7 +61,8 @@ impl State {
     pub fn plan_change(&self, command: &Command, now_ms: u64) -> Result<(Self, Vec<InstancePlan>), Failure> {
         let mut after = self.clone();
         let planned = self.rollouts().plan(command.clone())?;
-        after.execute_and_record(ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 }, &planned)?;
+        after
+            .execute_and_record(ApplyContext { index: self.nodes().applied + 1, now_ms, reply_budget: 0 }, &planned)?;
         let named = match command {
             Command::Upgrade { instance, .. } | Command::Promote { instance, .. } => Some(instance),
             Command::Update(update) => Some(&update.instance),
@@ -70,21 +71,24 @@ impl State {
         let is_relabelling = matches!(command, Command::SetLabels { .. });
         let separated = if is_relabelling { self.separated_users(&after) } else { Vec::new() };
         let mut plans = Vec::new();
-        for instance in after.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped) {
+        for instance in
+            after.flows.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
+        {
             if named.is_some_and(|name| *name != instance.name) {
                 continue;
             }
             let mut plan = InstancePlan { instance: instance.name.clone(), ..InstancePlan::default() };
-            plan.warnings = unused_options(&after, self.instance(&instance.name).unwrap_or(instance), instance);
+            plan.warnings =
+                unused_options(&after.flows, self.flows.instance(&instance.name).unwrap_or(instance), instance);
             let changes_spec = named.is_some() && self.plan_spec_change(&after, instance, &mut plan);
             if !changes_spec {
                 plan.from_version = instance.version;
                 plan.to_version = instance.version;
             }
             if is_relabelling {
-                let is_unassigned = |task: &Task| after.task(&task.id).is_some_and(|task| !task.assigned);
+                let is_unassigned = |task: &Task| after.flows.task(&task.id).is_some_and(|task| !task.assigned);
                 plan.end.extend(
-                    self.placed_tasks(instance).filter(|(task, _)| is_unassigned(task)).map(|(_, node)| node.id),
+                    self.flows.placed_tasks(instance).filter(|(task, _)| is_unassigned(task)).map(|(_, node)| node.id),
                 );
                 after.plan_placement(instance.clone(), &mut plan);
             }
@@ -97,7 +101,8 @@ impl State {
                     plan.separated.entry(user.upstream.service.clone()).or_default().insert(user.node.id);
                 }
             }
-            let staying = self.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
+            let staying =
+                self.flows.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());
             if named.is_some()
                 || !(plan.end.is_empty()
@@ -115,7 +120,7 @@ impl State {
     /// Adds the effects of the specification's rollout that the command has started or continued. Returns whether
     /// there is one. `self` is the state before the command, and `instance` is from `after`.
     fn plan_spec_change(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) -> bool {
-        let Some(earlier) = self.instance(&instance.name) else { return false };
+        let Some(earlier) = self.flows.instance(&instance.name) else { return false };
         let is_new = instance.rollout != earlier.rollout;
         let Some(rollout) = instance.rollout.as_ref().filter(|_| is_new || instance.running_rollout().is_some()) else {
             return false;
@@ -125,16 +130,16 @@ impl State {
         plan.from_version = earlier.specification(abandoned.unwrap_or(earlier.spec())).version;
         plan.to_version = rollout.to;
         if rollout.limit.is_some() {
-            plan.end = self.workers_leaving(instance, to);
+            plan.end = self.flows.moves().workers_leaving(instance, to);
             let mut settled = self.clone();
             for node in &plan.end {
-                settled.remove_task(&instance.name, *node);
+                settled.flows.remove_task(&instance.name, *node);
             }
             let mut target = Instance { rollout: None, ..instance.clone() };
             target.set_spec(to);
             // The placer adds exclusive tasks only once no other task has to catch up.
-            for node in self.tasks_of_instance(&instance.name).map(|task| task.node) {
-                settled.modify_task(&instance.name, node, |task| {
+            for node in self.flows.tasks_of_instance(&instance.name).map(|task| task.node) {
+                settled.flows.modify_task(&instance.name, node, |task| {
                     task.set_spec(&target, to);
                     task.previous_secrets.clear();
                 });
@@ -142,18 +147,20 @@ impl State {
             settled.plan_placement(target, plan);
         }
         let ending = BTreeSet::from_iter(plan.end.iter().copied());
-        let staying = self.placed_tasks(instance).filter(|(_, node)| !ending.contains(&node.id));
-        plan.restart =
-            staying.filter(|(task, _)| after.would_restart(instance, task, to)).map(|(_, node)| node.id).collect();
+        let staying = self.flows.placed_tasks(instance).filter(|(_, node)| !ending.contains(&node.id));
+        plan.restart = staying
+            .filter(|(task, _)| after.flows.would_restart(instance, task, to))
+            .map(|(_, node)| node.id)
+            .collect();
         true
     }
 
     /// Adds the tasks with templates on those of `workers` whose labels differ in `after`.
     fn plan_rendering(&self, after: &Self, workers: &[NodeId], plan: &mut InstancePlan) {
-        let Some(instance) = self.instance(&plan.instance) else { return };
-        let labels = |state: &Self, worker| state.node(worker).map(|node| Arc::clone(&node.set_labels));
-        for task in workers.iter().filter_map(|worker| self.task_at(&instance.name, *worker)) {
-            let Some((_, flow)) = self.flow_of(instance, task.running_version()) else { continue };
+        let Some(instance) = self.flows.instance(&plan.instance) else { return };
+        let labels = |state: &Self, worker| state.nodes().node(worker).map(|node| Arc::clone(&node.set_labels));
+        for task in workers.iter().filter_map(|worker| self.flows.task_at(&instance.name, *worker)) {
+            let Some((_, flow)) = self.flows.flow_of(instance, task.running_version()) else { continue };
             let settings = &flow.settings;
             let mut inline = settings.env.values().chain(settings.entry.first());
             let may_use_labels = !settings.files.is_empty() || inline.any(|template| template.contains("labels"));
@@ -173,7 +180,7 @@ impl State {
     /// Adds the tasks that the placer would start and end for this instance.
     fn plan_placement(&self, instance: Instance, plan: &mut InstancePlan) {
         let mut state = self.clone();
-        state.instances.insert(instance.name.clone(), Arc::new(instance));
+        state.flows.instances.insert(instance.name.clone(), Arc::new(instance));
         for command in Placer::for_instance(&plan.instance).plan(&state) {
             let Command::Assign(assignment) = command else { continue };
             for (node, change) in assignment.moves {
@@ -189,20 +196,21 @@ impl State {
     /// Adds the secret values that differ in `after`, and the restarts that they cause.
     fn plan_secret_changes(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) {
         let is_new_rollout =
-            self.instance(&instance.name).is_some_and(|it| it.secret_rollout != instance.secret_rollout);
+            self.flows.instance(&instance.name).is_some_and(|it| it.secret_rollout != instance.secret_rollout);
         let mut counted = BTreeSet::from_iter(plan.restart.iter().copied());
         let ending = BTreeSet::from_iter(plan.end.iter().copied());
         let mut secrets = BTreeMap::<String, SecretPlan>::new();
         for (task, node) in
-            self.placed_tasks(instance).filter(|(task, node)| !task.is_done() && !ending.contains(&node.id))
+            self.flows.placed_tasks(instance).filter(|(task, node)| !task.is_done() && !ending.contains(&node.id))
         {
-            if !is_new_rollout && after.task(&task.id).is_some_and(|task| after.is_failed_job(task)) {
+            if !is_new_rollout && after.flows.task(&task.id).is_some_and(|task| after.flows.is_failed_job(task)) {
                 continue;
             }
-            let current = self.secret_versions(task);
-            for declared in self.declared_secrets(instance, task.running_version()) {
-                let Some(target) = after.final_secret(task, declared) else { continue };
-                let is_retargeted = is_new_rollout || self.final_secret(task, declared) != Some(target);
+            let current = self.flows.resolver().secret_versions(task);
+            for declared in self.flows.declared_secrets(instance, task.running_version()) {
+                let Some(target) = after.flows.resolver().final_secret(task, declared) else { continue };
+                let is_retargeted =
+                    is_new_rollout || self.flows.resolver().final_secret(task, declared) != Some(target);
                 let Some(version) = current.get(declared).filter(|version| **version != target.version) else {
                     continue;
                 };
@@ -213,10 +221,10 @@ impl State {
                 let secret = format!("{app}/{name}");
                 let entry = secrets.entry(secret.clone()).or_insert(SecretPlan { secret, ..SecretPlan::default() });
                 entry.tasks += 1;
-                let is_replaced =
-                    after.secrets.newest(&target.secret) != Some(target) || !instance.withdrawn_secrets.is_empty();
+                let is_replaced = after.flows.secrets.newest(&target.secret) != Some(target)
+                    || !instance.withdrawn_secrets.is_empty();
                 entry.is_older |= target.version < *version && is_replaced;
-                if self.schedule_of(task).is_none() && counted.insert(node.id) {
+                if self.flows.schedule_of(task).is_none() && counted.insert(node.id) {
                     plan.restart.push(node.id);
                 }
             }

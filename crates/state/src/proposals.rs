@@ -33,13 +33,15 @@ impl State {
         let proposals = decode_proposals(bytes)
             .map_err(|reason| EntryError { index, reason: format!("{reason}; {}", self.upgrade_advice()) })?;
         let outcomes = self.apply(index, &proposals);
-        self.check_binary_level(supported_level).map_err(|error| EntryError { index, reason: error.to_string() })?;
+        self.nodes()
+            .check_binary_level(supported_level)
+            .map_err(|error| EntryError { index, reason: error.to_string() })?;
         Ok(outcomes)
     }
 
     /// Tells the operator which release to install to read an undecodable log entry.
     fn upgrade_advice(&self) -> String {
-        match self.controls().max_by_key(|node| node.level) {
+        match self.nodes().controls().max_by_key(|node| node.level) {
             Some(newest) => format!("install release {} of longshore or a newer one", newest.release),
             None => "install the newest release of longshore that any control node runs".to_owned(),
         }

@@ -28,8 +28,8 @@ impl<'a> Reconciliation<'a> {
     /// Compares the report of a worker that supports feature level `level`. Returns `None` if the worker must get no
     /// commands: it was removed, or it runs tasks that a restored state has yet to adopt.
     pub fn new(state: &'a State, worker: NodeId, level: u32, report: &'a Report) -> Option<Self> {
-        let node = state.node(worker)?;
-        if state.would_adopt(worker, &report.tasks) {
+        let node = state.nodes().node(worker)?;
+        if state.flows.would_adopt(worker, &report.tasks) {
             return None;
         }
         Some(Self { state, worker, report, level, desired: DesiredState::for_worker(state, node, level, report) })
@@ -42,7 +42,7 @@ impl<'a> Reconciliation<'a> {
 
     /// Returns the steps to execute now. `is_stopping` says whether a stop command for a task is still in flight.
     pub fn steps(&self, is_stopping: impl Fn(&TaskId) -> bool) -> Vec<Step> {
-        let referenced = self.state.blobs().into_keys().collect();
+        let referenced = self.state.flows.blobs().into_keys().collect();
         let mut steps = steps(&self.desired, self.report, &referenced);
         if self.level >= DURABLE_WORKERS {
             for repair in repair_steps(&self.desired, self.report).into_iter().chain(self.fallback_repairs()) {
@@ -53,7 +53,7 @@ impl<'a> Reconciliation<'a> {
         }
         let sendable = |step: Step| match step {
             // The worker would ignore features above its level. An older version of the task keeps running.
-            _ if step.archive().is_some_and(|digest| self.state.archive_level(digest) > self.level) => None,
+            _ if step.archive().is_some_and(|digest| self.state.flows.archive_level(digest) > self.level) => None,
             // A stop command carries no revision, so a start must not overtake it.
             Step::Start(spec) if is_stopping(&spec.task) => None,
             Step::Start(spec) => self.start_step(spec),
@@ -67,8 +67,8 @@ impl<'a> Reconciliation<'a> {
     fn stop_step(&self, id: TaskId) -> Option<Step> {
         let status = status_of(self.report, &id)?;
         let mut recorded_losses = None;
-        if let Some(task) = self.state.task(&id).filter(|task| task.node == self.worker) {
-            if self.state.must_reinstate(task, status) {
+        if let Some(task) = self.state.flows.task(&id).filter(|task| task.node == self.worker) {
+            if self.state.flows.must_reinstate(task, status) {
                 return None;
             }
             // Only then are the worker's reports of the task committed, so that the counts will match.
@@ -81,8 +81,8 @@ impl<'a> Reconciliation<'a> {
 
     /// Returns the step that sends a specification to the worker, or `None` if it must be withheld.
     fn start_step(&self, spec: Box<TaskSpec>) -> Option<Step> {
-        let task = self.state.task(&spec.task)?;
-        if self.state.must_retry_elsewhere(task) {
+        let task = self.state.flows.task(&spec.task)?;
+        if self.state.flows.must_retry_elsewhere(task) {
             return None;
         }
         if status_of(self.report, &task.id).is_some_and(|status| task.would_inherit_losses(status)) {
@@ -90,11 +90,11 @@ impl<'a> Reconciliation<'a> {
         }
         // A new task would start with the labels of the worker's old group.
         if status_of(self.report, &task.id).is_none()
-            && self.state.must_withhold_labels(self.worker, &self.report.tasks)
+            && self.state.flows.must_withhold_labels(self.worker, &self.report.tasks)
         {
             return None;
         }
-        let lacks_secret = self.state.secret_error(task).is_some();
+        let lacks_secret = self.state.flows.resolver().secret_error(task).is_some();
         if !self.desired.uses_deployments {
             // A start command takes effect at once, so it would bypass the task's rollout wave.
             return (!lacks_secret && !task.is_staged()).then_some(Step::Start(spec));
@@ -103,7 +103,7 @@ impl<'a> Reconciliation<'a> {
         if lacks_secret && status_of(self.report, &task.id).is_none() {
             return None;
         }
-        Some(Step::Deploy(Box::new(self.state.task_deployment(task)?)))
+        Some(Step::Deploy(Box::new(self.state.flows.task_deployment(task)?)))
     }
 
     /// Returns the steps that deliver again the lost archives of the versions that tasks still run, or may return to.
@@ -113,7 +113,7 @@ impl<'a> Reconciliation<'a> {
             let live_status = status_of(self.report, &spec.task).filter(|status| !status.state.is_final());
             let Some(deployment) = live_status.and_then(|status| status.deployment.as_ref()) else { continue };
             for version in [deployment.version].into_iter().chain(deployment.last_good_version) {
-                let stored = self.state.app(&spec.app).and_then(|app| app.versions.get(&version));
+                let stored = self.state.flows.app(&spec.app).and_then(|app| app.versions.get(&version));
                 lost.extend(stored.map(|stored| stored.digest).filter(|digest| !self.report.archives.contains(digest)));
             }
         }
@@ -137,9 +137,9 @@ struct DesiredState {
 impl DesiredState {
     fn for_worker(state: &State, node: &Node, level: u32, report: &Report) -> Self {
         let spec = |task: &Task| {
-            let spec = state.task_spec(task)?;
+            let spec = state.flows.task_spec(task)?;
             if !task.is_done() {
-                return state.may_start(task, &report.tasks).then_some(spec);
+                return state.flows.may_start(task, &report.tasks).then_some(spec);
             }
             // A finished task is never started again. The worker retains its record until the worker is drained.
             let status = status_of(report, &task.id).filter(|_| !node.is_draining())?;
@@ -148,7 +148,7 @@ impl DesiredState {
         Self {
             state: node.desired_state,
             grace_ms: node.grace_ms,
-            tasks: state.desired_tasks_on(node.id).filter_map(spec).collect(),
+            tasks: state.flows.desired_tasks_on(node.id).filter_map(spec).collect(),
             uses_deployments: level.min(state.level()) >= SAFE_CHANGES,
         }
     }

@@ -55,7 +55,7 @@ impl Rollouts<'_> {
     pub fn plan(self, request: Command) -> Result<Command, Failure> {
         let state = self.state;
         let plans = match &request {
-            _ if state.has_legacy_rollouts() => return Ok(request),
+            _ if state.flows.has_legacy_rollouts() => return Ok(request),
             Command::Upgrade { instance, to, options, gates } => {
                 vec![Draft::plan(state, instance, |draft| request::upgrade(draft, *to, *options, gates))?]
             }
@@ -76,39 +76,39 @@ impl Rollouts<'_> {
     /// The commands that advance the rollouts, and the tasks that have missed one.
     pub(crate) fn due_commands(self, timers: &mut Timers) -> Vec<Command> {
         let state = self.state;
-        if state.has_legacy_rollouts() {
+        if state.flows.has_legacy_rollouts() {
             let unplaced_reason = &|instance: &Instance| Some(state.unplaced(instance, 0)?.reason);
-            let results = Evaluator { timers, unplaced_reason }.evaluate(state);
+            let results = Evaluator { timers, unplaced_reason }.evaluate(&state.flows);
             return results.into_iter().map(Command::EndWave).collect();
         }
-        let active = state.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
+        let active = state.flows.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let plans = active.filter_map(|instance| Draft::plan_progress(state, instance, timers));
         plans.map(|plan| Command::Planned { request: None, plans: vec![plan] }).collect()
     }
 
     /// A task's stage in its instance's unfinished rollout of a specification. Only the leader sees deadlines pass.
     pub fn stage(self, task: &Task) -> Option<Stage> {
-        let instance = self.state.instance(&task.instance)?;
+        let instance = self.state.flows.instance(&task.instance)?;
         let rollout = instance.unfinished_rollout()?;
-        if self.state.has_legacy_rollouts() || !task.should_run() {
+        if self.state.flows.has_legacy_rollouts() || !task.should_run() {
             return None;
         }
         let survey = Survey::new(self.state, instance, Track::Spec, Some(rollout));
-        Some(survey.stage(task, self.state.node(task.node)?, 0, &mut Timers::default()))
+        Some(survey.stage(task, self.state.nodes().node(task.node)?, 0, &mut Timers::default()))
     }
 
     /// For a held rollout: why its canaries do not show that its target works; `None` if they do.
     pub fn canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
-        if self.state.has_legacy_rollouts() {
-            return self.state.legacy_canary_problem(instance, rollout);
+        if self.state.flows.has_legacy_rollouts() {
+            return self.state.flows.legacy_canary_problem(instance, rollout);
         }
-        request::canary_problem(self.state, instance, rollout)
+        request::canary_problem(&self.state.flows, instance, rollout)
     }
 
     /// Whether every connected worker has staged the running rollout's target, and waits for the window to open.
     pub fn is_waiting_for_window(self, instance: &Instance) -> bool {
-        if self.state.has_legacy_rollouts() {
-            return self.state.legacy_waits_for_window(instance);
+        if self.state.flows.has_legacy_rollouts() {
+            return self.state.flows.legacy_waits_for_window(instance);
         }
         let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
             return false;

@@ -91,7 +91,7 @@ impl ServiceProvider<'_> {
 impl State {
     /// Whether any stored version of any app serves or uses a service.
     pub fn has_services(&self) -> bool {
-        let versions = self.apps().flat_map(|app| app.versions.values());
+        let versions = self.flows.apps().flat_map(|app| app.versions.values());
         let mut flows = versions.flat_map(|version| version.manifest.flows.values());
         flows.any(|flow| !flow.settings.serves.is_empty() || !flow.settings.uses.is_empty())
     }
@@ -102,12 +102,12 @@ impl State {
         if !self.has_services() {
             return names;
         }
-        for app in self.apps() {
+        for app in self.flows.apps() {
             let flows = app.newest().into_iter().flat_map(|version| version.manifest.flows.values());
             names.extend(flows.flat_map(|flow| flow.settings.serves.keys()).map(|name| full_name(&app.name, name)));
         }
         let mut seen = BTreeSet::new();
-        for task in self.tasks().filter(|task| task.assigned) {
+        for task in self.flows.tasks().filter(|task| task.assigned) {
             if seen.insert((&task.instance, task.running_version()))
                 && let Some(settings) = self.running_settings(task)
             {
@@ -128,22 +128,26 @@ impl State {
     /// The assigned tasks that serve a service, ready or not, in instance order.
     pub fn service_providers(&self, service: &str) -> Vec<ServiceProvider<'_>> {
         let Some((app, name)) = split_name(service) else { return Vec::new() };
-        let instances = self.instances().filter(|instance| instance.app == app);
-        let tasks = instances.flat_map(|instance| self.tasks_of_instance(&instance.name));
+        let instances = self.flows.instances().filter(|instance| instance.app == app);
+        let tasks = instances.flat_map(|instance| self.flows.tasks_of_instance(&instance.name));
         tasks.filter(|task| task.assigned).filter_map(|task| self.provider(task, name)).collect()
     }
 
     /// The assigned tasks that use a service, in instance order. A task appears once for each of its `uses` entries.
     pub fn service_users(&self, service: &str) -> Vec<ServiceUser<'_>> {
         let is_user = |app: &str| {
-            let versions = self.app(app).into_iter().flat_map(|app| app.versions.values());
+            let versions = self.flows.app(app).into_iter().flat_map(|app| app.versions.values());
             let flows = versions.flat_map(|version| version.manifest.flows.values());
             flows.flat_map(|flow| flow.settings.uses.values()).any(|upstream| upstream.service == service)
         };
-        let instances = self.instances().filter(|instance| is_user(&instance.app));
+        let instances = self.flows.instances().filter(|instance| is_user(&instance.app));
         let mut users = Vec::new();
-        for task in instances.flat_map(|instance| self.tasks_of_instance(&instance.name)).filter(|task| task.assigned) {
-            let (Some(node), Some(settings)) = (self.node(task.node), self.running_settings(task)) else { continue };
+        for task in
+            instances.flat_map(|instance| self.flows.tasks_of_instance(&instance.name)).filter(|task| task.assigned)
+        {
+            let (Some(node), Some(settings)) = (self.nodes().node(task.node), self.running_settings(task)) else {
+                continue;
+            };
             let site = self.site_of(node);
             let uses = settings.uses.iter().filter(|(_, upstream)| upstream.service == service);
             users.extend(uses.map(|(name, upstream)| ServiceUser { task, node, site, name, upstream }));
@@ -155,13 +159,13 @@ impl State {
     /// A worker chooses its configured labels, and with a shared credential it can claim any node id.
     pub fn site_of<'a>(&self, node: &'a Node) -> Option<&'a str> {
         let site = node.set_labels.get(SITE_LABEL)??;
-        let credential = self.credential(&node.credential)?;
+        let credential = self.auth().credential(&node.credential)?;
         (credential.holder == Some(Holder::Node(node.id)) && credential.revoked_ms.is_none()).then_some(site)
     }
 
     /// The users with `reach = "site"` that share a site with some providers, but with none of those in `after`.
     pub(crate) fn separated_users(&self, after: &Self) -> Vec<ServiceUser<'_>> {
-        let new_site = |node: &Node| after.site_of(after.node(node.id)?);
+        let new_site = |node: &Node| after.site_of(after.nodes().node(node.id)?);
         let mut separated = Vec::new();
         for service in self.service_names() {
             // Where the providers of each site and instance end up. `None` stands for any instance.
@@ -186,7 +190,7 @@ impl State {
     /// The declarations of a service in its app's newest version. Several flows may serve the same name.
     fn declared_ports(&self, service: &str) -> impl Iterator<Item = &ServedPort> {
         let (app, name) = split_name(service).unwrap_or_default();
-        let newest = self.app(app).and_then(|app| app.newest());
+        let newest = self.flows.app(app).and_then(|app| app.newest());
         let flows = newest.into_iter().flat_map(|version| version.manifest.flows.values());
         flows.filter_map(move |flow| flow.settings.serves.get(name))
     }
@@ -194,7 +198,7 @@ impl State {
     /// The task as a provider of its app's service `name`, if its running version serves that.
     fn provider<'a>(&'a self, task: &'a Task, name: &str) -> Option<ServiceProvider<'a>> {
         let port = self.running_settings(task)?.serves.get(name)?;
-        let node = self.node(task.node)?;
+        let node = self.nodes().node(task.node)?;
         Some(ServiceProvider { task, node, site: self.site_of(node), port, not_ready: self.not_ready(task, node) })
     }
 
@@ -203,7 +207,7 @@ impl State {
         // The last status counts even if it belongs to an earlier revision, whose process serves until the switch.
         let status = task.status.as_ref();
         let state = status.map_or_else(|| task.state(), |status| status.state);
-        let desired_state = self.instance(&task.instance).map(|instance| instance.desired_state);
+        let desired_state = self.flows.instance(&task.instance).map(|instance| instance.desired_state);
         if node.is_disconnected() {
             Some(NotReady::Disconnected)
         } else if node.desired_state == DesiredNodeState::Drained
@@ -235,7 +239,7 @@ impl State {
 
     fn settings_in(&self, task: &Task, version: u32) -> Option<&TaskSettings> {
         // A stopping task can outlive its instance, whose name another app may have taken.
-        let instance = self.instance(&task.instance).filter(|instance| instance.app == task.app)?;
-        Some(&self.flow_of(instance, version)?.1.settings)
+        let instance = self.flows.instance(&task.instance).filter(|instance| instance.app == task.app)?;
+        Some(&self.flows.flow_of(instance, version)?.1.settings)
     }
 }

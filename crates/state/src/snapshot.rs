@@ -120,7 +120,7 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
             if found == 0 {
                 // The first record holds the feature level. Check it now, because an older binary may fail on later
                 // records.
-                state.check_binary_level(CURRENT)?;
+                state.nodes().check_binary_level(CURRENT)?;
             }
             found += 1;
         }

@@ -207,7 +207,7 @@ fn site_sees_no_action_on_a_removed_worker_of_the_same_name() {
         apply(&mut state, command).unwrap();
     }
     let site = Selector::parse("site=north").unwrap();
-    let visible = Vec::from_iter(state.events_after(0).filter_map(|event| event.filter_for_site(&site, &state)));
+    let visible = Vec::from_iter(state.events_after(0).filter_map(|event| event.filter_for_site(&site, state.nodes())));
     assert_eq!(visible[2].details["node_ids"], serde_json::json!([new]));
     let expected = [
         "cluster node.joined: worker till joined",
@@ -242,8 +242,9 @@ fn selector_matches_events_of_current_and_removed_nodes() {
     for command in [worker(2), worker(3), labels, removal] {
         apply(&mut state, command).unwrap();
     }
-    let matching =
-        |text| lines(state.events_after(0).filter(|event| event.concerns(&Selector::parse(text).unwrap(), &state)));
+    let matching = |text| {
+        lines(state.events_after(0).filter(|event| event.concerns(&Selector::parse(text).unwrap(), state.nodes())))
+    };
     let labelled = "ci node.labelled: set labels gpu on w2, w3";
     assert_eq!(matching("site=s2"), ["cluster node.joined: worker w2 joined", labelled]);
     assert_eq!(

@@ -80,7 +80,7 @@ fn slot_owners(ring: &Ring) -> Vec<Option<(NodeId, Epoch)>> {
 /// The largest number of workers in one slot, which cannot be split between owners.
 fn max_workers_per_slot(state: &State) -> u32 {
     let mut counts = BTreeMap::<Slot, u32>::new();
-    for worker in state.workers() {
+    for worker in state.nodes().workers() {
         *counts.entry(worker.slot()).or_default() += 1;
     }
     counts.values().copied().max().unwrap_or(0)
@@ -125,9 +125,9 @@ proptest! {
     fn epoch_increases_with_each_owner_change(steps in steps()) {
         let mut state = cluster();
         for step in steps {
-            let before = slot_owners(state.ring());
+            let before = slot_owners(state.nodes().ring());
             apply_step(&mut state, &step);
-            for (old, new) in before.iter().zip(slot_owners(state.ring())) {
+            for (old, new) in before.iter().zip(slot_owners(state.nodes().ring())) {
                 match (*old, new) {
                     (Some((owner, epoch)), Some(now)) if owner == now.0 => prop_assert_eq!(epoch, now.1),
                     (Some((_, epoch)), Some(now)) => prop_assert_eq!(epoch.0 + 1, now.1.0),
@@ -135,10 +135,10 @@ proptest! {
                     (old, None) => prop_assert_eq!(old, None),
                 }
             }
-            let owners = state.ring().owners();
-            prop_assert!(slot_owners(state.ring()).iter().flatten().all(|(owner, _)| owners.contains(owner)));
-            let counted: u32 = worker_counts(state.ring()).iter().sum();
-            prop_assert!(owners.is_empty() || usize::try_from(counted).unwrap() == state.workers().count());
+            let owners = state.nodes().ring().owners();
+            prop_assert!(slot_owners(state.nodes().ring()).iter().flatten().all(|(owner, _)| owners.contains(owner)));
+            let counted: u32 = worker_counts(state.nodes().ring()).iter().sum();
+            prop_assert!(owners.is_empty() || usize::try_from(counted).unwrap() == state.nodes().workers().count());
         }
     }
 
@@ -151,8 +151,8 @@ proptest! {
             apply_step(&mut state, step);
         }
         set_ring(&mut state, 0..owners);
-        prop_assert!(imbalance(&worker_counts(state.ring())) <= max_workers_per_slot(&state).max(1), "{:?}", worker_counts(state.ring()));
-        prop_assert!(imbalance(&slot_counts(state.ring())) <= 1, "{:?}", slot_counts(state.ring()));
+        prop_assert!(imbalance(&worker_counts(state.nodes().ring())) <= max_workers_per_slot(&state).max(1), "{:?}", worker_counts(state.nodes().ring()));
+        prop_assert!(imbalance(&slot_counts(state.nodes().ring())) <= 1, "{:?}", slot_counts(state.nodes().ring()));
         prop_assert_eq!(set_ring(&mut state, 0..owners), 0, "rebalancing again must move nothing");
     }
 
@@ -162,13 +162,13 @@ proptest! {
         let mut state = cluster();
         set_ring(&mut state, 0..owners);
         for number in numbers {
-            let shared = state.workers().any(|worker| worker.slot() == worker_id(number).slot());
-            let before = imbalance(&worker_counts(state.ring()));
+            let shared = state.nodes().workers().any(|worker| worker.slot() == worker_id(number).slot());
+            let before = imbalance(&worker_counts(state.nodes().ring()));
             add_worker(&mut state, number);
-            let after = imbalance(&worker_counts(state.ring()));
+            let after = imbalance(&worker_counts(state.nodes().ring()));
             let allowed = if shared { before + 1 } else { before.max(1) };
             prop_assert!(after <= allowed, "{after} after {before}");
-            prop_assert!(imbalance(&slot_counts(state.ring())) <= 1);
+            prop_assert!(imbalance(&slot_counts(state.nodes().ring())) <= 1);
         }
     }
 
@@ -181,14 +181,14 @@ proptest! {
             add_worker(&mut state, number);
         }
         set_ring(&mut state, 0..owners);
-        let before = slot_owners(state.ring());
+        let before = slot_owners(state.nodes().ring());
         let moved = set_ring(&mut state, 0..=owners);
         let share = u32::from(SLOTS).div_ceil(u32::try_from(owners).unwrap() + 1);
         prop_assert!(moved <= share + 2, "{moved} moved, the share is {share}");
-        for (old, new) in before.iter().zip(slot_owners(state.ring())) {
+        for (old, new) in before.iter().zip(slot_owners(state.nodes().ring())) {
             prop_assert!(old.unwrap() == new.unwrap() || new.unwrap().0 == control(owners), "a slot moved between two existing owners");
         }
-        let orphaned = u32::try_from(state.ring().slots_of(control(0)).count()).unwrap();
+        let orphaned = u32::try_from(state.nodes().ring().slots_of(control(0)).count()).unwrap();
         let moved = set_ring(&mut state, 1..=owners);
         prop_assert!(moved <= orphaned + 2 * u32::try_from(owners).unwrap(), "{moved} moved, {orphaned} had to move");
     }
@@ -201,8 +201,8 @@ fn twelve_workers_spread_evenly_over_three_control_nodes() {
     for number in 0..12 {
         add_worker(&mut state, number);
     }
-    assert_eq!(worker_counts(state.ring()), [4, 4, 4]);
-    assert_eq!(imbalance(&slot_counts(state.ring())), 1);
+    assert_eq!(worker_counts(state.nodes().ring()), [4, 4, 4]);
+    assert_eq!(imbalance(&slot_counts(state.nodes().ring())), 1);
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn ten_thousand_workers_spread_within_one_percent() {
         add_worker(&mut state, number);
     }
     set_ring(&mut state, 0..3);
-    assert!(imbalance(&worker_counts(state.ring())) <= 33, "{:?}", worker_counts(state.ring()));
+    assert!(imbalance(&worker_counts(state.nodes().ring())) <= 33, "{:?}", worker_counts(state.nodes().ring()));
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn changed_workers_lists_only_affected_workers() {
     add_worker(&mut state, 100);
     let node = worker_id(7);
     let owner = control(0);
-    let (_, epoch) = state.owner_of(node).unwrap();
+    let (_, epoch) = state.nodes().owner_of(node).unwrap();
     let ready = longshore_wire::task::NodeState::Ready;
     let transport = "tcp".to_owned();
     propose(
@@ -243,7 +243,7 @@ fn changed_workers_lists_only_affected_workers() {
     let before = state.clone();
     assert!(set_ring(&mut state, [0, 1]) > 0);
     let moved: Vec<NodeId> =
-        (0..=100).map(worker_id).filter(|id| state.owner_of(*id) != before.owner_of(*id)).collect();
+        (0..=100).map(worker_id).filter(|id| state.nodes().owner_of(*id) != before.nodes().owner_of(*id)).collect();
     assert!(moved.len() > 20 && moved.len() < 80, "{}", moved.len());
     assert_eq!(changed(&state, &before), Some(moved));
 }

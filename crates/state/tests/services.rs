@@ -132,7 +132,7 @@ impl Cluster {
         let spec =
             InstanceSpec { instance: instance.into(), app: app.into(), flow: "main".into(), on, ..Default::default() };
         self.commit(Command::StartInstance(spec));
-        let revision = self.0.instance(instance).unwrap().revision;
+        let revision = self.0.flows().instance(instance).unwrap().revision;
         for worker in workers {
             let moves = vec![(id(*worker), Move::Add)];
             self.commit(Command::Assign(Assignment { instance: instance.into(), revision, moves }));
@@ -141,12 +141,12 @@ impl Cluster {
     }
 
     fn task(&self, instance: &str, worker: usize) -> TaskId {
-        TaskId::new(instance, self.0.node(id(worker)).unwrap().short_id)
+        TaskId::new(instance, self.0.nodes().node(id(worker)).unwrap().short_id)
     }
 
     fn report(&mut self, instance: &str, worker: usize, state: &str, unhealthy: Option<&str>) {
         let task = self.task(instance, worker);
-        let revision = self.0.task(&task).unwrap().revision;
+        let revision = self.0.flows().task(&task).unwrap().revision;
         let health = json!({"reason": unhealthy, "failures": 0});
         let status =
             json!({"task": task, "revision": revision, "state": state, "restarts": 0, "since_ms": 0, "health": health});
@@ -319,7 +319,8 @@ fn worker_can_only_make_the_declared_requests_of_its_own_tasks() {
 #[test]
 fn site_needs_a_label_from_the_cluster_and_an_own_credential() {
     let mut cluster = shops();
-    let site = |cluster: &Cluster, worker| cluster.0.site_of(cluster.0.node(id(worker)).unwrap()).map(str::to_owned);
+    let site =
+        |cluster: &Cluster, worker| cluster.0.site_of(cluster.0.nodes().node(id(worker)).unwrap()).map(str::to_owned);
     cluster.register(4, "w4", "site=a");
     assert_eq!(site(&cluster, 4), None);
     assert_eq!(cluster.request(("till", 4), &upstream(Reach::Site), None).unwrap_err().code, Code::Invalid);
@@ -397,7 +398,7 @@ fn pair_with_an_offline_worker_keeps_its_secret_across_a_key_rotation() {
 fn site_addresses_are_bounded_and_recorded_once() {
     let mut cluster = shops();
     cluster.listen(1);
-    let recorded = cluster.0.node(id(1)).unwrap().site_addresses.to_vec();
+    let recorded = cluster.0.nodes().node(id(1)).unwrap().site_addresses.to_vec();
     assert_eq!(cluster.0.site_addresses_update(id(1), &recorded), None);
     let addresses = vec![recorded[0].clone(); 5];
     assert_eq!(cluster.0.site_addresses_update(id(1), &addresses), None);
@@ -405,7 +406,7 @@ fn site_addresses_are_bounded_and_recorded_once() {
     assert_eq!(command.level(), 9);
     assert_eq!(cluster.try_commit(command).unwrap_err().code, Code::TooLarge);
     cluster.register(1, "w1", "restarted");
-    assert_eq!(*cluster.0.node(id(1)).unwrap().site_addresses, *recorded);
+    assert_eq!(*cluster.0.nodes().node(id(1)).unwrap().site_addresses, *recorded);
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub(crate) async fn create(
     let (index, term) = meta.applied.map_or((0, 1), |position| (position.index + 1, position.term + 1));
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     // A replacement machine may not have set its clock yet.
-    let last_seen_ms = state.nodes().map(|node| node.since_ms).max().unwrap_or(0);
+    let last_seen_ms = state.nodes().iter().map(|node| node.since_ms).max().unwrap_or(0);
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(MAX_TIMESTAMP_MS);
     let latest_ms = now_ms.max(last_seen_ms).min(MAX_TIMESTAMP_MS);
     // Time advances faster than any counter, so the counters jump to it: epochs in seconds, all others in microseconds.

@@ -130,7 +130,7 @@ fn load(path: &Path) -> Result<NodeData, RecoverError> {
         last_term: last.term,
         last_index: last.index,
         committed,
-        voters: voters.map(|voter| (*voter, state.node(*voter).map(|node| node.name.clone()))).collect(),
+        voters: voters.map(|voter| (*voter, state.nodes().node(*voter).map(|node| node.name.clone()))).collect(),
         counts: state.counts(),
         kv_revision: state.kv_revision(),
     };

@@ -53,25 +53,25 @@ impl RestoreReview {
     pub(crate) fn from_state(state: &State, dir: &Path, now_ms: u64) -> Self {
         let key_ids: Vec<u64> = SecretKey::read_all(dir).iter().flatten().map(SecretKey::id).collect();
         let lacks_key = |sealed: &Sealed| !key_ids.contains(&sealed.key);
-        let secrets = state.secrets().iter().filter(|secret| secret.value.as_ref().is_some_and(lacks_key));
+        let secrets = state.flows().secrets().iter().filter(|secret| secret.value.as_ref().is_some_and(lacks_key));
         let webhooks = state
             .webhooks()
             .iter()
             .filter(|webhook| matches!(&webhook.target, StoredTarget::Sealed(sealed) if lacks_key(sealed)));
-        let tokens = state.tokens().filter(|token| token.expires_ms.is_none_or(|expires| expires > now_ms));
-        let unrevoked = state.credentials().filter(|credential| credential.revoked_ms.is_none());
+        let tokens = state.auth().tokens().filter(|token| token.expires_ms.is_none_or(|expires| expires > now_ms));
+        let unrevoked = state.auth().credentials().filter(|credential| credential.revoked_ms.is_none());
         let credentials = unrevoked.map(|credential| ValidCredential {
             name: credential.name.clone(),
             role: credential.role,
             secrets: credential.valid_secrets().map(|secret| secret.number).collect(),
         });
-        let held = state.instances().filter(|instance| instance.adopt_after.is_some());
+        let held = state.flows().instances().filter(|instance| instance.adopt_after.is_some());
         Self {
             tokens: tokens.map(|token| ValidToken { name: token.name.clone(), scope: token.scope }).collect(),
             credentials: credentials.collect(),
             held_instances: held.map(|instance| instance.name.clone()).collect(),
-            protects_exclusive_tasks: state.is_waiting_for_old_leases(),
-            has_ticket_key: state.ticket_key().is_some(),
+            protects_exclusive_tasks: state.flows().is_waiting_for_old_leases(),
+            has_ticket_key: state.auth().ticket_key().is_some(),
             secrets_without_key: secrets.map(|record| record.secret.to_string()).collect(),
             webhooks_without_key: webhooks.map(|webhook| webhook.name.clone()).collect(),
         }

@@ -63,7 +63,14 @@ fn invariants_hold_and_sites_converge() {
             && failed.lock().unwrap().len() < MAX_FAILED_SEEDS
         {
             if let Err(error) = catch_unwind(AssertUnwindSafe(|| simulate(seed, &states, is_traced))) {
-                println!("seed {seed} failed: {}", error.downcast_ref::<String>().map_or("", |text| text));
+                println!(
+                    "seed {seed} failed: {}",
+                    error
+                        .downcast_ref::<String>()
+                        .map(String::as_str)
+                        .or(error.downcast_ref::<&str>().copied())
+                        .unwrap_or_default()
+                );
                 println!(" `just simulate {seed}..{}` prints its steps", seed + 1);
                 failed.lock().unwrap().insert(seed);
             }

@@ -42,7 +42,7 @@ impl Session {
         }
         let Some(digest) = self.parent else { return Ok(None) };
         let is_valid = |token: &&Token| token.expires_ms.is_none_or(|expires| expires > now_ms);
-        let parent = state.tokens().find(|token| token.digest == digest).filter(is_valid);
+        let parent = state.auth().tokens().find(|token| token.digest == digest).filter(is_valid);
         parent
             .map(Some)
             .ok_or_else(|| invalid_session("is no longer valid, because its token was revoked or has expired"))
@@ -59,7 +59,7 @@ fn invalid_session(reason: &str) -> Failure {
 /// The secret is never in a snapshot, so a backup is not enough to forge sessions. The ticket key is random, so a
 /// session token does not help an attacker to guess the secret.
 fn sealing_key(context: &Context) -> SessionKey {
-    let random = context.group.state().ticket_key().map_or(context.dashboard.fallback_key, |key| key.0);
+    let random = context.group.state().auth().ticket_key().map_or(context.dashboard.fallback_key, |key| key.0);
     let hash = Sha256::new_with_prefix(b"longshore dashboard\0").chain_update(context.peers.keyring().fingerprint().0);
     SessionKey::new(hash.chain_update(random).finalize().into())
 }

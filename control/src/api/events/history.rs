@@ -154,13 +154,13 @@ impl Filter {
         let Self { since, kinds, selector, site } = self;
         let is_match = |event: &Event| {
             since.as_ref().is_none_or(|since| event.time >= *since)
-                && selector.as_ref().is_none_or(|selector| event.concerns(selector, state))
+                && selector.as_ref().is_none_or(|selector| event.concerns(selector, state.nodes()))
         };
         if !kinds.is_empty() && !kinds.iter().any(|kind| kind_matches(kind, record.key.unwrap_or_default())) {
             return;
         }
         if let Some(site) = site.selector() {
-            let event = Event::decode(record).and_then(|event| event.filter_for_site(site, state));
+            let event = Event::decode(record).and_then(|event| event.filter_for_site(site, state.nodes()));
             if let Some(event) = event
                 && is_match(&event)
             {

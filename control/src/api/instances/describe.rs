@@ -17,7 +17,7 @@ const MAX_LISTED_GROUPS: usize = 100;
 
 /// Describes an instance, including its tasks.
 pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
-    let tasks = tasks::sorted(state, state.tasks_of_instance(&instance.name));
+    let tasks = tasks::sorted(state, state.flows().tasks_of_instance(&instance.name));
     api::Instance { tasks: tasks.map(|task| tasks::describe(context, state, task)).collect(), ..brief(state, instance) }
 }
 
@@ -31,12 +31,12 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         flow: instance.flow.clone(),
         on: instance.on.describe(instance.topic.as_deref()),
         per: instance.per.clone(),
-        reserve: reservation(state.declared_reservation(instance, instance.version)),
+        reserve: reservation(state.flows().declared_reservation(instance, instance.version)),
         selector: instance.selector.clone(),
-        args: state.args_of(instance),
+        args: state.flows().args_of(instance),
         when_lost: when_lost(instance.when_lost),
         lease_ms: (instance.when_lost == WhenLost::Replace).then_some(instance.lease.term_ms()),
-        data: Some(data_policy(state.data_policy(instance))),
+        data: Some(data_policy(state.flows().data_policy(instance))),
         previous_version: instance.previous,
         revision: instance.spec_revision(),
         specification: Some(instance.spec()),
@@ -63,7 +63,7 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         reason: unplaced.map(|unplaced| unplaced.reason),
         runtime: state.runtime_of(instance).cloned(),
         skipped: state.skipped_workers(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
-        version_warning: state.version_warning(instance).map(version_warning),
+        version_warning: state.flows().version_warning(instance).map(version_warning),
         wanted: match instance.desired_state {
             DesiredInstanceState::Running => api::InstanceState::Running,
             DesiredInstanceState::Paused => api::InstanceState::Paused,
@@ -129,10 +129,10 @@ fn pending_groups<'a>(groups: impl Iterator<Item = &'a UnplacedGroup>) -> Vec<ap
 /// The pending label values of a site's own workers. A token may cover only part of a group, so they are computed from
 /// the whole `cluster`, and the messages, which may name other workers, are replaced by their codes.
 fn pending_groups_of_site(site: &Site, cluster: &State, name: &str) -> Option<Vec<api::PendingGroup>> {
-    let instance = cluster.instance(name)?;
+    let instance = cluster.flows().instance(name)?;
     let label = instance.per.as_ref()?;
     let unplaced = cluster.unplaced(instance, now_ms())?;
-    let workers = cluster.workers().filter(|node| site.contains(cluster, node.id));
+    let workers = cluster.nodes().workers().filter(|node| site.contains(cluster, node.id));
     let values: BTreeSet<&str> = workers.filter_map(|node| node.group(label)).collect();
     let mut groups = pending_groups(unplaced.groups.iter().filter(|group| values.contains(group.value.as_str())));
     for group in &mut groups {

@@ -26,7 +26,7 @@ pub(super) fn secret_rollout(state: &State, instance: &Instance, secrets: &Secre
             SecretRolloutKind::Remove => api::SecretOperation::Remove,
             SecretRolloutKind::Rollback => api::SecretOperation::Rollback,
         }),
-        ..describe(state, instance, &secrets.rollout, |task| !state.has_pending_secrets(task))
+        ..describe(state, instance, &secrets.rollout, |task| !state.flows().has_pending_secrets(task))
     }
 }
 
@@ -53,7 +53,7 @@ fn spec_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::R
     if rollout.is_held() {
         described.reason = state.rollouts().canary_problem(instance, rollout);
     }
-    let connected = state.placed_tasks(instance).filter(|(_, node)| !node.is_disconnected());
+    let connected = state.flows().placed_tasks(instance).filter(|(_, node)| !node.is_disconnected());
     for change in connected.filter_map(|(task, _)| task.change()) {
         described.staged += usize::from(matches!(change.phase, Phase::Staged | Phase::Due));
         described.downloading += usize::from(change.phase == Phase::Downloading);
@@ -78,7 +78,7 @@ fn spec_rollout_kind(instance: &Instance, rollout: &Rollout) -> api::RolloutKind
 
 /// Returns the id of the task that last failed in a rollout, unless the task is gone or hidden from a site token.
 fn failed_task(state: &State, rollout: &Rollout) -> Option<String> {
-    Some(state.task(rollout.failed_task.as_ref()?)?.id.to_string())
+    Some(state.flows().task(rollout.failed_task.as_ref()?)?.id.to_string())
 }
 
 /// Describes what all kinds of rollouts have in common. `has_target` says whether the change has taken effect on a task.
@@ -93,7 +93,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         excused: rollout.excused,
         reason: rollout.reason.clone(),
         failed_task: failed_task(state, rollout).or_else(|| failed_task(state, rollout.undoes.as_ref()?)),
-        waits: state.rollout_wait_reason(instance, rollout).map(Into::into),
+        waits: state.flows().rollout_wait_reason(instance, rollout).map(Into::into),
         undoes: rollout.undoes.as_ref().map(|failed| api::FailedRollout {
             id: failed.revision,
             to: failed.to,
@@ -104,7 +104,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         }),
         ..api::Rollout::default()
     };
-    for (task, node) in state.placed_tasks(instance) {
+    for (task, node) in state.flows().placed_tasks(instance) {
         let is_working = task.state() == TaskState::Running || task.is_on_schedule();
         described.tasks += 1;
         if has_target(task) {

@@ -53,7 +53,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
     }
     let dry_run = request.dry_run || request.rollout.dry_run;
     let state = api.read(Consistency::Linearizable).await?;
-    let command = Command::Update(Box::new(parse_update(&state, state.find_instance(&name)?, request)?));
+    let command = Command::Update(Box::new(parse_update(&state, state.flows().find_instance(&name)?, request)?));
     if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
 }
 
@@ -87,7 +87,7 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
         when_lost: request.when_lost.map(parse_when_lost).transpose()?,
         managed_by: request.owner,
         options: resolve_options(
-            state,
+            state.flows(),
             instance,
             ChangeKind::Update(stored.as_ref()),
             &options::parse_given(&request.rollout)?,
@@ -106,12 +106,12 @@ async fn start_rollout(
     to: UpgradeTarget,
 ) -> Result<api::Instance, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
-    let instance = state.find_instance(name)?;
+    let instance = state.flows().find_instance(name)?;
     let to = request.to.map_or(to, UpgradeTarget::Version);
     let command = Command::Upgrade {
         instance: name.to_owned(),
         to,
-        options: resolve_options(&state, instance, ChangeKind::Upgrade(to), &options::parse_given(&request)?),
+        options: resolve_options(state.flows(), instance, ChangeKind::Upgrade(to), &options::parse_given(&request)?),
         gates: options::parse_gates(&request, &state)?,
     };
     if request.dry_run { simulate(api, &state, name, &command) } else { commit(api, &state, name, command).await }
@@ -126,7 +126,7 @@ fn running_rollout(instance: &Instance) -> Option<&Rollout> {
 fn simulate(api: &Context, state: &State, name: &str, command: &Command) -> Result<api::Instance, Problem> {
     mark_audited();
     let (after, plans) = changes::plan(state, command)?;
-    let described = describe::instance(api, &after, after.find_instance(name)?);
+    let described = describe::instance(api, &after, after.flows().find_instance(name)?);
     Ok(api::Instance { dry_run: true, plan: plan_for(state, name, plans), ..described })
 }
 
@@ -140,12 +140,12 @@ async fn commit(api: &Context, state: &State, name: &str, command: Command) -> R
 /// Picks from `plans` the predicted effect of a command on the instance `name`. If there is none, the command leaves
 /// all of its tasks unchanged.
 fn plan_for(state: &State, name: &str, plans: Vec<InstancePlan>) -> Option<InstancePlan> {
-    let instance = state.instance(name)?;
+    let instance = state.flows().instance(name)?;
     let unchanged = || InstancePlan {
         instance: name.to_owned(),
         from_version: instance.version,
         to_version: instance.version,
-        unchanged: state.placed_tasks(instance).count(),
+        unchanged: state.flows().placed_tasks(instance).count(),
         ..InstancePlan::default()
     };
     Some(plans.into_iter().find(|plan| plan.instance == name).unwrap_or_else(unchanged))

@@ -55,8 +55,8 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
 
 /// Writes the metric that shows whether each worker is connected.
 fn write_workers(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
-    let up = state.workers().map(|worker| {
-        let is_up = !worker.is_disconnected() && state.node_state(worker) != NodeState::Connecting;
+    let up = state.nodes().workers().map(|worker| {
+        let is_up = !worker.is_disconnected() && state.nodes().node_state(worker) != NodeState::Connecting;
         ([worker.name.clone(), worker.short_id.to_string()], u64::from(is_up))
     });
     write_family(encoder, ("longshore_worker_up", "Whether the worker is connected."), ["worker", "short_id"], up)
@@ -84,14 +84,14 @@ fn write_queue(encoder: &mut DescriptorEncoder<'_>, queue: &Queue, now_ms: u64) 
 }
 
 fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
-    let counts = state.instances().flat_map(|instance| {
+    let counts = state.flows().instances().flat_map(|instance| {
         let states = task_states(state, instance, now_ms);
         let count = |counted_state| states.iter().filter(|state| **state == counted_state).count() as u64;
         TASK_STATES.map(|state| ([instance.name.clone(), state.to_string()], count(state)))
     });
     write_family(encoder, ("longshore_tasks", "Tasks by instance and state."), [INSTANCE_LABEL, "state"], counts)?;
 
-    let unplaced = state.instances().map(|instance| {
+    let unplaced = state.flows().instances().map(|instance| {
         ([instance.name.clone()], state.unplaced(instance, now_ms).map_or(0, |unplaced| unplaced.count as u64))
     });
     write_family(
@@ -102,8 +102,8 @@ fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) 
     )?;
 
     // This is a gauge because the sum decreases when a task is replaced.
-    let restarts = state.instances().map(|instance| {
-        let reports = state.tasks_of_instance(&instance.name).filter_map(|task| task.current_status());
+    let restarts = state.flows().instances().map(|instance| {
+        let reports = state.flows().tasks_of_instance(&instance.name).filter_map(|task| task.current_status());
         ([instance.name.clone()], reports.map(|report| u64::from(report.restarts)).sum::<u64>())
     });
     write_family(
@@ -118,8 +118,8 @@ fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) 
 fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let mut unhealthy = Vec::new();
     let mut failures = Vec::new();
-    for instance in state.instances() {
-        let tasks = || state.tasks_of_instance(&instance.name);
+    for instance in state.flows().instances() {
+        let tasks = || state.flows().tasks_of_instance(&instance.name);
         let counts = tasks().filter_map(|task| Some(u64::from(task.current_status()?.health.as_ref()?.failures)));
         let Some(sum) = counts.reduce(u64::saturating_add) else { continue };
         let states = tasks().zip(task_states(state, instance, now_ms));
@@ -136,8 +136,9 @@ fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
 /// Writes the counts of finished and failed runs of scheduled tasks.
 fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let sums = |count: fn(&ScheduleStatus) -> u64| {
-        state.instances().filter_map(move |instance| {
-            let counts = state.tasks_of_instance(&instance.name).filter_map(|task| task.schedule_status().map(count));
+        state.flows().instances().filter_map(move |instance| {
+            let counts =
+                state.flows().tasks_of_instance(&instance.name).filter_map(|task| task.schedule_status().map(count));
             Some(([instance.name.clone()], counts.reduce(u64::saturating_add)?))
         })
     };
@@ -150,7 +151,7 @@ fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::R
 /// Writes the metrics of rollouts that need an operator, and of the tasks that changes have not reached.
 fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let has_rollout = |wanted: RolloutState| {
-        state.instances().map(move |instance| {
+        state.flows().instances().map(move |instance| {
             let secret_rollout = instance.secret_rollout.as_ref().map(|secrets| &secrets.rollout);
             let mut states = instance.rollout.iter().chain(secret_rollout).map(rollout_state);
             ([instance.name.clone()], u64::from(states.any(|state| state == wanted)))
@@ -162,16 +163,16 @@ fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Res
     write_family(encoder, ("longshore_rollout_failed", help), [INSTANCE_LABEL], has_rollout(RolloutState::Failed))?;
 
     let count_tasks = |is_counted: fn(&State, &Task) -> bool| {
-        state.instances().map(move |instance| {
-            let tasks = state.tasks_of_instance(&instance.name).filter(|task| is_counted(state, task));
+        state.flows().instances().map(move |instance| {
+            let tasks = state.flows().tasks_of_instance(&instance.name).filter(|task| is_counted(state, task));
             ([instance.name.clone()], tasks.count() as u64)
         })
     };
     let help = "Number of tasks on which the latest change failed.";
-    let failed = count_tasks(|state, task| state.change_failure(task).is_some());
+    let failed = count_tasks(|state, task| state.flows().change_failure(task).is_some());
     write_family(encoder, ("longshore_tasks_change_failed", help), [INSTANCE_LABEL], failed)?;
     let help = "Number of tasks that lack the newest value of a secret.";
-    let outdated = count_tasks(|state, task| !state.outdated_secrets(task).is_empty());
+    let outdated = count_tasks(|state, task| !state.flows().resolver().outdated_secrets(task).is_empty());
     write_family(encoder, ("longshore_tasks_outdated_secrets", help), [INSTANCE_LABEL], outdated)
 }
 
@@ -179,7 +180,7 @@ fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Res
 /// because Prometheus cannot see an increase in a series that has just appeared.
 fn write_delivery(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let all: Vec<_> =
-        state.instances().map(|instance| (&instance.name, Totals::new(state, instance, now_ms))).collect();
+        state.flows().instances().map(|instance| (&instance.name, Totals::new(state, instance, now_ms))).collect();
     let mut write = |name, help, value: fn(&Totals) -> u64| {
         // Workers report these values, and a gauge above `i64::MAX` would fail the whole scrape.
         let series =
@@ -199,8 +200,12 @@ fn write_delivery(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u6
 
 /// Returns the effective state of each task of an instance.
 fn task_states(state: &State, instance: &Instance, now_ms: u64) -> Vec<TaskState> {
-    let worker = |id| state.node(id).map(|node| state.node_state(node));
-    state.tasks_of_instance(&instance.name).map(|task| state.task_view(task, worker(task.node), now_ms).state).collect()
+    let worker = |id| state.nodes().node(id).map(|node| state.nodes().node_state(node));
+    state
+        .flows()
+        .tasks_of_instance(&instance.name)
+        .map(|task| state.flows().task_view(task, worker(task.node), now_ms).state)
+        .collect()
 }
 
 fn write_topics(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {

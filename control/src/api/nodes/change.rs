@@ -20,7 +20,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     let site = authorize_site(&input)?;
     let Input { path: [name], body: change, .. } = input;
     let state = site.view(api.read(Consistency::Linearizable).await?);
-    let node = state.find_node(&name)?;
+    let node = state.nodes().find_node(&name)?;
     if change.state.is_some() && !node.is_worker() {
         let message =
             format!("'{}' is a control node and runs no tasks; the state can be set only on workers", node.name);
@@ -30,8 +30,10 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     let failed_jobs = failed_jobs(&state, node);
     commit_node_update(&api, &change, addressed_roles(&state, node, &name)).await?;
     let state = site.view(api.read_after_write().await);
-    let node =
-        state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
+    let node = state
+        .nodes()
+        .node(node.id)
+        .ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
     Ok(nodes::Node { failed_jobs, ..api.describe_node(&state, node) })
 }
 
@@ -45,14 +47,15 @@ pub(super) async fn update_all(
     let change = input.body;
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let is_applicable = |node: &&Node| change.state.is_none() || node.is_worker();
-    let nodes: Vec<NodeId> = state.select(&selector).into_iter().filter(is_applicable).map(|node| node.id).collect();
+    let nodes: Vec<NodeId> =
+        state.nodes().select(&selector).into_iter().filter(is_applicable).map(|node| node.id).collect();
     if nodes.is_empty() {
         return Err(selector.no_match_error().into());
     }
     commit_node_update(&api, &change, nodes.clone()).await?;
     let after = site.view(api.read_after_write().await);
     let describe = |node| nodes::Node { failed_jobs: failed_jobs(&state, node), ..api.describe_node(&after, node) };
-    Ok(nodes.iter().filter_map(|node| after.node(*node)).map(describe).collect())
+    Ok(nodes.iter().filter_map(|node| after.nodes().node(*node)).map(describe).collect())
 }
 
 /// Returns what a change of labels would do to tasks.
@@ -64,10 +67,12 @@ pub(super) async fn plan_labels(api: Api, input: Input<0, LabelTarget, NodeUpdat
     let (set, removed) = parse_labels(&input.body)?;
     let state = api.read(Consistency::Linearizable).await?;
     let nodes = match input.query {
-        LabelTarget { node: Some(name), selector: None } => addressed_roles(&state, state.find_node(&name)?, &name),
+        LabelTarget { node: Some(name), selector: None } => {
+            addressed_roles(&state, state.nodes().find_node(&name)?, &name)
+        }
         LabelTarget { node: None, selector: Some(text) } => {
             let selector = parse_selector(&text, &state)?;
-            let selected = state.select(&selector);
+            let selected = state.nodes().select(&selector);
             if selected.is_empty() {
                 return Err(selector.no_match_error().into());
             }
@@ -85,7 +90,7 @@ pub(super) async fn plan_labels(api: Api, input: Input<0, LabelTarget, NodeUpdat
 /// Returns the nodes that a change addresses, given the node that `name` resolved to. Labels describe the machine, so
 /// its name addresses both of its roles.
 fn addressed_roles(state: &State, node: &Node, name: &str) -> Vec<NodeId> {
-    let other = state.other_role(node).filter(|other| other.name.eq_ignore_ascii_case(name));
+    let other = state.nodes().other_role(node).filter(|other| other.name.eq_ignore_ascii_case(name));
     other.into_iter().chain([node]).map(|node| node.id).collect()
 }
 
@@ -118,7 +123,7 @@ async fn commit_node_update(api: &Context, change: &NodeUpdate, nodes: Vec<NodeI
         if !change.labels.is_empty() {
             if desired.is_some() {
                 // Validate the labels first: the state must not change if they are rejected.
-                api.group.state().labels_after_change(nodes, &set, &removed)?;
+                api.group.state().nodes().labels_after_change(nodes, &set, &removed)?;
             }
             commands.push(Command::SetLabels { nodes: nodes.to_vec(), set: set.clone(), removed: removed.clone() });
         }

@@ -19,7 +19,7 @@ impl Context {
             node.id == self.node_id || self.peers.session(node.id).is_some()
         };
         match (self.group.is_fresh(), has_session, node.is_worker()) {
-            (true, ..) | (false, true, true) => Some(state.node_state(node)),
+            (true, ..) | (false, true, true) => Some(state.nodes().node_state(node)),
             (false, true, false) => Some(NodeState::Ready),
             (false, false, _) => None,
         }
@@ -32,14 +32,14 @@ impl Context {
 
     /// Describes the other node of a machine that has both roles.
     fn other_role(&self, state: &State, node: &Node) -> Option<OtherRole> {
-        let other = state.other_role(node)?;
+        let other = state.nodes().other_role(node)?;
         let state = self.api_node_state(state, other);
         Some(OtherRole { role: role(other), id: other.id.to_string(), short_id: other.short_id.0, state })
     }
 
     pub(super) fn describe_node(&self, state: &State, node: &Node) -> nodes::Node {
-        let ownership = if node.is_worker() { state.owner_of(node.id) } else { None };
-        let owner_name = ownership.and_then(|(owner, _)| state.node(owner)).map(|owner| owner.name.clone());
+        let ownership = if node.is_worker() { state.nodes().owner_of(node.id) } else { None };
+        let owner_name = ownership.and_then(|(owner, _)| state.nodes().node(owner)).map(|owner| owner.name.clone());
         // Only the control node that holds the session can measure the round-trip time.
         let session = if node.is_worker() {
             self.proxies.attached(node.id).map(|attached| attached.session)
@@ -73,7 +73,12 @@ impl Context {
             labels_configured: node.labels.to_string(),
             site: state.site_of(node).map(str::to_owned),
             platform: node.platform.to_string(),
-            same_name: state.workers_with_same_name(node).map(|other| other.short_id.0).take(MAX_LISTED).collect(),
+            same_name: state
+                .nodes()
+                .workers_with_same_name(node)
+                .map(|other| other.short_id.0)
+                .take(MAX_LISTED)
+                .collect(),
             other_role: self.other_role(state, node),
             owner: ownership.map(|(owner, _)| owner.to_string()),
             owner_name,
@@ -83,7 +88,7 @@ impl Context {
             addresses: node.addresses.iter().map(ToString::to_string).collect(),
             clone: clone.map(|clone| CloneAlarm { boot: clone.boot.to_string(), address: clone.remote.clone() }),
             rtt_ms: rtt,
-            tasks: state.tasks_on(node.id).filter(|task| !task.is_done()).count(),
+            tasks: state.flows().tasks_on(node.id).filter(|task| !task.is_done()).count(),
             runtimes: node.runtimes.to_vec(),
             version: node.version().to_owned(),
             build: node.build().map(str::to_owned),
@@ -103,17 +108,17 @@ pub(in crate::api) fn disconnect_reason(
     node: &Node,
     api_state: nodes::NodeState,
 ) -> Option<&'static str> {
-    if state.replaced_worker(node.id).is_some() {
+    if state.auth().replaced_worker(node.id).is_some() {
         return Some("a new machine has joined to replace it");
     }
     let is_secret_invalid = api_state == nodes::NodeState::NotConnected
-        && state.credential(&node.credential).is_some_and(|credential| !credential.accepts(node.secret));
+        && state.auth().credential(&node.credential).is_some_and(|credential| !credential.accepts(node.secret));
     is_secret_invalid.then_some("the node's secret is no longer valid")
 }
 
 /// The ids of the failed jobs that a drain of this worker would run again.
 pub(super) fn failed_jobs(state: &State, node: &Node) -> Vec<String> {
-    state.failed_jobs_on(node.id).map(ToString::to_string).collect()
+    state.flows().failed_jobs_on(node.id).map(ToString::to_string).collect()
 }
 
 /// Returns the node's role as the API's type.

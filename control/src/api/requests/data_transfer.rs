@@ -80,7 +80,7 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
         short_id: worker.short_id,
         user: workload.user,
         policy: workload.policy,
-        revision: state.newest_revision(),
+        revision: state.flows().newest_revision(),
         size: file.map_or(0, |file| file.size),
         unpacked_size: unpacked_size.unwrap_or(0),
         content: content.map(|content| FileContent { holder: api.node_id, ..content }),
@@ -101,10 +101,10 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
 
 /// Warns if pins reserve all of an instance's tasks for other workers. It names none, as they may be at other sites.
 fn pin_warning(state: &State, instance: &str, worker: &Node) -> Option<String> {
-    let record = state.instance(instance)?;
+    let record = state.flows().instance(instance)?;
     let task_count = record.on.task_count()?;
-    let group = state.workers().filter(|node| record.group_of(node) == record.group_of(worker));
-    let has_pin = |node: &Node| state.instances_pinned_to(node.id).contains(instance);
+    let group = state.nodes().workers().filter(|node| record.group_of(node) == record.group_of(worker));
+    let has_pin = |node: &Node| state.flows().instances_pinned_to(node.id).contains(instance);
     if has_pin(worker) || group.filter(|node| has_pin(node)).count() < task_count {
         return None;
     }

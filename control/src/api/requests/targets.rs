@@ -39,7 +39,8 @@ impl Targets<'_> {
         let selected: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {
                 let selector = crate::api::read::parse_selector(&selector, state)?;
-                let workers: Vec<&Node> = state.select(&selector).into_iter().filter(|node| node.is_worker()).collect();
+                let workers: Vec<&Node> =
+                    state.nodes().select(&selector).into_iter().filter(|node| node.is_worker()).collect();
                 if workers.is_empty() {
                     return Err(selector.no_match_error().into());
                 }
@@ -47,8 +48,8 @@ impl Targets<'_> {
             }
             (Some(_), _, _) => return Err(Problem::invalid("send either nodes or a selector, not both")),
             (None, [], Some(task)) => {
-                let task = state.find_task(task)?;
-                state.node(task.node).into_iter().collect()
+                let task = state.flows().find_task(task)?;
+                state.nodes().node(task.node).into_iter().collect()
             }
             (None, [], None) => {
                 return Err(Problem::invalid(
@@ -65,7 +66,7 @@ impl Targets<'_> {
 
 /// A worker's name, followed by its short id if several workers share the name.
 pub(super) fn display_name(state: &State, worker: &Node) -> String {
-    match state.workers_with_same_name(worker).next() {
+    match state.nodes().workers_with_same_name(worker).next() {
         Some(_) => format!("{} ({})", worker.name, worker.short_id),
         None => worker.name.clone(),
     }
@@ -73,7 +74,7 @@ pub(super) fn display_name(state: &State, worker: &Node) -> String {
 
 /// Finds a node by name or id. Fails if it is not a worker.
 pub(in crate::api) fn find_worker<'a>(state: &'a State, node: &str) -> Result<&'a Node, Problem> {
-    let worker = state.find_node(node)?;
+    let worker = state.nodes().find_node(node)?;
     if !worker.is_worker() {
         return Err(Problem::invalid(format!("node '{}' is not a worker", worker.name)));
     }

@@ -33,18 +33,18 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Lines
     let sha256: Digest = parse_field("sha256", &sha256)?;
     let holder = holder.map_or(Ok(api.node_id), |holder| parse_field("holder", &holder))?;
     let state = api.read_best_effort().await;
-    if let Some(node) = nodes.iter().find(|node| state.node(**node).is_none()) {
+    if let Some(node) = nodes.iter().find(|node| state.nodes().node(**node).is_none()) {
         return Err(Failure::new(Code::NotFound, format!("there is no node {node}")).into());
     }
     let count = nodes.len();
     // Copy the names instead of holding the state, which would keep an old version in memory during a long transfer.
-    let names: HashMap<NodeId, String> = nodes.iter().map(|node| (*node, state.node_name(*node))).collect();
+    let names: HashMap<NodeId, String> = nodes.iter().map(|node| (*node, state.nodes().node_name(*node))).collect();
     // The CLI polls by repeating the start step, so only the send step is logged.
     if !start {
         tracing::info!(target: "longshore::audit", who = caller, %sha256, nodes = count, "audit: upgrade");
     }
     let (workers, controls): (Vec<NodeId>, Vec<NodeId>) =
-        nodes.iter().copied().partition(|node| state.node(*node).is_some_and(Node::is_worker));
+        nodes.iter().copied().partition(|node| state.nodes().node(*node).is_some_and(Node::is_worker));
     let (step, cached_file) = if start {
         (UpgradeStep::Start(sha256), None)
     } else {

@@ -22,8 +22,8 @@ pub(super) struct OutdatedIndex(HashMap<String, Outdated>);
 impl OutdatedIndex {
     pub(super) fn new(state: &State) -> Self {
         let mut entries = HashMap::<String, Outdated>::new();
-        for task in state.tasks() {
-            for outdated in state.outdated_secrets(task) {
+        for task in state.flows().tasks() {
+            for outdated in state.flows().resolver().outdated_secrets(task) {
                 let entry = entries.entry(outdated.newest.to_string()).or_default();
                 entry.tasks += 1;
                 if outdated.is_withdrawn {
@@ -42,9 +42,10 @@ impl OutdatedIndex {
 /// Returns the names of the disconnected workers on which a task lacks the newest value of a secret, for any selector.
 pub(super) fn unreached_workers(state: &State, secret: &SecretName) -> Vec<String> {
     let is_outdated = |worker: &NodeId| {
-        let mut outdated = state.tasks_on(*worker).flat_map(|task| state.outdated_secrets(task));
+        let mut outdated =
+            state.flows().tasks_on(*worker).flat_map(|task| state.flows().resolver().outdated_secrets(task));
         outdated.any(|outdated| outdated.newest.app == secret.app && outdated.newest.name == secret.name)
     };
-    let disconnected = state.workers().filter(|worker| worker.is_disconnected()).map(|worker| worker.id);
+    let disconnected = state.nodes().workers().filter(|worker| worker.is_disconnected()).map(|worker| worker.id);
     changes::sorted_names(state, disconnected.filter(is_outdated))
 }

@@ -92,7 +92,7 @@ impl ServiceStreams {
             Ok(connected) => connected,
             Err(failure) => return stream.reset(failure),
         };
-        let worker = api.group.state().node_name(provider);
+        let worker = api.group.state().nodes().node_name(provider);
         tracing::info!(target: "longshore::audit", who = caller, worker, service, "audit: a connection to a service");
         // Dropping the streams resets both ends.
         tokio::select! {

@@ -33,7 +33,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         );
     }
     for id in &inputs.controls {
-        let name = inputs.state.node_name(*id);
+        let name = inputs.state.nodes().node_name(*id);
         let found = check_control(inputs, *id, &format!("Control node {name}"));
         findings.extend(found.into_iter().map(|finding| finding.about(Subject::ControlNode, &name)));
     }
@@ -51,7 +51,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
 fn check_control(inputs: &Inputs, id: NodeId, title: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !inputs.is_control_connected(id) {
-        let down = inputs.state.node(id).filter(|node| inputs.quorum && !node.alive);
+        let down = inputs.state.nodes().node(id).filter(|node| inputs.quorum && !node.alive);
         let fault = if down.is_some() { "is not connected" } else { "does not respond to this control node" };
         let advice = "Start it, or check its network; see `longshore cluster status`";
         let finding = Finding::fixed(Kind::ControlNodeDown, format!("{title} {fault}"), advice);
@@ -60,7 +60,7 @@ fn check_control(inputs: &Inputs, id: NodeId, title: &str) -> Vec<Finding> {
     let Some(health) = inputs.health.get(&id) else { return findings };
     check_health(inputs, health, title, &mut findings);
     let upgrade_advice = "Upgrade it with `longshore node upgrade`";
-    if inputs.state.outdated_controls().any(|node| node.id == id) {
+    if inputs.state.nodes().outdated_controls().any(|node| node.id == id) {
         let message = format!("{title} runs an older release, which holds the feature level back");
         findings.push(Finding::fixed(Kind::ControlNodeOutdated, message, upgrade_advice));
     }
@@ -116,7 +116,7 @@ fn check_report(inputs: &Inputs, report: &Diagnostics, title: &str, findings: &m
         findings.push(finding.critical_if(has_expired).detail(format!("Valid until {}", format_time(expiry_ms))));
     }
     if let Some(offset_ms) = clock_skew_ms(report.time_ms, inputs.now_ms) {
-        let message = format!("{title}: its clock differs from that of {}", inputs.state.node_name(inputs.me));
+        let message = format!("{title}: its clock differs from that of {}", inputs.state.nodes().node_name(inputs.me));
         let finding = Finding::fixed(Kind::ClockSkew, message, "Check the time synchronization (NTP) of both");
         findings.push(finding.detail(format_skew(offset_ms)));
     }
@@ -127,10 +127,10 @@ fn check_keys(inputs: &Inputs, findings: &mut Vec<Finding>) {
     let mut secrets = BTreeSet::new();
     let mut nodes = BTreeSet::new();
     for (id, report) in inputs.reports().filter(|(_, report)| !report.missing_keys.is_empty()) {
-        for stored in inputs.state.secrets().iter() {
+        for stored in inputs.state.flows().secrets().iter() {
             if stored.value.as_ref().is_some_and(|value| report.missing_keys.contains(&value.key)) {
                 secrets.insert(qualified_name(&stored.secret));
-                nodes.insert(inputs.state.node_name(id));
+                nodes.insert(inputs.state.nodes().node_name(id));
             }
         }
     }
@@ -182,7 +182,7 @@ fn check_storage(state: &State, findings: &mut Vec<Finding>) {
 }
 
 fn check_access(inputs: &Inputs, findings: &mut Vec<Finding>) {
-    let waiting = inputs.state.admissions().filter(|admission| admission.is_waiting());
+    let waiting = inputs.state.auth().admissions().filter(|admission| admission.is_waiting());
     let names: Vec<_> = waiting.map(|admission| admission.ticket.name.clone()).collect();
     if !names.is_empty() {
         let message = format!("{} waiting for admission", format_count(names.len(), "worker"));
@@ -190,7 +190,7 @@ fn check_access(inputs: &Inputs, findings: &mut Vec<Finding>) {
         let finding = Finding::fixed(Kind::AdmissionWaiting, message, advice).detail(list_names(&names));
         findings.push(Finding { subject: Subject::Worker, amount: names.len(), ..finding });
     }
-    for token in inputs.state.tokens().filter(|token| token.join.is_none()) {
+    for token in inputs.state.auth().tokens().filter(|token| token.join.is_none()) {
         if let Some(expires_ms) = token.expires_ms
             && (inputs.now_ms..inputs.now_ms + TOKEN_NOTICE_MS).contains(&expires_ms)
             && expires_ms.saturating_sub(token.created_ms) >= MIN_TOKEN_LIFETIME_MS

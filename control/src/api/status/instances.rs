@@ -12,7 +12,8 @@ use std::collections::{HashMap, HashSet};
 
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     let state = &*inputs.state;
-    for instance in state.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped) {
+    for instance in state.flows().instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
+    {
         let mut found = check_placement(inputs, &instance.for_placement());
         if let Some(rollout) = &instance.rollout {
             found.extend(check_rollout(state, instance, rollout, &format!("version {}", rollout.to)));
@@ -20,7 +21,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         if let Some(secrets) = &instance.secret_rollout {
             found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secrets(secrets)));
         }
-        for task in state.tasks_of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
+        for task in state.flows().tasks_of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
             found.extend(check_losses(inputs, instance, &task.losses()).map(|finding| finding.on_task(task)));
         }
         // Removed tasks belong to no worker, so a filtered report omits their losses.
@@ -37,7 +38,7 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
     let advice = format!("See which workers are excluded, and why: `longshore flow show {name}`");
     if instance.on == Distribution::All
         && unplaced.cause == UnplacedCause::InsufficientResources
-        && state.tasks_of_instance(name).any(|task| task.assigned)
+        && state.flows().tasks_of_instance(name).any(|task| task.assigned)
         && let Some(workers) = state.skipped_workers(instance).get(&SkipReason::InsufficientResources)
     {
         let headline = || Headline::counted(name, "worker", "without enough memory or CPU for its reservation");
@@ -49,11 +50,12 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
     let mut holders = HashSet::new();
     // A relabelled worker's task still holds up its old group.
     let mut tasks = HashMap::<_, Vec<&Task>>::new();
-    for task in state.tasks_of_instance(name) {
+    for task in state.flows().tasks_of_instance(name) {
         holders.insert(task.node);
-        tasks.entry(state.task_group(instance, task)).or_default().push(task);
+        tasks.entry(state.flows().task_group(instance, task)).or_default().push(task);
     }
-    let candidates = state.workers().filter(|node| holders.contains(&node.id) || selector.matches(node, node.state));
+    let candidates =
+        state.nodes().workers().filter(|node| holders.contains(&node.id) || selector.matches(node, node.state));
     let describe = |value, workers: Vec<_>, count: usize, cause, reason: &str| {
         let present = || tasks.get(&value).into_iter().flatten();
         // A handover between connected workers ends by itself.
@@ -102,7 +104,7 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
         let advice = format!("Run `longshore flow promote {name}` or `longshore flow rollback {name}`");
         let finding = Finding::fixed(Kind::RolloutHeld, format!("{title} is held until it is promoted"), advice);
         finding.detail(state.rollouts().canary_problem(instance, rollout))
-    } else if let Some(reason) = state.rollout_wait_reason(instance, rollout) {
+    } else if let Some(reason) = state.flows().rollout_wait_reason(instance, rollout) {
         let advice = format!("It continues once the cause is removed; see `longshore flow show {name}`");
         Finding::fixed(Kind::RolloutStalled, format!("{title} cannot proceed"), advice).detail(reason.to_owned())
     } else if is_latest && let Some(failed) = &rollout.undoes {
@@ -118,7 +120,7 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
         return None;
     };
     let task = rollout.failed_task.clone().or_else(|| rollout.undoes.as_ref()?.failed_task.clone());
-    let workers = state.tasks_of_instance(name).map(|task| task.node).collect();
+    let workers = state.flows().tasks_of_instance(name).map(|task| task.node).collect();
     Some(Finding { task, scope: Scope::Placed(workers), ..finding })
 }
 

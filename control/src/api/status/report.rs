@@ -27,9 +27,9 @@ pub(super) struct Viewer<'a> {
 impl<'a> Viewer<'a> {
     pub(super) fn new(scan: &'a Scan, site: &'a Site, selector: Option<&Selector>) -> Self {
         let state = &scan.inputs.state;
-        let workers = state.workers().filter(|node| {
+        let workers = state.nodes().workers().filter(|node| {
             site.contains(state, node.id)
-                && selector.is_none_or(|selector| selector.matches(node, state.node_state(node)))
+                && selector.is_none_or(|selector| selector.matches(node, state.nodes().node_state(node)))
         });
         Self { scan, site, workers: workers.map(|node| (node.id, node)).collect(), has_selector: selector.is_some() }
     }
@@ -88,12 +88,12 @@ impl<'a> Viewer<'a> {
         let amount = cases.iter().map(|case| case.amount).fold(0, usize::saturating_add);
         let worker = if let Scope::Worker(worker) = example.scope { Some(worker) } else { None };
         let workers = cases.iter().flat_map(|case| case.scope.workers());
-        let names = || list_names(&workers.clone().map(|worker| state.node_name(*worker)).collect::<Vec<_>>());
+        let names = || list_names(&workers.clone().map(|worker| state.nodes().node_name(*worker)).collect::<Vec<_>>());
         let mut name = example.name.clone();
         let is_beyond_site = self.is_site() && matches!(example.scope, Scope::Placed(_) | Scope::Candidates(_));
         let mut detail = match (&example.scope, &example.detail) {
             _ if is_beyond_site => None,
-            (Scope::Worker(worker), Some(cause)) => Some(format!("On {}: {cause}", state.node_name(*worker))),
+            (Scope::Worker(worker), Some(cause)) => Some(format!("On {}: {cause}", state.nodes().node_name(*worker))),
             (Scope::Worker(_), None) => Some(format!("On {}", names())),
             (_, detail) => detail.clone(),
         };
@@ -112,7 +112,7 @@ impl<'a> Viewer<'a> {
                 format!("{amount} workers {plural}")
             }
         };
-        let task = example.task.as_ref().and_then(|id| state.task(id));
+        let task = example.task.as_ref().and_then(|id| state.flows().task(id));
         let times = cases.iter().filter_map(|case| case.since_ms);
         let is_uniform = cases.iter().all(|case| case.list_filter == example.list_filter);
         StatusProblem {
@@ -135,7 +135,7 @@ impl<'a> Viewer<'a> {
     fn group_by(&self, label: &str, findings: &[&Finding]) -> Vec<(String, StatusGroup)> {
         let value_of = |worker: &NodeId| {
             let state = &self.scan.inputs.state;
-            let node = state.node(*worker).filter(|node| self.site.contains(state, node.id))?;
+            let node = state.nodes().node(*worker).filter(|node| self.site.contains(state, node.id))?;
             Some(node.label(label).map_or("", |value| value.unwrap_or("true")))
         };
         let mut groups = BTreeMap::<&str, StatusGroup>::new();
@@ -169,7 +169,7 @@ impl<'a> Viewer<'a> {
         let urls = || inputs.reports().filter_map(|(id, report)| Some((id, report.dashboard.as_ref()?)));
         let own = urls().find(|(id, _)| *id == inputs.me).map(|(_, url)| url);
         let others = urls().filter(|(_, url)| Some(*url) != own).map(|(id, url)| DashboardUrl {
-            name: if self.is_site() { url.clone() } else { inputs.state.node_name(id) },
+            name: if self.is_site() { url.clone() } else { inputs.state.nodes().node_name(id) },
             url: format!("{url}/ui/"),
         });
         let mut others: Vec<_> = others.collect();

@@ -47,7 +47,7 @@ impl Inputs {
 
     /// Only a leader marks nodes as down, so without a quorum the replicated flag may be stale.
     pub(super) fn is_control_connected(&self, id: NodeId) -> bool {
-        self.health.contains_key(&id) && (!self.quorum || self.state.node(id).is_none_or(|node| node.alive))
+        self.health.contains_key(&id) && (!self.quorum || self.state.nodes().node(id).is_none_or(|node| node.alive))
     }
 
     /// The diagnostics of the control nodes that have responded.

@@ -20,12 +20,12 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<(NodeId
     let state = &*inputs.state;
     let skews: HashMap<_, _> = inputs.reports().flat_map(|(_, report)| report.clocks.iter().copied()).collect();
     let mut states = Vec::new();
-    for task in state.tasks() {
+    for task in state.flows().tasks() {
         let worker = inputs.worker_state(task.node);
-        let view = state.task_view(task, worker, inputs.now_ms);
+        let view = state.flows().task_view(task, worker, inputs.now_ms);
         let blockage = delivery::blockage(state, task, worker, inputs.now_ms);
         states.push((task.node, if blockage.is_some() { "blocked".to_owned() } else { view.state.to_string() }));
-        let Some(instance) = state.instance(&task.instance) else { continue };
+        let Some(instance) = state.flows().instance(&task.instance) else { continue };
         if !task.assigned || instance.desired_state == DesiredInstanceState::Stopped {
             continue;
         }
@@ -46,7 +46,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<(NodeId
 /// `age_ms` is the time for which the task has been in its state.
 fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_ms: u64) -> Option<Finding> {
     let state = &*inputs.state;
-    let verdict = state.verdict_after(task, age_ms);
+    let verdict = state.flows().verdict_after(task, age_ms);
     let fault = verdict.fault().filter(|_| verdict.is_failing());
     let cause = fault.map(|fault| fault.cause);
     let message = || Some(fault?.message.as_ref()?.to_string());
@@ -97,14 +97,14 @@ fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_ms: u64) -> 
 /// Whether a pending or fetching task is held up by more than the normal steps of a start.
 fn is_stuck(inputs: &Inputs, task: &Task, displayed_state: TaskState, age_ms: u64) -> bool {
     let state = &inputs.state;
-    if state.secret_error(task).is_some() {
+    if state.flows().resolver().secret_error(task).is_some() {
         // `check_secrets` reports this.
         return false;
     }
     let has_obstacle = task.start_error.is_some()
         || !inputs.is_worker_connected(task.node)
-        || state.worker_too_old_reason(task).is_some()
-        || state.restore_wait_reason(task).is_some();
+        || state.flows().worker_too_old_reason(task).is_some()
+        || state.flows().restore_wait_reason(task).is_some();
     let Some(status) = task.current_status() else { return has_obstacle };
     let is_slow = age_ms >= PENDING_GRACE_MS;
     // A download over a thin link, and the wait for a window, may take hours.
@@ -117,7 +117,7 @@ fn is_stuck(inputs: &Inputs, task: &Task, displayed_state: TaskState, age_ms: u6
 
 fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> {
     let advice = || format!("Remove the cause, or roll back; see `longshore task show {}`", task.id);
-    if let Some(reason) = state.change_failure(task) {
+    if let Some(reason) = state.flows().change_failure(task) {
         let predicate = match task.change() {
             Some(change) if change.phase == Phase::RolledBack => {
                 format!("went back to version {}", task.running_version())
@@ -135,13 +135,13 @@ fn check_secrets(state: &State, instance: &Instance, task: &Task, findings: &mut
     if task.is_done() {
         return;
     }
-    if let Some(reason) = task.lost_secret_reason().or_else(|| state.secret_error(task)) {
+    if let Some(reason) = task.lost_secret_reason().or_else(|| state.flows().resolver().secret_error(task)) {
         let advice = "Store a value for this worker with `longshore secret put`";
         let finding = Finding::for_task(Kind::SecretMissing, task, "with a missing secret", advice);
         findings.push(finding.critical_if(task.state() != TaskState::Running).detail(reason));
     }
     let running = instance.secret_rollout.as_ref().filter(|secrets| secrets.rollout.state == RolloutState::Running);
-    for outdated in state.outdated_secrets(task) {
+    for outdated in state.flows().resolver().outdated_secrets(task) {
         let secret = changes::qualified_name(&outdated.newest);
         let advice = if outdated.is_withdrawn {
             format!("A rollback withdrew the newest value. To replace the older one: `longshore secret put {secret}`")

@@ -14,7 +14,7 @@ use longshore_wire::task::{DesiredNodeState, NodeState};
 const LAUNCH_GRACE_MS: u64 = 15_000;
 
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
-    for node in inputs.state.workers() {
+    for node in inputs.state.nodes().workers() {
         findings.extend(check_connection(inputs, node));
         if let Some(clone) = &node.clone {
             let texts = ["shares its node id with another machine", "share their node ids with other machines"];
@@ -62,7 +62,7 @@ fn check_connection(inputs: &Inputs, node: &Node) -> Option<Finding> {
             Some(finding.detail((!parts.is_empty()).then(|| parts.join(" · "))))
         }
         Some(_) => {
-            let report = inputs.state.owner_of(node.id).and_then(|(owner, _)| inputs.diagnostics.get(&owner));
+            let report = inputs.state.nodes().owner_of(node.id).and_then(|(owner, _)| inputs.diagnostics.get(&owner));
             let text = "could not be checked for disk space, clock and connections";
             report.is_none_or(Result::is_err).then(|| unchecked([text; 2]))
         }
@@ -78,7 +78,7 @@ fn check_outboxes(inputs: &Inputs, findings: &mut Vec<Finding>) {
             outbox::of_task(state, task).any(|other| other.is_same_queue(backlog))
                 && outbox::blockage(state, task, inputs.now_ms).is_some()
         };
-        if !state.desired_tasks_on(worker).any(shows_it) {
+        if !state.flows().desired_tasks_on(worker).any(shows_it) {
             let texts = ["cannot deliver its outbox", "cannot deliver their outboxes"];
             let finding = warning(Kind::OutboxBlocked, worker, texts, &blockage.advice).critical();
             findings.push(finding.detail(format!("{}: {}", backlog.data_name(), blockage.cause)).since(blockage.since));

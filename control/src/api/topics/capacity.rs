@@ -26,7 +26,7 @@ pub(in crate::api) async fn check_quota(api: &Api, quota: u64, other_bytes: u64)
     Some(format!(
         "control node '{}' has {resource} for a quota of about {} MiB, but the quota is {} MiB; keys and topics need \
          {MEMORY_FACTOR} times their size in memory and {DISK_FACTOR} times on disk, so lower the quota or enlarge the node",
-        api.group.state().node_name(node),
+        api.group.state().nodes().node_name(node),
         max_quota / MIB,
         quota.div_ceil(MIB),
     ))

@@ -130,7 +130,12 @@ impl MembershipView {
             if members.voters.iter().any(|voters| voters.contains(node)) { RaftRole::Voter } else { RaftRole::Learner }
         };
         let roles = members.nodes.iter().map(|node| (*node, role(node))).collect_map();
-        Self { applied: meta.applied, roster: state.roster(), roles: Arc::new(roles), roles_at: meta.members_at }
+        Self {
+            applied: meta.applied,
+            roster: state.nodes().roster(),
+            roles: Arc::new(roles),
+            roles_at: meta.members_at,
+        }
     }
 
     /// The membership after one more entry. Cheap for most entries, which do not change the roles.
@@ -138,7 +143,7 @@ impl MembershipView {
         if self.roles_at != meta.members_at {
             return Self::new(state, meta);
         }
-        Self { applied: meta.applied, roster: state.roster(), ..self.clone() }
+        Self { applied: meta.applied, roster: state.nodes().roster(), ..self.clone() }
     }
 
     /// The cursor just after all events that led to this membership.

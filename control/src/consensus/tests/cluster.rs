@@ -162,7 +162,7 @@ impl TestNode {
 
     /// Adds a joiner to the group once it is registered, as the leader's membership loop does.
     pub(super) async fn add(&self, joiner: &Self) {
-        self.wait_until("the joiner registers", |group| group.state().node(joiner.id).is_some()).await;
+        self.wait_until("the joiner registers", |group| group.state().nodes().node(joiner.id).is_some()).await;
         self.group.add_learner(self.group.status().term, joiner.id).await.unwrap();
     }
 

@@ -22,7 +22,8 @@ impl WriteRateLimit {
     /// [`Code::Busy`] if this node's share is currently exhausted.
     pub(super) fn check(&self, state: &State) -> Result<(), Failure> {
         let Some(limit) = state.cluster().and_then(|cluster| cluster.kv_write_limit) else { return Ok(()) };
-        let nodes = u32::try_from(state.controls().filter(|node: &&Node| node.alive).count()).unwrap_or(u32::MAX);
+        let nodes =
+            u32::try_from(state.nodes().controls().filter(|node: &&Node| node.alive).count()).unwrap_or(u32::MAX);
         let share = f64::from(limit) / f64::from(nodes.max(1));
         let mut bucket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if bucket.try_take(node_limit(share), Instant::now().into_std()) {

@@ -22,7 +22,8 @@ impl SiteMembers {
 
     /// Evaluates the selector again. Returns whether the set of nodes has changed, so that the reader needs a snapshot.
     pub(super) fn update(&mut self, state: &State) -> bool {
-        let nodes = state.nodes().filter(|node| node.matches_trusted(&self.selector)).map(|node| node.id).collect();
+        let nodes =
+            state.nodes().iter().filter(|node| node.matches_trusted(&self.selector)).map(|node| node.id).collect();
         std::mem::replace(&mut self.nodes, nodes) != self.nodes
     }
 

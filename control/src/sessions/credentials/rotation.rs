@@ -77,6 +77,7 @@ impl CredentialUsage {
             return Err(Failure::new(Code::Conflict, message));
         };
         let waiting = state
+            .auth()
             .admissions()
             .filter(|admission| admission.is_waiting() && admission.ticket.secret.verifier.credential == name)
             .count();
@@ -131,5 +132,5 @@ impl CredentialUsage {
 /// [`Code::NotFound`] if it does not exist.
 pub(crate) fn find_credential<'a>(state: &'a State, name: &str) -> Result<&'a Credential, Failure> {
     let missing = || Failure::new(Code::NotFound, format!("no credential '{name}'; see `longshore credential list`"));
-    state.credential(name).ok_or_else(missing)
+    state.auth().credential(name).ok_or_else(missing)
 }

@@ -42,7 +42,7 @@ impl CredentialUsage {
     pub(crate) async fn local_report(&self, nodes_of: Option<&str>) -> CredentialReport {
         let state = self.group.state();
         let keyring = self.peers.keyring();
-        let secret = match state.credential(keyring.credential()) {
+        let secret = match state.auth().credential(keyring.credential()) {
             Some(credential) => own_secret_number(keyring, credential).await,
             None => 0,
         };
@@ -63,7 +63,7 @@ impl CredentialUsage {
             });
         }
         let mut report = UsageReport::default();
-        for worker in self.group.state().workers() {
+        for worker in self.group.state().nodes().workers() {
             report.workers.entry((Arc::clone(&worker.credential), worker.secret)).or_default().push(worker.id);
         }
         report.add(self.me, self.local_report(nodes_of).await);
@@ -173,7 +173,7 @@ impl UsageReport {
 
 /// Formats the names of the first [`MAX_LISTED_NODES`] nodes, followed by the number of omitted ones.
 pub(crate) fn format_node_names(state: &State, nodes: &[NodeId]) -> String {
-    let name = |node: &NodeId| state.node_name(*node);
+    let name = |node: &NodeId| state.nodes().node_name(*node);
     let names = nodes.iter().take(MAX_LISTED_NODES).map(name).collect::<Vec<_>>().join(", ");
     match nodes.len().saturating_sub(MAX_LISTED_NODES) {
         0 => names,

@@ -13,8 +13,8 @@ use longshore_wire::{Failure, NodeId, encode};
 /// Commits a worker's request to drain itself. Returns the failed jobs that will run again, if there are any.
 pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
     let command = Command::SetDesiredState { nodes: vec![worker], desired: DesiredNodeState::Drained, grace_ms };
-    let caller = format!("worker:{}", group.state().node_name(worker));
-    let failed_jobs: Vec<_> = group.state().failed_jobs_on(worker).cloned().collect();
+    let caller = format!("worker:{}", group.state().nodes().node_name(worker));
+    let failed_jobs: Vec<_> = group.state().flows().failed_jobs_on(worker).cloned().collect();
     with_actor(caller, group.propose_one(command)).await.0?;
     Ok(if failed_jobs.is_empty() { Bytes::new() } else { encode(&failed_jobs).into() })
 }
@@ -23,7 +23,7 @@ pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Dra
 pub(super) async fn status(group: Group, worker: NodeId) -> Result<Bytes, Failure> {
     group.read_index().await?;
     let state = group.state();
-    let drained = state.node(worker).filter(|node| state.is_drained(node));
+    let drained = state.nodes().node(worker).filter(|node| state.is_drained(node));
     let status =
         drained.map(|node| DrainStatus { committed: true, stranded: state.shortages(now_ms()).for_worker(node) });
     Ok(encode(&status.unwrap_or_default()).into())

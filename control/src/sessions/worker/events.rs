@@ -80,8 +80,8 @@ pub(super) async fn record(group: Group, worker: NodeId, request: TaskEvent) -> 
     let state = group.state();
     let forbidden =
         || Failure::new(Code::Forbidden, format!("task {} is not one of this worker's tasks", request.task));
-    let task = state.task(&request.task).filter(|task| task.node == worker).ok_or_else(forbidden)?;
-    let name = state.node_name(worker);
+    let task = state.flows().task(&request.task).filter(|task| task.node == worker).ok_or_else(forbidden)?;
+    let name = state.nodes().node_name(worker);
     let text = format!("{} on {name}: {}", task.id, text.as_ref().unwrap_or(&kind));
     let kind = format!("custom.{}.{kind}", task.app);
     let event = NewEvent::new(Category::Custom, &kind, text)

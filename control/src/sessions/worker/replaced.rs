@@ -38,7 +38,7 @@ impl WorkerSession {
     /// Closes the session of a worker that was attached when its replacement was committed. It is dismissed when it
     /// attaches again.
     pub(super) fn close_if_replaced(&self, session: &Session) {
-        let is_replaced = self.context.attacher.group.state().replaced_worker(self.peer.node).is_some();
+        let is_replaced = self.context.attacher.group.state().auth().replaced_worker(self.peer.node).is_some();
         if is_replaced && self.connection().is_some() {
             session.close(Failure::new(Code::Forbidden, "this machine was replaced"));
         }
@@ -49,18 +49,18 @@ impl WorkerSession {
 /// `None` if the worker may attach.
 async fn dismiss(group: &Group, session: &Session, attach: &Attach) -> Result<Option<AttachReply>, Failure> {
     let peer = session.peer();
-    if group.state().replaced_worker(peer.node).is_none() {
+    if group.state().auth().replaced_worker(peer.node).is_none() {
         return Ok(None);
     }
     // This node may not have applied the worker's admission yet.
     group.read_index().await?;
     let state = group.state();
-    let Some(replaced) = state.replaced_worker(peer.node) else { return Ok(None) };
+    let Some(replaced) = state.auth().replaced_worker(peer.node) else { return Ok(None) };
     let alias = replaced.alias();
-    if let Some((_, epoch)) = state.owner_of(peer.node) {
+    if let Some((_, epoch)) = state.nodes().owner_of(peer.node) {
         let _ = timeout(STOP_TIMEOUT, stop_tasks(session, epoch, attach)).await;
     }
-    if let Some(ticket) = state.ticket(Some(peer.node), &peer.credential, peer.secret_number) {
+    if let Some(ticket) = state.auth().ticket(Some(peer.node), &peer.credential, peer.secret_number) {
         let ticket = Ticket { name: alias.clone(), labels: Some(Labels::default()), succession: None, ..ticket };
         add_to_waiting_list(group.clone(), peer.node, ticket, peer.remote).await;
     }

@@ -47,7 +47,7 @@ impl WorkerSession {
     /// Passes a report to the proxy.
     fn report(&self, report: Report) -> Result<Bytes, Failure> {
         let group = &self.context.attacher.group;
-        let relevant = group.state().trim_report(self.peer.node, report.clone());
+        let relevant = group.state().flows().trim_report(self.peer.node, report.clone());
         let is_unfiltered = relevant == report;
         let number = self
             .attached_connection()?
@@ -121,7 +121,8 @@ impl WorkerSession {
     /// Returns the short ids of other workers that have the same name as this one.
     fn workers_with_same_name(&self) -> Vec<ShortId> {
         let state = self.context.attacher.group.state();
-        let same_name = state.node(self.peer.node).into_iter().flat_map(|node| state.workers_with_same_name(node));
+        let same_name =
+            state.nodes().node(self.peer.node).into_iter().flat_map(|node| state.nodes().workers_with_same_name(node));
         same_name.map(|other| other.short_id).take(MAX_SAME_NAME_WORKERS).collect()
     }
 }

@@ -139,7 +139,7 @@ impl OutcomeRecorder {
         let state = self.group.state();
         let [not_done, unknown] = [Outcome::NotDone, Outcome::Unknown].map(|selected| {
             let workers = self.not_done.iter().filter(|(_, outcome)| **outcome == selected);
-            workers.map(|(worker, _)| state.node_name(*worker)).collect::<Vec<_>>()
+            workers.map(|(worker, _)| state.nodes().node_name(*worker)).collect::<Vec<_>>()
         });
         let done = self.worker_count.saturating_sub(self.not_done.len());
         let text = format!("{}: {done} done, {} not done, {} unknown", self.kind, not_done.len(), unknown.len());

@@ -215,8 +215,9 @@ impl Actor {
     /// Sends changed labels. No retry is needed: a notification fails only if its session closes, and the next session
     /// receives the labels again.
     fn send_labels(&mut self, state: &State, view: &ConnectionView) {
-        let (Some(attached), Some(node)) = (&view.attached, state.node(self.worker())) else { return };
-        let is_withheld = || view.report.as_ref().is_some_and(|it| state.must_withhold_labels(node.id, &it.tasks));
+        let (Some(attached), Some(node)) = (&view.attached, state.nodes().node(self.worker())) else { return };
+        let is_withheld =
+            || view.report.as_ref().is_some_and(|it| state.flows().must_withhold_labels(node.id, &it.tasks));
         if attached.level >= TOPICS && self.sent_labels.as_ref() != Some(&node.set_labels) && !is_withheld() {
             let session = attached.session.clone();
             let body = encode(&node.set_labels);
@@ -257,13 +258,14 @@ impl Actor {
     /// Proposes the worker's connection status if it differs from the state. If a missing session is still within its
     /// grace period, returns when that period ends.
     fn report_status(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) -> Option<Instant> {
-        let record = state.node(self.worker())?;
-        let grace_deadline = report::grace_deadline(view, self.options().attach_grace, state.shortest_lease(record.id));
+        let record = state.nodes().node(self.worker())?;
+        let grace_deadline =
+            report::grace_deadline(view, self.options().attach_grace, state.flows().shortest_lease(record.id));
         let in_grace = grace_deadline > Instant::now();
         // Report the end of its tasks first, so that no listing shows a stopped worker with a task.
         let is_premature = |status: &report::ConnectionStatus| {
             (record.state, status.state) == (NodeState::Stopping, NodeState::Stopped)
-                && state.tasks_on(record.id).any(|task| !task.assigned)
+                && state.flows().tasks_on(record.id).any(|task| !task.assigned)
         };
         if let Some(status) =
             report::changed_status(record, epoch, view, in_grace).filter(|status| !is_premature(status))
@@ -286,8 +288,9 @@ impl Actor {
     /// Proposes the task statuses in the worker's last report, if they differ from the state.
     fn report_tasks(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) {
         let (Some(_), Some(report)) = (&view.attached, &view.report) else { return };
-        let mut ended = state.ended_tasks(self.worker(), &report.tasks);
-        let is_conclusive = |task: &TaskId| view.has_reported || state.task(task).is_some_and(|task| !task.exclusive);
+        let mut ended = state.flows().ended_tasks(self.worker(), &report.tasks);
+        let is_conclusive =
+            |task: &TaskId| view.has_reported || state.flows().task(task).is_some_and(|task| !task.exclusive);
         ended.retain(|(task, _)| is_conclusive(task) && !self.is_start_pending(task));
         if let Some(command) = state.report_command(self.worker(), epoch, &report.tasks, ended) {
             self.try_start_job(Job::ReportTasks, propose(self.options().group.clone(), command));
@@ -337,7 +340,7 @@ impl Actor {
             let push = self.attempt(StepKey::Push(spec.digest));
             let has_recovered = push.is_some_and(|attempt| attempt.failures == 0 && attempt.last_error.is_some());
             let problem = StatusMessage::from(match start_error {
-                None if has_recovered && state.task(&spec.task)?.start_error.is_some() => {
+                None if has_recovered && state.flows().task(&spec.task)?.start_error.is_some() => {
                     "the task is being sent to its worker".to_owned()
                 }
                 Some(error) => format!("the worker did not accept the task: {error}"),
@@ -347,6 +350,7 @@ impl Actor {
                 ),
             });
             let task = state
+                .flows()
                 .task(&spec.task)
                 .filter(|task| awaits_delivery(task) && task.start_error.as_ref() != Some(&problem))?;
             Some(Command::SetStartError { task: task.id.clone(), revision: task.revision, error: problem })
@@ -414,7 +418,7 @@ impl Actor {
     /// the worker was removed.
     async fn release_worker(self) {
         let Some(session) = self.connection.release() else { return };
-        if self.options().group.state().node(self.worker()).is_none() {
+        if self.options().group.state().nodes().node(self.worker()).is_none() {
             session.close(Failure::new(Code::NotFound, "this worker was removed from the cluster"));
             return;
         }

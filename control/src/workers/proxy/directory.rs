@@ -33,7 +33,8 @@ impl DirectorySync {
     pub(super) fn new(state: &State, view: &ConnectionView) -> Self {
         let mut reported = view.report.iter().flat_map(|report| &report.tasks);
         // An unknown task may belong to an app with services that was removed while the worker was offline.
-        let may_hold_directory = state.has_services() || reported.any(|status| state.task(&status.task).is_none());
+        let may_hold_directory =
+            state.has_services() || reported.any(|status| state.flows().task(&status.task).is_none());
         Self {
             started_at: Instant::now(),
             min_index: if may_hold_directory { state.applied() } else { 0 },

@@ -25,7 +25,7 @@ impl Proxies {
         let group = &self.options.group;
         let worker = connection.worker();
         // Holding the request also delays the renewal of the other leases, so the timeout scales with the shortest one.
-        let deadline = Instant::now() + group.state().shortest_lease(worker).scale(HOLD_TIMEOUT);
+        let deadline = Instant::now() + group.state().flows().shortest_lease(worker).scale(HOLD_TIMEOUT);
         // This read starts after the request has arrived, so any closing that it misses was committed after the worker
         // sent it.
         group.read_index().await?;
@@ -42,10 +42,13 @@ impl Proxies {
                 }
             };
             let state = group.state();
-            let tasks =
-                if connection.clone_may_hold_lease() { Vec::new() } else { state.lease_grants(worker, &report.tasks) };
+            let tasks = if connection.clone_may_hold_lease() {
+                Vec::new()
+            } else {
+                state.flows().lease_grants(worker, &report.tasks)
+            };
             let is_complete =
-                state.leased_tasks(worker).all(|task| tasks.iter().any(|(covered, ..)| *covered == task.id));
+                state.flows().leased_tasks(worker).all(|task| tasks.iter().any(|(covered, ..)| *covered == task.id));
             if is_complete || Instant::now() >= deadline {
                 return Ok(tasks);
             }

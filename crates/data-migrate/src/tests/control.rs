@@ -146,7 +146,7 @@ fn snapshot_formats_1_and_2_are_readable() {
     let entry = snapshot::read(FORMAT_2).unwrap().0.state.kv_get("k").unwrap();
     assert_eq!((entry.value.as_slice(), entry.revision, entry.lease), (&b"x"[..], 3, None));
     let state = snapshot::read(FORMAT_1).unwrap().0.state;
-    assert_eq!(state.credentials().next().unwrap().valid_secrets().count(), 1);
+    assert_eq!(state.auth().credentials().next().unwrap().valid_secrets().count(), 1);
 }
 
 proptest! {

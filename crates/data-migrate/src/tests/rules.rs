@@ -34,7 +34,7 @@ impl OldCluster {
     }
 
     fn node_id(&self, name: &str) -> NodeId {
-        self.replay.state.nodes().find(|node| node.name == name).unwrap().id
+        self.replay.state.nodes().iter().find(|node| node.name == name).unwrap().id
     }
 }
 
@@ -59,10 +59,10 @@ fn stopping_task_blocks_replacement_and_reuse_of_the_instance_name() {
     let mut old = OldCluster::new();
     let first = old.node_id("worker-1");
     let second = old.node_id("worker-2");
-    let revision = old.replay.state.instance("single").unwrap().revision;
+    let revision = old.replay.state.flows().instance("single").unwrap().revision;
     let mut assign = |add: &[NodeId], drop: &[NodeId]| {
         old.apply(json!({"assign": {"instance": "single", "revision": revision, "add": add, "drop": drop}}));
-        let tasks = old.replay.state.tasks_of_instance("single");
+        let tasks = old.replay.state.flows().tasks_of_instance("single");
         tasks.map(|task| (task.node, task.assigned, task.revision == old.last_index)).collect::<Vec<_>>()
     };
     assert_eq!(assign(&[], &[first]), [(first, false, false)]);
@@ -71,17 +71,17 @@ fn stopping_task_blocks_replacement_and_reuse_of_the_instance_name() {
     old.apply(json!({"stop_instance": {"instance": "single"}}));
     let start = json!({"instance": "single", "app": "notes", "flow": "main", "args": {}, "on": "all", "selector": ""});
     old.apply(json!({"start_instance": start}));
-    assert_eq!(old.replay.state.instance("single").unwrap().revision, revision);
+    assert_eq!(old.replay.state.flows().instance("single").unwrap().revision, revision);
 }
 
 #[test]
 fn a_hundred_versions_are_retained_including_those_in_use() {
     let mut old = OldCluster::new();
-    let manifest = json!(old.replay.state.app("notes").unwrap().newest().unwrap().manifest);
+    let manifest = json!(old.replay.state.flows().app("notes").unwrap().newest().unwrap().manifest);
     for number in 2..=102 {
         old.apply(json!({"install_app": {"manifest": manifest, "digest": format!("{number:064x}"), "size": 1}}));
     }
-    assert!(old.replay.state.app("notes").unwrap().versions.keys().copied().eq([1].into_iter().chain(4..=102)));
+    assert!(old.replay.state.flows().app("notes").unwrap().versions.keys().copied().eq([1].into_iter().chain(4..=102)));
 }
 
 #[test]
@@ -92,12 +92,12 @@ fn registrations_and_bindings_that_current_rules_reject_succeed() {
         "node": node, "name": "-shop/7", "boot": node, "labels": format!("a, b;k={}, c", "v".repeat(2000)),
         "release": "r".repeat(100), "runtimes": vec!["exec"; 20],
     }}));
-    assert_eq!(old.replay.state.node(old.node_id("_shop_7")).unwrap().labels.to_string(), "a, c");
-    let mut verifier = old.replay.state.credential("worker").unwrap().secrets[0].verifier.clone();
+    assert_eq!(old.replay.state.nodes().node(old.node_id("_shop_7")).unwrap().labels.to_string(), "a, c");
+    let mut verifier = old.replay.state.auth().credential("worker").unwrap().secrets[0].verifier.clone();
     verifier.credential = "late".to_owned();
     old.apply(json!({"create_credential": {"verifier": verifier, "holder": {"awaited": "any"}}}));
     old.apply(json!({"bind_credential": {"credential": "late", "node": node}}));
-    assert_eq!(old.replay.state.credential("late").unwrap().holder, Some(Holder::Node(node)));
+    assert_eq!(old.replay.state.auth().credential("late").unwrap().holder, Some(Holder::Node(node)));
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn translated_selectors_match_the_same_workers() {
         (&by_id, "2"),
     ] {
         let selector = Selector::parse_for_flow(&selector::translate(text).unwrap()).unwrap();
-        let nodes = old.replay.state.select(&selector);
+        let nodes = old.replay.state.nodes().select(&selector);
         let matched = nodes.into_iter().filter_map(|node| node.name.strip_prefix("worker-"));
         assert_eq!(matched.collect::<String>(), expected, "{text}");
     }

@@ -213,7 +213,7 @@ impl Auth {
     /// record.
     pub(crate) fn finish_admission(&mut self, node: NodeId) {
         let Some(admission) = self.admissions.get(&node).cloned() else { return };
-        let Ok(worker) = self.worker_mut(node) else { return };
+        let Ok(worker) = self.nodes.worker_mut(node) else { return };
         if let Some(secret) = admission.secret() {
             let others = worker.own_secrets.iter().filter(|own| own.number != secret.number);
             worker.own_secrets = others.chain([secret]).cloned().collect();
@@ -229,10 +229,10 @@ impl Auth {
     /// Saves a worker's own secret as an admission before its record is removed. Workers of release 0.1.0 have no
     /// ticket from which the secret could be recovered.
     pub(crate) fn save_own_secret(&mut self, ctx: ApplyContext, id: NodeId) {
-        if self.level() < DURABLE_WORKERS {
+        if self.nodes.level() < DURABLE_WORKERS {
             return;
         }
-        let Some(node) = self.node(id) else { return };
+        let Some(node) = self.nodes.node(id) else { return };
         let newest = node.own_secrets.iter().map(|own| own.number).max();
         if let Some(ticket) = newest.and_then(|number| self.ticket(Some(id), &node.credential, number)) {
             self.put_admission(ctx, id, ticket, AdmissionStatus::Removed);

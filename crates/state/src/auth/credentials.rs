@@ -128,7 +128,7 @@ impl Auth {
         }
         let mut banned: BTreeMap<_, _> =
             with_revoked.difference(&with_valid).map(|node| (*node, REVOKED_MESSAGE)).collect_map();
-        if let Some(cluster) = self.cluster() {
+        if let Some(cluster) = self.nodes.cluster() {
             banned.extend(cluster.replaced.iter().map(|node| (*node, REPLACED_MESSAGE)));
         }
         banned
@@ -147,7 +147,7 @@ impl Auth {
             return Err(Failure::new(Code::Invalid, "a client credential cannot be bound to a node; omit `--node`"));
         }
         if let Some(Holder::Node(node)) = holder {
-            let has_role = self.node(*node).is_some_and(|node| node.roles.contains(&verifier.role));
+            let has_role = self.nodes.node(*node).is_some_and(|node| node.roles.contains(&verifier.role));
             if !has_role {
                 let message = format!("no {} node {node}; see `longshore node list`", verifier.role);
                 return Err(Failure::new(Code::NotFound, message));
@@ -259,7 +259,7 @@ impl Auth {
     /// A registered worker cannot become the holder. Otherwise any machine that has joined could impersonate a
     /// disconnected worker.
     pub(crate) fn bind_credential(&mut self, name: &str, node: NodeId) -> Outcome {
-        let worker_name = self.node(node).filter(|node| node.is_worker()).map(|node| node.name.clone());
+        let worker_name = self.nodes.node(node).filter(|node| node.is_worker()).map(|node| node.name.clone());
         let credential = self.active_credential_mut(name)?;
         match &credential.holder {
             None => Err(Failure::new(

@@ -14,7 +14,7 @@ use longshore_wire::{Code, Failure, NodeId};
 impl Auth {
     /// The secrets that a node has generated for this credential, oldest first.
     pub fn own_secrets(&self, credential: &Credential, node: NodeId) -> Vec<&StoredSecret> {
-        let own = match (self.node(node), self.replaced_worker(node)) {
+        let own = match (self.nodes.node(node), self.replaced_worker(node)) {
             (Some(worker), _) => &*worker.own_secrets,
             (None, Some(replaced)) => &*replaced.own_secrets,
             (None, None) => &[],
@@ -54,7 +54,7 @@ impl Auth {
         }
         let valid_numbers: Vec<u32> = credential.valid_secrets().map(|secret| secret.number).collect();
         let own = StoredSecret { number, verifier: verifier.clone(), created_ms: ctx.now_ms, retired_ms: None };
-        let worker = self.worker_mut(node)?;
+        let worker = self.nodes.worker_mut(node)?;
         let retained = worker.own_secrets.iter().filter(|secret| {
             secret.verifier.credential == *name && secret.number != number && valid_numbers.contains(&secret.number)
         });

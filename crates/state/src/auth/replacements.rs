@@ -61,7 +61,7 @@ impl Auth {
     /// The replacement that a worker's admission ticket records, so that a restored cluster can repeat it.
     pub fn ticket_succession(&self, node: Option<NodeId>, credential: &str) -> Option<Succession> {
         let mut succession = self.credential(credential)?.succession.clone()?;
-        if let Some(worker) = node.and_then(|id| self.node(id)) {
+        if let Some(worker) = node.and_then(|id| self.nodes.node(id)) {
             succession.standby = worker.desired_state != DesiredNodeState::Ready;
         }
         Some(succession)
@@ -69,7 +69,7 @@ impl Auth {
 
     /// Designates the machine with `credential` as the replacement of the worker `old`.
     pub(crate) fn begin_replacement(&mut self, old: NodeId, credential: &str, now_ms: u64) {
-        let Some(worker) = self.node(old) else { return };
+        let Some(worker) = self.nodes.node(old) else { return };
         let name = worker.name.clone();
         let mut predecessors = vec![old];
         if let Some(earlier) = self.credential(&worker.credential).and_then(|entry| entry.succession.as_ref()) {
@@ -83,7 +83,7 @@ impl Auth {
     /// Stores a succession in its credential, and shuts out the predecessors.
     pub(super) fn record_succession(&mut self, credential: &str, name: &str, succession: Succession) {
         for &node in &succession.predecessors {
-            let own_secrets = self.node(node).map(|worker| Arc::clone(&worker.own_secrets)).unwrap_or_default();
+            let own_secrets = self.nodes.node(node).map(|worker| Arc::clone(&worker.own_secrets)).unwrap_or_default();
             let replaced =
                 ReplacedWorker { node, name: name.to_owned(), successor: None, own_secrets, is_admitted: false };
             self.replaced_workers.entry(node).or_insert_with(|| Arc::new(replaced));
@@ -95,7 +95,7 @@ impl Auth {
 
     /// Lets a replaced worker register again.
     pub(super) fn admit_replaced(&mut self, node: NodeId) -> Result<(), Failure> {
-        if let Some(worker) = self.node(node) {
+        if let Some(worker) = self.nodes.node(node) {
             let message = format!(
                 "the replacement of '{0}' has not connected yet; wait for it, or give it up with `longshore node remove {0} --force`",
                 worker.name
@@ -117,7 +117,8 @@ impl Auth {
     fn revoke_unregistered_successors(&mut self, old: NodeId, now_ms: u64) {
         let mut superseded = Vec::new();
         for credential in self.credentials() {
-            let is_registered = matches!(credential.holder, Some(Holder::Node(node)) if self.node(node).is_some());
+            let is_registered =
+                matches!(credential.holder, Some(Holder::Node(node)) if self.nodes.node(node).is_some());
             let replaces = credential.succession.as_ref().and_then(|succession| succession.predecessors.first());
             if replaces == Some(&old) && !is_registered {
                 superseded.push(credential.name.clone());
@@ -132,7 +133,7 @@ impl Auth {
 
     /// Checks that a worker may be replaced by a machine that also gets `labels`, and returns its name.
     pub(super) fn check_replaceable(&self, old: NodeId, labels: &Labels) -> Result<&str, Failure> {
-        let Some(node) = self.node(old) else {
+        let Some(node) = self.nodes.node(old) else {
             let message =
                 "the worker to replace was removed, or another machine has replaced it; see `longshore node list`";
             return Err(Failure::new(Code::Conflict, message));
@@ -153,7 +154,7 @@ impl Auth {
                 format!("cannot replace '{name}': the name is too long for a machine that joins with a token");
             return Err(Failure::new(Code::Invalid, message));
         }
-        self.labels_after_change(&[old], labels, &[])?;
+        self.nodes.labels_after_change(&[old], labels, &[])?;
         Ok(name)
     }
 }

@@ -215,7 +215,7 @@ impl Auth {
             |entry: &Credential| !entry.labels.is_empty() && entry.holder == Some(Holder::Node(node));
         if self.credential(credential).is_some_and(has_pending_labels)
             && let Some(credential) = self.credentials.get_mut(credential)
-            && let Ok(worker) = self.inner.worker_mut(node)
+            && let Ok(worker) = self.nodes.worker_mut(node)
         {
             worker.set_labels = Arc::new(std::mem::take(&mut Arc::make_mut(credential).labels));
         }
@@ -275,9 +275,9 @@ mod tests {
         let mut bytes = Vec::new();
         snapshot::write(&state, b"", &mut bytes).unwrap();
         let (mut restored, _) = snapshot::read(&mut bytes.as_slice()).unwrap();
-        assert_eq!(restored.tokens().cloned().collect::<Vec<_>>(), [Token { created_ms: 7, ..token("ci") }]);
+        assert_eq!(restored.auth().tokens().cloned().collect::<Vec<_>>(), [Token { created_ms: 7, ..token("ci") }]);
         apply(&mut restored, 5, Command::RevokeToken { name: "ci".into() }).unwrap();
-        assert_eq!(restored.tokens().count(), 0);
+        assert_eq!(restored.auth().tokens().count(), 0);
         let second_revoke = apply(&mut restored, 6, Command::RevokeToken { name: "ci".into() });
         assert_eq!(second_revoke.unwrap_err().code, Code::NotFound);
     }

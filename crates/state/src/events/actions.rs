@@ -25,11 +25,11 @@ use longshore_wire::{NodeId, TaskId};
 #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Option<NewEvent> {
     let on_nodes = |event: NewEvent, nodes: &[NodeId]| {
-        let event = event.on_nodes(&Vec::from_iter(nodes.iter().map(|node| flows.node_name(*node))));
+        let event = event.on_nodes(&Vec::from_iter(nodes.iter().map(|node| flows.nodes().node_name(*node))));
         if flows.level() >= SAFE_CHANGES { event.with_node_ids(nodes) } else { event }
     };
     let node_event = |kind, verb, id: NodeId| {
-        let name = flows.node_name(id);
+        let name = flows.nodes().node_name(id);
         NewEvent::action(kind, format!("{verb} node {name}")).with_node(id, &name)
     };
     let instance_event = |kind, verb, name| {
@@ -39,7 +39,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         let task = flows.task(id)?;
         let event =
             object_event(kind, verb, "task", id.as_str()).with("instance", &task.instance).with("app", &task.app);
-        Some(event.with_node(task.node, &flows.node_name(task.node)))
+        Some(event.with_node(task.node, &flows.nodes().node_name(task.node)))
     };
     let version =
         if let Reply::Installed { version, .. } | Reply::Started { version, .. } = reply { *version } else { 0 };
@@ -118,7 +118,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         Command::Promote { instance: name, .. } => instance_event("flow.promote", "promoted", name),
         Command::ReleaseInstance(name) => instance_event("flow.released", "released", name),
         Command::RunNow { instance: name, node } => {
-            instance_event("flow.run", "requested a run of", name).with("worker", node.map(|node| flows.node_name(node)))
+            instance_event("flow.run", "requested a run of", name).with("worker", node.map(|node| flows.nodes().node_name(node)))
         }
         Command::RestartTask(id) => task_event("task.restart", "requested a restart of", id)?,
         Command::StopTask(id) => task_event("task.stop", "requested a stop of", id)?,
@@ -151,7 +151,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             object_event("token.created", "created", "token", &token.name)
                 .with("scope", scope)
                 .with("where", &token.selector)
-                .with("replaces", token.join.as_ref().and_then(|grant| grant.replaces).map(|old| flows.node_name(old)))
+                .with("replaces", token.join.as_ref().and_then(|grant| grant.replaces).map(|old| flows.nodes().node_name(old)))
         }
         Command::RevokeToken { name } => object_event("token.revoked", "revoked", "token", name),
         Command::Join { token, name, verifier } => object_event("token.used", "joined with", "token", token)

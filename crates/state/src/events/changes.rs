@@ -20,8 +20,9 @@ pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
         let text = format!("the feature level is now {}", now.level());
         events.push(NewEvent::new(Category::Cluster, "cluster.level", text).with("level", now.level()));
     }
-    events.extend(changed_values(&before.nodes, &now.nodes).flat_map(|(old, new)| node_events(old, new)));
-    events.extend(replacements::between(before, now));
+    events
+        .extend(changed_values(&before.nodes().by_id, &now.nodes().by_id).flat_map(|(old, new)| node_events(old, new)));
+    events.extend(replacements::between(&before.auth, &now.auth));
     events.extend(changed_values(&before.instances, &now.instances).flat_map(|(old, new)| instance_events(old, new)));
     for (old, new) in changed_values(&before.tasks, &now.tasks) {
         events.extend(tasks::events(before, old, new));

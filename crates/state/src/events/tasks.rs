@@ -51,7 +51,9 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
         (old, Some(new)) => transitions_with_health(old, new),
         (Some(old), None) if is_live(old.state) || old.state == Paused => {
             let (reason, failed) = match before {
-                _ if flows.node(task.node).is_none_or(|node| node.is_disconnected()) => ("its worker was lost", true),
+                _ if flows.nodes().node(task.node).is_none_or(|node| node.is_disconnected()) => {
+                    ("its worker was lost", true)
+                }
                 Some(before) if before.must_stop() => ("it was stopped", false),
                 _ if now.is_none() => ("it was removed from its worker", false),
                 _ => ("its worker no longer has it", true),
@@ -109,7 +111,7 @@ fn describe(flows: &Flows, task: &Task, transition: Transition) -> NewEvent {
 
 /// Creates an event about a task. `description` continues a sentence that starts with the task's name.
 pub(super) fn task_event(flows: &Flows, task: &Task, kind: &str, description: &str) -> NewEvent {
-    let worker = flows.node_name(task.node);
+    let worker = flows.nodes().node_name(task.node);
     NewEvent::new(Category::Tasks, kind, format!("task {} on {worker} {description}", task.id))
         .with("task", &task.id)
         .with("instance", &task.instance)

@@ -138,12 +138,12 @@ impl Flows {
         }
         // A disconnected worker stops unknown tasks when it reconnects, so only its exclusive tasks block the removal.
         let blocks_removal =
-            |task: &&Task| task.exclusive || self.node(task.node).is_some_and(|node| !node.is_disconnected());
+            |task: &&Task| task.exclusive || self.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
         if let Some(task) =
             app_instances().flat_map(|instance| self.tasks_of_instance(&instance.name)).find(blocks_removal)
         {
             let id = &task.id;
-            let node = self.node_name(task.node);
+            let node = self.nodes().node_name(task.node);
             let message = format!("task {id} on '{node}' has not stopped yet; see `longshore task show {id}`");
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -154,7 +154,7 @@ impl Flows {
             }
             self.instances.remove(&instance);
         }
-        if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
+        if let Some(cluster) = self.nodes_mut().cluster.as_mut().map(Arc::make_mut) {
             cluster.removed_apps.insert(0, name.to_owned());
             cluster.removed_apps.truncate(MAX_REMOVED_APPS);
         }
@@ -213,22 +213,23 @@ mod tests {
         let mut needs_first = instance("i", Distribution::All);
         needs_first.version = 3;
         needs_first.previous = Some(1);
-        state.instances.insert("i".into(), Arc::new(needs_first));
+        state.flows.instances.insert("i".into(), Arc::new(needs_first));
         for version in 1..=20_u8 {
             let ctx = ApplyContext { index: version.into(), now_ms: 0, reply_budget: 0 };
             let archive = StoredArchive { digest: Digest([version; 32]), size: 1 };
-            state.install_app(ctx, &manifest(), archive).unwrap();
+            state.flows.install_app(ctx, &manifest(), archive).unwrap();
         }
-        let versions = |state: &State| state.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
+        let versions = |state: &State| state.flows.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
         assert_eq!(versions(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
         let ctx = ApplyContext { index: 21, now_ms: 0, reply_budget: 0 };
         for digest in [21, 22] {
             state
+                .flows
                 .install_app(ctx, &manifest(), StoredArchive { digest: Digest([digest; 32]), size: MAX_UNUSED_BYTES })
                 .unwrap();
         }
         assert_eq!(versions(&state), [1, 3, 21, 22]);
-        state.drop_versions(ApplyContext { now_ms: MAX_UNUSED_AGE_MS + 1, ..ctx }, "greeter").unwrap();
+        state.flows.drop_versions(ApplyContext { now_ms: MAX_UNUSED_AGE_MS + 1, ..ctx }, "greeter").unwrap();
         assert_eq!(versions(&state), [1, 3, 22]);
     }
 }

@@ -55,7 +55,7 @@ impl Flows {
         let mut data_notes = self.check_new_tasks(&placing, moves)?;
         let new_revision = self.next_revision(ctx);
         for (node, change) in moves {
-            let Some(node) = self.node(*node) else { continue };
+            let Some(node) = self.nodes().node(*node) else { continue };
             let mut task = match self.task_at(name, node.id) {
                 Some(task) if task.should_run() => task.clone(),
                 None if *change == Move::Add => {
@@ -117,7 +117,7 @@ impl Flows {
         let room = self.room_check(instance, self.new_task_reservation(instance));
         let mut free = self.free_partitions(instance);
         for (id, change) in moves {
-            let Some(node) = self.node(*id).filter(|node| node.is_worker()) else {
+            let Some(node) = self.nodes().node(*id).filter(|node| node.is_worker()) else {
                 return Err(Failure::new(Code::NotFound, format!("no worker {id}; plan again")));
             };
             match change {
@@ -150,7 +150,8 @@ impl Flows {
             return Ok(notes);
         }
         let mut added = BTreeMap::<_, Vec<NodeId>>::new();
-        for node in moves.iter().filter(|(_, change)| *change == Move::Add).filter_map(|(id, _)| self.node(*id)) {
+        for node in moves.iter().filter(|(_, change)| *change == Move::Add).filter_map(|(id, _)| self.nodes().node(*id))
+        {
             added.entry(instance.group_of(node)).or_default().push(node.id);
         }
         let mut groups = self.groups(instance);

@@ -240,7 +240,7 @@ impl Flows {
 
     /// Whether a task of the instance is blocked on a connected worker.
     fn has_blocked_task(&self, name: &str) -> bool {
-        let is_connected = |task: &Task| self.node(task.node).is_some_and(|node| !node.is_disconnected());
+        let is_connected = |task: &Task| self.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
         self.tasks_of_instance(name).any(|task| task.reported_blockage().is_some() && is_connected(task))
     }
 

@@ -299,7 +299,7 @@ impl Flows {
     /// Whether this worker can prepare a new specification in advance, and delay the switch to it until its rollout
     /// wave.
     pub(crate) fn can_stage(&self, worker: NodeId) -> bool {
-        self.has_deployments() && self.node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
+        self.has_deployments() && self.nodes().node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
     }
 
     /// Whether a task's worker can wait for a window, and roll back by itself. A leased task may move at any time.
@@ -317,7 +317,7 @@ impl Flows {
     /// Builds the deployment for a worker at feature level 9; `None` if the task must stop.
     pub fn task_deployment(&self, task: &Task) -> Option<Deployment> {
         let instance = self.instance(&task.instance)?;
-        let secrets = self.secret_versions(task);
+        let secrets = self.resolver().secret_versions(task);
         let spec_of = |task: &Task| {
             let declared = self.declared_secrets(instance, task.version);
             let versions = declared.map(|name| (name.clone(), secrets.get(name).copied().unwrap_or(NO_SECRET_VALUE)));

@@ -77,7 +77,8 @@ impl Flows {
     /// The task revisions for which a worker is granted leases now. Only tasks in its last report qualify. A later
     /// report without the task thus proves that it is not running, even if a start command is still in flight.
     pub fn lease_grants(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<LeaseGrant> {
-        let is_open = !self.is_waiting_for_old_leases() && self.node(worker).is_some_and(|node| node.closing.is_none());
+        let is_open =
+            !self.is_waiting_for_old_leases() && self.nodes().node(worker).is_some_and(|node| node.closing.is_none());
         if !is_open {
             return Vec::new();
         }
@@ -97,7 +98,7 @@ impl Flows {
     pub(crate) fn close_workers(&mut self, ctx: ApplyContext, workers: &[NodeId]) -> Outcome {
         let closing = Closing { revision: self.next_revision(ctx), until_ms: ctx.now_ms.saturating_add(LEASE_WAIT_MS) };
         for worker in workers {
-            if let Some(node) = self.worker_mut(*worker).ok().filter(|node| node.is_disconnected()) {
+            if let Some(node) = self.nodes_mut().worker_mut(*worker).ok().filter(|node| node.is_disconnected()) {
                 node.closing.get_or_insert(closing);
             }
         }
@@ -108,7 +109,7 @@ impl Flows {
     /// its current `Closing`.
     pub(crate) fn release_workers(&mut self, workers: &[(NodeId, u64)]) -> Outcome {
         for (worker, revision) in workers {
-            let Ok(node) = self.worker_mut(*worker) else { continue };
+            let Ok(node) = self.nodes_mut().worker_mut(*worker) else { continue };
             if node.closing.take_if(|closing| closing.revision == *revision).is_some() {
                 self.expire_leased_tasks(*worker, LeaseLength::DEFAULT);
             }
@@ -119,7 +120,12 @@ impl Flows {
     /// Like `release_workers`, but frees only tasks whose lease length is at most `up_to`.
     pub(crate) fn release_leases(&mut self, workers: &[(NodeId, u64)], up_to: LeaseLength) -> Outcome {
         for (worker, revision) in workers {
-            if self.node(*worker).and_then(|node| node.closing).is_some_and(|closing| closing.revision == *revision) {
+            if self
+                .nodes()
+                .node(*worker)
+                .and_then(|node| node.closing)
+                .is_some_and(|closing| closing.revision == *revision)
+            {
                 self.expire_leased_tasks(*worker, up_to);
             }
         }

@@ -32,7 +32,9 @@ impl Flows {
         if task.assigned || task.stop.is_some() || !self.has_deployments() {
             return false;
         }
-        let (Some(instance), Some(node)) = (self.instance(&task.instance), self.node(task.node)) else { return false };
+        let (Some(instance), Some(node)) = (self.instance(&task.instance), self.nodes().node(task.node)) else {
+            return false;
+        };
         let is_relabelled = instance.desired_state != DesiredInstanceState::Stopped
             && instance.revision <= task.revision
             && instance.spec() == task.spec()
@@ -70,7 +72,9 @@ impl Flows {
         if !has_failed || task.current_status().is_some() || self.is_failed_job(task) {
             return false;
         }
-        let (Some(instance), Some(node)) = (self.instance(&task.instance), self.node(task.node)) else { return false };
+        let (Some(instance), Some(node)) = (self.instance(&task.instance), self.nodes().node(task.node)) else {
+            return false;
+        };
         let matches = |text: &str| Selector::parse_for_flow(text).is_ok_and(|parsed| parsed.matches(node, node.state));
         !matches(&instance.for_placement().selector) && !matches(&instance.specification(task.spec()).selector)
     }

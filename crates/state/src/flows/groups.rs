@@ -111,7 +111,7 @@ impl Flows {
     pub(crate) fn groups_with_workers<'a>(&'a self, instance: &'a Instance) -> Groups<'a> {
         let mut groups = self.groups(instance);
         if let Ok(selector) = Selector::parse_for_flow(&instance.selector) {
-            for node in self.workers().filter(|node| selector.matches(node, node.state)) {
+            for node in self.nodes().workers().filter(|node| selector.matches(node, node.state)) {
                 groups.entry(instance.group_of(node)).workers.push(node);
             }
         }
@@ -130,7 +130,7 @@ impl Flows {
     /// A task or location from before its worker had the label belongs to the worker's current group.
     fn recorded_group<'a>(&'a self, instance: &Instance, recorded: &'a Labels, node: NodeId) -> Option<&'a str> {
         let label = instance.per.as_ref()?;
-        recorded.get(label).flatten().or_else(|| self.node(node)?.group(label))
+        recorded.get(label).flatten().or_else(|| self.nodes().node(node)?.group(label))
     }
 
     /// Whether a worker has the pinned data of a group that it has left.
@@ -144,13 +144,15 @@ impl Flows {
     /// Whether a task's worker no longer has the label value that the task was placed for.
     pub(crate) fn has_left_group(&self, task: &Task) -> bool {
         let Some(label) = self.stored_spec(task).and_then(|spec| spec.per.as_ref()) else { return false };
-        task.group.get(label).is_some_and(|value| value != self.node(task.node).and_then(|node| node.group(label)))
+        task.group
+            .get(label)
+            .is_some_and(|value| value != self.nodes().node(task.node).and_then(|node| node.group(label)))
     }
 
     /// Whether a worker has yet to begin stopping a task of a group that it has left. Until then it must not get its
     /// new labels, or the task would restart with them on the old group's data.
     pub fn must_withhold_labels(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
-        let Some(node) = self.node(worker) else { return false };
+        let Some(node) = self.nodes().node(worker) else { return false };
         // An unassigned task has no specification any more, so only its recorded labels tell its group.
         let has_left = |task: &Task| task.group.pairs().any(|(label, value)| value != node.group(&label));
         let live = reported.iter().filter(|status| status.state != TaskState::Stopping && !status.state.is_final());
@@ -161,7 +163,7 @@ impl Flows {
     /// Changes labels, and unassigns the tasks whose workers leave their groups. The placer would do that a moment
     /// later, but in between one site's task would get the secrets and connections of another.
     pub(crate) fn relabel(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
-        let reply = self.set_labels(nodes, set, removed)?;
+        let reply = self.nodes_mut().set_labels(nodes, set, removed)?;
         let tasks = nodes.iter().flat_map(|node| self.tasks_on(*node));
         let leaving = tasks.filter(|task| self.has_left_group(task) && !task.is_done() && !self.is_ended_job(task));
         for task in leaving.cloned().collect::<Vec<_>>() {
@@ -175,12 +177,12 @@ impl Flows {
         let (Some(instance), Some(label)) = (self.instance(name), per) else { return };
         let unbound = self.vacant_locations(instance).into_iter().filter(|it| it.group.get(label).is_none());
         for location in unbound.cloned().collect::<Vec<_>>() {
-            let group = with_group(&location.group, per, self.node(location.node));
+            let group = with_group(&location.group, per, self.nodes().node(location.node));
             self.locations.insert(Location { group, ..location });
         }
         let unbound = self.tasks_of_instance(name).filter(|task| task.group.get(label).is_none());
         for task in unbound.cloned().collect::<Vec<_>>() {
-            let group = with_group(&task.group, per, self.node(task.node));
+            let group = with_group(&task.group, per, self.nodes().node(task.node));
             self.insert_task(Task { group, ..task });
         }
     }

@@ -204,7 +204,7 @@ impl Flows {
             settings: flow.settings.clone(),
             args: fill_args(&spec.args, flow),
             run_request: task.run_request,
-            secrets: self.task_secrets(task),
+            secrets: self.resolver().task_secrets(task),
             data: DataSpec {
                 policy,
                 chosen_revision: spec.chosen_revision,

@@ -176,7 +176,7 @@ impl Flows {
         let from = instance.specification(task.spec());
         // A new secret value does not rerun completed work. A task that is withheld from its worker has no process to
         // restart, and would fail every wave.
-        let is_withheld = || task.current_status().is_none() && self.secret_error(task).is_some();
+        let is_withheld = || task.current_status().is_none() && self.resolver().secret_error(task).is_some();
         self.work_differs(instance, &from, to)
             || (task.state() != TaskState::Complete && self.pinned_secrets_differ(task, &from, to) && !is_withheld())
     }

@@ -43,7 +43,7 @@ impl Flows {
         gone: Option<&[TaskId]>,
         ended: &[(TaskId, u64)],
     ) -> Outcome {
-        match self.owner_of(worker) {
+        match self.nodes().owner_of(worker) {
             Some((_, current)) if current == epoch => {}
             current => return Err(stale_epoch_error(worker, epoch, current.map(|(_, epoch)| epoch))),
         }
@@ -62,8 +62,8 @@ impl Flows {
                 }
                 TaskChange::Ended => self.mark_task_exited(&instance, worker),
                 TaskChange::Ahead => {
-                    self.last_revision += 1;
-                    let new_revision = self.last_revision;
+                    self.nodes_mut().last_revision += 1;
+                    let new_revision = self.nodes().last_revision;
                     let can_stage = self.can_stage(worker);
                     self.modify_task(&instance, worker, |task| {
                         if task.exclusive || !can_stage {
@@ -213,7 +213,8 @@ impl Flows {
     ) -> Vec<(&Task, TaskChange)> {
         let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect_map();
         let is_ahead = |status: &TaskStatus, task: &Task| {
-            (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.last_revision
+            (status.revision, status.update) > (task.revision, task.update)
+                && status.revision <= self.nodes().last_revision
         };
         // A scheduled or deployed task reports revision 0 to request its specification again, but its results still count.
         let is_applicable = |status: &TaskStatus, task: &Task| {
@@ -247,7 +248,7 @@ mod tests {
     fn oversized_report_is_trimmed_to_known_tasks_and_archives() {
         let state = populated_state();
         let worker = NodeId::from_u128(2);
-        let known = state.tasks_on(worker).next().unwrap().id.clone();
+        let known = state.flows.tasks_on(worker).next().unwrap().id.clone();
         let status = |task: TaskId| TaskStatus {
             task,
             revision: 1,
@@ -267,12 +268,12 @@ mod tests {
         let tasks = [TaskId("x".repeat(1000))].into_iter().chain(unknown).chain([known.clone(), known.clone()]);
         let archives = (0..1000_u16).map(|number| Digest([number.to_be_bytes()[1]; 32])).collect();
         let report = Report { state: NodeState::Ready, tasks: tasks.map(status).collect(), archives };
-        let trimmed = state.trim_report(worker, report);
+        let trimmed = state.flows.trim_report(worker, report);
         let with_reason: Vec<&TaskId> =
             trimmed.tasks.iter().filter(|status| status.message.is_some()).map(|status| &status.task).collect();
         assert_eq!(with_reason, [&known]);
         assert!(trimmed.tasks.len() <= MAX_UNKNOWN_ITEMS + 1, "{}", trimmed.tasks.len());
         assert!(trimmed.archives.contains(&Digest([7; 32])) && trimmed.archives.len() <= MAX_UNKNOWN_ITEMS + 1);
-        assert_eq!(state.trim_report(worker, trimmed.clone()), trimmed);
+        assert_eq!(state.flows.trim_report(worker, trimmed.clone()), trimmed);
     }
 }

@@ -141,7 +141,7 @@ impl Flows {
 
     /// Rejects running an ended job again if other tasks have taken its room.
     pub(super) fn check_room_to_restart(&self, instance: &Instance, task: &Task) -> Result<(), Failure> {
-        let placed = self.node(task.node).map(|node| (task, node));
+        let placed = self.nodes().node(task.node).map(|node| (task, node));
         let Some(shortfall) = self.growth_shortfall(instance, task.version, placed) else { return Ok(()) };
         Err(Failure::new(Code::Conflict, format!("cannot restart the task '{}': {shortfall}", task.id)))
     }

@@ -38,13 +38,13 @@ impl Flows {
         if self.level() < DURABLE_WORKERS {
             return;
         }
-        if let Some(cluster) = &mut self.cluster {
+        if let Some(cluster) = &mut self.nodes_mut().cluster {
             Arc::make_mut(cluster).lease_wait = true;
         }
         let live = self.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let unleased = live.filter(|instance| instance.on != Distribution::All && instance.when_lost == WhenLost::Wait);
         let names: Vec<String> = unleased.map(|instance| instance.name.clone()).collect();
-        let snapshot_revision = self.last_revision;
+        let snapshot_revision = self.nodes().last_revision;
         for name in names {
             self.modify_instance(&name, |instance| {
                 instance.adopt_after = instance.adopt_after.or(Some(snapshot_revision));
@@ -60,7 +60,7 @@ impl Flows {
 
     /// Allows leases to be granted again, once those from before a restore have expired.
     pub(crate) fn end_lease_wait(&mut self) -> Outcome {
-        if let Some(cluster) = &mut self.cluster {
+        if let Some(cluster) = &mut self.nodes_mut().cluster {
             Arc::make_mut(cluster).lease_wait = false;
         }
         Ok(Reply::Done)

@@ -199,7 +199,7 @@ impl Flows {
             return Some("it is held after its canaries");
         }
         let is_untried = rollout.succeeded == 0 && rollout.spec() != instance.spec();
-        self.instance_wait_reason(instance, is_untried && !self.can_move(instance, rollout))
+        self.instance_wait_reason(instance, is_untried && !self.moves().can_move(instance, rollout))
     }
 
     /// The reason why no wave of this instance can be evaluated. If `needs_worker` is set, the target has not worked
@@ -220,6 +220,6 @@ impl Flows {
     /// The tasks of an instance that should run, with their workers. Excludes draining workers.
     pub fn placed_tasks(&self, instance: &Instance) -> impl Iterator<Item = (&Task, &Node)> {
         let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.should_run());
-        tasks.filter_map(|task| Some((task, self.node(task.node).filter(|node| !node.is_draining())?)))
+        tasks.filter_map(|task| Some((task, self.nodes().node(task.node).filter(|node| !node.is_draining())?)))
     }
 }

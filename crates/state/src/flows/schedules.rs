@@ -86,7 +86,7 @@ impl Flows {
         let mut tasks: Vec<&Task> = self.placed_tasks(instance).map(|(task, _)| task).collect();
         tasks.retain(|task| node.is_none_or(|node| task.node == node));
         if tasks.is_empty() {
-            let location = node.map(|node| format!(" on '{}'", self.node_name(node))).unwrap_or_default();
+            let location = node.map(|node| format!(" on '{}'", self.nodes().node_name(node))).unwrap_or_default();
             return conflict(format!("has no task{location}; see `longshore flow show {name}`"));
         }
         let nodes: Vec<NodeId> =

@@ -274,7 +274,9 @@ impl Flows {
             self.record_started_spec(&task.instance, task.node);
         }
         let instance = self.active_instance(&task.instance)?;
-        if !task.assigned || self.node(task.node).is_some_and(|node| node.desired_state == DesiredNodeState::Drained) {
+        if !task.assigned
+            || self.nodes().node(task.node).is_some_and(|node| node.desired_state == DesiredNodeState::Drained)
+        {
             let message = format!(
                 "cannot restart the task '{id}': it is being removed from its worker; see `longshore flow show {}`",
                 task.instance

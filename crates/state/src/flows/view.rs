@@ -33,9 +33,9 @@ impl Flows {
             since_ms: status.map(|status| status.since_ms),
             reason: self.status_reason(task, status),
         };
-        let name = self.node_name(task.node);
+        let name = self.nodes().node_name(task.node);
         let never_started = task.status.is_none() && task.assigned;
-        let lease_note = match self.node(task.node).and_then(|node| node.closing) {
+        let lease_note = match self.nodes().node(task.node).and_then(|node| node.closing) {
             Some(closing) if task.leased => {
                 format!("; its lease expires {}", closing.format_deadline(task.lease, now_ms))
             }
@@ -48,7 +48,7 @@ impl Flows {
         if task.should_run()
             && (status.is_none() || (last_state == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
             && matches!(worker, Some(NodeState::Ready | NodeState::Standby))
-            && let Some(reason) = self.worker_too_old_reason(task).or_else(|| self.secret_error(task))
+            && let Some(reason) = self.worker_too_old_reason(task).or_else(|| self.resolver().secret_error(task))
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
@@ -68,7 +68,7 @@ impl Flows {
                 TaskView { reason: Some(format!("its worker '{name}' is not connected{lease_note}")), ..reported }
             }
             Some(NodeState::NotConnected) => {
-                let since = self.node(task.node).map_or(0, |node| node.since_ms);
+                let since = self.nodes().node(task.node).map_or(0, |node| node.since_ms);
                 let is_lost = now_ms.saturating_sub(since) >= LOST_AFTER_MS;
                 TaskView {
                     state: if is_lost { TaskState::Lost } else { TaskState::Unknown },
@@ -112,7 +112,7 @@ impl Flows {
         if !task.should_run() || status.is_none() {
             return reason;
         }
-        let secrets = self.secret_error(task).or_else(|| self.withheld_secret_reason(task));
+        let secrets = self.resolver().secret_error(task).or_else(|| self.resolver().withheld_secret_reason(task));
         let secrets = task.lost_secret_reason().or(secrets);
         let notes = [change_reason(task), secrets.or_else(|| secrets_change_reason(task))];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("; ");
@@ -127,7 +127,7 @@ impl Flows {
 
     /// The reason why a task is not sent to its worker, if the worker's binary is too old for it.
     pub fn worker_too_old_reason(&self, task: &Task) -> Option<String> {
-        let node = self.node(task.node).filter(|node| node.supported_level() < self.level())?;
+        let node = self.nodes().node(task.node).filter(|node| node.supported_level() < self.level())?;
         let (app, _) = self.flow_of(self.instance(&task.instance)?, task.version)?;
         let needed = app.manifest.level().max(task.lease.level());
         let supported = node.supported_level();

@@ -10,14 +10,14 @@ use longshore_wire::resources::Resources;
 impl State {
     /// The command that records a worker's totals, if the record differs and the cluster can store them.
     pub fn capacity_update(&self, node: NodeId, capacity: Resources) -> Option<Command> {
-        let record = self.node(node).filter(|record| record.is_worker())?;
+        let record = self.nodes().node(node).filter(|record| record.is_worker())?;
         let needs_update = self.level() >= SAFE_CHANGES && record.capacity != capacity;
         needs_update.then_some(Command::SetCapacity { node, capacity })
     }
 
     /// The worker keeps its tasks, even if they no longer fit.
     pub(super) fn set_capacity(&mut self, node: NodeId, capacity: Resources) -> Outcome {
-        self.worker_mut(node)?.capacity = capacity;
+        self.nodes_mut().worker_mut(node)?.capacity = capacity;
         Ok(Reply::Done)
     }
 }

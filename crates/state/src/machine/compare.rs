@@ -10,38 +10,39 @@ impl State {
     /// Whether the state differs from `other`, an earlier or later clone, at most in keys and topics. Only compares
     /// pointers, so it is cheap enough to call on every change. A change that was reverted counts as a difference.
     pub fn same_except_kv(&self, other: &Self) -> bool {
-        let same_cluster = match (&self.cluster, &other.cluster) {
+        let same_cluster = match (&self.nodes().cluster, &other.nodes().cluster) {
             (Some(mine), Some(theirs)) => Arc::ptr_eq(mine, theirs),
             (None, None) => true,
             _ => false,
         };
         same_cluster
-            && self.credentials.ptr_eq(&other.credentials)
-            && self.tokens.ptr_eq(&other.tokens)
-            && self.nodes.ptr_eq(&other.nodes)
-            && self.ring.ptr_eq(&other.ring)
-            && self.secrets.is_same(&other.secrets)
+            && self.auth().credentials.ptr_eq(&other.auth().credentials)
+            && self.auth().tokens.ptr_eq(&other.auth().tokens)
+            && self.nodes().by_id.ptr_eq(&other.nodes().by_id)
+            && self.nodes().ring.ptr_eq(&other.nodes().ring)
+            && self.flows.secrets.is_same(&other.flows.secrets)
             && self.queue.is_same(&other.queue)
-            && self.apps.ptr_eq(&other.apps)
-            && self.instances.ptr_eq(&other.instances)
-            && self.tasks.ptr_eq(&other.tasks)
-            && self.locations.all.ptr_eq(&other.locations.all)
+            && self.flows.apps.ptr_eq(&other.flows.apps)
+            && self.flows.instances.ptr_eq(&other.flows.instances)
+            && self.flows.tasks.ptr_eq(&other.flows.tasks)
+            && self.flows.locations.all.ptr_eq(&other.flows.locations.all)
     }
 
     /// The workers whose record, tasks or owner may differ from `other`, an earlier clone; `None` if any worker may be
     /// affected. Shared parts are skipped, so the cost depends on the number of differences.
     pub fn changed_workers(&self, other: &Self) -> Option<BTreeSet<NodeId>> {
-        if !self.apps.ptr_eq(&other.apps)
-            || !self.instances.ptr_eq(&other.instances)
-            || !self.secrets.is_same(&other.secrets)
+        if !self.flows.apps.ptr_eq(&other.flows.apps)
+            || !self.flows.instances.ptr_eq(&other.flows.instances)
+            || !self.flows.secrets.is_same(&other.flows.secrets)
         {
             return None;
         }
-        let mut changed: BTreeSet<NodeId> = self.nodes.diff(&other.nodes).map(|item| *diff_key(&item)).collect();
-        changed.extend(self.tasks.diff(&other.tasks).map(|item| diff_key(&item).1));
-        let moved: BTreeSet<Slot> = self.ring.moved_slots(&other.ring).collect();
+        let mut changed: BTreeSet<NodeId> =
+            self.nodes().by_id.diff(&other.nodes().by_id).map(|item| *diff_key(&item)).collect();
+        changed.extend(self.flows.tasks.diff(&other.flows.tasks).map(|item| diff_key(&item).1));
+        let moved: BTreeSet<Slot> = self.nodes().ring.moved_slots(&other.nodes().ring).collect();
         if !moved.is_empty() {
-            changed.extend(self.workers().map(|worker| worker.id).filter(|id| moved.contains(&id.slot())));
+            changed.extend(self.nodes().workers().map(|worker| worker.id).filter(|id| moved.contains(&id.slot())));
         }
         Some(changed)
     }

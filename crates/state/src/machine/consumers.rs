@@ -14,12 +14,12 @@ impl State {
     /// Starts an instance. If it consumes a topic, also takes its partition count from the topic and creates its
     /// consumer group.
     pub(super) fn start_flow(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
-        let Some(topic) = &spec.topic else { return self.start_instance(ctx, spec) };
+        let Some(topic) = &spec.topic else { return self.flows.start_instance(ctx, spec) };
         let on = Distribution::Partitions(self.topics.find(topic)?.partitions());
         // Create the group now. Otherwise another group's commit could delete records before a task has read them.
         let mut topics = self.topics.clone();
         topics.commit(&Commit { topic: topic.clone(), group: spec.instance.clone(), ..Commit::default() })?;
-        let started = self.start_instance(ctx, &InstanceSpec { on, ..spec.clone() })?;
+        let started = self.flows.start_instance(ctx, &InstanceSpec { on, ..spec.clone() })?;
         self.topics = topics;
         Ok(started)
     }
@@ -32,11 +32,11 @@ impl State {
         fence: Fence,
         write: &Command,
     ) -> Outcome {
-        self.check_fence(task, fence)?;
+        self.flows.check_fence(task, fence)?;
         match write {
-            Command::Topic(TopicCommand::Commit(commit)) => self.check_partition_holder(task, commit)?,
+            Command::Topic(TopicCommand::Commit(commit)) => self.flows.check_partition_holder(task, commit)?,
             Command::Txn(txn) => txn.operations().try_for_each(|op| match op {
-                TxnOp::Commit(commit) => self.check_partition_holder(task, commit),
+                TxnOp::Commit(commit) => self.flows.check_partition_holder(task, commit),
                 _ => Ok(()),
             })?,
             _ => (),

@@ -31,44 +31,47 @@ impl State {
         if matches!(command, Command::Topic(TopicCommand::Create { topic, .. }) if self.topics.get(topic).is_some()) {
             return self.execute(ctx, command);
         }
-        let before = self.inner.clone();
+        let before = self.flows.clone();
         let outcome = self.execute(ctx, command);
         let level = self.level();
         if level < TOPICS || outcome == Ok(Reply::Stale) {
             return outcome;
         }
         match command {
-            Command::SetLabels { nodes, .. } => self.refresh_secrets(ctx, &before, nodes),
+            Command::SetLabels { nodes, .. } => self.flows.refresh_secrets(ctx, &before, nodes),
             // A worker may receive its site's values only while it has a credential of its own.
             Command::RegisterWorker(WorkerNode { node, .. }) | Command::BindCredential { node, .. }
-                if self.has_deployments() =>
+                if self.flows.has_deployments() =>
             {
-                self.refresh_secrets(ctx, &before, &[*node]);
+                self.flows.refresh_secrets(ctx, &before, &[*node]);
             }
             // An admission sets labels too.
             Command::Admission(AdmissionCommand::Admit(node) | AdmissionCommand::AdmitWithLabels { node, .. })
-                if self.has_deployments() =>
+                if self.flows.has_deployments() =>
             {
-                self.refresh_secrets(ctx, &before, &[*node]);
+                self.flows.refresh_secrets(ctx, &before, &[*node]);
             }
-            Command::SetLevel { .. } if self.has_deployments() && !before.has_deployments() => {
-                self.unpin_secrets(ctx, &before)
+            Command::SetLevel { .. } if self.flows.has_deployments() && !before.has_deployments() => {
+                self.flows.unpin_secrets(ctx, &before)
             }
             _ => (),
         }
-        if before.has_legacy_rollouts() && !self.has_legacy_rollouts() {
-            self.convert_rollouts(ctx);
+        if before.has_legacy_rollouts() && !self.flows.has_legacy_rollouts() {
+            self.flows.convert_rollouts(ctx);
         }
         if outcome.is_ok() {
             self.invalidate_past_ticks(ctx, &before, command);
         }
         // These commands may remove the last task that uses an old specification.
         let moves_tasks = matches!(command, Command::Assign(_) | Command::RestartTask(_) | Command::RemoveNode { .. });
-        if moves_tasks || !self.instances.ptr_eq(&before.instances) || !self.secrets.is_same(&before.secrets) {
-            self.prune_secrets();
+        if moves_tasks
+            || !self.flows.instances.ptr_eq(&before.instances)
+            || !self.flows.secrets.is_same(&before.secrets)
+        {
+            self.flows.prune_secrets();
         }
         self.track_outboxes(ctx, &before);
-        let mut changes = changes::between(&before, self);
+        let mut changes = changes::between(&before, &self.flows);
         if let (Some(who), Ok(reply)) = (who, &outcome)
             && let Some(action) = actions::audit_event(&before, command, reply)
         {

@@ -12,7 +12,7 @@ use longshore_wire::{Code, Failure};
 impl State {
     /// Iterates over the secret versions and webhooks that are sealed with a key other than the current one.
     pub fn sealed_with_old_keys(&self) -> impl Iterator<Item = (SealedItem, &Sealed)> {
-        let secrets = self.secrets().versions().filter_map(|stored| {
+        let secrets = self.flows.secrets().versions().filter_map(|stored| {
             let item = SealedItem::Secret { secret: stored.secret.clone(), version: stored.version };
             Some((item, stored.value.as_ref()?))
         });
@@ -20,14 +20,14 @@ impl State {
             let StoredTarget::Sealed(sealed) = &webhook.target else { return None };
             Some((SealedItem::Webhook { name: webhook.name.clone(), id: webhook.id }, sealed))
         });
-        secrets.chain(webhooks).filter(|(_, sealed)| Some(sealed.key) != self.secrets().key())
+        secrets.chain(webhooks).filter(|(_, sealed)| Some(sealed.key) != self.flows.secrets().key())
     }
 
     pub(super) fn apply_key_rotation(&mut self, command: &KeyRotationCommand) -> Outcome {
         match command {
-            KeyRotationCommand::Start { key, replaces } => self.secrets.rotate_key(*key, *replaces)?,
+            KeyRotationCommand::Start { key, replaces } => self.flows.secrets.rotate_key(*key, *replaces)?,
             KeyRotationCommand::Reseal(values) => {
-                if values.iter().any(|(_, value)| Some(value.key) != self.secrets.key()) {
+                if values.iter().any(|(_, value)| Some(value.key) != self.flows.secrets.key()) {
                     return Err(Failure::new(Code::Conflict, "another request has changed the secret key again"));
                 }
                 for (item, value) in values {
@@ -44,7 +44,7 @@ impl State {
         let value = match command {
             Command::Secret(SecretCommand::Put { secret, value } | SecretCommand::Revoke { secret, value }) => {
                 // Putting the stored ciphertext again adds no value.
-                if self.secrets.newest(secret).is_some_and(|newest| newest.value.as_ref() == Some(value)) {
+                if self.flows.secrets.newest(secret).is_some_and(|newest| newest.value.as_ref() == Some(value)) {
                     return Ok(());
                 }
                 value
@@ -56,7 +56,7 @@ impl State {
             },
             _ => return Ok(()),
         };
-        if self.level() >= SAFE_CHANGES && self.secrets.is_retired_key(value.key) {
+        if self.level() >= SAFE_CHANGES && self.flows.secrets.is_retired_key(value.key) {
             return Err(Failure::new(Code::Unavailable, "the secret key was rotated during this request; try again"));
         }
         Ok(())
@@ -65,7 +65,7 @@ impl State {
     /// Replaces the ciphertext of a secret version or webhook, if it still exists.
     fn reseal(&mut self, item: &SealedItem, value: &Sealed) {
         match item {
-            SealedItem::Secret { secret, version } => self.secrets.reseal(secret, *version, value),
+            SealedItem::Secret { secret, version } => self.flows.secrets.reseal(secret, *version, value),
             SealedItem::Webhook { name, id } => {
                 if let Ok(webhook) = self.webhooks.find(name).cloned()
                     && webhook.id == *id
@@ -124,7 +124,7 @@ mod tests {
 
     /// Builds the command that reseals everything with the current key.
     fn reseal_all(state: &State) -> Command {
-        let key = state.secrets().key().unwrap();
+        let key = state.flows.secrets().key().unwrap();
         let values = state.sealed_with_old_keys().map(|(item, value)| (item, Sealed { key, ..value.clone() }));
         Command::KeyRotation(KeyRotationCommand::Reseal(values.collect()))
     }
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn resealing_keeps_version_numbers() {
         let mut state = rotating();
-        let versions = |state: &State| Vec::from_iter(state.secrets().versions().map(|stored| stored.version));
+        let versions = |state: &State| Vec::from_iter(state.flows.secrets().versions().map(|stored| stored.version));
         let before = versions(&state);
         assert_eq!(state.sealed_with_old_keys().count(), 4);
         let batch = reseal_all(&state);
@@ -181,7 +181,7 @@ mod tests {
         ] {
             apply(&mut state, command).unwrap();
         }
-        let values: Vec<_> = state.secrets().iter().filter_map(|stored| stored.value.clone()).collect();
+        let values: Vec<_> = state.flows.secrets().iter().filter_map(|stored| stored.value.clone()).collect();
         assert_eq!(values, [sealed(2, "a2"), sealed(2, "c1")]);
         assert_eq!(state.webhooks().find("ops").unwrap().target, StoredTarget::Sealed(sealed(2, "2")));
     }

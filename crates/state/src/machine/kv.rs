@@ -62,7 +62,7 @@ impl State {
             let message = format!("the quota of the key-value store must be at least {MIN_QUOTA_BYTES} bytes");
             return Err(Failure::new(Code::Invalid, message));
         }
-        if let Some(cluster) = &mut self.cluster {
+        if let Some(cluster) = &mut self.nodes_mut().cluster {
             Arc::make_mut(cluster).kv_quota = bytes;
         }
         self.kv.set_quota(bytes);
@@ -77,7 +77,7 @@ impl State {
                 "a write limit of 0 would reject every write; set at least 1 per second, or `off` for no limit",
             ));
         }
-        if let Some(cluster) = &mut self.cluster {
+        if let Some(cluster) = &mut self.nodes_mut().cluster {
             Arc::make_mut(cluster).kv_write_limit = writes;
         }
         Ok(Reply::Done)

@@ -35,6 +35,7 @@ impl State {
         }
         let is_outdated = |node: &&Node| node.level < needed;
         let older: Vec<String> = self
+            .nodes()
             .controls()
             .filter(is_outdated)
             .map(|node| format!("'{}' (release {})", node.name, node.release))
@@ -66,7 +67,7 @@ impl State {
     /// The command that records a connected worker's level, if the record differs and the cluster can store it.
     pub fn worker_level_update(&self, node: NodeId, boot: RequestId, level: u32) -> Option<Command> {
         let record =
-            self.node(node).filter(|record| !record.is_control() && record.boot(Role::Worker) == Some(boot))?;
+            self.nodes().node(node).filter(|record| !record.is_control() && record.boot(Role::Worker) == Some(boot))?;
         let needs_update = self.level() >= WORKER_LEVELS && record.supported_level() != level.max(FLEET);
         needs_update.then_some(Command::SetWorkerLevel { node, boot, level })
     }

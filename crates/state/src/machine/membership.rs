@@ -11,34 +11,34 @@ use longshore_wire::{ClusterId, Code, Failure, NodeId};
 impl State {
     /// Bootstraps the cluster with its initial credentials. Idempotent for the same id.
     pub(crate) fn init(&mut self, ctx: ApplyContext, id: ClusterId, name: &str, verifiers: &[Verifier]) -> Outcome {
-        let is_new = self.cluster.is_none();
-        self.create_cluster(ctx, id, name)?;
+        let is_new = self.nodes().cluster.is_none();
+        self.nodes_mut().create_cluster(ctx, id, name)?;
         if is_new {
-            self.credentials = initial_credentials(verifiers, ctx.now_ms);
+            self.auth_mut().credentials = initial_credentials(verifiers, ctx.now_ms);
         }
         Ok(Reply::Done)
     }
 
     /// Removes a node and its tasks. Fails if one of its tasks may hold a lease, or it is the ring's only owner.
     pub(crate) fn remove_node(&mut self, ctx: ApplyContext, id: NodeId) -> Outcome {
-        let Some(node) = self.nodes.get(&id).cloned() else {
+        let Some(node) = self.nodes().by_id.get(&id).cloned() else {
             return Err(Failure::new(Code::NotFound, format!("no node {id}")));
         };
-        self.check_no_leases(&node, ctx.now_ms)?;
-        self.leave_ring(&node)?;
-        self.save_own_secret(ctx, id);
-        self.remove_tasks_on(id);
+        self.flows.check_no_leases(&node, ctx.now_ms)?;
+        self.nodes_mut().leave_ring(&node)?;
+        self.auth_mut().save_own_secret(ctx, id);
+        self.flows.remove_tasks_on(id);
         self.update_queue(ctx).remove_worker(&node);
-        self.unregister(ctx.index, &node);
+        self.nodes_mut().unregister(ctx.index, &node);
         Ok(Reply::Done)
     }
 
     /// Removes those of these ephemeral workers that are still expirable, and allows them to register again later.
     pub(crate) fn remove_expired_workers(&mut self, ctx: ApplyContext, workers: &[NodeId]) -> Outcome {
         for worker in workers {
-            if self.node(*worker).is_some_and(|node| self.is_expirable(node)) {
+            if self.nodes().node(*worker).is_some_and(|node| self.is_expirable(node)) {
                 self.remove_node(ctx, *worker)?;
-                self.admit_expired(ctx, *worker);
+                self.auth_mut().admit_expired(ctx, *worker);
             }
         }
         Ok(Reply::Done)
@@ -50,8 +50,8 @@ impl State {
         node.ephemeral
             && node.state == NodeState::NotConnected
             && !node.is_control()
-            && self.replaced_worker(node.id).is_none()
-            && self.tasks_on(node.id).all(|task| !task.exclusive || task.state().is_final())
-            && self.instances_pinned_to(node.id).is_empty()
+            && self.auth().replaced_worker(node.id).is_none()
+            && self.flows.tasks_on(node.id).all(|task| !task.exclusive || task.state().is_final())
+            && self.flows.instances_pinned_to(node.id).is_empty()
     }
 }

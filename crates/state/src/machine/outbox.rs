@@ -18,8 +18,8 @@ impl State {
 
     /// Iterates over each app and topic for which a worker may hold records, possibly with repeats.
     pub fn outbox_grants(&self, node: NodeId) -> impl Iterator<Item = (&str, &str)> {
-        let apps: BTreeSet<&str> = self.tasks_on(node).map(|task| task.app.as_str()).collect();
-        let current = apps.into_iter().flat_map(|app| declared_topics(self, app).map(move |topic| (app, topic)));
+        let apps: BTreeSet<&str> = self.flows.tasks_on(node).map(|task| task.app.as_str()).collect();
+        let current = apps.into_iter().flat_map(|app| declared_topics(&self.flows, app).map(move |topic| (app, topic)));
         current.chain(self.outboxes.grants(node))
     }
 
@@ -28,7 +28,7 @@ impl State {
     /// # Errors
     /// The rejection that applying the command would give.
     pub fn check_outbox_command(&self, command: &OutboxCommand, now_ms: u64) -> Result<(), Failure> {
-        let ctx = ApplyContext { index: self.applied, now_ms, reply_budget: 0 };
+        let ctx = ApplyContext { index: self.nodes().applied, now_ms, reply_budget: 0 };
         self.clone().apply_outbox_command(ctx, command).map(drop)
     }
 
@@ -44,7 +44,7 @@ impl State {
         if self.level() < SAFE_CHANGES {
             return;
         }
-        let now = self.inner.clone();
+        let now = self.flows.clone();
         for item in before.tasks.diff(&now.tasks) {
             let Some(old) = before.tasks.get(diff_key(&item)) else { continue };
             if now.tasks.get(diff_key(&item)).is_none_or(|new| new.app != old.app || new.version != old.version) {
@@ -53,15 +53,15 @@ impl State {
                 }
             }
         }
-        for node in before.nodes.diff(&now.nodes).map(|item| *diff_key(&item)) {
-            if now.node(node).is_some() {
+        for node in before.nodes().by_id.diff(&now.nodes().by_id).map(|item| *diff_key(&item)) {
+            if now.nodes().node(node).is_some() {
                 continue;
             }
             for backlog in self.outboxes.clone().on(node) {
                 let text = format!("still held {} records when the worker was removed", backlog.records);
                 self.record_outbox_event(ctx, &backlog_event(before, node, backlog, "outbox.stranded", &text));
             }
-            self.outboxes.mark_removed(node, &now);
+            self.outboxes.mark_removed(node, now.nodes());
         }
     }
 
@@ -85,14 +85,14 @@ impl State {
         } else {
             return Ok(Reply::Done);
         };
-        let event = outbox_event(self, node, (app, topic), "outbox.gap", &text);
+        let event = outbox_event(&self.flows, node, (app, topic), "outbox.gap", &text);
         self.record_outbox_event(ctx, &event.with("missing", missing).with("corrupt", corrupt));
         Ok(Reply::Done)
     }
 
     fn report_outbox(&mut self, ctx: ApplyContext, node: NodeId, backlogs: &[OutboxBacklog]) -> Outcome {
         let invalid = |message| Failure::new(Code::Invalid, message);
-        if self.node(node).is_none() {
+        if self.nodes().node(node).is_none() {
             return Err(Failure::new(Code::NotFound, format!("no node {node}")));
         }
         if backlogs.len() > MAX_REPORTED_BACKLOGS {
@@ -109,14 +109,14 @@ impl State {
             if let Some(blockage) = &backlog.blocked
                 && !is_blocked_in(&earlier, backlog)
             {
-                let event = backlog_event(self, node, backlog, "outbox.blocked", &format!("is {blockage}"));
+                let event = backlog_event(&self.flows, node, backlog, "outbox.blocked", &format!("is {blockage}"));
                 self.record_outbox_event(ctx, &event.with("reason", &blockage.cause));
             }
         }
         for backlog in &earlier {
             if backlog.blocked.is_some() && !is_blocked_in(backlogs, backlog) {
                 let queue = (backlog.app.as_str(), backlog.topic.as_str());
-                let event = outbox_event(self, node, queue, "outbox.unblocked", "is no longer blocked");
+                let event = outbox_event(&self.flows, node, queue, "outbox.unblocked", "is no longer blocked");
                 self.record_outbox_event(ctx, &event);
             }
         }
@@ -137,7 +137,7 @@ fn declared_topics<'a>(flows: &'a Flows, app: &str) -> impl Iterator<Item = &'a 
 }
 
 fn outbox_event(flows: &Flows, node: NodeId, (app, topic): (&str, &str), kind: &str, predicate: &str) -> NewEvent {
-    let name = flows.node_name(node);
+    let name = flows.nodes().node_name(node);
     NewEvent::new(Category::Tasks, kind, format!("the outbox of {app} on {name} for topic {topic} {predicate}"))
         .with_node(node, &name)
         .with("app", app)

@@ -12,21 +12,21 @@ impl State {
         request: Option<&Command>,
         plans: &[RolloutPlan],
     ) -> Outcome {
-        if !plans.iter().all(|plan| self.is_plan_current(plan)) {
+        if !plans.iter().all(|plan| self.flows.is_plan_current(plan)) {
             return Ok(Reply::Stale);
         }
-        let before = self.inner.clone();
+        let before = self.flows.clone();
         if let Some(secret @ Command::Secret(_)) = request {
             self.execute(ctx, secret)?;
         }
         for RolloutPlan { instance, steps, .. } in plans {
-            if steps.iter().any(|step| self.apply_step(ctx, instance, step).is_err()) {
-                self.inner = before;
+            if steps.iter().any(|step| self.flows.apply_step(ctx, instance, step).is_err()) {
+                self.flows = before;
                 return Ok(Reply::Stale);
             }
-            self.outdate_plans(ctx, instance);
-            if self.tick_rules_differ(&before, instance) {
-                self.reject_ticks_before(instance, ctx.now_ms);
+            self.flows.outdate_plans(ctx, instance);
+            if self.flows.tick_rules_differ(&before, instance) {
+                self.flows.reject_ticks_before(instance, ctx.now_ms);
             }
         }
         Ok(Reply::Done)

@@ -14,7 +14,7 @@ const MAX_PLATFORM_BYTES: usize = 64;
 impl State {
     /// The command that records a worker's reported platform, if the record differs and the cluster can store it.
     pub fn platform_update(&self, node: NodeId, platform: &Labels) -> Option<Command> {
-        let record = self.node(node).filter(|record| record.is_worker())?;
+        let record = self.nodes().node(node).filter(|record| record.is_worker())?;
         let needs_update = self.level() >= TASK_CONFIG && *record.platform != *platform && is_valid_platform(platform);
         needs_update.then(|| Command::SetPlatform { node, platform: platform.clone() })
     }
@@ -24,7 +24,7 @@ impl State {
         if !is_valid_platform(platform) {
             return Err(Failure::new(Code::Invalid, "a platform must have the labels `arch` and `os`"));
         }
-        self.worker_mut(node)?.platform = Arc::new(platform.clone());
+        self.nodes_mut().worker_mut(node)?.platform = Arc::new(platform.clone());
         Ok(Reply::Done)
     }
 }

@@ -14,10 +14,10 @@ impl State {
     /// The archives and queued files that every control node stores. A backup needs only the archives, because a
     /// restore ends everything that is queued.
     pub fn replicated_blobs(&self) -> BTreeSet<Digest> {
-        self.blobs().into_keys().chain(self.queue.files()).collect()
+        self.flows.blobs().into_keys().chain(self.queue.files()).collect()
     }
 
     pub(crate) const fn update_queue(&mut self, ctx: ApplyContext) -> QueueUpdate<'_> {
-        QueueUpdate { queue: &mut self.queue, auth: &mut self.inner.inner, topics: &mut self.topics, ctx }
+        QueueUpdate { queue: &mut self.queue, auth: &mut self.flows.auth, topics: &mut self.topics, ctx }
     }
 }

@@ -21,11 +21,11 @@ impl State {
     /// # Errors
     /// [`Code::Forbidden`] for a replaced worker, [`Code::Unavailable`] while its successor must wait.
     pub fn check_succession(&self, worker: &WorkerNode, now_ms: u64) -> Result<(), Failure> {
-        if let Some(replaced) = self.replaced_worker(worker.node) {
+        if let Some(replaced) = self.auth().replaced_worker(worker.node) {
             return Err(Failure::new(Code::Forbidden, format!("another machine has replaced '{}'", replaced.name)));
         }
         for old in self.registered_predecessors(worker) {
-            if !old.is_disconnected() || self.check_no_leases(old, now_ms).is_err() {
+            if !old.is_disconnected() || self.flows.check_no_leases(old, now_ms).is_err() {
                 let message = format!(
                     "this machine replaces '{}' once the old machine's leases have expired, within about a minute",
                     old.name
@@ -39,61 +39,63 @@ impl State {
     /// Registers a worker, with what its join token, its admission or its predecessor gives it.
     pub(super) fn enroll_worker(&mut self, ctx: ApplyContext, worker: &WorkerNode) -> Outcome {
         self.check_succession(worker, ctx.now_ms)?;
-        let is_new = self.node(worker.node).is_none();
+        let is_new = self.nodes().node(worker.node).is_none();
         let predecessors: Vec<Node> = self.registered_predecessors(worker).cloned().collect();
         // After a restore, the ticket of a worker that had registered has newer labels than its predecessor.
-        let has_own_labels = self.admission(worker.node).is_some_and(|admission| admission.ticket.node.is_some());
-        let reply = self.register_worker(ctx, worker)?;
-        self.finish_admission(worker.node);
-        self.set_join_labels(worker.node, &worker.credential);
+        let has_own_labels =
+            self.auth().admission(worker.node).is_some_and(|admission| admission.ticket.node.is_some());
+        let reply = self.nodes_mut().register_worker(ctx, worker)?;
+        self.auth_mut().finish_admission(worker.node);
+        self.auth_mut().set_join_labels(worker.node, &worker.credential);
         for old in &predecessors {
             if !has_own_labels {
-                let new = self.worker_mut(worker.node)?;
+                let new = self.nodes_mut().worker_mut(worker.node)?;
                 // The join has checked that both sets fit, but labels may have been added since.
                 let merged = old.set_labels.with_changes(&new.set_labels, &[]);
                 new.set_labels = merged.map_or_else(|_| Arc::clone(&old.set_labels), Arc::new);
             }
             self.take_over(ctx, old.id, worker.node)?;
         }
-        if is_new && (self.take_standby(&worker.credential) || self.replaced_workers.contains_key(&worker.node)) {
-            self.worker_mut(worker.node)?.desired_state = DesiredNodeState::Standby;
+        if is_new && (self.take_standby(&worker.credential) || self.auth().replaced_workers.contains_key(&worker.node))
+        {
+            self.nodes_mut().worker_mut(worker.node)?.desired_state = DesiredNodeState::Standby;
         }
         Ok(reply)
     }
 
     /// Removes the worker `old`, and reserves for `new` the tasks that depend on its data.
     fn take_over(&mut self, ctx: ApplyContext, old: NodeId, new: NodeId) -> Result<(), Failure> {
-        let waiting = self.instances_waiting_for(old);
+        let waiting = self.flows.instances_waiting_for(old);
         self.remove_node(ctx, old)?;
-        self.move_started_specs(old, new);
-        self.move_pins(old, new, waiting);
-        if let Some(alias) = self.replaced_worker(old).map(ReplacedWorker::alias) {
-            self.rename_locations(old, &alias);
+        self.flows.move_started_specs(old, new);
+        self.flows.move_pins(old, new, waiting);
+        if let Some(alias) = self.auth().replaced_worker(old).map(ReplacedWorker::alias) {
+            self.flows.rename_locations(old, &alias);
         }
-        self.modify_replaced(old, |replaced| replaced.successor = Some(new));
-        self.prune_secrets();
+        self.auth_mut().modify_replaced(old, |replaced| replaced.successor = Some(new));
+        self.flows.prune_secrets();
         Ok(())
     }
 
     /// Whether this is the first registration of a replacement machine that still needs its data.
     fn take_standby(&mut self, credential: &str) -> bool {
         // Look first: a mutable lookup would copy the map, which makes every control node recheck all its sessions.
-        if self.credential(credential).is_none_or(|entry| entry.succession.is_none()) {
+        if self.auth().credential(credential).is_none_or(|entry| entry.succession.is_none()) {
             return false;
         }
         let succession =
-            self.credentials.get_mut(credential).and_then(|entry| Arc::make_mut(entry).succession.as_mut());
+            self.auth_mut().credentials.get_mut(credential).and_then(|entry| Arc::make_mut(entry).succession.as_mut());
         succession.is_some_and(|succession| std::mem::take(&mut succession.standby))
     }
 
     /// The workers that this one replaces, and whose records still exist.
     fn registered_predecessors(&self, worker: &WorkerNode) -> impl Iterator<Item = &Node> {
-        let credential = self.credential(&worker.credential).filter(|entry| entry.revoked_ms.is_none());
-        let succession = match self.node(worker.node) {
+        let credential = self.auth().credential(&worker.credential).filter(|entry| entry.revoked_ms.is_none());
+        let succession = match self.nodes().node(worker.node) {
             Some(_) => None,
             None => credential.and_then(|entry| entry.succession.as_ref()),
         };
         let ids = succession.into_iter().flat_map(|succession| &succession.predecessors);
-        ids.filter_map(|id| self.node(self.replaced_worker(*id)?.node))
+        ids.filter_map(|id| self.nodes().node(self.auth().replaced_worker(*id)?.node))
     }
 }

@@ -28,12 +28,12 @@ impl State {
     /// Counts the nodes, credentials, apps, instances, tasks and keys.
     pub fn counts(&self) -> Counts {
         Counts {
-            control_nodes: self.controls().count(),
-            workers: self.workers().count(),
-            credentials: self.credentials.len(),
-            apps: self.apps.len(),
-            instances: self.instances.len(),
-            tasks: self.tasks.len(),
+            control_nodes: self.nodes().controls().count(),
+            workers: self.nodes().workers().count(),
+            credentials: self.auth().credentials.len(),
+            apps: self.flows.apps.len(),
+            instances: self.flows.instances.len(),
+            tasks: self.flows.tasks.len(),
             keys: self.kv.len(),
         }
     }
@@ -47,45 +47,45 @@ impl State {
     /// - All cached outcomes are evicted, because the old group may have applied requests that this state lacks.
     /// - Nothing that is queued is sent any more, for the same reason.
     pub fn restore(&mut self, index: u64, old_node: Option<NodeId>, new_node: NodeId, epoch: u64) {
-        self.applied = index;
+        self.nodes_mut().applied = index;
         self.dedup = Arc::new(self.dedup.evicted_up_to(index));
         if self.level() >= longshore_wire::level::TOPICS {
             self.responses = Responses::evicted_up_to(index);
         }
-        let controls: Vec<_> = self.controls().cloned().collect();
-        let replaced = std::mem::take(&mut self.controls);
-        if let Some(cluster) = &mut self.cluster {
+        let controls: Vec<_> = self.nodes().controls().cloned().collect();
+        let replaced = std::mem::take(&mut self.nodes_mut().controls);
+        if let Some(cluster) = &mut self.nodes_mut().cluster {
             Arc::make_mut(cluster).replaced.extend(replaced);
         }
         for mut node in controls {
             if node.is_worker() {
                 Arc::make_mut(&mut node.roles).remove(&Role::Control);
                 Arc::make_mut(&mut node.boots).remove(&Role::Control);
-                self.nodes.insert(node.id, Arc::new(node));
+                self.nodes_mut().by_id.insert(node.id, Arc::new(node));
                 continue;
             }
-            self.unregister(index, &node);
+            self.nodes_mut().unregister(index, &node);
         }
         let old_node = old_node.map(Holder::Node);
         let is_rebound = |credential: &&Credential| {
             credential.role == Role::Control && credential.holder.is_some() && credential.holder == old_node
         };
         let names: Vec<String> =
-            self.credentials().filter(is_rebound).map(|credential| credential.name.clone()).collect();
+            self.auth().credentials().filter(is_rebound).map(|credential| credential.name.clone()).collect();
         for name in names {
-            if let Some(credential) = self.credentials.get_mut(&name) {
+            if let Some(credential) = self.auth_mut().credentials.get_mut(&name) {
                 Arc::make_mut(credential).holder = Some(Holder::Node(new_node));
             }
         }
-        self.cancel_deletions();
-        self.ring.reset_owners(epoch);
-        self.hold_exclusive_tasks();
-        let snapshot_revision = self.last_revision;
+        self.flows.cancel_deletions();
+        self.nodes_mut().ring.reset_owners(epoch);
+        self.flows.hold_exclusive_tasks();
+        let snapshot_revision = self.nodes().last_revision;
         self.advance_counters(epoch);
-        self.start_lost_history(snapshot_revision);
+        self.flows.start_lost_history(snapshot_revision);
         let ctx = ApplyContext { index, now_ms: epoch.saturating_mul(1000), reply_budget: 0 };
-        if !self.has_legacy_rollouts() {
-            self.choose_specs_again(ctx);
+        if !self.flows.has_legacy_rollouts() {
+            self.flows.choose_specs_again(ctx);
         }
         self.update_queue(ctx).end_after_restore();
     }
@@ -93,8 +93,8 @@ impl State {
     /// Advances all counters past any value that the old group can have issued, assuming fewer than a million revisions
     /// and fencing numbers per second. `seconds` is the current Unix time.
     fn advance_counters(&mut self, seconds: u64) {
-        let min_revision = seconds.saturating_mul(1_000_000).max(self.applied);
-        self.last_revision = min_revision.max(self.last_revision + 1);
+        let min_revision = seconds.saturating_mul(1_000_000).max(self.nodes().applied);
+        self.nodes_mut().last_revision = min_revision.max(self.nodes().last_revision + 1);
         // The key history restarts here, so every older watch gets a gap.
         self.kv.restore_revision(min_revision.max(self.kv.revision() + 1));
         self.topics.skip_to(min_revision);
@@ -108,14 +108,14 @@ impl State {
                 &NewEvent::action("cluster.restored", text),
             );
         }
-        for mut node in self.nodes().cloned().collect::<Vec<_>>() {
+        for mut node in self.nodes().iter().cloned().collect::<Vec<_>>() {
             node.generation.0 = node.generation.0.max(seconds);
-            self.insert_node(node);
+            self.nodes_mut().insert_node(node);
         }
-        let leased = self.tasks.values().filter(|task| task.should_run() && task.has_lease());
+        let leased = self.flows.tasks.values().filter(|task| task.should_run() && task.has_lease());
         for mut task in leased.map(|task| Task::clone(task)).collect::<Vec<_>>() {
-            task.restart_and_fence(self.last_revision);
-            self.insert_task(task);
+            task.restart_and_fence(self.nodes().last_revision);
+            self.flows.insert_task(task);
         }
     }
 
@@ -124,7 +124,7 @@ impl State {
     pub fn raise_level_for_restore(&mut self) {
         if self.level() < DURABLE_WORKERS
             && !self.is_level_held()
-            && let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut)
+            && let Some(cluster) = self.nodes_mut().cluster.as_mut().map(Arc::make_mut)
         {
             cluster.level = DURABLE_WORKERS;
             cluster.level_release = env!("CARGO_PKG_VERSION").to_owned();
@@ -151,12 +151,16 @@ mod tests {
         assert_eq!(crate::Counts { control_nodes: old.control_nodes, ..new }, old);
         assert_eq!((after.applied(), after.kv_revision()), (index, 1_000_000_000_000));
         assert!(after.kv_changes(before.kv_revision()).is_err(), "a watch gets a gap");
-        let replaced = before.controls().map(|node| node.id).collect();
+        let replaced = before.nodes().controls().map(|node| node.id).collect();
         assert_eq!(after.cluster(), Some(&crate::Cluster { replaced, ..before.cluster().unwrap().clone() }));
-        assert!((0..SLOTS).all(|number| after.ring().owner(Slot(number)).is_none()));
-        after.ring.set_owners(&[restoring_node]);
+        assert!((0..SLOTS).all(|number| after.nodes().ring().owner(Slot(number)).is_none()));
+        after.nodes_mut().ring.set_owners(&[restoring_node]);
         assert!(
-            after.ring().owner(Slot(0)).is_some_and(|(owner, epoch)| owner == restoring_node && epoch.0 > 1_000_000)
+            after
+                .nodes()
+                .ring()
+                .owner(Slot(0))
+                .is_some_and(|(owner, epoch)| owner == restoring_node && epoch.0 > 1_000_000)
         );
     }
 }

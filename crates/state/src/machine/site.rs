@@ -17,34 +17,39 @@ impl State {
     #[must_use]
     pub fn filter_for_site(&self, selector: &Selector) -> Self {
         let mut site = self.clone();
-        let Nodes { applied, last_revision: stamp, cluster, ring, .. } = self.inner.inner.inner.clone();
-        site.inner.inner.inner = Nodes { applied, last_revision: stamp, cluster, ring, ..Nodes::default() };
-        site.instances.clear();
-        site.tasks.clear();
-        site.tasks_by_node.clear();
+        let Nodes { applied, last_revision: stamp, cluster, ring, .. } = self.flows.auth.nodes.clone();
+        site.flows.auth.nodes = Nodes { applied, last_revision: stamp, cluster, ring, ..Nodes::default() };
+        site.flows.instances.clear();
+        site.flows.tasks.clear();
+        site.flows.tasks_by_node.clear();
         site.outboxes.by_node.clear();
         let mut apps = BTreeSet::new();
-        for node in self.nodes().filter(|node| node.matches_trusted(selector)) {
-            site.insert_node(node.clone());
+        for node in self.nodes().iter().filter(|node| node.matches_trusted(selector)) {
+            site.nodes_mut().insert_node(node.clone());
             site.outboxes
                 .by_node
                 .extend(self.outboxes.by_node.get(&node.id).map(|outbox| (node.id, Arc::clone(outbox))));
-            for task in self.tasks_on(node.id) {
+            for task in self.flows.tasks_on(node.id) {
                 // The original note names the worker that has the data, which may be outside the site.
                 let data_note = task.data_note.as_ref().map(|_| "some of its data is on another worker".to_owned());
-                site.insert_task(Task { data_note, ..task.clone() });
-                if let Some(instance) = self.instances.get(&task.instance) {
-                    site.instances.entry(task.instance.clone()).or_insert_with(|| instance.without_removed_losses());
+                site.flows.insert_task(Task { data_note, ..task.clone() });
+                if let Some(instance) = self.flows.instances.get(&task.instance) {
+                    site.flows
+                        .instances
+                        .entry(task.instance.clone())
+                        .or_insert_with(|| instance.without_removed_losses());
                 }
                 apps.insert(&task.app);
             }
         }
         // Other apps are hidden, because a request runs the app's code on the worker with access to the app's keys.
         let has_no_flows = |name: &str| {
-            self.app(name).is_some_and(|app| app.versions.values().all(|version| version.manifest.flows.is_empty()))
+            self.flows
+                .app(name)
+                .is_some_and(|app| app.versions.values().all(|version| version.manifest.flows.is_empty()))
         };
-        let visible = self.apps.iter().filter(|(name, _)| apps.contains(name) || has_no_flows(name));
-        site.apps = visible.map(|(name, app)| (name.clone(), Arc::clone(app))).collect();
+        let visible = self.flows.apps.iter().filter(|(name, _)| apps.contains(name) || has_no_flows(name));
+        site.flows.apps = visible.map(|(name, app)| (name.clone(), Arc::clone(app))).collect();
         site
     }
 }

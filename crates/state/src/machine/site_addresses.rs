@@ -10,7 +10,7 @@ use longshore_wire::{ClusterUri, NodeId};
 impl State {
     /// The command that records a worker's site addresses, if the record differs and the cluster can store them.
     pub fn site_addresses_update(&self, node: NodeId, addresses: &[ClusterUri]) -> Option<Command> {
-        let record = self.node(node).filter(|record| record.is_worker())?;
+        let record = self.nodes().node(node).filter(|record| record.is_worker())?;
         let needs_update = self.level() >= SAFE_CHANGES
             && *record.site_addresses != *addresses
             && check_worker_addresses(addresses).is_ok();
@@ -19,7 +19,7 @@ impl State {
 
     pub(super) fn set_site_addresses(&mut self, node: NodeId, addresses: &[ClusterUri]) -> Outcome {
         check_worker_addresses(addresses)?;
-        self.worker_mut(node)?.site_addresses = addresses.into();
+        self.nodes_mut().worker_mut(node)?.site_addresses = addresses.into();
         Ok(Reply::Done)
     }
 }

@@ -11,7 +11,7 @@ impl State {
     /// Invalidates an instance's past ticks if the command, which has succeeded, changes which ticks it runs. Nobody
     /// has claimed those ticks, so a new task would take the last one for a run that was missed during its move.
     pub(super) fn invalidate_past_ticks<'a>(&mut self, ctx: ApplyContext, before: &'a Flows, command: &'a Command) {
-        let if_changed = |name: &'a String| self.tick_rules_differ(before, name).then_some(name);
+        let if_changed = |name: &'a String| self.flows.tick_rules_differ(before, name).then_some(name);
         let name = match command {
             _ if self.level() < SAFE_CHANGES => None,
             Command::SetInstance { instance, desired: DesiredInstanceState::Running } => {
@@ -28,7 +28,7 @@ impl State {
             _ => None,
         };
         if let Some(name) = name {
-            self.reject_ticks_before(name, ctx.now_ms);
+            self.flows.reject_ticks_before(name, ctx.now_ms);
         }
     }
 }

@@ -62,14 +62,16 @@ impl State {
     pub(super) fn apply_topic_command(&mut self, ctx: ApplyContext, command: &TopicCommand) -> Outcome {
         match command {
             TopicCommand::Create { topic, partitions, keep } if self.topics.get(topic).is_none() => {
-                let id = self.next_revision(ctx);
+                let id = self.flows.next_revision(ctx);
                 self.topics.create(id, topic, partitions.unwrap_or(1), keep.unwrap_or_default())
             }
             TopicCommand::Create { topic, partitions, keep } => {
                 self.topics.check_same_settings(topic, *partitions, *keep)
             }
             TopicCommand::SetRetention { topic, keep } => self.topics.set_retention(topic, *keep),
-            TopicCommand::Delete { topic } => self.check_no_consumer(topic).and_then(|()| self.topics.delete(topic)),
+            TopicCommand::Delete { topic } => {
+                self.flows.check_no_consumer(topic).and_then(|()| self.topics.delete(topic))
+            }
             TopicCommand::Commit(commit) => self.topics.commit(commit),
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
             TopicCommand::Expire { topic } => self.topics.expire(topic, ctx.now_ms),

@@ -66,11 +66,11 @@ impl Nodes {
         let mut found: Vec<&Node> = exact.into_iter().filter_map(|id| self.node(id)).collect();
         if found.is_empty() {
             // OpenSSH converts host names to lower case.
-            found = self.nodes().filter(|node| node.name.eq_ignore_ascii_case(text)).collect();
+            found = self.iter().filter(|node| node.name.eq_ignore_ascii_case(text)).collect();
         }
         let is_number = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
         if found.is_empty() && !is_number {
-            found = self.nodes().filter(|node| node.id.to_string().starts_with(&id)).collect();
+            found = self.iter().filter(|node| node.id.to_string().starts_with(&id)).collect();
         }
         found
     }

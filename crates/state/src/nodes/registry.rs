@@ -144,7 +144,7 @@ impl Nodes {
 
     /// Records whether a control node is connected to the leader.
     pub(crate) fn set_alive(&mut self, ctx: ApplyContext, control: NodeId, alive: bool) -> Outcome {
-        match self.nodes.get_mut(&control) {
+        match self.by_id.get_mut(&control) {
             Some(node) if node.is_control() => {
                 let node = Arc::make_mut(node);
                 if node.alive != alive {
@@ -189,7 +189,7 @@ impl Nodes {
 
     /// Removes a node from all indexes, and reserves its short id.
     pub(crate) fn unregister(&mut self, index: u64, node: &Node) {
-        self.nodes.remove(&node.id);
+        self.by_id.remove(&node.id);
         self.names.remove(&(node.name.clone(), node.id));
         self.controls.remove(&node.id);
         self.short_ids.remove(&node.short_id);
@@ -198,7 +198,7 @@ impl Nodes {
 
     /// Looks up a worker's record for modification.
     pub(crate) fn worker_mut(&mut self, id: NodeId) -> Result<&mut Node, Failure> {
-        match self.nodes.get_mut(&id) {
+        match self.by_id.get_mut(&id) {
             Some(node) if node.is_worker() => Ok(Arc::make_mut(node)),
             _ => Err(Failure::new(Code::NotFound, format!("no worker {id}"))),
         }
@@ -206,7 +206,7 @@ impl Nodes {
 
     /// A copy of the node's record, or a new record with a free short id.
     fn existing_or_new(&mut self, ctx: ApplyContext, id: NodeId) -> Node {
-        if let Some(node) = self.nodes.get(&id) {
+        if let Some(node) = self.by_id.get(&id) {
             return node.as_ref().clone();
         }
         Node { short_id: self.next_free_short_id(ctx.index), since_ms: ctx.now_ms, ..Node::new(id, String::new()) }
@@ -227,7 +227,7 @@ impl Nodes {
         if node.is_control() {
             self.controls.insert(id);
         }
-        if let Some(before) = self.nodes.insert(id, Arc::new(node)) {
+        if let Some(before) = self.by_id.insert(id, Arc::new(node)) {
             self.names.remove(&(before.name.clone(), id));
         }
         self.names.insert((name, id));

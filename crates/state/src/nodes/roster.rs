@@ -57,7 +57,7 @@ pub enum Change {
 impl Nodes {
     /// Returns a point-in-time view of all nodes and of the control node that owns each worker.
     pub fn roster(&self) -> Roster {
-        Roster { nodes: self.nodes.clone(), ring: self.ring.clone() }
+        Roster { nodes: self.by_id.clone(), ring: self.ring.clone() }
     }
 
     /// A node's displayed state.
@@ -145,10 +145,10 @@ mod tests {
 
     /// Applies one command as one log entry, and returns the resulting changes.
     fn apply_and_diff(state: &mut State, index: u64, command: Command) -> Vec<Change> {
-        let before = state.roster();
+        let before = state.nodes().roster();
         let proposal = Proposal { request_id: RequestId::from_u128(u128::from(index)), since: 0, now_ms: 0, command };
         assert!(state.apply(index, &[proposal]).iter().all(Result::is_ok));
-        state.roster().changes_since(&before)
+        state.nodes().roster().changes_since(&before)
     }
 
     /// Returns the state of a newly bootstrapped cluster.
@@ -224,7 +224,7 @@ mod tests {
         let mut after = before.clone();
         apply_and_diff(&mut after, 3, Command::RemoveNode { node: NodeId::from_u128(9) });
         apply_and_diff(&mut after, 5_000, worker(1, 10));
-        let changes = after.roster().changes_since(&before.roster());
+        let changes = after.nodes().roster().changes_since(&before.nodes().roster());
         let [Change::Left(old, _), Change::Joined(now)] = changes.as_slice() else { panic!("{changes:?}") };
         assert_eq!(old.node.short_id, now.node.short_id);
     }

@@ -174,7 +174,7 @@ impl fmt::Display for Selector {
 impl Nodes {
     /// The nodes that a selector matches, sorted by name.
     pub fn select(&self, selector: &Selector) -> Vec<&Node> {
-        let mut nodes: Vec<&Node> = self.nodes().filter(|node| selector.matches(node, self.node_state(node))).collect();
+        let mut nodes: Vec<&Node> = self.iter().filter(|node| selector.matches(node, self.node_state(node))).collect();
         nodes.dyn_sort_by(|a, b| (&a.name, a.short_id).cmp(&(&b.name, b.short_id)));
         nodes
     }

@@ -26,7 +26,7 @@ impl Nodes {
         let differs = |node: &Node| node.is_worker() && (node.desired_state, node.grace_ms) != (desired, grace_ms);
         for id in nodes {
             if self.node(*id).is_some_and(differs)
-                && let Some(node) = self.nodes.get_mut(id)
+                && let Some(node) = self.by_id.get_mut(id)
             {
                 let node = Arc::make_mut(node);
                 node.desired_state = desired;
@@ -39,7 +39,7 @@ impl Nodes {
     /// Changes the operator-assigned labels of nodes. Ignores removed nodes.
     pub(crate) fn set_labels(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
         for (id, labels) in self.labels_after_change(nodes, set, removed)? {
-            if let Some(node) = self.nodes.get_mut(&id) {
+            if let Some(node) = self.by_id.get_mut(&id) {
                 Arc::make_mut(node).set_labels = Arc::new(labels);
             }
         }

@@ -76,7 +76,7 @@ impl Affinity<'_> {
             ranked.truncate(count);
         }
         ranked.sort_unstable();
-        ranked.into_iter().filter_map(|(_, id)| self.state.short_ids.get(&id).copied()).collect()
+        ranked.into_iter().filter_map(|(_, id)| self.state.nodes().short_ids.get(&id).copied()).collect()
     }
 
     /// Returns up to `count` chosen workers, and the workers that were delayed and must be examined again.
@@ -88,7 +88,7 @@ impl Affinity<'_> {
         least_loaded: impl FnOnce(usize) -> Vec<NodeId>,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let Self { state, instance, .. } = *self;
-        if !state.tracks_data() || state.data_policy(instance) == DataPolicy::Scratch {
+        if !state.flows.tracks_data() || state.flows.data_policy(instance) == DataPolicy::Scratch {
             return (least_loaded(count), Vec::new());
         }
         let count = count.saturating_sub(self.exited_task_count(group));
@@ -101,7 +101,7 @@ impl Affinity<'_> {
         // For each task that may go to another worker, how long that worker must have been ready.
         let mut delays = vec![0; (count - best.len()).min(self.free.len())];
         for location in best {
-            match state.node(location.node) {
+            match state.nodes().node(location.node) {
                 _ if self.can_take(group, location.node) => chosen.push(location.node),
                 _ if location.pinned => {}
                 node => delays.push(node.map_or(0, |node| self.grace_ms(group, node))),
@@ -110,8 +110,10 @@ impl Affinity<'_> {
         delays.sort_unstable();
         let mut seen: BTreeSet<NodeId> = chosen.iter().copied().collect();
         let older = older.iter().map(|location| location.node).filter(|node| self.can_take(group, *node));
-        let others =
-            older.chain(least_loaded(count)).filter(|node| seen.insert(*node)).filter_map(|node| state.node(node));
+        let others = older
+            .chain(least_loaded(count))
+            .filter(|node| seen.insert(*node))
+            .filter_map(|node| state.nodes().node(node));
         let mut delayed = Vec::new();
         for (node, delay) in others.zip(delays) {
             // `since_ms` is from the clock of the worker's owner, which may be ahead.
@@ -128,10 +130,10 @@ impl Affinity<'_> {
     /// soon as the old record is removed.
     fn exited_task_count(&self, group: &Group) -> usize {
         let Self { state, instance, requirements, .. } = *self;
-        let is_pinned = state.data_policy(instance) == DataPolicy::Pinned;
+        let is_pinned = state.flows.data_policy(instance) == DataPolicy::Pinned;
         let tasks = group.tasks.iter().filter(|task| task.app == instance.app);
         let exited = tasks.filter(|task| task.exclusive && !task.assigned && task.state().is_final());
-        let nodes = exited.filter_map(|task| state.node(task.node));
+        let nodes = exited.filter_map(|task| state.nodes().node(task.node));
         nodes.filter(|node| is_pinned || (node.accepts_tasks() && requirements.are_met_by(node))).count()
     }
 
@@ -142,7 +144,7 @@ impl Affinity<'_> {
 
     /// Whether a worker with a group's data is free, still in that group, and has room.
     fn can_take(&self, group: &Group, node: NodeId) -> bool {
-        self.state.node(node).is_some_and(|node| {
+        self.state.nodes().node(node).is_some_and(|node| {
             self.is_free(node.short_id)
                 && self.instance.group_of(node) == group.value
                 && self.loads.has_room(node.short_id, self.requirements.reserve)

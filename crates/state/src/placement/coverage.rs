@@ -60,21 +60,24 @@ impl Shortages {
 impl State {
     /// The runtime that an instance's new tasks need.
     pub fn runtime_of(&self, instance: &Instance) -> Option<&String> {
-        self.flow_of(instance, instance.version).map(|(app, _)| &app.manifest.runtime)
+        self.flows.flow_of(instance, instance.version).map(|(app, _)| &app.manifest.runtime)
     }
 
     /// The workers that match an instance, but have no task of it and cannot accept one. Each list is sorted by name.
     pub fn skipped_workers(&self, instance: &Instance) -> BTreeMap<SkipReason, Vec<&Node>> {
         let mut skipped: BTreeMap<_, Vec<&Node>> = BTreeMap::new();
         let Some((selector, runtime)) = self.requirements(instance) else { return skipped };
-        let needed =
-            if instance.on == Distribution::All { self.new_task_reservation(instance) } else { Resources::default() };
-        let room = self.room_check(instance, needed);
+        let needed = if instance.on == Distribution::All {
+            self.flows.new_task_reservation(instance)
+        } else {
+            Resources::default()
+        };
+        let room = self.flows.room_check(instance, needed);
         let lacks_task = |node: &Node| {
             selector.matches(node, node.state)
-                && self.task_at(&instance.name, node.id).is_none_or(|task| !task.assigned)
+                && self.flows.task_at(&instance.name, node.id).is_none_or(|task| !task.assigned)
         };
-        for node in self.workers() {
+        for node in self.nodes().workers() {
             let missing_label = instance.per.as_ref().filter(|label| node.group(label).is_none());
             if missing_label.is_some_and(|label| node.label(label).flatten().is_none()) {
                 continue;
@@ -102,7 +105,7 @@ impl State {
 
     /// Whether a worker is drained, and the exit of all its tasks is committed.
     pub fn is_drained(&self, worker: &Node) -> bool {
-        worker.is_draining() && worker.state == NodeState::Stopped && self.tasks_on(worker.id).all(Task::is_done)
+        worker.is_draining() && worker.state == NodeState::Stopped && self.flows.tasks_on(worker.id).all(Task::is_done)
     }
 
     /// The instances that run nowhere, or have work without a worker. Ignores work that is about to be placed.
@@ -115,7 +118,7 @@ impl State {
             };
             Some((selector, runtime.clone(), scope))
         };
-        Shortages(self.instances().filter_map(shortage).collect())
+        Shortages(self.flows.instances().filter_map(shortage).collect())
     }
 
     /// Describes each value of an instance's `--per` label that lacks workers.
@@ -143,7 +146,7 @@ impl State {
         let reason = match self.unplaced(instance, now_ms) {
             Some(unplaced) if unplaced.cause == super::UnplacedCause::Placing => return None,
             Some(unplaced) => unplaced.reason,
-            None if remaining == 0 && self.placed_tasks(instance).any(|(task, _)| !task.is_done()) => {
+            None if remaining == 0 && self.flows.placed_tasks(instance).any(|(task, _)| !task.is_done()) => {
                 "the instance's other tasks have failed, or their workers are not connected".to_owned()
             }
             None => return None,
@@ -153,7 +156,8 @@ impl State {
 
     /// The connected workers that have a live task of the instance.
     fn active_workers(&self, instance: &Instance) -> impl Iterator<Item = &Node> {
-        self.placed_tasks(instance)
+        self.flows
+            .placed_tasks(instance)
             .filter(|(task, node)| !task.state().is_final() && !node.is_disconnected())
             .map(|(_, node)| node)
     }

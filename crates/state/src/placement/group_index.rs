@@ -36,9 +36,9 @@ impl Members {
     pub(super) fn to_group<'a>(&'a self, state: &'a State, instance: &'a Instance) -> Group<'a> {
         let mut group = Group::new(instance, Some(&self.value));
         for node in &self.holders {
-            match state.task_at(&instance.name, *node) {
+            match state.flows.task_at(&instance.name, *node) {
                 Some(task) => group.tasks.push(task),
-                None => group.vacant.extend(state.location_at(instance, *node)),
+                None => group.vacant.extend(state.flows.location_at(instance, *node)),
             }
         }
         group.vacant.dyn_sort_by_key(|location| location.preference());

@@ -61,20 +61,20 @@ pub(super) struct LoadTracker {
 
 impl LoadTracker {
     pub(super) fn add_task(&mut self, state: &State, task: &Task) {
-        self.loads.add(state.node(task.node), reserved(self.reservations.get(&task.instance), task));
+        self.loads.add(state.nodes().node(task.node), reserved(self.reservations.get(&task.instance), task));
     }
 
     pub(super) fn remove_task(&mut self, state: &State, task: &Task) {
-        self.loads.remove(state.node(task.node), reserved(self.reservations.get(&task.instance), task));
+        self.loads.remove(state.nodes().node(task.node), reserved(self.reservations.get(&task.instance), task));
     }
 
     /// Recounts an instance's tasks in `last_state`, if what they reserve differs in `state`.
     pub(super) fn update_instance(&mut self, last_state: &State, state: &State, name: &str) {
         let old = self.reservations.remove(name);
-        let new = state.instance(name).and_then(|instance| state.reservations(instance));
+        let new = state.flows.instance(name).and_then(|instance| state.flows.reservations(instance));
         if old != new {
-            for task in last_state.tasks_of_instance(name) {
-                let node = last_state.node(task.node);
+            for task in last_state.flows.tasks_of_instance(name) {
+                let node = last_state.nodes().node(task.node);
                 self.loads.remove(node, reserved(old.as_ref(), task));
                 self.loads.add(node, reserved(new.as_ref(), task));
             }

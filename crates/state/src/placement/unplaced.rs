@@ -71,13 +71,13 @@ impl State {
         }
         if instance.adopt_after.is_some() {
             return Some(Unplaced::new(
-                self.unclaimed_count(instance),
+                self.flows.unclaimed_count(instance),
                 UnplacedCause::Restored,
                 adoption_reason(&instance.name),
             ));
         }
-        let assigned = || self.tasks_of_instance(&instance.name).filter(|task| task.assigned);
-        let free = self.workers().filter(|node| self.is_free(instance, &requirements, node));
+        let assigned = || self.flows.tasks_of_instance(&instance.name).filter(|task| task.assigned);
+        let free = self.nodes().workers().filter(|node| self.is_free(instance, &requirements, node));
         let count = match instance.on {
             Distribution::All => free.count().max(usize::from(assigned().next().is_none())),
             Distribution::Partitions(count) => {
@@ -89,10 +89,10 @@ impl State {
         if count == 0 {
             return None;
         }
-        let mut groups = self.groups(instance);
+        let mut groups = self.flows.groups(instance);
         let group = groups.entry(None);
-        group.workers.extend(self.workers());
-        let room = self.room_check(instance, requirements.reserve);
+        group.workers.extend(self.nodes().workers());
+        let room = self.flows.room_check(instance, requirements.reserve);
         let (cause, reason) = self.explain(group, &requirements, &room, now_ms)?;
         Some(Unplaced::new(count, cause, reason))
     }
@@ -109,12 +109,12 @@ impl State {
         let can_run = |node: &Node| requirements.level <= node.supported_level();
         let is_available = |node: &Node| self.is_free(instance, requirements, node) && can_run(node) && room.fits(node);
         if instance.on.task_count().is_some()
-            && let Some(pin) = group.pins().find(|pin| !self.node(pin.node).is_some_and(is_available))
+            && let Some(pin) = group.pins().find(|pin| !self.nodes().node(pin.node).is_some_and(is_available))
         {
-            return Some((UnplacedCause::PinnedData, self.pin_wait_reason(group, pin, room)));
+            return Some((UnplacedCause::PinnedData, self.flows.pin_wait_reason(group, pin, room)));
         }
         let is_blocking = |task: &Task| {
-            let blocks_placement = || task.exclusive || self.node(task.node).is_some_and(Node::accepts_tasks);
+            let blocks_placement = || task.exclusive || self.nodes().node(task.node).is_some_and(Node::accepts_tasks);
             (!task.assigned && blocks_placement()) || !task.revoked.is_empty()
         };
         if let Some(task) = group.tasks.iter().find(|task| is_blocking(task)) {
@@ -148,16 +148,16 @@ impl State {
         node.accepts_tasks()
             && requirements.are_met_by(node)
             && !self.has_task(instance, node)
-            && !self.is_pinned_to_other_group(instance, node)
+            && !self.flows.is_pinned_to_other_group(instance, node)
     }
 
     fn has_task(&self, instance: &Instance, node: &Node) -> bool {
-        self.task_at(&instance.name, node.id).is_some_and(|task| task.assigned)
+        self.flows.task_at(&instance.name, node.id).is_some_and(|task| task.assigned)
     }
 
     /// Explains that a previous task must stop or release its partitions before new work is placed.
     fn blocking_task_reason(&self, task: &Task, now_ms: u64) -> Option<String> {
-        let node = self.node(task.node)?;
+        let node = self.nodes().node(task.node)?;
         let action = if task.assigned { "release partitions" } else { "stop" };
         let detail = match node.closing {
             Some(closing) if task.leased => {
@@ -190,7 +190,7 @@ impl State {
                 node.is_disconnected(),
                 !node.accepts_tasks(),
                 self.has_task(group.instance, node),
-                self.is_pinned_to_other_group(group.instance, node),
+                self.flows.is_pinned_to_other_group(group.instance, node),
             ];
             if let Some(((count, _), _)) = reasons.iter_mut().zip(exclusions).find(|(_, applies)| *applies) {
                 *count += 1;

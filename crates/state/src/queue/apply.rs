@@ -36,7 +36,7 @@ impl QueueUpdate<'_> {
                 }
             }
             QueueCommand::Start { job, boot, owner, epoch, is_held } => {
-                self.auth.check_owner(job.worker, *owner, *epoch)?;
+                self.auth.nodes.check_owner(job.worker, *owner, *epoch)?;
                 self.start(*job, *boot, *is_held)?;
             }
             QueueCommand::Checkpoint { job, next_part, output } => self.checkpoint(*job, *next_part, output),
@@ -83,11 +83,11 @@ impl QueueUpdate<'_> {
         if self.is_revoked(request) {
             return Err(Failure::new(Code::Unauthenticated, "the token was revoked"));
         }
-        if workers.is_empty() || workers.iter().any(|worker| self.auth.node(*worker).is_none()) {
+        if workers.is_empty() || workers.iter().any(|worker| self.auth.nodes.node(*worker).is_none()) {
             return Err(Failure::new(Code::Conflict, "a selected worker has just been removed; try again"));
         }
         let request_bytes = self.queue.admit(request, workers.len())?;
-        let seq = self.auth.next_revision(self.ctx);
+        let seq = self.auth.nodes.next_revision(self.ctx);
         let entry = Entry {
             seq,
             request: Arc::clone(request),
@@ -106,8 +106,8 @@ impl QueueUpdate<'_> {
             self.queue.set_target(seq, *worker, Arc::clone(&waiting));
         }
         for workers in workers.chunks(MAX_NODES_PER_COMMAND) {
-            let event = events::added(request, workers, self.auth);
-            self.topics.record_event(self.auth.level(), &request.who, self.ctx.now_ms, &event);
+            let event = events::added(request, workers, &self.auth.nodes);
+            self.topics.record_event(self.auth.nodes.level(), &request.who, self.ctx.now_ms, &event);
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl QueueUpdate<'_> {
         };
         let is_covered = entry.request.site.as_ref().is_none_or(|site| {
             let selector = Selector::parse_trusted(site).unwrap_or_default();
-            self.auth.node(job.worker).is_some_and(|node| node.matches_trusted(&selector))
+            self.auth.nodes.node(job.worker).is_some_and(|node| node.matches_trusted(&selector))
         });
         let phase = if is_covered {
             Phase::Started(Attempt { job: job.id, boot, time_ms: self.ctx.now_ms, next_part: 0, is_held })
@@ -168,7 +168,7 @@ impl QueueUpdate<'_> {
         if let End::Written(text) | End::Failed(Failure { message: text, .. }) = &mut end {
             *text = shorten(std::mem::take(text), MAX_TEXT_BYTES);
         }
-        if let Some(event) = events::failed(&entry.request, job.worker, &end, self.auth) {
+        if let Some(event) = events::failed(&entry.request, job.worker, &end, &self.auth.nodes) {
             self.record(&event);
         }
         self.store_with_output(job, self.ended(end), output);
@@ -248,6 +248,6 @@ impl QueueUpdate<'_> {
     }
 
     fn record(&mut self, event: &NewEvent) {
-        self.topics.record_event(self.auth.level(), CLUSTER_ACTOR, self.ctx.now_ms, event);
+        self.topics.record_event(self.auth.nodes.level(), CLUSTER_ACTOR, self.ctx.now_ms, event);
     }
 }

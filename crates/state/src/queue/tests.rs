@@ -20,7 +20,7 @@ impl Cluster {
     /// Two workers of one site, and a token for that site.
     fn new() -> Self {
         let mut state = populated_state();
-        Arc::make_mut(state.cluster.as_mut().unwrap()).level = LEVEL;
+        Arc::make_mut(state.nodes_mut().cluster.as_mut().unwrap()).level = LEVEL;
         let mut cluster = Self { state, now_ms: 1_800_000_000_000 };
         cluster.label(vec![A, B], SITE);
         let Request { who: name, token, site: selector, .. } = site_request(0);
@@ -50,7 +50,7 @@ impl Cluster {
 
     fn start(&mut self, id: u128, worker: NodeId) -> Result<Job, Failure> {
         let job = Job { seq: self.entry(id).seq, worker, id: RequestId::from_u128(self.state.applied().into()) };
-        let (owner, epoch) = self.state.owner_of(worker).unwrap();
+        let (owner, epoch) = self.state.nodes().owner_of(worker).unwrap();
         let is_held = self.entry(id).request.blob.is_some();
         self.apply(Command::Queue(QueueCommand::Start { job, boot: RequestId::default(), owner, epoch, is_held }))
             .map(|_| job)

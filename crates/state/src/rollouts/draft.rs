@@ -36,7 +36,7 @@ impl Draft {
         name: &str,
         request: impl FnOnce(&mut Self) -> Result<(), Failure>,
     ) -> Result<RolloutPlan, Failure> {
-        let mut draft = Self::new(state, state.active_instance(name)?);
+        let mut draft = Self::new(state, state.flows.active_instance(name)?);
         request(&mut draft)?;
         draft.advance(&mut Timers::default())?;
         Ok(draft.plan)
@@ -54,17 +54,18 @@ impl Draft {
     }
 
     fn new(state: &State, instance: &Instance) -> Self {
-        let plan = RolloutPlan { instance: instance.name.clone(), based_on: state.last_revision, steps: Vec::new() };
+        let plan =
+            RolloutPlan { instance: instance.name.clone(), based_on: state.nodes().last_revision, steps: Vec::new() };
         Self { state: state.clone(), plan }
     }
 
     pub(super) fn instance(&self) -> Arc<Instance> {
-        Arc::clone(&self.state.instances[&self.plan.instance])
+        Arc::clone(&self.state.flows.instances[&self.plan.instance])
     }
 
     pub(super) fn push(&mut self, step: Step) -> Result<(), Failure> {
         let ctx = draft_context(&self.state);
-        self.state.apply_step(ctx, &self.plan.instance, &step)?;
+        self.state.flows.apply_step(ctx, &self.plan.instance, &step)?;
         self.plan.steps.push(step);
         Ok(())
     }
@@ -80,7 +81,7 @@ impl Draft {
 
     /// Adds a step for the tasks that satisfy a condition.
     fn push_where(&mut self, step: TaskStep, condition: &dyn Fn(&State, &Task) -> bool) -> Result<(), Failure> {
-        let tasks = self.state.tasks_of_instance(&self.plan.instance).filter(|task| condition(&self.state, task));
+        let tasks = self.state.flows.tasks_of_instance(&self.plan.instance).filter(|task| condition(&self.state, task));
         self.push_tasks(tasks.map(|task| (task.node, step)).collect())
     }
 
@@ -88,7 +89,7 @@ impl Draft {
     pub(super) fn choose(&mut self, spec: u32) -> Result<(), Failure> {
         self.push(Step::Choose(spec))?;
         self.push_where(TaskStep::Resend, &|state, task| {
-            let is_refused = state.verdict(task).fault().is_some_and(|fault| fault.cause == Cause::NewerData);
+            let is_refused = state.flows.verdict(task).fault().is_some_and(|fault| fault.cause == Cause::NewerData);
             task.spec() == spec && (is_refused || !task.runs_desired_spec())
         })
     }
@@ -106,7 +107,7 @@ impl Draft {
         }
         let rollout = active_rollout(&instance, track);
         let must_wait = match rollout {
-            Some(rollout) => self.state.rollout_wait_reason(&instance, rollout).is_some(),
+            Some(rollout) => self.state.flows.rollout_wait_reason(&instance, rollout).is_some(),
             None => instance.desired_state == DesiredInstanceState::Paused,
         };
         if track == Track::Spec {
@@ -133,8 +134,8 @@ impl Draft {
             self.push(Step::FailMove)?;
         }
         if let Some((worker, reason)) = reason {
-            let task = worker.and_then(|worker| state.task_at(&instance.name, worker));
-            let subject = task.map(|task| format!("task {} on '{}' ", task.id, state.node_name(task.node)));
+            let task = worker.and_then(|worker| state.flows.task_at(&instance.name, worker));
+            let subject = task.map(|task| format!("task {} on '{}' ", task.id, state.nodes().node_name(task.node)));
             self.push(Step::SetReason(track, subject.unwrap_or_default() + &reason, task.map(|task| task.id.clone())))?;
         }
         match (next, track) {
@@ -153,8 +154,8 @@ impl Draft {
     fn update_terms(&mut self) -> Result<(), Failure> {
         let instance = self.instance();
         let mut steps = Vec::new();
-        for (task, node) in self.state.placed_tasks(&instance).filter(|(task, _)| terms::is_pending(task)) {
-            let terms = terms::current(&self.state, &instance, task, node);
+        for (task, node) in self.state.flows.placed_tasks(&instance).filter(|(task, _)| terms::is_pending(task)) {
+            let terms = terms::current(&self.state.flows, &instance, task, node);
             if terms != task.terms() {
                 steps.push((node.id, TaskStep::SetTerms(terms)));
             }
@@ -166,12 +167,13 @@ impl Draft {
     fn adopt_unchanged(&mut self, timers: &mut Timers) -> Result<(), Failure> {
         let (state, instance) = (self.state.clone(), self.instance());
         let survey = Survey::new(&state, &instance, Track::Spec, active_rollout(&instance, Track::Spec));
-        let leaving =
-            survey.moving_placement().map(|placement| state.workers_to_remove(&instance, survey.to, placement));
+        let leaving = survey
+            .moving_placement()
+            .map(|placement| state.flows.moves().workers_to_remove(&instance, survey.to, placement));
         let leaving = BTreeSet::from_iter(leaving.unwrap_or_default());
         let can_be_canary = survey.canary_matcher();
         let (mut renumbered, mut enrolled) = (Vec::new(), Vec::new());
-        for (task, node) in state.placed_tasks(&instance) {
+        for (task, node) in state.flows.placed_tasks(&instance) {
             let is_included = if survey.canary().is_some() { can_be_canary(node) } else { !leaving.contains(&node.id) };
             let need = survey.need(task, node, timers);
             if is_included && matches!(need, Need::Renumber | Need::Verify) {
@@ -192,7 +194,7 @@ impl Draft {
         self.send_wave(survey, track, wave, timers)?;
         let Some(placement) = survey.moving_placement() else { return Ok(()) };
         // A removed task leaves room for its replacement, which the placer adds once it has exited.
-        self.push(Step::SetLimit(self.state.assigned_tasks(&placement.target).count() + wave.add.len()))?;
+        self.push(Step::SetLimit(self.state.flows.assigned_tasks(&placement.target).count() + wave.add.len()))?;
         self.push_tasks(wave.remove.iter().map(|worker| (*worker, TaskStep::Remove)).collect())?;
         if placement.target.on == Distribution::All {
             self.push_tasks(wave.add.iter().map(|worker| (*worker, TaskStep::Add)).collect())?;
@@ -206,12 +208,14 @@ impl Draft {
         let (mut sent, mut restarted, mut evaluated) = (Vec::new(), Vec::new(), Vec::new());
         let staged = wave.stage.iter().map(|worker| (*worker, true));
         for (worker, is_staged) in staged.chain(wave.switch.iter().map(|worker| (*worker, false))) {
-            let Some((task, node)) = state.task_at(&instance.name, worker).zip(state.node(worker)) else { continue };
+            let Some((task, node)) = state.flows.task_at(&instance.name, worker).zip(state.nodes().node(worker)) else {
+                continue;
+            };
             let need = survey.need(task, node, timers);
-            let released = terms::released(state, &instance, task, to);
+            let released = terms::released(&state.flows, &instance, task, to);
             let step = match need {
                 _ if track == Track::Secrets => TaskStep::DeliverSecrets,
-                _ if is_staged => TaskStep::Deploy(to, terms::staged(state, &instance, task, to)),
+                _ if is_staged => TaskStep::Deploy(to, terms::staged(&state.flows, &instance, task, to)),
                 Need::Sent => TaskStep::SetTerms(released),
                 _ => TaskStep::Deploy(to, Terms { uses_window: false, ..released }),
             };
@@ -250,7 +254,7 @@ impl Draft {
         })?;
         self.push(Step::Complete(Track::Spec))?;
         // A task's data policy depends on the instance's version too.
-        if self.state.data_policy(&before) != self.state.data_policy(&self.instance()) {
+        if self.state.flows.data_policy(&before) != self.state.flows.data_policy(&self.instance()) {
             self.push_where(TaskStep::Resend, &|_, _| true)?;
         }
         Ok(())
@@ -269,12 +273,12 @@ fn active_rollout(instance: &Instance, track: Track) -> Option<&Rollout> {
 
 /// A quick test that spares an idle instance the survey, which the leader would repeat several times a second.
 fn has_work(state: &State, instance: &Instance, track: Track) -> bool {
-    let is_connected = |task: &Task| state.node(task.node).is_some_and(|node| !node.is_disconnected());
+    let is_connected = |task: &Task| state.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
     let is_behind = |task: &Task| match track {
         Track::Spec => terms::is_pending(task) || (task.spec() != instance.spec() && is_connected(task)),
         Track::Secrets => !task.previous_secrets.is_empty() && is_connected(task),
     };
-    active_rollout(instance, track).is_some() || state.tasks_of_instance(&instance.name).any(is_behind)
+    active_rollout(instance, track).is_some() || state.flows.tasks_of_instance(&instance.name).any(is_behind)
 }
 
 /// Marks the members that the instance's other rollout is restarting, so that both together leave each site a task.
@@ -286,7 +290,7 @@ fn mark_other_wave(state: &State, instance: &Instance, track: Track, input: &mut
     let others = Survey::new(state, instance, other, active_rollout(instance, other)).input(timers).members;
     let mut changing = BTreeSet::new();
     for member in others.iter().filter(|member| member.availability == Availability::Changing) {
-        let Some(task) = state.task_at(&instance.name, member.worker) else { continue };
+        let Some(task) = state.flows.task_at(&instance.name, member.worker) else { continue };
         // A download may take hours, during which the task serves.
         let is_serving = member.stage == Stage::Verifying || task.phase() == Some(Phase::Downloading);
         if !is_serving || task.state() != TaskState::Running {

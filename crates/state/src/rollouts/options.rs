@@ -72,7 +72,7 @@ pub(super) fn resolve_canary(
     let mut workers = tasks().map(|(_, node)| node).filter(|node| is_canary(node) && stays(node)).peekable();
     let refusal = if !is_testable && given.is_none() {
         return Ok(None);
-    } else if !is_testable && flows.moves_tasks(instance, to) {
+    } else if !is_testable && flows.moves().moves_tasks(instance, to) {
         "`--canary` cannot apply to a change of placement alone; omit it, and limit the waves with `--batch`".to_owned()
     } else if !is_testable && tasks().any(|(task, _)| flows.would_restart(instance, task, to)) {
         format!("`--canary` cannot apply: the tasks of '{name}' restart only with what the others already run; omit it")

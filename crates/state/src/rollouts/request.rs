@@ -39,7 +39,7 @@ pub(super) fn upgrade(
         return roll_back(draft, UpgradeOptions { auto_rollback: false, ..options });
     }
     let instance = draft.instance();
-    let version = draft.state.resolve_version(&instance, target).unwrap_or(instance.version);
+    let version = draft.state.flows.resolve_version(&instance, target).unwrap_or(instance.version);
     let desired = Specification { version, ..instance.base_spec() };
     change(draft, &Change { desired, options, gates, names_version: true, is_upgrade: true })
 }
@@ -49,7 +49,7 @@ pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> 
     if update.expected.is_some_and(|expected| expected != instance.spec_revision()) {
         return Err(conflict(format!("the instance '{}' was modified concurrently; try again", instance.name)));
     }
-    let desired = draft.state.updated_spec(&instance, update)?;
+    let desired = draft.state.flows.updated_spec(&instance, update)?;
     let defaults = update.rollout_defaults.as_ref().unwrap_or(&instance.rollout_defaults);
     let window = match &update.window {
         Some(WindowChange::Set(window)) => Some(window),
@@ -80,7 +80,7 @@ pub(super) fn promote(draft: &mut Draft, force: bool) -> Result<(), Failure> {
             "cannot promote '{name}': it has no held rollout; see `longshore flow show {name}`"
         )));
     };
-    if !force && let Some(problem) = canary_problem(&draft.state, &instance, rollout) {
+    if !force && let Some(problem) = canary_problem(&draft.state.flows, &instance, rollout) {
         let advice = format!("run `longshore flow rollback {name}`, or promote with --force");
         return Err(conflict(format!("cannot promote '{name}': {problem}; {advice}")));
     }
@@ -92,12 +92,12 @@ pub(super) fn change_secret(state: &State, command: &Command) -> Result<Vec<Roll
     let mut after = state.clone();
     after.execute(draft_context(state), command)?;
     let mut plans = Vec::new();
-    for instance in after.instances().filter(|instance| instance.plan_revision > state.last_revision) {
+    for instance in after.flows.instances().filter(|instance| instance.plan_revision > state.nodes().last_revision) {
         // With a wrong value, a server may exit with code 0.
-        let long_running = is_long_running(state, instance);
+        let long_running = is_long_running(&state.flows, instance);
         let spec = Specification { long_running, ..instance.specification(instance.spec()).into_owned() };
         let plan = Draft::plan(&after, &instance.name, |draft| define(draft, instance.spec(), spec))?;
-        plans.push(RolloutPlan { based_on: state.last_revision, ..plan });
+        plans.push(RolloutPlan { based_on: state.nodes().last_revision, ..plan });
     }
     Ok(plans)
 }
@@ -147,7 +147,7 @@ fn roll_back(draft: &mut Draft, options: UpgradeOptions) -> Result<(), Failure> 
     draft.choose(to)?;
     if instance.running_rollout().is_none_or(|running| running.spec() != to || !running.is_rollback) {
         // A rollback may overcommit a worker: refusing it would leave a faulty version running.
-        draft.state.check_target(&instance, to)?;
+        draft.state.flows.check_target(&instance, to)?;
         draft.push(Step::Begin(to, Purpose::Rollback, None))?;
     }
     draft.push(Step::SetOptions(options, false))
@@ -161,12 +161,12 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
     let running = instance.running_rollout().filter(|running| running.spec() == to);
     let now = gates.now || running.is_some_and(|running| running.now);
     if !running.is_some_and(Rollout::is_rollback) {
-        define(draft, to, with_protections(&draft.state, &instance, to, change, now))?;
+        define(draft, to, with_protections(&draft.state.flows, &instance, to, change, now))?;
     }
     if change.names_version {
         draft.choose(to)?;
     } else if running.is_none() {
-        check_keeps_version(&draft.state, &instance, &change.desired)?;
+        check_keeps_version(&draft.state.flows, &instance, &change.desired)?;
     }
     if let Some(running) = running
         && keeps_canary(&instance, running, gates.canary.as_ref())?
@@ -175,7 +175,7 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
         return draft.push(Step::SetOptions(UpgradeOptions { auto_rollback, ..options }, now));
     }
 
-    let flows: &Flows = &draft.state;
+    let flows: &Flows = &draft.state.flows;
     let is_behind =
         |task: &Task| task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged));
     let retries_tasks = (change.is_upgrade || now) && flows.placed_tasks(&instance).any(|(task, _)| is_behind(task));
@@ -237,10 +237,12 @@ fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change
 /// Whether the instance's tasks keep running: none of its current specification has completed, and one runs or did so
 /// at an earlier rollout.
 fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
-    let tasks = || flows.assigned_tasks(instance).filter(|task| task.running_spec() == instance.spec());
+    let tasks = || flows.assigned_tasks(instance);
     let has_completed = instance.completed > 0
         || !instance.completed_partitions.is_empty()
-        || tasks().any(|task| task.state() == TaskState::Complete && !flows.verdict(task).is_failing());
+        || tasks()
+            .filter(|task| task.spec() == instance.spec())
+            .any(|task| task.state() == TaskState::Complete && !flows.verdict(task).is_failing());
     let mut statuses = tasks().filter_map(|task| task.status.as_ref()).filter(|status| status.schedule.is_none());
     let mut earlier = instance.unfinished_rollout().map(Rollout::spec).into_iter().chain([instance.spec()]);
     !has_completed
@@ -253,7 +255,7 @@ fn check_keeps_version(flows: &Flows, instance: &Instance, desired: &Specificati
     let mut started = flows.started_specs(instance);
     for task in flows.tasks_of_instance(&instance.name).filter(|task| task.revision > instance.revision) {
         started.insert(task.running_spec());
-        let is_connected = flows.node(task.node).is_some_and(|node| !node.is_disconnected());
+        let is_connected = flows.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
         if !is_connected || matches!(task.phase(), None | Some(Phase::Switching)) {
             started.insert(task.spec());
         }

@@ -171,7 +171,7 @@ impl Attempt<'_> {
     fn verifying(&self, timers: &mut Timers) -> Stage {
         let Self { flows, task, node, .. } = *self;
         let is_ready = task.state() == TaskState::Running
-            && !matches!(flows.node_state(node), NodeState::Connecting | NodeState::NotConnected);
+            && !matches!(flows.nodes().node_state(node), NodeState::Connecting | NodeState::NotConnected);
         let is_kept = is_kept_since(task, self.since);
         let verdict = if is_kept {
             flows.verdict(task)
@@ -204,7 +204,7 @@ impl Attempt<'_> {
         } else {
             let message = task.current_status().and_then(|status| status.message.as_ref());
             let message = message.or(task.start_error.as_ref()).map(ToString::to_string);
-            flows.worker_too_old_reason(task).or_else(|| flows.secret_error(task)).or(message)
+            flows.worker_too_old_reason(task).or_else(|| flows.resolver().secret_error(task)).or(message)
         };
         Stage::Failed(with_detail(format!("was not ready within {} s", ready_deadline_ms / 1000), detail))
     }

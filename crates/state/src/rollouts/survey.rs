@@ -69,12 +69,13 @@ impl<'a> Survey<'a> {
     pub(super) fn input(&self, timers: &mut Timers) -> Input<'a> {
         let Self { state, instance, .. } = *self;
         let (joining, removed) = match self.moving_placement() {
-            Some(placement) if self.canary().is_none() => {
-                (state.workers_to_add(instance, placement), state.workers_to_remove(instance, self.to, placement))
-            }
+            Some(placement) if self.canary().is_none() => (
+                state.flows.moves().workers_to_add(instance, placement),
+                state.flows.moves().workers_to_remove(instance, self.to, placement),
+            ),
             _ => (Vec::new(), Vec::new()),
         };
-        let mut tasks: Vec<_> = state.placed_tasks(instance).collect();
+        let mut tasks: Vec<_> = state.flows.placed_tasks(instance).collect();
         let policy = self.policy(tasks.len() + joining.len());
         let downloads = tasks.iter().filter_map(|(task, _)| task.change()?.download);
         let downloaded_bytes = downloads.fold(0, |sum: u64, download| sum.wrapping_add(download.bytes));
@@ -98,7 +99,8 @@ impl<'a> Survey<'a> {
             }
         };
         let members = tasks.into_iter().map(&mut member).collect();
-        let leaving = removed.iter().filter_map(|id| state.task_at(&instance.name, *id).zip(state.node(*id)));
+        let leaving =
+            removed.iter().filter_map(|id| state.flows.task_at(&instance.name, *id).zip(state.nodes().node(*id)));
         let leaving = leaving.map(member).collect();
         let tally =
             self.rollout.map(|it| Tally { passed: it.succeeded, failed: it.failures, already_failing: it.excused });
@@ -107,10 +109,10 @@ impl<'a> Survey<'a> {
 
     pub(super) fn need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
         match (self.track, self.rollout) {
-            (Track::Secrets, Some(_)) if self.state.awaits_secrets(task) => Need::Change,
+            (Track::Secrets, Some(_)) if self.state.flows.resolver().awaits_secrets(task) => Need::Change,
             (_, Some(_)) if self.turn(task).is_some() => Need::Sent,
             (Track::Secrets, Some(_)) => Need::Nothing,
-            (Track::Secrets, None) if self.state.must_catch_up_secrets(self.instance, task, node) => Need::Change,
+            (Track::Secrets, None) if self.state.flows.must_catch_up_secrets(self.instance, task, node) => Need::Change,
             (Track::Secrets, None) => secrets_revision(task).map_or(Need::Nothing, |_| Need::Sent),
             (Track::Spec, Some(rollout)) => self.rollout_need(rollout, task),
             (Track::Spec, None) => self.catch_up_need(task, node, timers),
@@ -121,16 +123,18 @@ impl<'a> Survey<'a> {
         let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
         let is_target_new = !self.has_target_work(self.instance.spec());
         let is_unproven = || {
-            let has_failed = self.state.verdict(task).fault().is_some();
+            let has_failed = self.state.flows.verdict(task).fault().is_some();
             let is_starting = task.state() == TaskState::Starting && !task.is_on_schedule();
             (has_failed || is_starting) && !is_kept_since(task, rollout.first_revision)
         };
         let keeps_process =
-            || task.runs_desired_spec() && !self.state.process_differs(self.instance, task.spec(), self.to);
+            || task.runs_desired_spec() && !self.state.flows.process_differs(self.instance, task.spec(), self.to);
         if is_of_series && is_unproven() && keeps_process() {
             Need::Retry
         } else if !self.has_target_work(task.spec()) {
-            let runs_target = task.is_before_switch() && self.has_target_work(task.running_spec());
+            let runs_target = task.is_before_switch()
+                && task.running_version() == rollout.to
+                && self.has_target_work(task.running_spec());
             if runs_target { Need::Withdraw } else { Need::Change }
         } else if is_of_series || is_target_new {
             if task.runs_desired_spec() { Need::Verify } else { Need::Change }
@@ -148,7 +152,7 @@ impl<'a> Survey<'a> {
             let is_watched = task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some());
             return if is_watched || task.is_staged() { Need::Sent } else { Need::Nothing };
         }
-        if node.is_disconnected() || !self.placement().is_some_and(|it| it.keeps(self.state, task, node)) {
+        if node.is_disconnected() || !self.placement().is_some_and(|it| it.keeps(&self.state.flows, task, node)) {
             return Need::Nothing;
         }
         // What a failed or held rollout has changed stays until the operator decides, and so does what a failed
@@ -157,7 +161,7 @@ impl<'a> Survey<'a> {
             let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
             // A worker before 0.5.0 gets no command at all for a task that is on hold.
             let is_cut_off = task.is_staged()
-                && !self.state.can_stage(node.id)
+                && !self.state.flows.can_stage(node.id)
                 && timers.poll(Timer::Connected(node.id)) >= FIRST_REPORT_MS;
             if (is_of_series || [task.spec(), self.to].contains(&rollout.spec())) && !is_cut_off {
                 return Need::Nothing;
@@ -177,7 +181,7 @@ impl<'a> Survey<'a> {
             (Need::Sent, None) => (),
         }
         let attempt = Attempt {
-            flows: self.state,
+            flows: &self.state.flows,
             task,
             node,
             baseline: turn.map_or(Baseline::Working, |turn| turn.baseline),
@@ -207,7 +211,7 @@ impl<'a> Survey<'a> {
                 _ => Position::InWave,
             },
             Need::Sent if task.terms().uses_window && !is_due => Position::BeforeWindow,
-            Need::Change if is_of_spec && terms::uses_window(self.state, self.instance, task, self.to) => {
+            Need::Change if is_of_spec && terms::uses_window(&self.state.flows, self.instance, task, self.to) => {
                 Position::BeforeWindow
             }
             Need::Withdraw => Position::Withdrawal,
@@ -222,7 +226,7 @@ impl<'a> Survey<'a> {
         // A task keeps serving until its worker has received a new revision.
         let is_up =
             task.status.as_ref().is_some_and(|it| matches!(it.state, TaskState::Running | TaskState::Scheduled));
-        if is_up && !node.is_disconnected() && !self.state.verdict(task).is_failing() {
+        if is_up && !node.is_disconnected() && !self.state.flows.verdict(task).is_failing() {
             Availability::Ready
         } else {
             Availability::NotReady
@@ -233,7 +237,7 @@ impl<'a> Survey<'a> {
     pub(super) fn baseline(&self, task: &Task) -> Baseline {
         match self.rollout.and_then(|rollout| task.turn_since(self.track, rollout.first_revision)) {
             Some(earlier) => earlier.baseline,
-            None if self.state.verdict(task).is_failing() => Baseline::Failing,
+            None if self.state.flows.verdict(task).is_failing() => Baseline::Failing,
             None if self.track == Track::Spec && task.phase().is_some_and(Phase::is_failure) => Baseline::Behind,
             None => Baseline::Working,
         }
@@ -260,7 +264,7 @@ impl<'a> Survey<'a> {
     }
 
     fn placement(&self) -> Option<&TargetPlacement<'a>> {
-        self.placement.get_or_init(|| TargetPlacement::for_spec(self.state, self.instance, self.to)).as_ref()
+        self.placement.get_or_init(|| TargetPlacement::for_spec(&self.state.flows, self.instance, self.to)).as_ref()
     }
 
     fn policy(&self, task_count: usize) -> Policy {
@@ -283,11 +287,11 @@ impl<'a> Survey<'a> {
         let Some(rollout) = self.rollout.filter(|rollout| rollout.limit.is_some() && rollout.wave > 0) else {
             return Stage::Passed;
         };
-        let delay = match state.stopping_task_in_wave(instance) {
+        let delay = match state.flows.moves().stopping_task_in_wave(instance) {
             // The task's lease will expire, so the wait is bounded.
             Some((_, node)) if node.is_disconnected() => return Stage::Switching,
             Some((task, node)) => format!("task {} on '{}' did not stop", task.id, node.name),
-            None if state.is_placing_wave(instance) => "a new task was not placed".to_owned(),
+            None if state.flows.moves().is_placing_wave(instance) => "a new task was not placed".to_owned(),
             None => return Stage::Passed,
         };
         let deadline_ms = self.ready_deadline_ms(rollout.to);
@@ -305,7 +309,7 @@ impl<'a> Survey<'a> {
 
     fn ready_deadline_ms(&self, version: u32) -> u64 {
         let options = self.options();
-        let flow = self.state.flow_of(self.instance, version);
+        let flow = self.state.flows.flow_of(self.instance, version);
         flow.map_or(options.deadline_ms, |(_, flow)| ready_deadline_ms(flow, &options))
     }
 
@@ -322,7 +326,8 @@ impl<'a> Survey<'a> {
     /// Whether this specification has the target's version and arguments.
     fn has_target_work(&self, number: u32) -> bool {
         let Self { state, instance, to, .. } = *self;
-        number == to || !state.work_differs(instance, &instance.specification(number), &instance.specification(to))
+        number == to
+            || !state.flows.work_differs(instance, &instance.specification(number), &instance.specification(to))
     }
 
     fn is_changing_spec(&self, task: &Task, since: u64) -> bool {

@@ -44,14 +44,14 @@ pub(super) struct SiteIdentity {
 
 impl SiteIdentity {
     pub(super) fn new(state: &State, node: &Node, site: Arc<str>) -> Self {
-        let secret = state.credential(&node.credential).and_then(|credential| credential.secrets.last());
+        let secret = state.auth().credential(&node.credential).and_then(|credential| credential.secrets.last());
         Self {
             site,
             name: node.name.clone(),
             addresses: Arc::clone(&node.site_addresses),
             credential: Arc::clone(&node.credential),
             salt: secret.map(|secret| secret.verifier.salt.clone()).unwrap_or_default(),
-            may_hold_old_secrets: node.is_disconnected() && state.secrets().keys().len() > 1,
+            may_hold_old_secrets: node.is_disconnected() && state.flows.secrets().keys().len() > 1,
         }
     }
 }

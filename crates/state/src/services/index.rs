@@ -43,7 +43,7 @@ impl ServiceIndex {
     pub fn new(state: &State) -> Self {
         let mut index = Self { applied: state.applied(), ..Self::default() };
         if state.has_services() {
-            for node in state.workers() {
+            for node in state.nodes().workers() {
                 index.add_worker(state, node);
             }
         }
@@ -59,7 +59,7 @@ impl ServiceIndex {
     fn add_worker(&mut self, state: &State, node: &Node) {
         let mut member = Member::default();
         let site: Option<Arc<str>> = state.site_of(node).map(Arc::from);
-        for task in state.tasks_on(node.id) {
+        for task in state.flows.tasks_on(node.id) {
             // A task counts until it has exited, and with a version that it may switch to while it is offline.
             for settings in state.possible_settings(task) {
                 for name in settings.serves.keys() {

@@ -47,7 +47,9 @@ impl ServiceRequest {
         upstream: &Upstream,
         node: Option<&str>,
     ) -> Result<Self, Failure> {
-        let (Some(own), Some(task)) = (state.node(worker), state.task(task).filter(|task| task.node == worker)) else {
+        let (Some(own), Some(task)) =
+            (state.nodes().node(worker), state.flows.task(task).filter(|task| task.node == worker))
+        else {
             return Err(Failure::new(Code::Forbidden, format!("task {task} is not one of this worker's tasks")));
         };
         if !state.possible_settings(task).any(|settings| settings.uses.values().any(|used| used == upstream)) {
@@ -66,7 +68,7 @@ impl ServiceRequest {
         let caller = Some((worker, task.app.clone()));
         let mut request = Self { upstream: upstream.clone(), caller, site, node: None, selector: None };
         if let Some(node) = node {
-            let node = state.find_node(node)?;
+            let node = state.nodes().find_node(node)?;
             if !request.reaches(state, node) {
                 let message = format!("worker '{}' is out of this task's reach = \"{}\"", node.name, upstream.reach);
                 return Err(Failure::new(Code::Forbidden, message));
@@ -110,7 +112,7 @@ impl ServiceRequest {
         let service = &self.upstream.service;
         let instance = self.upstream.instance.as_ref().map(|name| format!(" of instance '{name}'")).unwrap_or_default();
         let place = match (self.node, &self.site) {
-            (Some(node), _) => format!(" on worker '{}'", state.node_name(node)),
+            (Some(node), _) => format!(" on worker '{}'", state.nodes().node_name(node)),
             (None, Some(site)) if self.upstream.reach == Reach::Site => format!(" in site '{site}'"),
             (None, _) => String::new(),
         };
@@ -162,12 +164,12 @@ impl ServiceRequest {
     /// readiness, but not the right, either worker, or the reach.
     pub fn is_still_permitted(&self, state: &State, provider: NodeId) -> bool {
         let is_caller_permitted = |(worker, app): &(NodeId, String)| {
-            let Some(own) = state.node(*worker) else { return false };
+            let Some(own) = state.nodes().node(*worker) else { return false };
             check_right(state, &self.upstream.service, app).is_ok()
                 && (self.upstream.reach != Reach::Site || state.site_of(own) == self.site.as_deref())
         };
         self.caller.as_ref().is_none_or(is_caller_permitted)
-            && state.node(provider).is_some_and(|node| self.reaches(state, node))
+            && state.nodes().node(provider).is_some_and(|node| self.reaches(state, node))
     }
 
     /// The indexed tasks that match the upstream's instance, its reach and the requested worker.
@@ -186,7 +188,7 @@ impl ServiceRequest {
     /// Looks up an indexed task in the state, and checks that it still serves the service within reach.
     fn provider<'a>(&self, state: &'a State, (node, instance): &TaskKey) -> Option<ServiceProvider<'a>> {
         let (app, name) = split_name(&self.upstream.service)?;
-        let task = state.task_at(instance, *node).filter(|task| task.app == app)?;
+        let task = state.flows.task_at(instance, *node).filter(|task| task.app == app)?;
         state.provider(task, name).filter(|provider| self.reaches(state, provider.node))
     }
 

@@ -63,25 +63,25 @@ impl State {
                 return Ok(self.execute(ApplyContext { index, now_ms: *now_ms, reply_budget: *reply_budget }, command));
             }
             Edit::Put(bytes) => record::restore(self, longshore_wire::decode(bytes)?),
-            Edit::LastRevision(revision) => self.last_revision = *revision,
+            Edit::LastRevision(revision) => self.nodes_mut().last_revision = *revision,
             Edit::Status(instance, node, status) => {
-                self.modify_task(instance, *node, |task| task.status = status.as_deref().cloned())
+                self.flows.modify_task(instance, *node, |task| task.status = status.as_deref().cloned())
             }
             Edit::Unassign(instance, nodes) => {
                 for node in nodes {
-                    self.modify_task(instance, *node, |task| task.assigned = false);
+                    self.flows.modify_task(instance, *node, |task| task.assigned = false);
                 }
             }
-            Edit::RemoveTask(instance, node) => self.remove_task(instance, *node),
+            Edit::RemoveTask(instance, node) => self.flows.remove_task(instance, *node),
             Edit::RemoveVersion(app, version) => {
-                if let Some(app) = self.apps.get_mut(app) {
+                if let Some(app) = self.flows.apps.get_mut(app) {
                     Arc::make_mut(app).versions.remove(version);
                 }
             }
             Edit::RemoveApp(app) => {
-                self.instances =
-                    self.instances.clone().into_iter().filter(|(_, instance)| instance.app != *app).collect();
-                self.apps.remove(app);
+                self.flows.instances =
+                    self.flows.instances.clone().into_iter().filter(|(_, instance)| instance.app != *app).collect();
+                self.flows.apps.remove(app);
             }
         }
         Ok(Ok(Reply::Done))
@@ -93,7 +93,7 @@ impl State {
     }
 
     pub(crate) fn apply_edits(&mut self, index: u64, body: &[u8]) -> Result<(), DecodeError> {
-        self.applied = index;
+        self.nodes_mut().applied = index;
         // Edits cache no outcomes, so a retry of one of their requests, which has `since` 0, must be rejected.
         self.dedup = Arc::new(self.dedup.evicted_up_to(1));
         longshore_wire::decode::<Vec<Edit>>(body)?.iter().try_for_each(|edit| self.edit(index, edit).map(drop))

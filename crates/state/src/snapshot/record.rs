@@ -132,15 +132,15 @@ impl Record<'_> {
 /// Passes every record of the state except the trailer to `push`, in a fixed order.
 pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is listed, so that a new one does not compile until it is written below or marked as derived.
-    let State { inner: below, kv: _, topics: _, outboxes: _, webhooks: _, queue: _, responses: _, dedup: _ } = state;
-    let Flows { inner: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
+    let State { flows: below, kv: _, topics: _, outboxes: _, webhooks: _, queue: _, responses: _, dedup: _ } = state;
+    let Flows { auth: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
         below;
-    let Auth { inner: below, credentials: _, tokens: _, ticket_key: _, admissions: _, replaced_workers: _ } = below;
+    let Auth { nodes: below, credentials: _, tokens: _, ticket_key: _, admissions: _, replaced_workers: _ } = below;
     let Nodes {
         applied: _,
         last_revision: _,
         cluster: _,
-        nodes: _,
+        by_id: _,
         reserved_short_ids: _,
         ring: _,
         // Derived when the snapshot is read.
@@ -153,22 +153,26 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
         push(record)
     };
     push(Record::Head {
-        applied: state.applied,
-        last_revision: state.last_revision,
+        applied: state.nodes().applied,
+        last_revision: state.nodes().last_revision,
         kv_revision: state.kv.revision(),
         cluster: state.cluster().map(Cow::Borrowed),
         dedup_capacity: state.dedup.capacity(),
         evicted_index: state.dedup.evicted_index(),
     })?;
-    push(Record::Ring { owners: Cow::Borrowed(state.ring.owners()), slots: Cow::Borrowed(state.ring.slots()) })?;
-    let credentials = state.credentials().map(|credential| Record::Credential(Cow::Borrowed(credential)));
-    let tokens = state.tokens().map(|token| Record::Token(Cow::Borrowed(token)));
-    let nodes = state.nodes().map(|node| Record::Node(Cow::Borrowed(node)));
-    let reserved = state.reserved_short_ids.iter().map(|(id, until)| Record::Reserved { short_id: *id, until: *until });
-    let versions = state.apps().flat_map(|app| app.versions.values());
+    push(Record::Ring {
+        owners: Cow::Borrowed(state.nodes().ring.owners()),
+        slots: Cow::Borrowed(state.nodes().ring.slots()),
+    })?;
+    let credentials = state.auth().credentials().map(|credential| Record::Credential(Cow::Borrowed(credential)));
+    let tokens = state.auth().tokens().map(|token| Record::Token(Cow::Borrowed(token)));
+    let nodes = state.nodes().iter().map(|node| Record::Node(Cow::Borrowed(node)));
+    let reserved =
+        state.nodes().reserved_short_ids.iter().map(|(id, until)| Record::Reserved { short_id: *id, until: *until });
+    let versions = state.flows.apps().flat_map(|app| app.versions.values());
     let apps = versions.map(|version| Record::AppVersion(Cow::Borrowed(version)));
-    let instances = state.instances().map(|instance| Record::Instance(Cow::Borrowed(instance)));
-    let tasks = state.tasks().map(|task| Record::Task(Cow::Borrowed(task)));
+    let instances = state.flows.instances().map(|instance| Record::Instance(Cow::Borrowed(instance)));
+    let tasks = state.flows.tasks().map(|task| Record::Task(Cow::Borrowed(task)));
     let full = state.dedup.full_groups().map(|(outcomes, last)| (Cow::Borrowed(outcomes), Some(last)));
     let groups = full.chain([(Cow::Owned(state.dedup.newest_group()), None)]);
     let outcomes = groups.map(|(outcomes, last)| Record::Outcomes { outcomes, last });
@@ -177,17 +181,17 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
     let mut all = credentials
         .chain(tokens)
         .chain(state.webhooks.iter().map(|webhook| Record::Webhook(Cow::Borrowed(webhook))))
-        .chain(state.secrets.keys().iter().copied().map(Record::SecretKey))
-        .chain(state.secrets.versions().map(|version| Record::Secret(Cow::Borrowed(version))))
-        .chain(state.ticket_key.map(Record::TicketKey))
-        .chain(state.admissions.values().map(|admission| Record::Admission(Cow::Borrowed(admission))))
-        .chain(state.replaced_workers.values().map(|replaced| Record::ReplacedWorker(Cow::Borrowed(replaced))))
+        .chain(state.flows.secrets.keys().iter().copied().map(Record::SecretKey))
+        .chain(state.flows.secrets.versions().map(|version| Record::Secret(Cow::Borrowed(version))))
+        .chain(state.auth().ticket_key.map(Record::TicketKey))
+        .chain(state.auth().admissions.values().map(|admission| Record::Admission(Cow::Borrowed(admission))))
+        .chain(state.auth().replaced_workers.values().map(|replaced| Record::ReplacedWorker(Cow::Borrowed(replaced))))
         .chain(nodes)
         .chain(reserved)
         .chain(apps)
         .chain(instances)
         .chain(tasks)
-        .chain(state.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
+        .chain(state.flows.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
         .chain(state.outboxes.by_node.iter().map(|(node, outbox)| Record::Outbox(*node, Cow::Borrowed(outbox))))
         .chain(state.queue.snapshot().map(Record::Queue))
         .chain(outcomes)
@@ -202,33 +206,35 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
     match record {
         Record::Head { applied, last_revision, kv_revision, cluster, dedup_capacity, evicted_index } => {
             state.dedup = Arc::new(Dedup::restore(dedup_capacity, evicted_index));
-            state.applied = applied;
-            state.last_revision = last_revision;
+            state.nodes_mut().applied = applied;
+            state.nodes_mut().last_revision = last_revision;
             state.kv.restore_revision(kv_revision);
             state.kv.set_quota(cluster.as_ref().and_then(|cluster| cluster.kv_quota));
-            state.cluster = cluster.map(|cluster| Arc::new(cluster.into_owned()));
+            state.nodes_mut().cluster = cluster.map(|cluster| Arc::new(cluster.into_owned()));
         }
-        Record::Ring { owners, slots } => state.ring = Ring::restore(owners.into_owned(), slots.into_owned()),
+        Record::Ring { owners, slots } => {
+            state.nodes_mut().ring = Ring::restore(owners.into_owned(), slots.into_owned())
+        }
         Record::Credential(credential) => {
-            state.credentials.insert(credential.name.clone(), Arc::new(credential.into_owned()));
+            state.auth_mut().credentials.insert(credential.name.clone(), Arc::new(credential.into_owned()));
         }
         Record::Token(token) => {
-            state.tokens.insert(token.name.clone(), Arc::new(token.into_owned()));
+            state.auth_mut().tokens.insert(token.name.clone(), Arc::new(token.into_owned()));
         }
         Record::Webhook(webhook) => state.webhooks.insert(webhook.into_owned()),
-        Record::SecretKey(id) => state.secrets.keys.push(id),
+        Record::SecretKey(id) => state.flows.secrets.keys.push(id),
         // The insert cannot fail, because the selector was validated when the secret was put.
-        Record::Secret(version) => drop(state.secrets.insert(version.into_owned())),
-        Record::TicketKey(key) => state.ticket_key = Some(key),
+        Record::Secret(version) => drop(state.flows.secrets.insert(version.into_owned())),
+        Record::TicketKey(key) => state.auth_mut().ticket_key = Some(key),
         Record::Admission(admission) => {
-            state.admissions.insert(admission.node, Arc::new(admission.into_owned()));
+            state.auth_mut().admissions.insert(admission.node, Arc::new(admission.into_owned()));
         }
         Record::ReplacedWorker(replaced) => {
-            state.replaced_workers.insert(replaced.node, Arc::new(replaced.into_owned()));
+            state.auth_mut().replaced_workers.insert(replaced.node, Arc::new(replaced.into_owned()));
         }
-        Record::Node(node) => state.insert_node(node.into_owned()),
+        Record::Node(node) => state.nodes_mut().insert_node(node.into_owned()),
         Record::Reserved { short_id, until } => {
-            state.reserved_short_ids.insert(short_id, until);
+            state.nodes_mut().reserved_short_ids.insert(short_id, until);
         }
         Record::Lease(lease) => state.kv.restore_lease(lease),
         Record::Outbox(node, outbox) => drop(state.outboxes.by_node.insert(node, Arc::new(outbox.into_owned()))),
@@ -239,17 +245,18 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         Record::AppVersion(version) => {
             let name = version.manifest.name.clone();
             let mut app = state
+                .flows
                 .apps
                 .remove(&name)
                 .unwrap_or_else(|| Arc::new(App { name: name.clone(), versions: BTreeMap::new() }));
             Arc::make_mut(&mut app).versions.insert(version.version, version.into_owned());
-            state.apps.insert(name, app);
+            state.flows.apps.insert(name, app);
         }
         Record::Instance(instance) => {
-            state.instances.insert(instance.name.clone(), Arc::new(instance.into_owned()));
+            state.flows.instances.insert(instance.name.clone(), Arc::new(instance.into_owned()));
         }
-        Record::DataLocation(location) => state.locations.insert(location.into_owned()),
-        Record::Task(task) => state.insert_task(task.into_owned()),
+        Record::DataLocation(location) => state.flows.locations.insert(location.into_owned()),
+        Record::Task(task) => state.flows.insert_task(task.into_owned()),
         Record::Outcomes { outcomes, last } => {
             Arc::make_mut(&mut state.dedup).restore_group(outcomes.into_owned(), last);
         }
@@ -260,8 +267,8 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
 
 /// Computes the derived fields, after all records have been restored.
 pub(super) fn finish(state: &mut State) {
-    let slots: Vec<_> = state.workers().map(Node::slot).collect();
+    let slots: Vec<_> = state.nodes().workers().map(Node::slot).collect();
     for slot in slots {
-        state.ring.count_worker(slot);
+        state.nodes_mut().ring.count_worker(slot);
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn manifest() -> Manifest {
 
 /// Builds the record of a running instance, without starting it in any state.
 pub(crate) fn instance(name: &str, on: Distribution) -> crate::Instance {
-    let mut instance = populated_state().instance("greeter").unwrap().clone();
+    let mut instance = populated_state().flows.instance("greeter").unwrap().clone();
     instance.name = name.to_owned();
     instance.on = on;
     instance
@@ -85,7 +85,7 @@ pub(crate) fn populated_state() -> State {
         ..InstanceSpec::default()
     };
     propose(&mut state, Command::StartInstance(spec));
-    let revision = state.instance("greeter").unwrap().revision;
+    let revision = state.flows.instance("greeter").unwrap().revision;
     let moves = vec![(node(2), Move::Add), (node(3), Move::Add)];
     propose(&mut state, Command::Assign(Assignment { instance, revision, moves }));
     for number in 0..200_u32 {
@@ -111,10 +111,10 @@ fn state_round_trips_with_its_indexes() {
     let (mut restored, meta) = read(&mut input).unwrap();
     assert_eq!((meta.as_slice(), input.len()), (b"meta".as_slice(), 0));
     assert_eq!(encode_snapshot(&restored), bytes, "rewriting must produce the same bytes");
-    assert_eq!(restored.ring(), state.ring());
-    assert_eq!(restored.ring().workers_of(NodeId::from_u128(1)), 2);
-    assert_eq!(restored.desired_tasks_on(NodeId::from_u128(2)).count(), 1);
-    assert_eq!(restored.find_node("2").unwrap().name, "w2");
+    assert_eq!(restored.nodes().ring(), state.nodes().ring());
+    assert_eq!(restored.nodes().ring().workers_of(NodeId::from_u128(1)), 2);
+    assert_eq!(restored.flows.desired_tasks_on(NodeId::from_u128(2)).count(), 1);
+    assert_eq!(restored.nodes().find_node("2").unwrap().name, "w2");
     // A retry of an old request still gets its first outcome, and a new node does not get a reserved short id.
     let retry = Proposal {
         request_id: RequestId::from_u128(1),
@@ -126,9 +126,9 @@ fn state_round_trips_with_its_indexes() {
     let mut both = [state, restored];
     for state in &mut both {
         let node = NodeId::from_u128(77);
-        state.applied = 1000;
+        state.nodes_mut().applied = 1000;
         propose(state, Command::RegisterWorker(WorkerNode { node, name: "w77".into(), ..WorkerNode::default() }));
-        assert_eq!(state.node(node).unwrap().short_id.0, 5, "short id 4 is reserved");
+        assert_eq!(state.nodes().node(node).unwrap().short_id.0, 5, "short id 4 is reserved");
     }
     assert_eq!(encode_snapshot(&both[0]), encode_snapshot(&both[1]));
 }
@@ -160,7 +160,7 @@ fn leases_quota_and_write_limit_are_restored_and_history_restarts() {
 fn empty_state_round_trips() {
     let (restored, _) = read(&mut encode_snapshot(&State::default()).as_slice()).unwrap();
     assert_eq!(restored.applied(), 0);
-    assert_eq!(restored.owner_of(NodeId::from_u128(1)), None::<(NodeId, Epoch)>);
+    assert_eq!(restored.nodes().owner_of(NodeId::from_u128(1)), None::<(NodeId, Epoch)>);
 }
 
 #[test]

@@ -99,16 +99,16 @@ fn new_machine_inherits_labels_and_pins_and_nothing_starts_before_it_is_ready() 
         fixture.join_spare(9, 1);
         fixture.label(1, "floor=2");
         fixture.connect_spare(9);
-        let new = fixture.state.find_node("w1").unwrap();
+        let new = fixture.state.nodes().find_node("w1").unwrap();
         assert_eq!((new.id, new.desired_state), (id(9), DesiredNodeState::Standby));
         assert_eq!(["site", "model", "floor"].map(|name| new.label(name).unwrap().unwrap()), ["ulm", "2", "2"]);
         assert!(fixture.tasks().is_empty(), "{policy}: {:?}", fixture.tasks());
-        let reason = fixture.state.unplaced(fixture.state.instance("db").unwrap(), 0).unwrap().reason;
+        let reason = fixture.state.unplaced(fixture.state.flows().instance("db").unwrap(), 0).unwrap().reason;
         assert!(reason.contains("longshore node ready w1"), "{reason}");
 
         fixture.set_state(9, DesiredNodeState::Ready);
         fixture.run(register_spare(9));
-        assert_eq!(fixture.state.node(id(9)).unwrap().desired_state, DesiredNodeState::Ready);
+        assert_eq!(fixture.state.nodes().node(id(9)).unwrap().desired_state, DesiredNodeState::Ready);
         assert_eq!(fixture.tasks(), ["db@w1", "web@w1"]);
         assert_eq!(fixture.rejection(register(1)), Code::Forbidden);
     }
@@ -121,11 +121,11 @@ fn pin_of_a_stopped_instance_moves_and_only_the_site_sees_the_event() {
     fixture.join_spare(9, 1);
     fixture.connect_spare(9);
     fixture.run(start("db", "one", ""));
-    assert!(fixture.tasks().is_empty() && fixture.state.instances_pinned_to(id(9)).contains("db"));
+    assert!(fixture.tasks().is_empty() && fixture.state.flows().instances_pinned_to(id(9)).contains("db"));
     for (site, expected) in [("site=ulm", 1), ("site=bonn", 0)] {
         let selector = Selector::parse_trusted(site).unwrap();
         let visible =
-            fixture.state.events_after(0).filter_map(|event| event.filter_for_site(&selector, &fixture.state));
+            fixture.state.events_after(0).filter_map(|event| event.filter_for_site(&selector, fixture.state.nodes()));
         assert_eq!(visible.filter(|event| event.kind == "node.replaced").count(), expected);
     }
 }
@@ -137,10 +137,10 @@ fn new_machine_waits_until_the_old_leases_have_expired() {
     fixture.join_spare(9, 1);
     assert_eq!(fixture.rejection(register_spare(9)), Code::Unavailable);
     assert_eq!(fixture.tasks(), ["db@w1"]);
-    let closing = fixture.state.node(id(1)).unwrap().closing.unwrap();
+    let closing = fixture.state.nodes().node(id(1)).unwrap().closing.unwrap();
     fixture.run(Command::ReleaseWorkers(vec![(id(1), closing.revision)]));
     fixture.connect_spare(9);
-    assert_eq!(fixture.state.find_node("w1").unwrap().id, id(9));
+    assert_eq!(fixture.state.nodes().find_node("w1").unwrap().id, id(9));
     fixture.set_state(9, DesiredNodeState::Ready);
     assert_eq!(fixture.tasks(), ["db@w1 started empty; earlier data is on 'w1.replaced'"]);
 }
@@ -157,7 +157,7 @@ fn rejected_and_repeated_joins_use_the_token_once() {
     assert_eq!(fixture.rejection(join(9, "w1")), Code::Conflict);
     fixture.run(connected(1, NodeState::NotConnected));
     assert_eq!(fixture.rejection(join(9, "other")), Code::Invalid);
-    assert!(fixture.state.replaced_worker(id(1)).is_none());
+    assert!(fixture.state.auth().replaced_worker(id(1)).is_none());
 
     // The first response is lost.
     fixture.run(join(9, "w1"));
@@ -173,9 +173,9 @@ fn second_spare_supersedes_one_that_never_connected() {
     let mut fixture = dead_shop("pinned", WhenLost::Wait);
     fixture.join_spare(8, 1);
     fixture.join_spare(9, 1);
-    assert!(!fixture.state.credential(&spare(8)).unwrap().accepts(1));
+    assert!(!fixture.state.auth().credential(&spare(8)).unwrap().accepts(1));
     fixture.connect_spare(9);
-    assert!(fixture.state.instances_pinned_to(id(9)).contains("db"));
+    assert!(fixture.state.flows().instances_pinned_to(id(9)).contains("db"));
 }
 
 #[test]
@@ -190,15 +190,15 @@ fn admission_to_an_earlier_state_repeats_two_replacements() {
         fixture.connect_spare(9);
         fixture.set_state(9, desired);
         fixture.run(Command::SetLabels { nodes: vec![id(9)], set: Default::default(), removed: vec!["model".into()] });
-        let ticket = Box::new(fixture.state.ticket(Some(id(9)), &spare(9), 1).unwrap());
+        let ticket = Box::new(fixture.state.auth().ticket(Some(id(9)), &spare(9), 1).unwrap());
 
         fixture.state = snapshot;
         fixture.run(Command::Admission(AdmissionCommand::Wait { node: id(9), ticket, address: None }));
         fixture.run(Command::Admission(AdmissionCommand::Admit(id(9))));
         fixture.connect_spare(9);
-        let new = fixture.state.find_node("w1").unwrap();
+        let new = fixture.state.nodes().find_node("w1").unwrap();
         assert_eq!((new.id, new.desired_state, new.set_labels.to_string()), (id(9), desired, "site=ulm".into()));
-        assert!(fixture.state.instances_pinned_to(id(9)).contains("db"));
+        assert!(fixture.state.flows().instances_pinned_to(id(9)).contains("db"));
         assert_eq!([register(1), register_spare(8)].map(|old| fixture.rejection(old)), [Code::Forbidden; 2]);
     }
 }
@@ -211,7 +211,10 @@ fn replaced_worker_keeps_the_secret_from_its_rotation() {
     fixture.run(Command::AddOwnSecret { node: id(1), secret: 1, verifier: own.clone() });
     fixture.join_spare(9, 1);
     fixture.connect_spare(9);
-    assert_eq!(fixture.state.own_secrets(fixture.state.credential(&spare(1)).unwrap(), id(1))[0].verifier, own);
+    assert_eq!(
+        fixture.state.auth().own_secrets(fixture.state.auth().credential(&spare(1)).unwrap(), id(1))[0].verifier,
+        own
+    );
 }
 
 #[test]

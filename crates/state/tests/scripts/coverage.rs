@@ -7,16 +7,16 @@ impl Runner {
     /// drained workers leave without a replacement.
     pub(super) fn show_coverage(&mut self) {
         let state = self.state.clone();
-        let versions = state.apps().flat_map(|app| app.versions.values());
+        let versions = state.flows().apps().flat_map(|app| app.versions.values());
         let suspect: Vec<_> = versions.filter_map(|version| Some((version.version, version.warning?))).collect();
         self.print(&format!("suspect versions: {suspect:?}"));
-        for instance in state.instances() {
+        for instance in state.flows().instances() {
             for (reason, nodes) in state.skipped_workers(instance) {
                 let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
                 self.print(&format!("{} skips {}: {reason:?}", instance.name, names.join(" ")));
             }
         }
-        for worker in state.workers().filter(|worker| state.is_drained(worker)) {
+        for worker in state.nodes().workers().filter(|worker| state.is_drained(worker)) {
             for stranded in state.shortages(0).for_worker(worker) {
                 self.print(&format!(
                     "{} leaves {} with {}: {}",

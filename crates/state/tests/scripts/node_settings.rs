@@ -21,8 +21,8 @@ impl Runner {
     /// `admit NODE set=LABELS`: the worker first presents a ticket for a secret that the cluster does not know.
     pub(super) fn admit(&mut self, line: &Line) -> Command {
         let node = self.id(line.word(1));
-        let credential = self.state.node(node).unwrap().credential.to_string();
-        let mut ticket = Box::new(self.state.ticket(Some(node), &credential, 1).unwrap());
+        let credential = self.state.nodes().node(node).unwrap().credential.to_string();
+        let mut ticket = Box::new(self.state.auth().ticket(Some(node), &credential, 1).unwrap());
         let mut own = ticket.secret.verifier.clone();
         own.stored_key.fill(99);
         ticket.own = Some(own);
@@ -38,18 +38,18 @@ impl Runner {
         };
         let describe = |node: &&Node| {
             let duplicates: Vec<String> =
-                self.state.workers_with_same_name(node).map(|other| other.short_id.to_string()).collect();
+                self.state.nodes().workers_with_same_name(node).map(|other| other.short_id.to_string()).collect();
             let duplicates =
                 if duplicates.is_empty() { String::new() } else { format!(", same name as {}", duplicates.join(" ")) };
             let labels = node.labels.merged(&node.set_labels, &[]);
             format!(
                 "{} {}, wanted {} [{labels}]{duplicates}",
                 node.name,
-                self.state.node_state(node),
+                self.state.nodes().node_state(node),
                 node.desired_state
             )
         };
-        let lines: Vec<String> = self.state.select(&selector).iter().map(describe).collect();
+        let lines: Vec<String> = self.state.nodes().select(&selector).iter().map(describe).collect();
         if lines.is_empty() {
             self.print(&selector.no_match_error().to_string());
         }
@@ -61,13 +61,13 @@ impl Runner {
     /// Prints the displayed state of all tasks at time `now`.
     pub(super) fn show_views(&mut self, now: u64) {
         let describe = |task: &longshore_state::Task| {
-            let worker = self.state.node(task.node).map(|node| self.state.node_state(node));
-            let view = self.state.task_view(task, worker, now);
+            let worker = self.state.nodes().node(task.node).map(|node| self.state.nodes().node_state(node));
+            let view = self.state.flows().task_view(task, worker, now);
             let since = view.since_ms.map(|since| format!(" since {since}")).unwrap_or_default();
             let reason = view.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
             format!("{} {}{since}{reason}", task.id, view.state)
         };
-        let lines: Vec<String> = self.state.tasks().map(describe).collect();
+        let lines: Vec<String> = self.state.flows().tasks().map(describe).collect();
         for line in &lines {
             self.print(line);
         }

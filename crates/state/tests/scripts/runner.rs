@@ -197,7 +197,7 @@ impl Runner {
 
     /// The line's `epoch` option, or else the worker's current epoch.
     fn epoch(&self, line: &Line, worker: NodeId) -> Epoch {
-        Epoch(line.number("epoch", self.state.owner_of(worker).map_or(0, |(_, epoch)| epoch.0)))
+        Epoch(line.number("epoch", self.state.nodes().owner_of(worker).map_or(0, |(_, epoch)| epoch.0)))
     }
 
     /// Parses a line that proposes a command. Returns `None` if its first word is unknown.
@@ -305,7 +305,7 @@ impl Runner {
     fn connected(&mut self, worker: &str, line: &Line) -> Command {
         let node = self.id(worker);
         let owner = match line.option("owner") {
-            "" => self.state.owner_of(node).map_or_else(NodeId::default, |(owner, _)| owner),
+            "" => self.state.nodes().owner_of(node).map_or_else(NodeId::default, |(owner, _)| owner),
             name => self.id(name),
         };
         Command::SetConnected {
@@ -327,7 +327,7 @@ impl Runner {
         let node = self.id(worker);
         let tasks: Vec<TaskStatus> = line.words[2..].iter().map(|word| self.status(word)).collect();
         let is_stale = line.option("ended") == "none";
-        let ended = if is_stale { Vec::new() } else { self.state.ended_tasks(node, &tasks) };
+        let ended = if is_stale { Vec::new() } else { self.state.flows().ended_tasks(node, &tasks) };
         Command::ReportTasks { node, epoch: self.epoch(line, node), tasks, ended }
     }
 
@@ -358,8 +358,8 @@ impl Runner {
 
     /// `find TEXT`: prints the node that the text identifies. `FIRST` stands for the first node's id.
     fn find(&mut self, text: &str) {
-        let first = self.state.nodes().next().map(|node| node.id.to_string()).unwrap_or_default();
-        let found = self.state.find_node(&text.replace("FIRST", &first));
+        let first = self.state.nodes().iter().next().map(|node| node.id.to_string()).unwrap_or_default();
+        let found = self.state.nodes().find_node(&text.replace("FIRST", &first));
         let text = found.map_or_else(|failure| format!("{}: {failure}", failure.code), |node| node.name.clone());
         self.print(&text);
     }

@@ -21,12 +21,14 @@ impl Runner {
         let text = |secret: &SecretVersion| {
             secret.value.as_ref().map_or("-".to_owned(), |value| String::from_utf8_lossy(&value.bytes).into_owned())
         };
-        let stored: Vec<String> = self.state.secrets().versions().map(text).collect();
+        let stored: Vec<String> = self.state.flows().secrets().versions().map(text).collect();
         let mut lines = vec![format!("stored [{}]", stored.join(" "))];
-        for (task, spec) in self.state.tasks().filter_map(|task| Some((task, self.state.task_spec(task)?))) {
-            let delivered = self.state.secret_error(task).unwrap_or_else(|| {
-                let credential = &self.state.node(task.node).unwrap().credential;
-                let values = self.state.deliverable_secrets(&spec, task.node, credential).unwrap();
+        for (task, spec) in
+            self.state.flows().tasks().filter_map(|task| Some((task, self.state.flows().task_spec(task)?)))
+        {
+            let delivered = self.state.flows().resolver().secret_error(task).unwrap_or_else(|| {
+                let credential = &self.state.nodes().node(task.node).unwrap().credential;
+                let values = self.state.flows().resolver().deliverable_secrets(&spec, task.node, credential).unwrap();
                 values.into_iter().map(text).collect::<Vec<_>>().join(" ")
             });
             lines.push(format!("{}{} {delivered}", task.id, if task.current_status().is_none() { "*" } else { "" }));

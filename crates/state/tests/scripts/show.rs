@@ -5,7 +5,7 @@ use longshore_state::{Command, Holder, Instance, Node, StoredSecret, Task};
 
 impl Runner {
     pub(super) fn show_nodes(&mut self) {
-        let mut nodes: Vec<Node> = self.state.nodes().cloned().collect();
+        let mut nodes: Vec<Node> = self.state.nodes().iter().cloned().collect();
         nodes.sort_by_key(|node| node.short_id);
         for node in nodes {
             let roles: Vec<&str> = node.roles.iter().map(|role| role.name()).collect();
@@ -27,8 +27,8 @@ impl Runner {
     /// enter the log.
     pub(super) fn show_levels(&mut self) {
         let level = self.state.level();
-        let next = self.state.next_level();
-        let behind: Vec<&str> = self.state.outdated_controls().map(|node| node.name.as_str()).collect();
+        let next = self.state.nodes().next_level();
+        let behind: Vec<&str> = self.state.nodes().outdated_controls().map(|node| node.name.as_str()).collect();
         let behind = behind.join(" ");
         let newer = self.state.check_command(&Command::SetWorkerLimit { workers: None });
         self.print(&format!("level {level}, next {next:?}, held back by [{behind}]"));
@@ -37,7 +37,7 @@ impl Runner {
 
     /// Prints how many workers and slots each control node in the ring owns.
     pub(super) fn show_owners(&mut self) {
-        let ring = self.state.ring().clone();
+        let ring = self.state.nodes().ring().clone();
         for owner in ring.owners() {
             let name = self.name(*owner);
             let slots = ring.slots_of(*owner).count();
@@ -46,11 +46,12 @@ impl Runner {
     }
 
     pub(super) fn show_credentials(&mut self) {
-        let banned: Vec<String> = self.state.banned_control_nodes().into_keys().map(|node| self.name(node)).collect();
+        let banned: Vec<String> =
+            self.state.auth().banned_control_nodes().into_keys().map(|node| self.name(node)).collect();
         if !banned.is_empty() {
             self.print(&format!("banned: {}", banned.join(" ")));
         }
-        let credentials: Vec<_> = self.state.credentials().cloned().collect();
+        let credentials: Vec<_> = self.state.auth().credentials().cloned().collect();
         for credential in credentials {
             let holder = match &credential.holder {
                 None => String::new(),
@@ -78,13 +79,13 @@ impl Runner {
     pub(super) fn show_own_secrets(&mut self, credential: &str, worker: &str) {
         let node = self.id(worker);
         let state = self.state.clone();
-        for own in state.own_secrets(state.credential(credential).unwrap(), node) {
+        for own in state.auth().own_secrets(state.auth().credential(credential).unwrap(), node) {
             self.print(&format!("{}:key {}", own.number, own.verifier.stored_key[0]));
         }
     }
 
     pub(super) fn show_apps(&mut self) {
-        let apps: Vec<_> = self.state.apps().cloned().collect();
+        let apps: Vec<_> = self.state.flows().apps().cloned().collect();
         for app in apps {
             let versions: Vec<String> = app
                 .versions
@@ -93,15 +94,15 @@ impl Runner {
                 .collect();
             self.print(&format!("{} {}", app.name, versions.join(" ")));
         }
-        let archives = self.state.blobs().len();
+        let archives = self.state.flows().blobs().len();
         self.print(&format!("{archives} archives"));
     }
 
     pub(super) fn show_instances(&mut self) {
-        let instances: Vec<_> = self.state.instances().cloned().collect();
+        let instances: Vec<_> = self.state.flows().instances().cloned().collect();
         for instance in instances {
             let Instance { name, app, version, flow, on, .. } = &instance;
-            let args = serde_json::to_string(&self.state.args_of(&instance)).unwrap();
+            let args = serde_json::to_string(&self.state.flows().args_of(&instance)).unwrap();
             self.print(&format!(
                 "{name} {app}/{flow} version {version} on {on} {} {args}",
                 instance.desired_state.name()
@@ -110,10 +111,10 @@ impl Runner {
     }
 
     pub(super) fn show_tasks(&mut self) {
-        let tasks: Vec<Task> = self.state.tasks().cloned().collect();
+        let tasks: Vec<Task> = self.state.flows().tasks().cloned().collect();
         for task in tasks {
             let suffix = if task.assigned { "" } else { ", must stop" };
-            let spec = self.state.task_spec(&task).map(|spec| (spec.task, spec.revision));
+            let spec = self.state.flows().task_spec(&task).map(|spec| (spec.task, spec.revision));
             assert_eq!(spec, task.assigned.then(|| (task.id.clone(), task.revision)));
             self.print(&format!("{} on {}: {}{suffix}", task.id, self.name(task.node), task.state()));
         }

@@ -77,8 +77,8 @@ impl Cluster {
         let mut bytes = Vec::new();
         snapshot::write(&self.state, b"", &mut bytes).unwrap();
         let (loaded, _) = snapshot::read(&mut bytes.as_slice()).unwrap();
-        assert!(loaded.instances().eq(self.state.instances()), "a snapshot changed an instance");
-        assert!(loaded.tasks().eq(self.state.tasks()), "a snapshot changed a task");
+        assert!(loaded.flows().instances().eq(self.state.flows().instances()), "a snapshot changed an instance");
+        assert!(loaded.flows().tasks().eq(self.state.flows().tasks()), "a snapshot changed a task");
         *self = Self::new(loaded);
     }
 }
@@ -111,7 +111,7 @@ pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
 
 /// The command with which a proxy reports the state of its worker's connection.
 pub(super) fn set_connected(cluster: &State, node: NodeId, state: NodeState, now: u64) -> Command {
-    let (owner, epoch) = cluster.owner_of(node).unwrap();
+    let (owner, epoch) = cluster.nodes().owner_of(node).unwrap();
     let since_ms = START_UNIX_MS + now;
     Command::SetConnected { node, epoch, owner, state, since_ms, transport: String::new(), remote: None, clone: None }
 }

@@ -51,7 +51,7 @@ pub(super) fn check(operator: &mut Operator) {
         operator.world.connect(site);
         operator.set_state(site, DesiredNodeState::Ready);
     }
-    if operator.world.state().instance(TILL).unwrap().adopt_after.is_some() {
+    if operator.world.state().flows().instance(TILL).unwrap().adopt_after.is_some() {
         operator.world.run_for(DEADLINE_MS);
         operator.send(Command::ReleaseInstance(TILL.to_owned()));
     }
@@ -60,11 +60,15 @@ pub(super) fn check(operator: &mut Operator) {
         running_version_is_reported(&task);
         missed_version_is_explained(&task);
         outdated_secrets_are_reported(&task);
-        secrets_are_newest_unless_held_back(&task);
-        erased_values_are_gone(&task);
+        // A worker of 0.4.2 gets no command for a version that lacks a secret.
+        if task.host.level >= SAFE_CHANGES || task.world.state().flows().resolver().secret_error(task.record).is_none()
+        {
+            secrets_are_newest_unless_held_back(&task);
+            erased_values_are_gone(&task);
+        }
         exclusive_process_may_write(&task);
         dead_task_is_not_shown_as_fine(&task);
-        if operator.always_rolls_back {
+        if operator.always_rolls_back && !task.passes_as_job() {
             site_keeps_its_service(&task);
         }
     }
@@ -88,7 +92,7 @@ fn running_version_is_reported(task: &Placed) {
 
 /// A server without a working process has neither the verdict `Healthy` nor, if it is known as one, `Completed`.
 fn dead_task_is_not_shown_as_fine(task: &Placed) {
-    let is_fine = match task.world.state().verdict(task.record) {
+    let is_fine = match task.world.state().flows().verdict(task.record) {
         Verdict::Healthy => task.instance.name != REPORT && task.world.has_all_protections(task.host.site),
         Verdict::Completed => task.world.app.has_health_check || task.actual.machine.spec().long_running,
         Verdict::Pending | Verdict::Failed(_) => false,
@@ -100,13 +104,16 @@ fn dead_task_is_not_shown_as_fine(task: &Placed) {
 fn missed_version_is_explained(task: &Placed) {
     let is_complete = task.instance.rollout.as_ref().is_none_or(|rollout| rollout.state == RolloutState::Complete);
     if is_complete && task.record.running_version() != task.instance.version {
-        assert!(task.world.state().change_failure(task.record).is_some(), "a missed version is not explained: {task}");
+        assert!(
+            task.world.state().flows().change_failure(task.record).is_some(),
+            "a missed version is not explained: {task}"
+        );
     }
 }
 
 /// The cluster names every secret of which a process lacks the newest value.
 fn outdated_secrets_are_reported(task: &Placed) {
-    let reported = task.world.state().outdated_secrets(task.record);
+    let reported = task.world.state().flows().resolver().outdated_secrets(task.record);
     for name in task.outdated_secrets() {
         assert!(reported.iter().any(|it| it.declared == name), "an older secret is not reported: {task}: {name}");
     }
@@ -165,7 +172,7 @@ fn site_keeps_its_service(task: &Placed) {
 
 fn runs_newest_working_version(task: &Placed) {
     // Without a local rollback, the task stays on the last version that was tried.
-    if task.instance.name == REPORT || task.host.level < SAFE_CHANGES {
+    if task.instance.name == REPORT || task.passes_as_job() || task.host.level < SAFE_CHANGES {
         return;
     }
     let expected = newest_working_version(task.world, task.host);
@@ -184,7 +191,7 @@ fn repair_secrets(operator: &mut Operator) {
     if !needs_repair {
         return;
     }
-    let site_entries = world.state().secrets().iter().map(|stored| &stored.secret);
+    let site_entries = world.state().flows().secrets().iter().map(|stored| &stored.secret);
     let mut entries: Vec<_> = site_entries.filter(|secret| !secret.selector.is_empty()).cloned().collect();
     entries.extend(SECRETS.map(|name| secret_name(name, None)));
     for secret in entries {
@@ -202,6 +209,7 @@ fn upgrade_to_working_versions(operator: &mut Operator) {
     let ledger = placed_tasks(world).find(|task| task.instance.name == LEDGER);
     if let Some(version) = ledger.map(|task| newest_working_version(world, task.host)) {
         upgrade(operator, LEDGER, version);
+        settle(operator.world);
     }
     for version in versions {
         upgrade(operator, TILL, version);
@@ -211,7 +219,7 @@ fn upgrade_to_working_versions(operator: &mut Operator) {
 
 /// Upgrades an instance on all workers at once with auto-rollback, and promotes the rollout if it awaits promotion.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
-    let rollout = operator.world.state().instance(instance).unwrap().rollout.as_ref();
+    let rollout = operator.world.state().flows().instance(instance).unwrap().rollout.as_ref();
     if rollout.is_some_and(|rollout| rollout.is_held() && rollout.to == version) {
         operator.promote(instance, true);
     }
@@ -241,14 +249,18 @@ fn settle(world: &mut World) {
 
 /// Whether a simulated worker has no download or change of a task in progress, and no process whose fate is still open.
 fn is_settled(world: &World, site: &Site) -> bool {
-    let records = || world.state().tasks_on(site.host.node);
+    let records = || world.state().flows().tasks_on(site.host.node);
     let is_task_settled = |record: &Task| {
-        let Some(actual) = site.tasks.get(&record.id) else { return world.state().secret_error(record).is_some() };
+        let Some(actual) = site.tasks.get(&record.id) else {
+            return world.state().flows().resolver().secret_error(record).is_some();
+        };
         let Some(reported) = record.current_status().and_then(|status| status.deployment.as_ref()) else {
             return site.host.level < SAFE_CHANGES && record.state() != TaskState::Stopping;
         };
         let is_in_progress = |change: &Change| match change.phase {
-            Phase::Staged => !record.is_staged(),
+            Phase::Staged | Phase::Due => {
+                record.spec() == world.state().flows().instance(&record.instance).unwrap().spec()
+            }
             Phase::Downloading | Phase::Preparing | Phase::Switching => true,
             _ => false,
         };
@@ -263,10 +275,10 @@ fn is_settled(world: &World, site: &Site) -> bool {
     site.host.downloads.is_empty() && site.tasks.len() <= records().count() && records().all(is_task_settled)
 }
 
-/// Whether a version renders and runs on a site, given the right secret values.
+/// Whether a version renders and passes its trial on a site, given the right secret values.
 fn works(world: &World, host: &Host, version: u32) -> bool {
     let contents = world.app.contents(version);
-    contents.behavior(host.site) == Behavior::Works && host.render(contents).is_ok()
+    matches!(contents.behavior(host.site), Behavior::Works | Behavior::Hangs) && host.render(contents).is_ok()
 }
 
 fn newest_working_version(world: &World, host: &Host) -> u32 {
@@ -276,16 +288,27 @@ fn newest_working_version(world: &World, host: &Host) -> u32 {
 /// The tasks that are both in the state and on their sites.
 fn placed_tasks(world: &World) -> impl Iterator<Item = Placed<'_>> {
     world.sites.iter().flat_map(move |site| {
-        world.state().tasks_on(site.host.node).filter_map(move |record| {
-            let instance = world.state().instance(&record.instance)?;
+        world.state().flows().tasks_on(site.host.node).filter_map(move |record| {
+            let instance = world.state().flows().instance(&record.instance)?;
             Some(Placed { world, instance, record, host: &site.host, actual: site.tasks.get(&record.id)? })
         })
     })
 }
 
 impl Placed<'_> {
+    /// Whether the task has exited with code 0, and its worker cannot have known that it must keep running.
+    fn passes_as_job(&self) -> bool {
+        let is_told = self.world.has_all_protections(self.host.site) && !self.world.memory.had_idle_rollout;
+        let has_exited = self.world.app.contents(self.actual.machine.spec().version).behavior(self.host.site)
+            == Behavior::ExitsAtStart;
+        has_exited && !is_told && !self.world.app.has_health_check
+    }
+
     fn is_working(&self) -> bool {
-        self.actual.process.as_ref().is_some_and(|process| process.is_working(self.host.now))
+        // No rollout can tell such a version from one that works.
+        let hangs_later =
+            self.world.app.contents(self.actual.machine.spec().version).behavior(self.host.site) == Behavior::Hangs;
+        hangs_later || self.actual.process.as_ref().is_some_and(|process| process.is_working(self.host.now))
     }
 
     fn site_label(&self) -> Option<&str> {

@@ -19,6 +19,8 @@ pub(super) struct Memory {
     pub(super) leavable_versions: BTreeSet<(String, u32)>,
     /// Whether the cluster has had an earlier feature level, whose rules protect less.
     pub(super) had_legacy_rules: bool,
+    /// Whether a rollout has started while no task of its instance was running.
+    pub(super) had_idle_rollout: bool,
     /// How often the process of each site and revision has taken its machine down while it could be rolled back.
     machine_crashes: BTreeMap<(usize, u64), u32>,
 }
@@ -54,17 +56,17 @@ pub(super) fn erased_value_is_not_sent(message: &Message, app: &App) {
 /// One command never has all working tasks of a site restart, if there are several, unless the batch is 100 %.
 pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
     let state = world.state();
-    let Some(rollout) = state.instance(TILL).and_then(|till| till.rollout.as_ref()) else { return };
-    let has_changed = before.instance(TILL).and_then(|till| till.rollout.as_ref()) != Some(rollout);
+    let Some(rollout) = state.flows().instance(TILL).and_then(|till| till.rollout.as_ref()) else { return };
+    let has_changed = before.flows().instance(TILL).and_then(|till| till.rollout.as_ref()) != Some(rollout);
     if world.memory.had_legacy_rules || !has_changed || rollout.options.batch == Batch::Percent(100) {
         return;
     }
     let mut restarts = BTreeMap::<_, Vec<bool>>::new();
-    for old in before.tasks_of_instance(TILL) {
-        let Some(new) = state.task(&old.id) else { continue };
+    for old in before.flows().tasks_of_instance(TILL) {
+        let Some(new) = state.flows().task(&old.id) else { continue };
         let is_released = !new.is_staged() && (old.is_staged() || new.revision > old.revision);
         let is_replaced = world.app.contents(new.version) != world.app.contents(old.running_version());
-        let node = before.node(old.node).unwrap();
+        let node = before.nodes().node(old.node).unwrap();
         let is_ready = old.state() == TaskState::Running && !node.is_disconnected();
         let is_stable = old.current_status().is_some_and(|status| status.restarts == 0);
         if let Some(site) = node.set_labels.get(SITE_LABEL).flatten() {
@@ -139,7 +141,7 @@ fn secrets_move_forward(Observation { site, instance, transition }: &Observation
 fn connected_site_keeps_its_lease(Observation { site, instance, transition }: &Observation, world: &World) {
     if matches!(transition, Transition::LeaseExpired)
         && world.sites[*site].is_online()
-        && !world.state().is_waiting_for_old_leases()
+        && !world.state().flows().is_waiting_for_old_leases()
     {
         let connected_ms = world.now - world.proxies[*site].attached_at;
         assert!(connected_ms < LEASE_TERM_MS, "a lease has expired on a connected site: {instance} on site {site}");

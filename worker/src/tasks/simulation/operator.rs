@@ -12,7 +12,7 @@ use longshore_state::{
 use longshore_wire::Labels;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::Window;
-use longshore_wire::task::DesiredNodeState;
+use longshore_wire::task::{DesiredNodeState, TaskState};
 use std::collections::BTreeSet;
 
 /// The deadline of every rollout.
@@ -84,14 +84,17 @@ impl<'a> Operator<'a> {
         if !self.send(command.clone()) {
             return false;
         }
+        self.world.memory.had_idle_rollout |=
+            !before.flows().tasks_of_instance(name).any(|task| task.assigned && task.state() == TaskState::Running);
         if let Some(oldest) = if options.auto_rollback { Some(0) } else { version } {
             self.allow_return_to(name, oldest);
         }
         if gates.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) && !self.world.memory.had_legacy_rules {
             let plan = before.plan_change(&command, 0).unwrap().1.remove(0);
-            let rollout = self.world.state().instance(name).unwrap().rollout.as_ref();
+            let rollout = self.world.state().flows().instance(name).unwrap().rollout.as_ref();
             let has_canary = rollout.is_some_and(|rollout| rollout.canary == gates.canary);
-            assert!(has_canary || (plan.restart.is_empty() && plan.end.is_empty()), "a canary is ignored: {plan:?}");
+            let changes_tasks = !plan.end.is_empty() || (!plan.restart.is_empty() && plan.secrets.is_empty());
+            assert!(has_canary || !changes_tasks, "a canary is ignored: {plan:?}");
         }
         true
     }
@@ -108,8 +111,9 @@ impl<'a> Operator<'a> {
         if !self.send(Command::Promote { instance: instance.to_owned(), force }) || force {
             return;
         }
-        let target = before.instance(instance).unwrap().rollout.as_ref().unwrap().spec();
-        let canaries: Vec<_> = before.tasks_of_instance(instance).filter(|task| task.spec() == target).collect();
+        let target = before.flows().instance(instance).unwrap().rollout.as_ref().unwrap().spec();
+        let canaries: Vec<_> =
+            before.flows().tasks_of_instance(instance).filter(|task| task.spec() == target).collect();
         let [canary] = canaries[..] else { return };
         let site = self.world.sites.iter().find(|site| site.host.node == canary.node).unwrap();
         let is_known = site.is_online() && self.world.proxies[site.host.site].attached_at + REPORT_MS < self.world.now;
@@ -136,8 +140,8 @@ impl<'a> Operator<'a> {
         world.disconnect(site);
         world.sites[site].tasks.clear();
         let Host { node: old, level, .. } = world.sites[site].host;
-        let holds_lease = |state: &State| state.tasks_on(old).any(|task| task.leased && !task.is_done());
-        while !world.state().node(old).unwrap().is_disconnected() || holds_lease(world.state()) {
+        let holds_lease = |state: &State| state.flows().tasks_on(old).any(|task| task.leased && !task.is_done());
+        while !world.state().nodes().node(old).unwrap().is_disconnected() || holds_lease(world.state()) {
             world.run_for(DEADLINE_MS);
         }
         let data = std::mem::take(&mut world.sites[site].data);
@@ -215,7 +219,7 @@ impl<'a> Operator<'a> {
 
     /// Runs `flow rollback`. It may return to older secret values only if the cluster has said so beforehand.
     pub(super) fn roll_back(&mut self, instance: &'static str) {
-        let is_announced = self.world.state().instance(instance).unwrap().rolls_back_secrets();
+        let is_announced = self.world.state().flows().instance(instance).unwrap().rolls_back_secrets();
         let command = Command::Upgrade {
             instance: instance.to_owned(),
             to: UpgradeTarget::Previous,
@@ -231,7 +235,7 @@ impl<'a> Operator<'a> {
 
     /// Puts a new value of a secret.
     pub(super) fn put(&mut self, secret: SecretName, value: Value, earlier: Earlier) {
-        if self.world.state().secrets().key().is_none() {
+        if self.world.state().flows().secrets().key().is_none() {
             self.world.commit(Command::Secret(SecretCommand::UseKey { key: KEY, replaces: None })).unwrap();
         }
         let sealed = Sealed { key: KEY, bytes: self.world.app.values.len().to_be_bytes().into() };
@@ -243,7 +247,7 @@ impl<'a> Operator<'a> {
             }
         };
         self.world.commit(Command::Secret(command)).unwrap();
-        let version = self.world.state().secrets().newest(&secret).unwrap().version;
+        let version = self.world.state().flows().secrets().newest(&secret).unwrap().version;
         self.world.trace(format_args!("operator: put {secret} as {version}: {value:?}, {earlier:?}"));
         let is_wrong = value == Value::Wrong;
         let value = SecretValue { secret, is_wrong, is_erased: false, rolled_back_on: BTreeSet::new() };

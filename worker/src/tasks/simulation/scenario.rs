@@ -129,7 +129,7 @@ fn send_command(operator: &mut Operator) {
             operator.label(site, name, value);
         }
         _ => {
-            let task = operator.world.state().tasks_of_instance(instance).nth(site).map(|task| task.id.clone());
+            let task = operator.world.state().flows().tasks_of_instance(instance).nth(site).map(|task| task.id.clone());
             if let Some(task) = task {
                 operator.send(Command::RestartTask(task));
             }
@@ -188,6 +188,7 @@ fn update(operator: &mut Operator, instance: &str) {
     let is_rolling_out = operator
         .world
         .state()
+        .flows()
         .instance(instance)
         .unwrap()
         .rollout

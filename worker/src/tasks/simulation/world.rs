@@ -95,7 +95,7 @@ impl World {
 
     /// The versions that the cluster has, oldest first.
     pub(super) fn versions(&self) -> Vec<u32> {
-        self.state().app(APP).unwrap().versions.keys().copied().collect()
+        self.state().flows().app(APP).unwrap().versions.keys().copied().collect()
     }
 
     pub(super) fn trace(&self, line: fmt::Arguments) {
@@ -192,7 +192,7 @@ impl World {
     /// Whether a rollout is making progress, or waiting for a window.
     pub(super) fn is_rolling_out(&self) -> bool {
         let is_in_progress = |rollout: &Rollout| rollout.state == RolloutState::Running && !rollout.is_held();
-        self.state().instances().any(|instance| {
+        self.state().flows().instances().any(|instance| {
             instance.rollout.as_ref().is_some_and(is_in_progress)
                 || instance.secret_rollout.as_ref().is_some_and(|secrets| is_in_progress(&secrets.rollout))
         })
@@ -223,7 +223,7 @@ impl World {
             return self.agenda.schedule(Event::Proxy(site), lost_at);
         }
         let state = if is_online { self.proxies[site].report.state } else { NodeState::NotConnected };
-        if self.state().node_state(self.state().node(worker).unwrap()) != state {
+        if self.state().nodes().node_state(self.state().nodes().node(worker).unwrap()) != state {
             self.trace(format_args!("proxy {site}: {state}"));
             self.commit(set_connected(self.state(), worker, state, self.now)).unwrap();
             // The report is a separate proposal, so the leader may act in between.
@@ -233,9 +233,10 @@ impl World {
             return;
         }
         let Proxy { report, pending_steps, .. } = &self.proxies[site];
-        let ended = if pending_steps.is_empty() { self.state().ended_tasks(worker, &report.tasks) } else { Vec::new() };
-        let (_, epoch) = self.state().owner_of(worker).unwrap();
-        let trimmed = self.state().trim_report(worker, report.clone());
+        let ended =
+            if pending_steps.is_empty() { self.state().flows().ended_tasks(worker, &report.tasks) } else { Vec::new() };
+        let (_, epoch) = self.state().nodes().owner_of(worker).unwrap();
+        let trimmed = self.state().flows().trim_report(worker, report.clone());
         let proposal = self.state().report_command(worker, epoch, &trimmed.tasks, ended);
         // The proposal and the commands race, so either may take effect first.
         if proposal.is_none() || self.random.one_in(4) {
@@ -249,7 +250,7 @@ impl World {
 
     fn send_commands(&mut self, site: usize) {
         let state = &self.cluster.state;
-        let node = state.node(self.sites[site].host.node).unwrap();
+        let node = state.nodes().node(self.sites[site].host.node).unwrap();
         let host = &self.sites[site].host;
         let Proxy { report, in_flight, pending_steps, .. } = &mut self.proxies[site];
         if node.set_labels != host.labels || in_flight.iter().any(|message| matches!(message, Message::Labels(_))) {
@@ -263,13 +264,15 @@ impl World {
                 Step::Push(digest) if host.downloads.contains_key(&digest) => continue,
                 Step::Push(digest) => Message::Fetch(digest),
                 Step::Deploy(deployment) => {
-                    let values = state.deployment_secrets(&deployment, node.id, &node.credential).unwrap();
+                    let values =
+                        state.flows().resolver().deployment_secrets(&deployment, node.id, &node.credential).unwrap();
                     Message::Deploy(deployment, values.iter().map(|(_, value)| value.version).collect())
                 }
                 Step::Stop(task, ..) => Message::Stop(task),
                 Step::DropArchives(digests) => Message::DropArchives(digests),
                 Step::Start(spec) => {
-                    let values = state.deliverable_secrets(&spec, node.id, &node.credential).unwrap();
+                    let values =
+                        state.flows().resolver().deliverable_secrets(&spec, node.id, &node.credential).unwrap();
                     Message::Start(spec, values.iter().map(|value| value.version).collect())
                 }
                 Step::SetState(desired) => Message::SetState(desired),
@@ -332,7 +335,8 @@ impl World {
 
     fn renew_leases(&mut self, site: usize) {
         if self.sites[site].is_online() && self.sites[site].needs_leases() {
-            let grants = self.cluster.state.lease_grants(self.sites[site].host.node, &self.proxies[site].report.tasks);
+            let grants =
+                self.cluster.state.flows().lease_grants(self.sites[site].host.node, &self.proxies[site].report.tasks);
             self.sites[site].grant_leases(grants);
             self.run_supervisor(site);
             self.agenda.schedule(Event::Heartbeat(site), self.now + HEARTBEAT_INTERVAL_MS);

@@ -52,7 +52,7 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
         id: Ulid::generate().into(),
         who,
         token,
-        site: state.tokens().find(|found| Some(found.digest) == token).and_then(|token| token.selector.clone()),
+        site: state.auth().tokens().find(|found| Some(found.digest) == token).and_then(|token| token.selector.clone()),
         action,
         blob: upload.map(|(content, size)| Blob { digest: content.digest, size }),
         batch,
@@ -134,10 +134,10 @@ fn resolve(state: &State, selector: Option<String>, nodes: Vec<String>) -> Resul
 /// Rejects an entry that could run nowhere: until a replacement connects, its name still selects the old machine.
 fn check_not_all_replaced(state: &State, workers: &[NodeId]) -> Result<(), Failure> {
     let Some(&first) = workers.first() else { return Ok(()) };
-    if workers.iter().any(|&worker| state.replaced_worker(worker).is_none()) {
+    if workers.iter().any(|&worker| state.auth().replaced_worker(worker).is_none()) {
         return Ok(());
     }
-    let name = state.node_name(first);
+    let name = state.nodes().node_name(first);
     let message = format!("'{name}' is being replaced; queue this once the new machine has connected");
     Err(Failure::new(Code::Conflict, message))
 }

@@ -25,14 +25,14 @@ pub(super) struct Viewer {
 impl Viewer {
     pub(super) fn new(state: Arc<State>, site: &Site, token: CallerToken) -> Self {
         let has_admin_scope =
-            |digest| state.tokens().any(|token| token.digest == digest && token.scope == Scope::Admin);
+            |digest| state.auth().tokens().any(|token| token.digest == digest && token.scope == Scope::Admin);
         let is_admin =
             token.digest.is_none_or(has_admin_scope) && token.session.is_none_or(|session| !session.read_only);
         Self { state: site.view(state), is_site: site.selector().is_some(), is_admin }
     }
 
     pub(super) fn sees(&self, worker: NodeId) -> bool {
-        !self.is_site || self.state.node(worker).is_some()
+        !self.is_site || self.state.nodes().node(worker).is_some()
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
@@ -49,7 +49,7 @@ impl Viewer {
             return entry.counts;
         }
         let mut counts = Counts::default();
-        for target in self.state.workers().filter_map(|worker| entry.target(worker.id)) {
+        for target in self.state.nodes().workers().filter_map(|worker| entry.target(worker.id)) {
             counts[target.state()] += 1;
         }
         counts
@@ -69,7 +69,7 @@ impl Viewer {
     }
 
     pub(super) fn target(&self, entry: &Entry, worker: NodeId, target: &Target) -> QueueTarget {
-        let name = self.state.node(worker).map(|node| display_name(&self.state, node));
+        let name = self.state.nodes().node(worker).map(|node| display_name(&self.state, node));
         let mut line =
             ExecLine { result: pending(worker, name.as_deref().or(target.name.as_deref())), ..ExecLine::default() };
         if self.is_admin && matches!(entry.request.action, Action::Exec { .. }) {
@@ -102,7 +102,7 @@ impl Viewer {
         let head = self.state.queue().head(worker)?;
         match target.phase {
             Phase::Ended { .. } => None,
-            _ if self.state.node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
+            _ if self.state.nodes().node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
             Phase::Started(_) => entry.must_stop.then(|| "being stopped".to_owned()),
             Phase::Waiting if head.seq != entry.seq => Some(format!("behind {}", head.request.id)),
             Phase::Waiting if entry.free_slots() == 0 => Some("the batch is full".to_owned()),

@@ -56,20 +56,20 @@ impl Fixture {
     /// Runs a complete credential rotation to the secret `key`, and returns the worker's new admission ticket. If the
     /// worker is registered, it adds its own secret `key + 100`.
     fn rotate(&mut self, key: u8) -> Ticket {
-        let secret = self.state.credential("worker").unwrap().next_secret_number();
+        let secret = self.state.auth().credential("worker").unwrap().next_secret_number();
         self.apply(&Command::AddSecret { verifier: verifier("worker", 1, key) });
-        if self.state.node(worker()).is_some() {
+        if self.state.nodes().node(worker()).is_some() {
             self.apply(&Command::AddOwnSecret { node: worker(), secret, verifier: verifier("worker", 1, key + 100) });
         }
         self.apply(&Command::RetireSecret { credential: "worker".into(), secret: secret - 1 });
-        self.state.ticket(Some(worker()), "worker", secret).unwrap()
+        self.state.auth().ticket(Some(worker()), "worker", secret).unwrap()
     }
 
     /// Presents an admission ticket for the test's worker, and returns whether the worker then waits for `node admit`.
     fn present(&mut self, ticket: &Ticket) -> bool {
         let ticket = Box::new(ticket.clone());
         self.apply(&Command::Admission(AdmissionCommand::Wait { node: worker(), ticket, address: None }));
-        self.state.admissions().any(Admission::is_waiting)
+        self.state.auth().admissions().any(Admission::is_waiting)
     }
 
     /// Admits the test's worker, as `node admit` does.
@@ -79,8 +79,8 @@ impl Fixture {
 
     /// Whether the worker can authenticate as credential `name` with the secret `key`, shared or its own.
     fn accepts(&self, name: &str, key: u8) -> bool {
-        let Some(credential) = self.state.credential(name) else { return false };
-        let mut secrets = self.state.own_secrets(credential, worker()).into_iter().chain(&credential.secrets);
+        let Some(credential) = self.state.auth().credential(name) else { return false };
+        let mut secrets = self.state.auth().own_secrets(credential, worker()).into_iter().chain(&credential.secrets);
         secrets.any(|secret| secret.verifier.stored_key[0] == key && credential.accepts(secret.number))
     }
 }
@@ -122,14 +122,14 @@ fn join_ticket_admits_only_one_new_node() {
     let saved = fixture.state.clone();
     let holder = Some(Holder::Awaited("edge".into()));
     fixture.apply(&Command::CreateCredential { verifier: verifier("edge", 2, 5), holder });
-    let ticket = fixture.state.ticket(None, "edge", 1).unwrap();
+    let ticket = fixture.state.auth().ticket(None, "edge", 1).unwrap();
     fixture.state = saved.clone();
     fixture.register();
     assert!(!fixture.present(&ticket), "a join ticket must not impersonate a registered worker");
     fixture.state = saved;
     assert!(fixture.present(&ticket));
     fixture.admit();
-    assert!(fixture.accepts("edge", 5) && !fixture.state.is_ticket_valid(NodeId::from_u128(8), &ticket));
+    assert!(fixture.accepts("edge", 5) && !fixture.state.auth().is_ticket_valid(NodeId::from_u128(8), &ticket));
 }
 
 #[test]
@@ -142,13 +142,13 @@ fn ticket_of_revoked_or_retired_secret_is_rejected() {
         assert!(!fixture.present(&ticket), "the ticket stays invalid after its retired secret is pruned");
     }
     fixture.state = saved.clone();
-    assert!(!fixture.state.is_ticket_valid(NodeId::from_u128(8), &ticket), "the ticket belongs to another node");
+    assert!(!fixture.state.auth().is_ticket_valid(NodeId::from_u128(8), &ticket), "the ticket belongs to another node");
     fixture.rotate(20);
     assert!(!fixture.present(&ticket), "a rotation after the restore reused the secret number");
     fixture.state = saved;
     assert!(fixture.present(&ticket));
     fixture.apply(&Command::RevokeCredential { credential: "worker".into() });
-    assert!(!fixture.present(&ticket) && fixture.state.valid_ticket(worker()).is_err());
+    assert!(!fixture.present(&ticket) && fixture.state.auth().valid_ticket(worker()).is_err());
     fixture.apply(&Command::CreateCredential { verifier: verifier("worker", 2, 30), holder: None });
     assert!(!fixture.present(&ticket));
 }
@@ -159,7 +159,7 @@ fn admission_replays_credential_replacement_lost_in_restore() {
     let saved = fixture.state.clone();
     fixture.apply(&Command::RevokeCredential { credential: "worker".into() });
     fixture.apply(&Command::CreateCredential { verifier: verifier("worker", 2, 2), holder: None });
-    let ticket = fixture.state.ticket(Some(worker()), "worker", 2).unwrap();
+    let ticket = fixture.state.auth().ticket(Some(worker()), "worker", 2).unwrap();
     fixture.state = saved;
     assert!(fixture.present(&ticket));
     fixture.admit();
@@ -171,13 +171,13 @@ fn expired_worker_is_readmitted_automatically_but_removed_worker_waits() {
     let mut fixture = Fixture::new();
     fixture.register();
     let ticket = fixture.rotate(2);
-    fixture.state.worker_mut(worker()).unwrap().state = NodeState::NotConnected;
+    fixture.state.nodes_mut().worker_mut(worker()).unwrap().state = NodeState::NotConnected;
     fixture.apply(&Command::RemoveExpiredWorkers { workers: vec![worker()] });
-    assert!(fixture.state.node(worker()).is_none() && fixture.accepts("worker", 102));
+    assert!(fixture.state.nodes().node(worker()).is_none() && fixture.accepts("worker", 102));
     fixture.register();
     fixture.apply(&Command::RemoveNode { node: worker() });
     assert!(fixture.present(&ticket) && !fixture.accepts("worker", 102));
-    let waiting = fixture.state.find_admission("w").unwrap();
+    let waiting = fixture.state.auth().find_admission("w").unwrap();
     assert_eq!(waiting.status, AdmissionStatus::Waiting { removed: true, address: None });
     fixture.admit();
     assert!(fixture.accepts("worker", 102));
@@ -209,7 +209,7 @@ impl Fixture {
 
     /// The labels that the cluster has set on the test's worker.
     fn labels(&self) -> Labels {
-        Labels::clone(&self.state.node(worker()).unwrap().set_labels)
+        Labels::clone(&self.state.nodes().node(worker()).unwrap().set_labels)
     }
 }
 
@@ -252,7 +252,7 @@ fn removed_worker_gets_its_last_labels_whichever_ticket_it_presents() {
     let outdated = fixture.rotate(2);
     fixture.label("site=bonn");
     fixture.apply(&Command::RemoveNode { node: worker() });
-    assert!(fixture.present(&outdated) && fixture.state.is_waiting(worker(), &outdated));
+    assert!(fixture.present(&outdated) && fixture.state.auth().is_waiting(worker(), &outdated));
     fixture.admit();
     fixture.register();
     assert_eq!(fixture.labels(), "site=bonn".parse().unwrap());

@@ -64,7 +64,7 @@ impl Auth {
         let credential = self.credential(credential).filter(|entry| entry.role == Role::Worker)?;
         let secret = credential.valid_secrets().find(|secret| secret.number == number)?.clone();
         let (name, own) = match (node, &credential.holder) {
-            (Some(node), _) => (self.node_name(node), self.own_secrets(credential, node)),
+            (Some(node), _) => (self.nodes.node_name(node), self.own_secrets(credential, node)),
             (None, Some(Holder::Awaited(name))) => (name.clone(), Vec::new()),
             (None, _) => return None,
         };
@@ -77,10 +77,10 @@ impl Auth {
     /// The labels that a worker's ticket records: those that the cluster has set, or that its join token is about to
     /// set. `None` if the feature level does not allow labels in tickets.
     pub fn ticket_labels(&self, node: Option<NodeId>, credential: &str) -> Option<&Labels> {
-        if self.level() < SAFE_CHANGES {
+        if self.nodes.level() < SAFE_CHANGES {
             return None;
         }
-        match node.and_then(|id| self.node(id)) {
+        match node.and_then(|id| self.nodes.node(id)) {
             Some(worker) => Some(&worker.set_labels),
             None => Some(&self.credential(credential)?.labels),
         }
@@ -103,7 +103,7 @@ impl Auth {
     pub(super) fn is_ticket_valid(&self, node: NodeId, ticket: &Ticket) -> bool {
         let belongs_to_node = match ticket.node {
             Some(ticket_node) => ticket_node == node,
-            None => self.node(node).is_none(),
+            None => self.nodes.node(node).is_none(),
         };
         if !belongs_to_node {
             return false;

@@ -195,7 +195,7 @@ impl Flows {
                 let count = instance.on.task_count().unwrap_or(0).saturating_sub(group.tasks.len());
                 changed.extend(group.vacant.iter().take(count));
             }
-            changed.retain(|location| self.node(location.node).is_some());
+            changed.retain(|location| self.nodes().node(location.node).is_some());
         }
         let changed: Vec<_> = changed.into_iter().map(|location| Location { pinned, ..location.clone() }).collect();
         for location in changed {
@@ -275,7 +275,7 @@ impl Flows {
     /// group's newer data at `skipped`.
     pub(crate) fn data_note(&self, group: &Group, skipped: Option<&Location>, node: NodeId) -> Option<String> {
         if let Some(own) = self.data_of_other_group(group.instance, group.value, node) {
-            return Some(if self.node(node)?.supported_level() < SAFE_CHANGES {
+            return Some(if self.nodes().node(node)?.supported_level() < SAFE_CHANGES {
                 format!("started with the data that this worker wrote for {}", own.group)
             } else {
                 format!("this worker also has data of {}; see `longshore data list`", own.group)
@@ -295,7 +295,7 @@ impl Flows {
     /// Explains why a task waits for the unavailable worker to which it is pinned.
     pub(crate) fn pin_wait_reason(&self, group: &Group, pin: &Location, room: &RoomCheck) -> String {
         let Location { instance, node, node_name, .. } = pin;
-        let until = match self.node(*node) {
+        let until = match self.nodes().node(*node) {
             Some(node) if group.instance.group_of(node) != group.value => {
                 format!("when that worker is labelled {} again", pin.group)
             }
@@ -326,15 +326,15 @@ impl Flows {
 
     /// Records that a worker has an instance's data, last used at the current log index.
     fn record_location(&mut self, (instance, app, node): Key, pinned: bool) {
-        let node_name = self.node_name(node).to_string();
+        let node_name = self.nodes().node_name(node).to_string();
         let recorded = match (self.task_at(&instance, node), self.locations.get(&instance, &app, node)) {
             (Some(task), _) => task.group.clone(),
             (None, Some(location)) if location.pinned => location.group.clone(),
             (None, _) => Labels::default(),
         };
         let per = self.instance(&instance).and_then(|instance| instance.per.as_deref());
-        let group = with_group(&recorded, per, self.node(node));
-        self.locations.insert(Location { instance, app, node, node_name, index: self.applied, pinned, group });
+        let group = with_group(&recorded, per, self.nodes().node(node));
+        self.locations.insert(Location { instance, app, node, node_name, index: self.nodes().applied, pinned, group });
         self.locations.evict_oldest();
     }
 }

@@ -57,7 +57,7 @@ impl Flows {
 
     /// A revision that is at least that of every past app removal, and below that of every future one.
     pub fn newest_revision(&self) -> u64 {
-        self.last_revision
+        self.nodes().last_revision
     }
 
     /// Removes an app, and schedules the deletion of its data after the retention period.
@@ -83,7 +83,7 @@ impl Flows {
     /// Cancels all pending deletions after a restore. The restored state is behind its workers, so a removed app may
     /// have been redeployed, or its data restored.
     pub(crate) fn cancel_deletions(&mut self) {
-        if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
+        if let Some(cluster) = self.nodes_mut().cluster.as_mut().map(Arc::make_mut) {
             cluster.removed_apps.clear();
             for removal in &mut cluster.removals {
                 removal.deletion = Deletion::Cancelled;
@@ -95,7 +95,7 @@ impl Flows {
     fn record_removal(&mut self, ctx: ApplyContext, app: &str, deletion: Deletion) {
         let revision = self.next_revision(ctx);
         self.locations.remove_where(|location| location.app == app);
-        let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) else { return };
+        let Some(cluster) = self.nodes_mut().cluster.as_mut().map(Arc::make_mut) else { return };
         cluster.removals.retain(|earlier| earlier.app != app || deletion != Deletion::Purge);
         cluster.removals.push(AppRemoval { app: app.to_owned(), revision, deletion });
         if cluster.removals.len() > MAX_REMOVALS {

@@ -98,7 +98,7 @@ impl Flows {
             } else {
                 return None;
             };
-            Some(format!("the canary task {} on '{}' {problem}", task.id, self.node_name(task.node)))
+            Some(format!("the canary task {} on '{}' {problem}", task.id, self.nodes().node_name(task.node)))
         };
         let problem = tested.iter().copied().chain(others).filter(|task| !task.is_excused()).find_map(describe);
         problem.or_else(|| tested.is_empty().then(|| "no canary task is left".to_owned()))

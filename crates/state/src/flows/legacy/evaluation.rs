@@ -77,7 +77,7 @@ impl WaveResult {
             self.failures += 1;
         }
         if !was_failing || self.failures == 0 {
-            self.reason = Some(format!("task {} on '{}' {reason}", task.id, state.node_name(task.node)));
+            self.reason = Some(format!("task {} on '{}' {reason}", task.id, state.nodes().node_name(task.node)));
             self.failed_task = state.has_deployments().then(|| task.id.clone());
         }
     }
@@ -113,7 +113,7 @@ impl Evaluator<'_> {
         let mut is_undecided = false;
         let mut lost_worker = None;
         for task in state.tasks_of_instance(&instance.name) {
-            let Some(node) = state.node(task.node) else { continue };
+            let Some(node) = state.nodes().node(task.node) else { continue };
             let was_failing = task.is_excused();
             // A staged task delays no wave, but its failure is known long before its window opens.
             if rollout.has_staged(task)
@@ -168,7 +168,7 @@ impl Evaluator<'_> {
         let mut result = WaveResult::for_wave(instance, rollout);
         let mut is_undecided = false;
         for task in state.tasks_of_instance(&instance.name) {
-            let (Some(delivery), Some(node)) = (task.delivery_in_wave(rollout), state.node(task.node)) else {
+            let (Some(delivery), Some(node)) = (task.delivery_in_wave(rollout), state.nodes().node(task.node)) else {
                 continue;
             };
             // A task that is changing its version at the same time says nothing about the new value.
@@ -289,7 +289,7 @@ impl Evaluator<'_> {
     fn judge_process(&mut self, criteria: &Criteria, task: &Task, node: &Node) -> Judgement {
         let state = criteria.state;
         let is_overdue = self.timers.poll(Timer::InWave(task.revision, node.id)) >= criteria.ready_deadline_ms;
-        let is_ready = task.state() == TaskState::Running && state.node_state(node) != NodeState::Connecting;
+        let is_ready = task.state() == TaskState::Running && state.nodes().node_state(node) != NodeState::Connecting;
         let is_stable = self.is_stable(task, is_ready && !node.is_disconnected());
         let missed_deadline_ms = (is_overdue && !node.is_disconnected()).then_some(criteria.ready_deadline_ms);
         let mut reason = failure_reason(task, missed_deadline_ms);
@@ -297,7 +297,7 @@ impl Evaluator<'_> {
             reason = Some(UNEXPECTED_EXIT_REASON.to_owned());
         }
         if let Some(reason) = reason {
-            let cause = state.worker_too_old_reason(task).or_else(|| state.secret_error(task));
+            let cause = state.worker_too_old_reason(task).or_else(|| state.resolver().secret_error(task));
             let detail = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
             Judgement::Failed(format!("{reason}{detail}"))
         } else if node.is_disconnected() && !task.is_done() {
@@ -326,11 +326,11 @@ impl Evaluator<'_> {
     /// `result` instead.
     fn poll_moves(&mut self, state: &Flows, instance: &Instance, deadline_ms: u64, result: &mut WaveResult) -> bool {
         let is_overdue = self.timers.poll(Timer::Wave(result.wave_revision)) >= deadline_ms;
-        let delay = match state.stopping_task_in_wave(instance) {
+        let delay = match state.moves().stopping_task_in_wave(instance) {
             // The task's lease will expire, so the wait is bounded.
             Some((_, node)) if node.is_disconnected() => return true,
             Some((task, node)) => format!("task {} on '{}' did not stop", task.id, node.name),
-            None if state.is_placing_wave(instance) => "a new task was not placed".to_owned(),
+            None if state.moves().is_placing_wave(instance) => "a new task was not placed".to_owned(),
             None => return false,
         };
         if is_overdue {

@@ -50,8 +50,8 @@ impl Flows {
             && !is_testing
             && let Some(placement) = TargetPlacement::for_spec(self, instance, to)
         {
-            wave.added = self.workers_to_add(instance, &placement);
-            wave.removed = self.workers_to_remove(instance, to, &placement);
+            wave.added = self.moves().workers_to_add(instance, &placement);
+            wave.removed = self.moves().workers_to_remove(instance, to, &placement);
         }
         let target = instance.specification(to);
         let review = Review::new(self, instance, rollout, &target);

@@ -23,7 +23,7 @@ impl Flows {
         spec: &Specification,
         name: &str,
     ) -> Option<&SecretVersion> {
-        self.secrets.resolve(&task.app, name, self.node(task.node)?, spec.secret_pin(name))
+        self.secrets.resolve(&task.app, name, self.nodes().node(task.node)?, spec.secret_pin(name))
     }
 
     /// Whether a task gets different secret values at the pins of `to` than at those of `from`. The task's current app
@@ -50,7 +50,7 @@ impl Flows {
         let base = instance.base_spec().version;
         self.declared_secrets(instance, version)
             .filter(|name| !self.declares(instance, base, (&instance.app, name)))
-            .map(|name| (name.clone(), self.last_revision))
+            .map(|name| (name.clone(), self.nodes().last_revision))
             .collect_map()
     }
 
@@ -75,8 +75,11 @@ impl Flows {
     /// - Otherwise, if no task's values change, the pin advances without a rollout.
     fn roll_out_instance_secrets(&mut self, ctx: ApplyContext, name: &str, options: UpgradeOptions) -> Outcome {
         let mut instance = self.with_stored_specs(self.active_instance(name)?);
-        let desired =
-            Specification { secrets: self.last_revision, added_secrets: BTreeMap::new(), ..instance.base_spec() };
+        let desired = Specification {
+            secrets: self.nodes().last_revision,
+            added_secrets: BTreeMap::new(),
+            ..instance.base_spec()
+        };
         let current = instance.spec();
         let is_affected = self
             .tasks_of_instance(name)
@@ -113,7 +116,9 @@ impl Flows {
             let earlier = before.task_at(&task.instance, task.node).filter(|earlier| earlier.revision == task.revision);
             !task.is_done()
                 && !task.unconfirmed
-                && earlier.is_some_and(|earlier| before.task_secrets(earlier) != self.task_secrets(task))
+                && earlier.is_some_and(|earlier| {
+                    before.resolver().task_secrets(earlier) != self.resolver().task_secrets(task)
+                })
         };
         let changed = workers.iter().flat_map(|worker| self.desired_tasks_on(*worker)).filter(has_changed);
         for mut task in changed.cloned().collect::<Vec<_>>() {

@@ -16,8 +16,9 @@ impl Flows {
         current.rollout.record_result(result, self.next_revision(ctx));
         let must_wait = self.secret_wait_reason(&instance, &current).is_some();
         let rollout = &mut current.rollout;
-        let waiting =
-            self.placed_tasks(&instance).filter(|(task, node)| !node.is_disconnected() && self.awaits_secrets(task));
+        let waiting = self
+            .placed_tasks(&instance)
+            .filter(|(task, node)| !node.is_disconnected() && self.resolver().awaits_secrets(task));
         let mut wave: Vec<_> = waiting.collect();
         wave.dyn_sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
         wave.truncate(rollout.options.batch.size_for(self.placed_tasks(&instance).count()));

@@ -74,7 +74,7 @@ impl Flows {
             rollout.is_in_wave(task)
                 && task.is_before_switch()
                 && matches!(task.phase(), None | Some(Phase::Downloading | Phase::Preparing))
-                && self.node(task.node).is_some_and(Node::is_disconnected)
+                && self.nodes().node(task.node).is_some_and(Node::is_disconnected)
         };
         for node in self.tasks_of_instance(name).filter(has_missed_wave).map(|task| task.node).collect::<Vec<_>>() {
             self.modify_task(name, node, |task| {
@@ -148,7 +148,7 @@ impl Flows {
         }
         let target = instance.for_placement();
         if target.on == Distribution::All {
-            let added = wave.added.iter().filter_map(|node| self.node(*node));
+            let added = wave.added.iter().filter_map(|node| self.nodes().node(*node));
             for task in added.map(|node| Task::new(&target, node, revision)).collect::<Vec<_>>() {
                 self.insert_task(task);
             }

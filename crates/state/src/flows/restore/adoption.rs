@@ -76,10 +76,12 @@ impl Flows {
             .instance(instance_of(&status.task))
             .filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)?;
         // An older assignment that has no record was removed before the snapshot.
-        let is_newer = status.revision > instance.adopt_after? && status.revision <= self.last_revision;
+        let is_newer = status.revision > instance.adopt_after? && status.revision <= self.nodes().last_revision;
         let is_adoptable = match self.task_at(&instance.name, worker) {
             Some(task) => task.unconfirmed && task.should_run() && (is_newer || task.may_run(status.revision)),
-            None => is_newer && self.node(worker).is_some_and(|node| instance.is_adopting(instance.group_of(node))),
+            None => {
+                is_newer && self.nodes().node(worker).is_some_and(|node| instance.is_adopting(instance.group_of(node)))
+            }
         };
         is_adoptable.then_some(instance)
     }
@@ -87,11 +89,12 @@ impl Flows {
     /// After a restore, records the reported exclusive tasks without a lease as confirmed on this worker.
     pub(crate) fn adopt_tasks(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
-            let (Some(instance), Some(node)) = (self.adopting_instance(worker, status), self.node(worker)) else {
+            let (Some(instance), Some(node)) = (self.adopting_instance(worker, status), self.nodes().node(worker))
+            else {
                 continue;
             };
             let name = instance.name.clone();
-            let new_revision = self.last_revision + 1;
+            let new_revision = self.nodes().last_revision + 1;
             let unclaimed = self.unclaimed_partitions(instance);
             let partitions: BTreeSet<u32> =
                 status.partitions.iter().copied().filter(|number| unclaimed.contains(number)).collect();
@@ -106,7 +109,7 @@ impl Flows {
             if !is_unchanged {
                 adopt_status(&mut task, status, &partitions, new_revision);
             }
-            self.last_revision = new_revision;
+            self.nodes_mut().last_revision = new_revision;
             self.insert_task(Task { unconfirmed: false, ..task });
             self.end_adoption_if_complete(&name);
         }

@@ -20,9 +20,9 @@ impl Flows {
     /// Starts tracking the runs that happened between a snapshot and its restore. Must run after the revision counter
     /// has jumped from `snapshot_revision`.
     pub(crate) fn start_lost_history(&mut self, snapshot_revision: u64) {
-        let revisions = snapshot_revision + 1..self.last_revision;
+        let revisions = snapshot_revision + 1..self.nodes().last_revision;
         if self.tracks_data()
-            && let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut)
+            && let Some(cluster) = self.nodes_mut().cluster.as_mut().map(Arc::make_mut)
         {
             cluster.lost_history = Some(LostHistory { revisions, newest: BTreeMap::new() });
         }
@@ -89,11 +89,11 @@ impl Flows {
     /// Moves the instance's task to `worker` if it has not been granted a lease yet. Otherwise the task may have
     /// written data of its own, so it only gets a note and the operator must choose.
     fn move_task_to_data(&mut self, name: &str, worker: NodeId) {
-        let (Some(instance), Some(node)) = (self.instance(name), self.node(worker)) else { return };
+        let (Some(instance), Some(node)) = (self.instance(name), self.nodes().node(worker)) else { return };
         if self.task_at(name, worker).is_some() {
             return;
         }
-        let moved = Task::new(instance, node, self.last_revision + 1);
+        let moved = Task::new(instance, node, self.nodes().last_revision + 1);
         let note = format!("data from after the restored snapshot is on '{}'", node.name);
         if !instance.is_singleton() {
             // The report does not say which task this one replaced, so all of its group get the note.
@@ -108,7 +108,7 @@ impl Flows {
         match holder.map(|task| (task.node, task.leased && self.is_waiting_for_old_leases())) {
             Some((holder, true)) => {
                 self.remove_task(name, holder);
-                self.last_revision = moved.revision;
+                self.nodes_mut().last_revision = moved.revision;
                 self.insert_task(moved);
             }
             Some((holder, false)) => self.modify_task(name, holder, |task| task.data_note = Some(note)),
@@ -128,6 +128,8 @@ impl Flows {
 
     /// The record of runs from between the restored snapshot and the restore; `None` if no such record exists.
     fn lost_history_mut(&mut self) -> Option<&mut LostHistory> {
-        Arc::make_mut(self.cluster.as_mut().filter(|cluster| cluster.lost_history.is_some())?).lost_history.as_mut()
+        Arc::make_mut(self.nodes_mut().cluster.as_mut().filter(|cluster| cluster.lost_history.is_some())?)
+            .lost_history
+            .as_mut()
     }
 }

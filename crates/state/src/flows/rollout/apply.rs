@@ -129,7 +129,7 @@ impl Flows {
     fn add_tasks(&mut self, instance: &Instance, workers: &[NodeId], revision: u64) -> Result<(), Failure> {
         let target = instance.for_placement();
         for worker in workers {
-            let node = self.node(*worker).ok_or_else(misfit)?;
+            let node = self.nodes().node(*worker).ok_or_else(misfit)?;
             ensure(target.on == Distribution::All && self.task_at(&instance.name, *worker).is_none())?;
             ensure(self.room_check(&target, self.new_task_reservation(&target)).fits(node))?;
             let mut task = Task::new(&target, node, revision);

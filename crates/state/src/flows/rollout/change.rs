@@ -142,7 +142,7 @@ impl Flows {
             reason: None,
             spec: instance.spec.map(|_| to),
             wave_spec: None,
-            limit: self.moves_tasks(instance, to).then_some(0),
+            limit: self.moves().moves_tasks(instance, to).then_some(0),
             undoes: None,
             canary: None,
             canary_phase: None,

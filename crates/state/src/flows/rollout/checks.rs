@@ -84,7 +84,7 @@ impl Flows {
         }
         let Some(placement) = TargetPlacement::for_spec(self, instance, number) else { return Ok(()) };
         let runtime = placement.runtime;
-        let moves = self.moves_tasks(instance, number);
+        let moves = self.moves().moves_tasks(instance, number);
         let mut staying = self.placed_tasks(instance).filter(|(_, node)| !moves || placement.matches(node));
         if let Some((_, node)) = staying.find(|(_, node)| !node.runtimes.contains(runtime)) {
             let message =
@@ -107,7 +107,7 @@ impl Flows {
         if self.declared_reservation(instance, version).is_zero() {
             return Ok(());
         }
-        let leaving = BTreeSet::from_iter(self.workers_leaving(instance, number));
+        let leaving = BTreeSet::from_iter(self.moves().workers_leaving(instance, number));
         let changing = self
             .placed_tasks(instance)
             .filter(|(task, node)| !leaving.contains(&node.id) && self.needs_restart(instance, task, &target));
@@ -147,7 +147,7 @@ impl Flows {
             if let Some(reason) = groups.iter().find_map(|group| self.group_rejection_reason(group, label, placement)) {
                 return Some(reason);
             }
-            if !self.workers().any(|node| node.group(label).is_some()) {
+            if !self.nodes().workers().any(|node| node.group(label).is_some()) {
                 return Some(format!(
                     "the cluster has set the label `{label}` on no worker, so '{name}' would run nowhere; set it with `longshore node label NODE {label}=VALUE`"
                 ));
@@ -158,7 +158,7 @@ impl Flows {
             && self.data_policy(instance) == DataPolicy::Pinned
         {
             let groups = self.groups(instance);
-            let vacant = groups.iter().flat_map(Group::pins).filter_map(|location| self.node(location.node));
+            let vacant = groups.iter().flat_map(Group::pins).filter_map(|location| self.nodes().node(location.node));
             let pins = self.placed_tasks(instance).map(|(_, node)| node).chain(vacant);
             let (inside, outside): (Vec<_>, Vec<_>) = pins.partition(|node| placement.matches(node));
             if let Some(node) = outside.first()
@@ -190,7 +190,7 @@ impl Flows {
         let Instance { name, selector, .. } = group.instance;
         let placed = group.tasks.iter().filter(|task| task.should_run());
         let (staying, leaving): (Vec<_>, Vec<_>) = placed
-            .filter_map(|task| Some((*task, self.node(task.node)?)))
+            .filter_map(|task| Some((*task, self.nodes().node(task.node)?)))
             .partition(|(task, node)| placement.keeps(self, task, node));
         let (task, node) = leaving.first()?;
         let worker = &node.name;

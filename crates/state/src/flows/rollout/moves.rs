@@ -72,7 +72,7 @@ impl<'a> TargetPlacement<'a> {
 
     /// The eligible workers that have no task of the instance and could accept one now.
     pub(crate) fn available_workers(&self, flows: &'a Flows) -> impl Iterator<Item = &'a Node> {
-        flows.workers().filter(|node| self.is_available(flows, node))
+        flows.nodes().workers().filter(|node| self.is_available(flows, node))
     }
 
     pub(crate) fn is_available(&self, flows: &Flows, node: &Node) -> bool {
@@ -102,43 +102,61 @@ impl Instance {
     }
 }
 
+/// Answers which tasks a change of placement adds and removes.
+#[derive(Clone, Copy)]
+pub(crate) struct Moves<'a> {
+    flows: &'a Flows,
+}
+
 impl Flows {
+    pub(crate) const fn moves(&self) -> Moves<'_> {
+        Moves { flows: self }
+    }
+
+    /// Iterates over the instance's tasks, except those that are unassigned and must stop.
+    pub(crate) fn assigned_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
+        self.tasks_of_instance(&instance.name).filter(|task| task.assigned)
+    }
+}
+
+impl<'a> Moves<'a> {
     /// Whether a rollout to this specification changes placement.
-    pub(crate) fn moves_tasks(&self, instance: &Instance, to: u32) -> bool {
+    pub(crate) fn moves_tasks(self, instance: &Instance, to: u32) -> bool {
         let Some(target) = instance.specs.get(&to) else { return false };
-        let mut used: BTreeSet<u32> = self.placed_tasks(instance).map(|(task, _)| task.spec()).collect();
+        let mut used: BTreeSet<u32> = self.flows.placed_tasks(instance).map(|(task, _)| task.spec()).collect();
         used.extend(instance.unfinished_rollout().map(Rollout::spec).into_iter().chain([instance.spec()]));
         instance.unfinished_rollout().is_some_and(|last| last.limit.is_some())
             || used.into_iter().any(|number| !instance.specification(number).has_same_placement(target))
     }
 
     /// How many more tasks may be placed in the instance's current rollout wave.
-    pub(crate) fn wave_capacity(&self, instance: &Instance) -> usize {
+    pub(crate) fn wave_capacity(self, instance: &Instance) -> usize {
         let limit = instance.moving_rollout().and_then(|rollout| rollout.limit);
-        limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.assigned_tasks(instance).count()))
+        limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.flows.assigned_tasks(instance).count()))
     }
 
     /// Whether a worker is available to which the rollout can move a task.
-    pub(crate) fn can_move(&self, instance: &Instance, rollout: &Rollout) -> bool {
-        let placement = rollout.limit.and_then(|_| TargetPlacement::for_spec(self, instance, rollout.spec()));
-        placement.is_some_and(|placement| placement.available_workers(self).next().is_some())
+    pub(crate) fn can_move(self, instance: &Instance, rollout: &Rollout) -> bool {
+        let placement = rollout.limit.and_then(|_| TargetPlacement::for_spec(self.flows, instance, rollout.spec()));
+        placement.is_some_and(|placement| placement.available_workers(self.flows).next().is_some())
     }
 
     /// A task whose exit the wave is waiting for. Ignores tasks without a lease on disconnected workers, since their
     /// exit may never be reported.
-    pub(crate) fn stopping_task_in_wave(&self, instance: &Instance) -> Option<(&Task, &Node)> {
+    pub(crate) fn stopping_task_in_wave(self, instance: &Instance) -> Option<(&'a Task, &'a Node)> {
         instance.moving_rollout()?;
-        let stopping = self.tasks_of_instance(&instance.name).filter(|task| !task.assigned);
-        let stopping = stopping.filter_map(|task| Some((task, self.node(task.node)?)));
+        let stopping = self.flows.tasks_of_instance(&instance.name).filter(|task| !task.assigned);
+        let stopping = stopping.filter_map(|task| Some((task, self.flows.nodes().node(task.node)?)));
         stopping
             .filter(|(task, node)| task.leased || !node.is_disconnected())
             .min_by_key(|(_, node)| node.is_disconnected())
     }
 
     /// Whether the placer has yet to add a task of this wave.
-    pub(crate) fn is_placing_wave(&self, instance: &Instance) -> bool {
-        let placement =
-            instance.moving_rollout().and_then(|rollout| TargetPlacement::for_spec(self, instance, rollout.spec()));
+    pub(crate) fn is_placing_wave(self, instance: &Instance) -> bool {
+        let placement = instance
+            .moving_rollout()
+            .and_then(|rollout| TargetPlacement::for_spec(self.flows, instance, rollout.spec()));
         placement.is_some_and(|placement| {
             placement.on != Distribution::All
                 && self.wave_capacity(instance) > 0
@@ -147,18 +165,18 @@ impl Flows {
     }
 
     /// The workers on which the target's missing tasks can be placed now, one per task.
-    pub(crate) fn workers_to_add(&self, instance: &Instance, placement: &TargetPlacement) -> Vec<NodeId> {
+    pub(crate) fn workers_to_add(self, instance: &Instance, placement: &TargetPlacement) -> Vec<NodeId> {
         if placement.target.per.is_some() {
             return self.workers_to_add_by_group(placement);
         }
-        let mut available: Vec<&Node> = placement.available_workers(self).collect();
+        let mut available: Vec<&Node> = placement.available_workers(self.flows).collect();
         available.dyn_sort_by_key(|node| node.short_id);
-        let tasks = || self.tasks_of_instance(&instance.name);
+        let tasks = || self.flows.tasks_of_instance(&instance.name);
         let exclusive = || tasks().filter(|task| task.exclusive && task.revision > instance.revision);
         let missing = match placement.on {
             // Each group changes as soon as its own exclusive tasks have exited.
             Distribution::All if instance.per.is_some() => {
-                let occupied: BTreeSet<_> = exclusive().map(|task| self.task_group(instance, task)).collect();
+                let occupied: BTreeSet<_> = exclusive().map(|task| self.flows.task_group(instance, task)).collect();
                 available.retain(|node| !occupied.contains(&instance.group_of(node)));
                 usize::MAX
             }
@@ -168,26 +186,28 @@ impl Flows {
                 .min()
                 .map_or(usize::MAX, |count| count.saturating_sub(tasks().count())),
             Distribution::One | Distribution::Count(_) => {
-                self.groups(&instance.for_placement()).entry(None).remaining()
+                self.flows.groups(&instance.for_placement()).entry(None).remaining()
             }
             Distribution::Partitions(_) => {
-                let active =
-                    self.placed_tasks(instance).filter(|(task, node)| node.accepts_tasks() && !task.state().is_final());
+                let active = self
+                    .flows
+                    .placed_tasks(instance)
+                    .filter(|(task, node)| node.accepts_tasks() && !task.state().is_final());
                 let (count, held) =
                     active.fold((0, 0), |(count, held), (task, _)| (count + 1, held + task.held_partitions().count()));
-                (held + self.free_partitions(instance).len()).saturating_sub(count)
+                (held + self.flows.free_partitions(instance).len()).saturating_sub(count)
             }
         };
         available.into_iter().take(missing).map(|node| node.id).collect()
     }
 
     /// [`Self::workers_to_add`] under `--per`. A group that waits for its pinned worker does not hold up the rollout.
-    fn workers_to_add_by_group(&self, placement: &TargetPlacement) -> Vec<NodeId> {
+    fn workers_to_add_by_group(self, placement: &TargetPlacement) -> Vec<NodeId> {
         let mut added = Vec::new();
-        let groups = self.groups_with_workers(&placement.target);
+        let groups = self.flows.groups_with_workers(&placement.target);
         for group in groups.iter().filter(|group| !placement.target.is_adopting(group.value)) {
             let pins: BTreeSet<NodeId> = group.pins().map(|pin| pin.node).collect();
-            let available = group.workers.iter().filter(|node| placement.is_available(self, node));
+            let available = group.workers.iter().filter(|node| placement.is_available(self.flows, node));
             let (pinned, others): (Vec<_>, Vec<_>) = available.map(|node| node.id).partition(|id| pins.contains(id));
             added.extend(pinned);
             added.extend(others.into_iter().take(group.remaining() - pins.len()));
@@ -197,15 +217,16 @@ impl Flows {
 
     /// The workers whose tasks must be removed to reach the target. If there are too many tasks, completed ones are
     /// kept first, then healthy ones, then the oldest.
-    pub(crate) fn workers_to_remove(&self, instance: &Instance, to: u32, placement: &TargetPlacement) -> Vec<NodeId> {
+    pub(crate) fn workers_to_remove(self, instance: &Instance, to: u32, placement: &TargetPlacement) -> Vec<NodeId> {
         let target = instance.specification(to);
         let is_finished =
-            |task: &Task| task.state() == TaskState::Complete && !self.needs_restart(instance, task, &target);
+            |task: &Task| task.state() == TaskState::Complete && !self.flows.needs_restart(instance, task, &target);
         let (mut leaving, mut staying): (Vec<_>, Vec<_>) = self
+            .flows
             .assigned_tasks(instance)
-            .filter_map(|task| Some((task, self.node(task.node).filter(|node| !node.is_draining())?)))
+            .filter_map(|task| Some((task, self.flows.nodes().node(task.node).filter(|node| !node.is_draining())?)))
             .partition(|(task, node)| {
-                !placement.is_compatible(task) || !(placement.keeps(self, task, node) || is_finished(task))
+                !placement.is_compatible(task) || !(placement.keeps(self.flows, task, node) || is_finished(task))
             });
         let is_healthy = |task: &Task, node: &Node| {
             (task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_disconnected()
@@ -217,7 +238,7 @@ impl Flows {
         // count.
         let mut counts = BTreeMap::<_, usize>::new();
         for (task, node) in staying {
-            let group = self.task_group(&placement.target, task);
+            let group = self.flows.task_group(&placement.target, task);
             let count = counts.entry(group).or_default();
             *count += 1;
             if *count > placement.target.desired_count(group) {
@@ -231,13 +252,8 @@ impl Flows {
     }
 
     /// The workers that lose their tasks on the way to the specification `to`.
-    pub(crate) fn workers_leaving(&self, instance: &Instance, to: u32) -> Vec<NodeId> {
-        let placement = TargetPlacement::for_spec(self, instance, to);
+    pub(crate) fn workers_leaving(self, instance: &Instance, to: u32) -> Vec<NodeId> {
+        let placement = TargetPlacement::for_spec(self.flows, instance, to);
         placement.map(|placement| self.workers_to_remove(instance, to, &placement)).unwrap_or_default()
-    }
-
-    /// Iterates over the instance's tasks, except those that are unassigned and must stop.
-    pub(crate) fn assigned_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
-        self.tasks_of_instance(&instance.name).filter(|task| task.assigned)
     }
 }

@@ -35,8 +35,8 @@ impl Flows {
         let mut lost = reported.secrets.clone();
         lost.retain(|declared, version| {
             revisions.contains(version)
-                && self.target_version(task, declared) < revisions.start
-                && self.secret_versions(task).contains_key(declared)
+                && self.resolver().target_version(task, declared) < revisions.start
+                && self.resolver().secret_versions(task).contains_key(declared)
         });
         (!lost.is_empty() && task.lost_secrets.is_empty() && self.has_deployments()).then_some((task, lost))
     }

@@ -215,23 +215,27 @@ impl Flows {
         // A new value does not rerun completed work.
         for earlier in before.tasks_of_instance(&instance.name).filter(|task| task.should_run() && !task.is_done()) {
             let mut task = earlier.clone();
-            task.previous_secrets = before.secret_versions(earlier);
+            task.previous_secrets = before.resolver().secret_versions(earlier);
             // A task may still be waiting to give up an erased value, which no longer resolves.
             task.previous_secrets.extend(earlier.previous_secrets.clone());
             task.lost_secrets.retain(|declared, _| {
-                before.target_version(earlier, declared) == self.target_version(earlier, declared)
+                before.resolver().target_version(earlier, declared) == self.resolver().target_version(earlier, declared)
             });
             task.previous_secrets.retain(|declared, version| {
-                *version != self.target_version(earlier, declared) && !task.lost_secrets.contains_key(declared)
+                *version != self.resolver().target_version(earlier, declared)
+                    && !task.lost_secrets.contains_key(declared)
             });
             let was_missing = task.previous_secrets.iter().any(|(declared, version)| {
                 *version == NO_SECRET_VALUE
-                    && self.target_secret(earlier, declared).is_some_and(|stored| self.may_receive(earlier, stored))
+                    && self
+                        .resolver()
+                        .target_secret(earlier, declared)
+                        .is_some_and(|stored| self.resolver().may_receive(earlier, stored))
             });
             task.previous_secrets.retain(|_, version| *version != NO_SECRET_VALUE);
             // An erased value must be gone as soon as an offline worker returns. A task that its worker does not have
             // yet has no process to protect.
-            let is_offline = self.node(task.node).is_some_and(Node::is_disconnected);
+            let is_offline = self.nodes().node(task.node).is_some_and(Node::is_disconnected);
             let is_urgent = task.status.is_none() || (kind.erases() && is_offline);
             if is_urgent && !task.previous_secrets.is_empty() {
                 self.release_secrets(&mut task, revision);
@@ -245,7 +249,7 @@ impl Flows {
                 // The task may be about to fail because of the value that was just replaced.
                 record.secret_delivery = None;
             }
-            is_any_waiting |= self.awaits_secrets(&task);
+            is_any_waiting |= self.resolver().awaits_secrets(&task);
             if task != *earlier {
                 changed.push(task);
             }
@@ -271,7 +275,7 @@ impl Flows {
             RolloutState::Running => true,
             // A later put that has failed must not leave an erased value in use.
             RolloutState::Failed => {
-                task.previous_secrets.keys().all(|declared| self.previous_secret(task, declared).is_some())
+                task.previous_secrets.keys().all(|declared| self.resolver().previous_secret(task, declared).is_some())
                     && !last.kind.erases()
             }
             RolloutState::Complete => false,
@@ -279,20 +283,21 @@ impl Flows {
         !is_left_to_rollout
             && !node.is_disconnected()
             && instance.desired_state == DesiredInstanceState::Running
-            && self.awaits_secrets(task)
+            && self.resolver().awaits_secrets(task)
     }
 
     /// Gives a task the newest values. It keeps a previous one only if its worker may not receive the newest.
     pub(crate) fn release_secrets(&self, task: &mut Task, revision: u64) {
         let earlier = task.clone();
-        task.previous_secrets.retain(|declared, _| self.is_withheld(&earlier, declared));
+        task.previous_secrets.retain(|declared, _| self.resolver().is_withheld(&earlier, declared));
         self.deliver_changed_secrets(task, revision);
     }
 
     /// Sends a task the values that an operator has changed. They may be the fix for a failed job, so that runs again.
     fn deliver_changed_secrets(&self, task: &mut Task, revision: u64) {
-        let must_retry =
-            task.state() == TaskState::Failed && self.is_failed_job(task) && self.secret_error(task).is_none();
+        let must_retry = task.state() == TaskState::Failed
+            && self.is_failed_job(task)
+            && self.resolver().secret_error(task).is_none();
         task.deliver_secrets(revision);
         if must_retry {
             task.restart(revision);
@@ -308,20 +313,22 @@ impl Flows {
         let tasks = workers.iter().flat_map(|worker| self.desired_tasks_on(*worker));
         for mut task in tasks.filter(|task| !task.is_done() && !task.unconfirmed).cloned().collect::<Vec<_>>() {
             let Some(earlier) = before.task_at(&task.instance, task.node) else { continue };
-            let versions = before.secret_versions(earlier);
+            let versions = before.resolver().secret_versions(earlier);
             let stored = task.previous_secrets.clone();
             // Its worker has already erased the values, and a new revision would make an older worker run it again.
             let is_failed_job = self.is_failed_job(&task);
             for (declared, version) in &versions {
-                if before.target_version(earlier, declared) != self.target_version(&task, declared) {
+                if before.resolver().target_version(earlier, declared)
+                    != self.resolver().target_version(&task, declared)
+                {
                     task.lost_secrets.remove(declared);
                     task.previous_secrets.insert(declared.clone(), *version);
-                    if is_failed_job || !self.is_withheld(&task, declared) {
+                    if is_failed_job || !self.resolver().is_withheld(&task, declared) {
                         task.previous_secrets.remove(declared);
                     }
                 }
             }
-            if self.secret_versions(&task) != versions && !is_failed_job {
+            if self.resolver().secret_versions(&task) != versions && !is_failed_job {
                 task.deliver_secrets(self.next_revision(ctx));
             } else if task.previous_secrets == stored {
                 continue;
@@ -337,22 +344,5 @@ impl Flows {
             task.status.as_ref().zip(delivery).is_some_and(|(status, it)| status.revision < it.revision);
         let is_changing = task.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
         !task.is_done() && (!task.previous_secrets.is_empty() || is_in_transit || is_changing)
-    }
-
-    /// Whether a task still has an older secret value that a rollout wave can replace.
-    pub(crate) fn awaits_secrets(&self, task: &Task) -> bool {
-        let mut waiting = task.previous_secrets.keys();
-        waiting.any(|declared| !self.is_withheld(task, declared)) && task.should_run() && !task.is_done()
-    }
-
-    /// Whether a task's previous value is still valid, and its worker may not receive the newest.
-    fn is_withheld(&self, task: &Task, declared: &str) -> bool {
-        self.target_secret(task, declared).is_some_and(|stored| !self.may_receive(task, stored))
-            && self.previous_secret(task, declared).is_some()
-    }
-
-    /// The version of [`Flows::target_secret`], or [`NO_SECRET_VALUE`].
-    pub(super) fn target_version(&self, task: &Task, declared: &str) -> u64 {
-        self.target_secret(task, declared).map_or(NO_SECRET_VALUE, |stored| stored.version)
     }
 }

@@ -53,7 +53,7 @@ impl Nodes {
         let limit = self.worker_limit();
         let is_below_limit = |count: usize| u32::try_from(count).is_ok_and(|count| count < limit);
         // Usually the total number of nodes is below the limit, so nothing needs to be counted.
-        if is_below_limit(self.nodes.len()) || self.node(worker.node).is_some_and(Node::is_worker) {
+        if is_below_limit(self.by_id.len()) || self.node(worker.node).is_some_and(Node::is_worker) {
             return Ok(());
         }
         let credential = &worker.credential;

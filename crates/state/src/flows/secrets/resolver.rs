@@ -1,0 +1,250 @@
+//! Resolves the secret values of each task.
+//!
+//! A task gets the newest value for its worker, with two exceptions: it keeps its previous value until its wave
+//! (`rollout`), and it skips values that an operator has withdrawn from its instance. Below feature level 9, the
+//! task's specification decides instead (`legacy`).
+
+use crate::auth::credentials::Holder;
+use crate::flows::Flows;
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use crate::secrets::{SecretName, SecretVersion};
+use longshore_util::sort::CollectMap as _;
+use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
+use longshore_wire::secret::split_declared;
+use longshore_wire::task::TaskSpec;
+use longshore_wire::{Code, Failure, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Answers which secret values a task gets.
+#[derive(Debug, Clone, Copy)]
+pub struct SecretResolver<'a> {
+    flows: &'a Flows,
+}
+
+/// A secret of which a task lacks the newest value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutdatedSecret {
+    /// The name as the task's flow declares it: `NAME`, or `APP/NAME`.
+    pub declared: String,
+    /// The entry that holds the newest value for the task's worker.
+    pub newest: SecretName,
+    /// Whether a rollback has withdrawn the newest value from the task's instance.
+    pub is_withdrawn: bool,
+}
+
+impl Flows {
+    pub const fn resolver(&self) -> SecretResolver<'_> {
+        SecretResolver { flows: self }
+    }
+}
+
+impl<'a> SecretResolver<'a> {
+    /// The reason why a task cannot start its desired version, if one of its secrets is missing or may not be
+    /// delivered.
+    pub fn secret_error(self, task: &Task) -> Option<String> {
+        let node = self.flows.nodes().node(task.node)?;
+        self.resolve_secrets(task).into_iter().find_map(|(declared, found)| match found {
+            Some(stored) => {
+                self.check_recipient(stored, node.id, &node.credential).err().map(|failure| failure.message)
+            }
+            None => Some(self.missing_secret_message(split_declared(&task.app, declared), node)),
+        })
+    }
+
+    /// The stored secret values that a task specification refers to, for delivery to a worker with this credential.
+    ///
+    /// # Errors
+    /// If the worker may not receive them, or the task has changed since the specification was built.
+    pub fn deliverable_secrets(
+        self,
+        spec: &TaskSpec,
+        worker: NodeId,
+        credential: &str,
+    ) -> Result<Vec<&'a SecretVersion>, Failure> {
+        let task =
+            self.flows.task(&spec.task).filter(|task| task.node == worker && self.task_secrets(task) == spec.secrets);
+        let found = self.resolve_secrets(task.ok_or_else(secrets_modified)?).into_iter().filter_map(|(_, found)| found);
+        found.map(|stored| self.check_recipient(stored, worker, credential).map(|()| stored)).collect()
+    }
+
+    /// Like [`Self::deliverable_secrets`], for a deployment. Each value comes with the name that the flow declares.
+    ///
+    /// # Errors
+    /// If the worker may not receive them, or the task has changed since the deployment was built.
+    pub fn deployment_secrets(
+        self,
+        deployment: &Deployment,
+        worker: NodeId,
+        credential: &str,
+    ) -> Result<Vec<(String, &'a SecretVersion)>, Failure> {
+        let task = self.flows.task(&deployment.spec.task);
+        let task = task.filter(|task| task.node == worker && self.secret_versions(task) == deployment.secrets);
+        let task = task.ok_or_else(secrets_modified)?;
+        let mut values = Vec::new();
+        for (declared, _) in deployment.secrets.iter().filter(|(_, version)| **version != NO_SECRET_VALUE) {
+            // Only the worker has such a value.
+            if task.lost_secrets.contains_key(declared) {
+                continue;
+            }
+            let stored = self.current_secret(task, declared).ok_or_else(secrets_modified)?;
+            self.check_recipient(stored, worker, credential)?;
+            values.push((declared.clone(), stored));
+        }
+        Ok(values)
+    }
+
+    /// The secrets of which a task's process, or else its next one, does not have the newest value.
+    pub fn outdated_secrets(self, task: &Task) -> Vec<OutdatedSecret> {
+        let (Some(instance), Some(node)) = (self.flows.instance(&task.instance), self.flows.nodes().node(task.node))
+        else {
+            return Vec::new();
+        };
+        if !task.should_run() || task.is_done() {
+            return Vec::new();
+        }
+        // A worker below feature level 9 reports no versions, only whether it has received the last delivery.
+        let delivery = task.deployment.as_ref().and_then(|record| record.secret_delivery);
+        let is_in_transit =
+            task.status.as_ref().zip(delivery).is_some_and(|(status, it)| status.revision < it.revision);
+        let outdated = |declared: &String| {
+            let (app, name) = split_declared(&task.app, declared);
+            let newest = self.flows.secrets.resolve_newest(app, name, node, &BTreeSet::new())?;
+            let has_newest = match task.deployment_status().and_then(|reported| reported.secrets.get(declared)) {
+                _ if task.lost_secrets.contains_key(declared) => true,
+                Some(version) => *version == newest.version,
+                None if is_in_transit && newest.version > task.status.as_ref()?.revision => false,
+                None => self.current_secret(task, declared)?.version == newest.version,
+            };
+            let is_withdrawn = instance.withdrawn_secrets.contains(&newest.version);
+            (!has_newest).then(|| OutdatedSecret {
+                declared: declared.clone(),
+                newest: newest.secret.clone(),
+                is_withdrawn,
+            })
+        };
+        self.flows.declared_secrets(instance, task.running_version()).filter_map(outdated).collect()
+    }
+
+    /// The version of each secret of a task's desired app version. Missing secrets are omitted.
+    pub(crate) fn task_secrets(self, task: &Task) -> BTreeMap<String, u64> {
+        self.resolve_secrets(task)
+            .into_iter()
+            .filter_map(|(name, found)| Some((name.to_owned(), found?.version)))
+            .collect_map()
+    }
+
+    /// The version of each secret that any of a task's app versions declares; [`NO_SECRET_VALUE`] if the worker gets
+    /// none.
+    pub(crate) fn secret_versions(self, task: &Task) -> BTreeMap<String, u64> {
+        let Some(instance) = self.flows.instance(&task.instance) else { return BTreeMap::new() };
+        let version = |declared: &String| {
+            let stored = self.current_secret(task, declared).filter(|stored| self.may_receive(task, stored));
+            let version = stored.map_or(NO_SECRET_VALUE, |stored| stored.version);
+            (declared.clone(), task.lost_secrets.get(declared).copied().unwrap_or(version))
+        };
+        task.versions().flat_map(|version| self.flows.declared_secrets(instance, version)).map(version).collect_map()
+    }
+
+    /// Why the worker may not receive a newer value that its task is waiting for, if that is so.
+    pub(crate) fn withheld_secret_reason(self, task: &Task) -> Option<String> {
+        let node = self.flows.nodes().node(task.node)?;
+        let mut targets = task.previous_secrets.keys().filter_map(|declared| self.target_secret(task, declared));
+        targets.find_map(|stored| self.check_recipient(stored, node.id, &node.credential).err()).map(|it| it.message)
+    }
+
+    /// Each secret that a task's desired app version declares, with the value that the task gets.
+    fn resolve_secrets(self, task: &Task) -> Vec<(&'a str, Option<&'a SecretVersion>)> {
+        let Some(instance) = self.flows.instance(&task.instance).filter(|_| self.flows.stored_spec(task).is_some())
+        else {
+            return Vec::new();
+        };
+        let declared = self.flows.declared_secrets(instance, task.version);
+        declared.map(|declared| (declared.as_str(), self.current_secret(task, declared))).collect()
+    }
+
+    /// The value of a declared secret that a task gets now.
+    fn current_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
+        if !self.flows.has_deployments() {
+            return self.flows.pinned_secret(task, self.flows.stored_spec(task)?, declared);
+        }
+        self.previous_secret(task, declared).or_else(|| self.target_secret(task, declared))
+    }
+
+    /// The value that a task keeps until its wave, unless it was erased or is for another site.
+    pub(super) fn previous_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
+        let version = *task.previous_secrets.get(declared)?;
+        let (app, name) = split_declared(&task.app, declared);
+        self.flows.secrets.find_version(app, name, self.flows.nodes().node(task.node)?, version)
+    }
+
+    /// The value of a declared secret that a task gets once the current secret rollout has reached it.
+    pub(super) fn target_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
+        let (app, name) = split_declared(&task.app, declared);
+        let withdrawn = &self.flows.instance(&task.instance)?.withdrawn_secrets;
+        self.flows.secrets.resolve_newest(app, name, self.flows.nodes().node(task.node)?, withdrawn)
+    }
+
+    /// The value of a declared secret that a task gets once all rollouts have finished, at any feature level.
+    pub(crate) fn final_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
+        if self.flows.has_deployments() {
+            return self.target_secret(task, declared);
+        }
+        self.flows.pinned_secret(task, &self.flows.instance(&task.instance)?.base_spec(), declared)
+    }
+
+    /// Whether the recorded credential of a task's worker permits this value.
+    pub(super) fn may_receive(self, task: &Task, stored: &SecretVersion) -> bool {
+        self.flows
+            .nodes()
+            .node(task.node)
+            .is_some_and(|node| self.check_recipient(stored, node.id, &node.credential).is_ok())
+    }
+
+    /// Checks that a site's value only goes to a worker with a bound credential. A peer with a shared credential can
+    /// claim any node id, and with it that node's labels.
+    fn check_recipient(self, stored: &SecretVersion, worker: NodeId, credential: &str) -> Result<(), Failure> {
+        let SecretName { app, name, selector } = &stored.secret;
+        let holder = self.flows.auth.credential(credential).and_then(|credential| credential.holder.as_ref());
+        if selector.is_empty() || holder == Some(&Holder::Node(worker)) {
+            return Ok(());
+        }
+        let node = self.flows.nodes().node_name(worker);
+        let message = format!(
+            "a site-specific value of the secret {app}/{name} requires a worker with its own credential; run `longshore credential create worker --node {node}` and install it there"
+        );
+        Err(Failure::new(Code::Forbidden, message))
+    }
+
+    fn missing_secret_message(self, (app, name): (&str, &str), node: &Node) -> String {
+        if !self.flows.secrets.has_value(app, name) {
+            return format!("the task's secret is missing; run `longshore secret put {app}/{name}`");
+        }
+        format!(
+            "the task's secret has no value for '{}'; run `longshore secret put {app}/{name}`, or set the worker's site with `longshore node label` (labels in the worker's own configuration do not count)",
+            node.name
+        )
+    }
+
+    /// Whether a task still has an older secret value that a rollout wave can replace.
+    pub(crate) fn awaits_secrets(self, task: &Task) -> bool {
+        let mut waiting = task.previous_secrets.keys();
+        waiting.any(|declared| !self.is_withheld(task, declared)) && task.should_run() && !task.is_done()
+    }
+
+    /// Whether a task's previous value is still valid, and its worker may not receive the newest.
+    pub(super) fn is_withheld(self, task: &Task, declared: &str) -> bool {
+        self.target_secret(task, declared).is_some_and(|stored| !self.may_receive(task, stored))
+            && self.previous_secret(task, declared).is_some()
+    }
+
+    /// The version of [`Self::target_secret`], or [`NO_SECRET_VALUE`].
+    pub(super) fn target_version(self, task: &Task, declared: &str) -> u64 {
+        self.target_secret(task, declared).map_or(NO_SECRET_VALUE, |stored| stored.version)
+    }
+}
+
+/// The conflict error for a task whose secrets changed while they were being delivered.
+fn secrets_modified() -> Failure {
+    Failure::new(Code::Conflict, "the task's secrets were modified concurrently")
+}
