@@ -303,6 +303,45 @@ def running(cluster, variable="LONGSHORE_VERSION"):
 
 
 class Changes(unittest.TestCase):
+    @unittest.skipIf(OLD_LEVEL < DEPLOYMENTS_LEVEL, "the old release has no canaries or windows")
+    def test_held_staged_and_failed_rollouts_survive_an_upgrade(self) -> None:
+        with Cluster(OLD) as cluster:
+            cluster.start([OLD], [OLD, OLD])
+            cluster.wait_level(OLD_LEVEL)
+            cluster.deploy("first")
+            states = {"held": "held", "staged": "running", "failed": "failed"}
+            for name in states:
+                cluster.text(f"flow start ledger --name {name} --batch 1 --wait")
+            script = cluster.dir / "apps/ledger/run.sh"
+            crash_once = "if [ $LONGSHORE_INSTANCE = failed ] && mkdir $LONGSHORE_DATA/once; then exit 1; fi\n"
+            script.write_text(script.read_text().replace("report=", crash_once + "report=", 1))
+            cluster.deploy("second")
+            cluster.text("flow upgrade held --canary name=w1")
+            cluster.text(f"flow update staged --app-version 2 {closed_window()}")
+            cluster.text("flow upgrade failed --detach")
+            cluster.wait_rollout("failed", "failed")
+
+            def processes():
+                for name in states:
+                    cluster.wait_tasks(name, "running", "running")
+                return {(name, node): cluster.report(name, node) for name in states for node in ("w1", "w2")}
+
+            before = processes()
+            cluster.nodes["c1"].restart(NEW)
+            wait_new_level(cluster)
+            cluster.nodes["w1"].restart(NEW, signal.SIGKILL)
+            wait_for(
+                "the canary's verdict",
+                lambda: {task["verdict"] for task in cluster.json("flow show held", cli=NEW)["tasks"]} == {"healthy"},
+            )
+            self.assertEqual(processes(), before)
+            self.assertEqual({name: cluster.json(f"flow show {name}")["upgrade"]["state"] for name in states}, states)
+
+            for command in ("promote held", "upgrade staged --now", "rollback failed"):
+                cluster.text(f"flow {command}")
+            versions = [report["LONGSHORE_VERSION"] for report in processes().values()]
+            self.assertEqual(versions, ["2", "2", "2", "2", "1", "1"])
+
     def test_old_workers_take_part_in_rollouts(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, NEW])

@@ -2,6 +2,7 @@
 
 mod canaries;
 mod catching_up;
+mod data;
 mod fleet;
 mod preparation;
 mod secrets;
