@@ -61,8 +61,8 @@ pub(crate) struct WindowOptions {
     /// How long the window stays open, for example 2h
     #[arg(long, value_name = "DURATION", value_parser = super::parse_duration, requires = "window")]
     pub(crate) window_length: Option<Duration>,
-    /// Time zone of the window: a name such as Europe/Berlin, or `local` for each worker's own [default: that of the
-    /// current window, or UTC]
+    /// Time zone of the window: a name such as Europe/Berlin, or `local` for each worker's own; an existing window
+    /// keeps its zone [default: UTC]
     #[arg(long, value_name = "ZONE", requires = "window")]
     pub(crate) time_zone: Option<String>,
     /// Use no maintenance window, so that tasks switch at any time

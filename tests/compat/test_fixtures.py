@@ -24,7 +24,10 @@ from tour import Tour, load, recorded_shapes, usage
 NEW = binary_from_env("NEW")
 # Fields that change on restart, differ between builds, or are not persisted.
 VOLATILE_FIELDS = {
-    "node list": {*"state reason since last_seen generation version build address addresses transport rtt_ms".split()},
+    "node list": {
+        *"state reason since last_seen generation version build feature_level".split(),
+        *"address addresses transport rtt_ms".split(),
+    },
     "flow list": {"state", "node_state", "since", "reason", "message", "ready", "away"},
     "credential list": {"sessions", "last_used", "nodes"},
     "webhook list": {"error", "failing_since", "pending"},

@@ -212,3 +212,15 @@ fn safe_changes() {
 fn secret_rollouts() {
     check("secret_rollouts");
 }
+
+/// Runs the script that tests rollouts at feature level 10, and their conversion.
+#[test]
+fn planned_rollouts() {
+    check("planned_rollouts");
+}
+
+/// Runs the script that tests the choice of waves, and how rollouts end.
+#[test]
+fn waves() {
+    check("waves");
+}

@@ -413,4 +413,10 @@ impl TaskStatus {
     pub fn started_revision(&self) -> u64 {
         self.deployment.as_ref().map_or(self.revision, |reported| reported.started_revision)
     }
+
+    /// Whether the task has finished its work. One that has exited with code 0 but must keep running has not.
+    pub fn has_completed(&self) -> bool {
+        let verdict = self.deployment.as_ref().and_then(|reported| reported.verdict.as_ref());
+        self.state == TaskState::Complete && verdict.is_none_or(|verdict| !verdict.is_failing())
+    }
 }

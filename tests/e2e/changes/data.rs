@@ -7,7 +7,8 @@ use crate::harness::secrets::wait_task;
 #[test]
 fn a_drained_site_rolls_back_and_loaded_data_keeps_out_an_older_version() {
     let fleet = Fleet::start(2, "");
-    let script = SERVICE_SCRIPT.replace("exit 1", "exit 0").replace("exec sleep", "touch $LONGSHORE_DATA/db; exec sleep");
+    let script =
+        SERVICE_SCRIPT.replace("exit 1", "exit 0").replace("exec sleep", "touch $LONGSHORE_DATA/db; exec sleep");
     let deploy = || fleet.run(&format!("app deploy {}", fleet.write_app("till", &script, "").display()), 0);
     deploy();
     fleet.run("flow start till --wait", 0);

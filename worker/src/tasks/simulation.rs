@@ -44,7 +44,7 @@ use world::World;
 const SEEDS_VAR: &str = "LONGSHORE_SIMULATION_SEEDS";
 const DEFAULT_SEEDS: Range<u64> = 0..200;
 /// The test ends early once this many seeds have failed.
-const MAX_FAILED_SEEDS: usize = 20000;
+const MAX_FAILED_SEEDS: usize = 20;
 /// The number of simulated workers.
 const SITES: usize = 3;
 /// The wall-clock time at which each run starts.
@@ -62,16 +62,8 @@ fn invariants_hold_and_sites_converge() {
         while let Some(seed) = next_seed()
             && failed.lock().unwrap().len() < MAX_FAILED_SEEDS
         {
-            if let Err(error) = catch_unwind(AssertUnwindSafe(|| simulate(seed, &states, is_traced))) {
-                println!(
-                    "seed {seed} failed: {}",
-                    error
-                        .downcast_ref::<String>()
-                        .map(String::as_str)
-                        .or(error.downcast_ref::<&str>().copied())
-                        .unwrap_or_default()
-                );
-                println!(" `just simulate {seed}..{}` prints its steps", seed + 1);
+            if catch_unwind(AssertUnwindSafe(|| simulate(seed, &states, is_traced))).is_err() {
+                println!("seed {seed} failed; `just simulate {seed}..{}` prints its steps", seed + 1);
                 failed.lock().unwrap().insert(seed);
             }
         }

@@ -112,6 +112,15 @@ fn parse_canary(text: &str, state: &State) -> Result<Canary, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use longshore_state::UpgradeOptions;
+
+    #[test]
+    fn requested_options_override_stored_ones() {
+        let stored = UpgradeOptions { batch: Batch::Count(3), max_failures: 2, deadline_ms: 9000, auto_rollback: true };
+        let request = StartRollout { auto_rollback: Some(false), deadline_ms: Some(5000), ..StartRollout::default() };
+        let expected = UpgradeOptions { deadline_ms: 5000, auto_rollback: false, ..stored };
+        assert_eq!(parse_given(&request).unwrap().over(stored), expected);
+    }
 
     #[test]
     fn new_hours_keep_the_time_zone() {

@@ -109,7 +109,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         described.tasks += 1;
         if has_target(task) {
             described.ready += usize::from(task.is_done() || (is_working && !node.is_disconnected()));
-            described.complete += usize::from(task.state() == TaskState::Complete);
+            described.complete += usize::from(task.has_completed());
         } else {
             described.away += usize::from(node.is_disconnected());
         }

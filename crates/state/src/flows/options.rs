@@ -327,7 +327,7 @@ impl RolloutDefaults {
     }
 
     /// Returns `base` with the options that are set here.
-    pub(crate) fn over(&self, base: UpgradeOptions) -> UpgradeOptions {
+    pub fn over(&self, base: UpgradeOptions) -> UpgradeOptions {
         UpgradeOptions {
             batch: self.batch.unwrap_or(base.batch),
             max_failures: self.max_failures.unwrap_or(base.max_failures),

@@ -27,7 +27,7 @@ impl Reservations {
     pub(crate) fn of_task(&self, task: &Task) -> Resources {
         let has_ended = match task.state() {
             state if !task.assigned => state.is_final(),
-            TaskState::Complete => true,
+            TaskState::Complete => task.has_completed(),
             TaskState::Failed => self.job_versions.contains(&task.version),
             _ => false,
         };

@@ -187,7 +187,12 @@ impl Task {
     /// Whether the task has completed or was stopped by an operator. Such a task is never replaced, whatever happens to
     /// its worker.
     pub fn is_done(&self) -> bool {
-        !self.must_stop() && (self.stop.is_some() || self.state() == TaskState::Complete)
+        !self.must_stop() && (self.stop.is_some() || self.has_completed())
+    }
+
+    /// See [`TaskStatus::has_completed`].
+    pub fn has_completed(&self) -> bool {
+        self.state() == TaskState::Complete && self.status.as_ref().is_some_and(TaskStatus::has_completed)
     }
 
     /// Whether the worker is granted a lease for this task.
@@ -239,7 +244,7 @@ impl Task {
                 self.start_error = None;
             }
             self.revoked.retain(|number, revoked| status.update < revoked.update || status.partitions.contains(number));
-            if status.state == TaskState::Complete {
+            if status.has_completed() {
                 // The task completed before it received its newer partitions, so their work is still outstanding.
                 self.partitions.retain(|_, fence| *fence <= status.update);
                 self.revoked.clear();
@@ -342,7 +347,7 @@ impl Flows {
     pub(crate) fn remove_tasks_on(&mut self, node: NodeId) {
         let tasks: Vec<Task> = self.tasks_on(node).cloned().collect();
         for task in tasks {
-            if task.exclusive && task.assigned && task.state() == TaskState::Complete {
+            if task.exclusive && task.assigned && task.has_completed() {
                 self.modify_instance(&task.instance, |instance| {
                     instance.completed += 1;
                     if let Some(value) = instance.per.as_ref().and_then(|label| task.group.get(label)?) {

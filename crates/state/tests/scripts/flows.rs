@@ -9,6 +9,7 @@ use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Download,
 use longshore_wire::kv::KvRequest;
 use longshore_wire::schedule::{Schedule, TickClaim};
 use longshore_wire::task::TaskStatus;
+use longshore_wire::verdict::{Cause, Course, Verdict};
 use longshore_wire::worker::Fence;
 
 /// `update INSTANCE [version=N] [arg=NAME:VALUE] [unset=NAME] [on=…] [where=…] [expect=REVISION] [window=CRON]`
@@ -58,8 +59,19 @@ fn deployment_status(deployment: &Deployment, parts: &[&str]) -> Option<Box<Depl
         version: if change.is_some() { 1 } else { deployment.spec.version },
         started_revision: if kind == "new" { deployment.spec.revision } else { deployment.restart_revision },
         change,
+        verdict: parts.iter().find_map(|part| verdict(part)),
         ..DeploymentStatus::default()
     }))
+}
+
+/// Parses the part of a status that a worker of 0.6.0 adds.
+fn verdict(part: &str) -> Option<Verdict> {
+    Some(match part {
+        "healthy" => Verdict::Healthy,
+        "recovered" => Verdict::failed(Cause::Unhealthy, Course::Recovered, None),
+        "exited" => Verdict::failed(Cause::Exited, Course::Persistent, None),
+        _ => return None,
+    })
 }
 
 impl Runner {
@@ -93,6 +105,7 @@ impl Runner {
                 boot: longshore_wire::RequestId::from_u128(1),
                 level: line.word(2).parse().unwrap(),
             },
+            "commit-plan" => self.saved_plan.take().unwrap(),
             "release" => Command::ReleaseInstance(instance),
             "run" => Command::RunNow { instance, node: None },
             // `claim TASK WORKER tick=MILLIS [token=N] [revision=N]`

@@ -5,8 +5,8 @@
 //! log index.
 
 use longshore_state::{
-    CloneAlarm, Command, ControlNode, Deadlines, Holder, InstanceSpec, JoinGrant, Outcome, Proposal, Reply, Scope,
-    State, Token, WorkerNode, placement, snapshot,
+    CloneAlarm, Command, ControlNode, Deadlines, Holder, InstanceSpec, JoinGrant, Proposal, Scope, State, Token,
+    WorkerNode, placement, snapshot,
 };
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::credential::Verifier;
@@ -15,6 +15,7 @@ use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId, Role};
 use serde_json::Value;
+use show::show_outcome;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -45,6 +46,7 @@ pub(crate) struct Runner {
     last: Option<Proposal>,
     /// The text that the script has printed since the last `take_output`.
     output: String,
+    saved_plan: Option<Command>,
     placer: placement::Placer,
     /// The leader's timers, which produce commands when they are due.
     deadlines: Deadlines,
@@ -146,6 +148,11 @@ impl Runner {
             "grants" => self.show_grants(&line),
             "coverage" => self.show_coverage(),
             "plan" => self.plan(),
+            // `save-plan COMMAND…` plans a command, which `commit-plan` commits later.
+            "save-plan" => {
+                let command = self.command(&Line::parse(text.split_once(' ').unwrap().1)).unwrap();
+                self.saved_plan = Some(self.state.rollouts().plan(command).unwrap());
+            }
             "secrets" => self.show_secrets(),
             "credentials" => self.show_credentials(),
             "own-secrets" => self.show_own_secrets(line.word(1), line.word(2)),
@@ -479,23 +486,4 @@ fn show_entry(entry: &KvEntry) -> String {
     let value = String::from_utf8_lossy(&entry.value);
     let lease = entry.lease.map(|lease| format!(" lease {lease}")).unwrap_or_default();
     format!("{} = '{value}' revision {} created {}{lease}", entry.key, entry.revision, entry.created_revision)
-}
-
-/// Formats a command's reply or rejection as script output.
-fn show_outcome(outcome: &Outcome) -> String {
-    match outcome {
-        Err(failure) => format!("{}: {failure}", failure.code),
-        Ok(Reply::Stale) => "stale".to_owned(),
-        Ok(Reply::Done) => "ok".to_owned(),
-        Ok(Reply::Registered { short_id, generation }) => format!("short id {short_id}, generation {generation}"),
-        Ok(Reply::Ring { moved }) => format!("{moved} moved"),
-        Ok(Reply::Installed { app, version }) => format!("{app} version {version}"),
-        Ok(Reply::Secret { number }) => format!("secret {number}"),
-        Ok(Reply::Started { version, .. }) => format!("started, version {version}"),
-        Ok(Reply::Kv(reply)) => kv::show_reply(reply),
-        Ok(Reply::Txn(reply)) => kv::show_txn(reply),
-        Ok(Reply::Appended(ranges)) => format!("{ranges:?}"),
-        Ok(Reply::Lease { lease, ttl_ms }) => format!("lease {lease}, {ttl_ms} ms"),
-        Ok(Reply::LeaseEnded { keys }) => format!("ended, {keys} keys"),
-    }
 }

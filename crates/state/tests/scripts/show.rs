@@ -1,7 +1,7 @@
 //! Script commands that print parts of the state.
 
-use super::Runner;
-use longshore_state::{Command, Holder, Instance, Node, StoredSecret, Task};
+use super::{Runner, kv};
+use longshore_state::{Command, Holder, Instance, Node, Outcome, Reply, StoredSecret, Task};
 
 impl Runner {
     pub(super) fn show_nodes(&mut self) {
@@ -118,5 +118,24 @@ impl Runner {
             assert_eq!(spec, task.assigned.then(|| (task.id.clone(), task.revision)));
             self.print(&format!("{} on {}: {}{suffix}", task.id, self.name(task.node), task.state()));
         }
+    }
+}
+
+/// Formats a command's reply or rejection as script output.
+pub(super) fn show_outcome(outcome: &Outcome) -> String {
+    match outcome {
+        Err(failure) => format!("{}: {failure}", failure.code),
+        Ok(Reply::Stale) => "stale".to_owned(),
+        Ok(Reply::Done) => "ok".to_owned(),
+        Ok(Reply::Registered { short_id, generation }) => format!("short id {short_id}, generation {generation}"),
+        Ok(Reply::Ring { moved }) => format!("{moved} moved"),
+        Ok(Reply::Installed { app, version }) => format!("{app} version {version}"),
+        Ok(Reply::Secret { number }) => format!("secret {number}"),
+        Ok(Reply::Started { version, .. }) => format!("started, version {version}"),
+        Ok(Reply::Kv(reply)) => kv::show_reply(reply),
+        Ok(Reply::Txn(reply)) => kv::show_txn(reply),
+        Ok(Reply::Appended(ranges)) => format!("{ranges:?}"),
+        Ok(Reply::Lease { lease, ttl_ms }) => format!("lease {lease}, {ttl_ms} ms"),
+        Ok(Reply::LeaseEnded { keys }) => format!("ended, {keys} keys"),
     }
 }

@@ -43,7 +43,7 @@ impl TaskMachine {
 
     /// Returns why the staged specification must not follow the active one on its data, if that is so.
     pub(super) fn staged_data_conflict(&self) -> Option<String> {
-        let staged = self.staged()?;
+        let staged = self.staged().filter(|_| !self.is_new())?;
         VersionStamp::of(&self.spec).conflict_with(&staged.spec)
     }
 }

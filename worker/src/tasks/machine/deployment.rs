@@ -262,7 +262,7 @@ impl TaskMachine {
         // The values also change with the worker's labels, so only the cluster can tell whether a job may run again.
         let is_job = self.spec.settings.restart == RestartPolicy::Never && self.spec.settings.schedule.is_none();
         let has_failed = match self.history.result {
-            Some(result) => result == TaskState::Failed && !is_job,
+            Some(result) => result != TaskState::Stopped && self.verdict().is_failing() && !is_job,
             None => self.history.failures > 0,
         };
         if has_failed {

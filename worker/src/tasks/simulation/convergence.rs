@@ -4,10 +4,11 @@
 //!    its desired version with the newest secrets, or the cluster must show why it does not.
 //! 2. The operator repairs what only an operator can, and every site must run the newest version that works there:
 //!    - A right value is put for each secret entry, if any value is wrong, missing or outdated.
+//!    - A held rollout of the till is promoted, because an upgrade would inherit its placement.
 //!    - The till is upgraded to each version that is the newest to work on some site, oldest first, and then to the
 //!      newest version of all. Each upgrade uses `--auto-rollback --now --no-canary`, and tolerates every failure.
 //!    - The ledger, which has no local rollback, is upgraded to the newest version that works on its site.
-//!    - A rollout that was already held at one of these versions is promoted.
+//!    - A rollout of the ledger that was already held at that version is promoted.
 //!
 //! The operator never restarts a task, and changes no label.
 
@@ -18,7 +19,7 @@ use super::site::{Host, Site};
 use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
-    Batch, Canary, Command, Instance, RolloutGates, RolloutState, Task, UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, Instance, Rollout, RolloutGates, RolloutState, Task, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
@@ -74,6 +75,10 @@ pub(super) fn check(operator: &mut Operator) {
     }
     operator.world.trace(format_args!("the operator repairs"));
     repair_secrets(operator);
+    if operator.world.state().flows().instance(TILL).unwrap().rollout.as_ref().is_some_and(Rollout::is_held) {
+        operator.promote(TILL, true);
+        settle(operator.world);
+    }
     upgrade_to_working_versions(operator);
     for task in placed_tasks(operator.world) {
         running_version_is_reported(&task);
@@ -94,7 +99,10 @@ fn running_version_is_reported(task: &Placed) {
 fn dead_task_is_not_shown_as_fine(task: &Placed) {
     let is_fine = match task.world.state().flows().verdict(task.record) {
         Verdict::Healthy => task.instance.name != REPORT && task.world.has_all_protections(task.host.site),
-        Verdict::Completed => task.world.app.has_health_check || task.actual.machine.spec().long_running,
+        Verdict::Completed => {
+            let is_told = task.actual.machine.spec().long_running && !task.world.memory.had_legacy_rules;
+            task.world.app.has_health_check || is_told
+        }
         Verdict::Pending | Verdict::Failed(_) => false,
     };
     assert!(!is_fine || task.actual.process.is_some(), "a dead task is shown as fine: {task}");
@@ -165,7 +173,9 @@ fn site_keeps_its_service(task: &Placed) {
         && app.values.values().all(|value| !value.is_wrong);
     // A label that is removed after a version has passed its trial is the operator's fault, and not the rollout's.
     let has_labels = task.host.render(app.contents(task.actual.machine.spec().version)).is_ok();
-    if has_right_values && has_labels && works(task.world, task.host, proven) {
+    // A new task that lacks an input waits and says why. It has started nothing that could be rolled back.
+    let is_blocked = task.actual.machine.is_new();
+    if has_right_values && !is_blocked && has_labels && works(task.world, task.host, proven) {
         assert!(task.is_working(), "a site has lost its service: {task}: version {proven} would work");
     }
 }

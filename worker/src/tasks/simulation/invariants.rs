@@ -86,7 +86,8 @@ pub(super) fn crashing_machine_is_rolled_back(world: &mut World, site: usize) {
     let can_start = |spec: &TaskSpec| task.prepare(spec, &worker.host, &world.app).is_ok();
     let can_roll_back = task.has_trial && status.change.is_none() && status.last_good_version.is_some();
     if world.has_all_protections(site) && can_roll_back && task.machine.startable_specs().all(can_start) {
-        let crashes = world.memory.machine_crashes.entry((site, task.machine.spec().revision)).or_default();
+        let revision = task.process.as_ref().map_or(0, |process| process.spec.revision);
+        let crashes = world.memory.machine_crashes.entry((site, revision)).or_default();
         *crashes += 1;
         assert!(*crashes <= 3, "a version keeps taking its machine down: site {site}");
     }

@@ -208,7 +208,7 @@ impl Flows {
 fn adopt_status(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>, new_revision: u64) {
     task.partitions = partitions.iter().map(|number| (*number, status.update)).collect_map();
     task.revoked.clear();
-    if status.state == TaskState::Complete {
+    if status.has_completed() {
         task.revision = status.revision;
         task.oldest_revision = status.revision;
         task.update = status.update;

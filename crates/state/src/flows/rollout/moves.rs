@@ -219,8 +219,7 @@ impl<'a> Moves<'a> {
     /// kept first, then healthy ones, then the oldest.
     pub(crate) fn workers_to_remove(self, instance: &Instance, to: u32, placement: &TargetPlacement) -> Vec<NodeId> {
         let target = instance.specification(to);
-        let is_finished =
-            |task: &Task| task.state() == TaskState::Complete && !self.flows.needs_restart(instance, task, &target);
+        let is_finished = |task: &Task| task.has_completed() && !self.flows.needs_restart(instance, task, &target);
         let (mut leaving, mut staying): (Vec<_>, Vec<_>) = self
             .flows
             .assigned_tasks(instance)

@@ -2,6 +2,7 @@
 
 use super::*;
 use longshore_wire::deployment::Trial;
+use longshore_wire::verdict::{Cause, Verdict};
 
 /// Makes the worker roll the deployment back unless its process becomes ready within 20 s and stays ready.
 fn on_trial(deployment: Deployment) -> Deployment {
@@ -72,4 +73,49 @@ fn job_is_never_run_again_by_a_rollback() {
     site.deploy(job(2, 5));
     site.exit(1);
     assert_eq!((site.status().state, &site.starts[..]), (TaskState::Failed, &[1, 2][..]));
+}
+
+fn long_running(mut deployment: Deployment) -> Deployment {
+    deployment.spec.long_running = true;
+    deployment
+}
+
+#[test]
+fn exit_with_code_0_fails_a_long_running_task_until_it_is_healthy() {
+    let mut site = Site::running(deployment(1, 1));
+    site.deploy(long_running(on_trial(deployment(2, 5))));
+    site.exit(0);
+    assert_eq!((site.phase(), &site.starts[..]), (Some(Phase::RolledBack), &[1, 2, 1][..]));
+
+    site.deploy(long_running(on_trial(deployment(3, 6))));
+    site.wait(1000 + MIN_READY_TIME_MS);
+    site.exit(0);
+    assert_eq!((site.progress().version, site.progress().verdict), (3, Some(Verdict::Completed)));
+}
+
+#[test]
+fn failed_exit_with_code_0_is_retried_with_a_new_secret_value() {
+    let with_secret = |value, revision| {
+        let mut deployment = long_running(deployment(1, revision));
+        deployment.spec.secrets = [("db".to_owned(), value)].into();
+        deployment.secrets.clone_from(&deployment.spec.secrets);
+        deployment
+    };
+    let mut site = Site::new(with_secret(1, 1));
+    site.settle();
+    site.exit(0);
+    assert_eq!(site.progress().verdict.unwrap().fault().unwrap().cause, Cause::Exited);
+    site.deploy(with_secret(2, 2));
+    assert_eq!(site.starts, [1, 1]);
+}
+
+#[test]
+fn version_whose_machine_goes_down_three_times_is_rolled_back() {
+    let mut site = Site::running(deployment(1, 1));
+    site.deploy(on_trial(deployment(2, 5)));
+    for _ in 0..3 {
+        site.wait(5000);
+        site.reboot();
+    }
+    assert_eq!((site.phase(), &site.starts[..]), (Some(Phase::RolledBack), &[1, 2, 2, 2, 1][..]));
 }
