@@ -1,12 +1,15 @@
 //! Computes the ticks of a cron schedule. Packing and workers share this parser, so a schedule that packs also runs.
 
 mod pitfalls;
+mod zones;
 
 pub use pitfalls::cron_warnings;
+pub(crate) use zones::find_time_zone;
+pub use zones::is_local_time_zone_known;
 
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use croner::{Cron, JobType};
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use longshore_wire::deployment::LOCAL_TIME_ZONE;
 use longshore_wire::schedule::Schedule;
@@ -42,7 +45,7 @@ impl CronSchedule {
 
     /// Whether the schedule uses this machine's time zone, and that has changed since the schedule was parsed.
     pub fn is_time_zone_outdated(&self) -> bool {
-        self.is_local && TimeZone::system() != self.zone
+        self.is_local && zones::local_time_zone() != self.zone
     }
 
     /// Whether the schedule describes an interval, with `*` or `/` in a time field, and not fixed times.
@@ -106,20 +109,6 @@ pub(crate) fn needs_extended_syntax(schedule: &Schedule) -> bool {
     schedule.time_zone == LOCAL_TIME_ZONE || CronParser::new().parse(&schedule.cron).is_err()
 }
 
-/// Looks up a time zone. The system's tzdata takes precedence because it receives updates; the bundled copy is the
-/// fallback if it is missing or incomplete.
-pub(crate) fn find_time_zone(name: &str) -> Result<TimeZone, String> {
-    if name == LOCAL_TIME_ZONE {
-        return Ok(TimeZone::system());
-    }
-    let found = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
-    // Some systems list their local zone as `localtime`.
-    let found = found.filter(|zone| !zone.is_unknown() && !name.eq_ignore_ascii_case("localtime"));
-    found.ok_or_else(|| {
-        format!("the name is not in the IANA time zone database; expected a name such as \"Europe/Berlin\", or \"{LOCAL_TIME_ZONE}\"")
-    })
-}
-
 fn to_unix_ms(time: &ZonedDateTime) -> Option<u64> {
     time.timestamp().as_millisecond().try_into().ok()
 }
@@ -127,6 +116,7 @@ fn to_unix_ms(time: &ZonedDateTime) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jiff::tz::TimeZoneDatabase;
 
     /// Returns the next ticks in Europe/Berlin, using the bundled database, formatted in UTC.
     fn ticks(expression: &str, from: &str, count: usize) -> String {
