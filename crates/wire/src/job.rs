@@ -150,6 +150,10 @@ pub struct ExecRequest {
     /// The command's standard input; only with [`handler::EXEC_WITH_INPUT`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input: Option<ExecInput>,
+    /// Whether the caller needs only the end of the output, so that the command never waits for it. Workers before
+    /// 0.6.0 ignore this.
+    #[serde(default, skip_serializing_if = "crate::data::is_default")]
+    pub tail_only: bool,
 }
 
 /// The standard input of a command.

@@ -37,7 +37,7 @@ impl ExecHandler {
     /// Starts a command under a guard process, which produces the response from then on.
     pub(super) async fn run(&self, request: &JobRequest, output: &JobOutput) -> Result<(), Failure> {
         let started_at = Instant::now();
-        let ExecRequest { command, input } =
+        let ExecRequest { command, input, tail_only } =
             decode(&request.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
         let Some(executable) = command.first() else {
             return Err(Failure::new(Code::Invalid, "cannot execute an empty command"));
@@ -58,6 +58,7 @@ impl ExecHandler {
             command: &command,
             env: environment(),
             input,
+            tail_only,
             timeout: Duration::from_millis(request.timeout_ms),
             elapsed: started_at.elapsed(),
         };
@@ -136,7 +137,7 @@ mod tests {
             worker_stop: CancellationToken::new(),
         };
         let command = command.iter().map(ToString::to_string).collect();
-        let body = encode(&ExecRequest { command, input: None });
+        let body = encode(&ExecRequest { command, input: None, tail_only: false });
         let timeout_ms = timeout.as_millis().try_into().unwrap();
         let request = JobRequest {
             id: None,

@@ -47,7 +47,7 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> LinesResponse<E
     let responses = api.fan_out.stream_responses(FanOutRequest {
         workers: targets.iter().map(|(id, _)| *id).collect(),
         handler: if input.is_some() { handler::EXEC_WITH_INPUT } else { handler::EXEC },
-        body: encode(&ExecRequest { command, input }),
+        body: encode(&ExecRequest { command, input, tail_only: false }),
         caller,
         timeout,
         max_concurrency: targets::parse_batch(batch, targets.len())?

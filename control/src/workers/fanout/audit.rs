@@ -82,7 +82,7 @@ fn record_app_request(group: &Group, request: &FanOutRequest, AppRequest { app, 
     group.record_request(&request.caller, &event.with("app", app).with("class", class), &request.workers);
 }
 
-fn exec_event(ExecRequest { mut command, input }: ExecRequest) -> NewEvent {
+fn exec_event(ExecRequest { mut command, input, .. }: ExecRequest) -> NewEvent {
     let line = command.join(" ");
     let event = NewEvent::action("exec", format!("requested execution of `{line}`"));
     let truncated = line.len() > MAX_TEXT_BYTES;

@@ -21,7 +21,7 @@ pub(super) fn job_request(request: &Request, holder: NodeId, is_held: bool) -> J
                 size: blob.size,
             });
             let handler = if input.is_some() { handler::EXEC_WITH_INPUT } else { handler::EXEC };
-            (handler, encode(&ExecRequest { command: command.clone(), input }))
+            (handler, encode(&ExecRequest { command: command.clone(), input, tail_only: true }))
         }
         Action::File { write, rate } => {
             let content = request.blob.map(|blob| FileContent { digest: blob.digest, holder, rate: *rate });

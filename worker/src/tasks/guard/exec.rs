@@ -40,6 +40,8 @@ const WORKER_NAME_VAR: &str = "_NODE";
 const TIMEOUT_VAR: &str = "_TIMEOUT";
 /// The environment variable that passes the command's deadline, in boot-clock milliseconds, to the exec guard.
 const DEADLINE_VAR: &str = "_DEADLINE";
+/// The environment variable that passes [`ExecPlan::tail_only`] to the exec guard.
+const TAIL_ONLY_VAR: &str = "_TAIL_ONLY";
 const LISTEN_BACKLOG: i32 = 64;
 /// Delay before a connect or accept is retried, for example after running out of descriptors or memory.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -57,6 +59,8 @@ pub(crate) struct ExecPlan<'a> {
     pub(crate) env: Vec<(String, OsString)>,
     /// The file to use as the command's stdin, if it has input.
     pub(crate) input: Option<File>,
+    /// Whether unread output is dropped, oldest first, instead of making the command wait.
+    pub(crate) tail_only: bool,
     pub(crate) timeout: Duration,
     /// How much of the timeout has already elapsed.
     pub(crate) elapsed: Duration,
@@ -145,6 +149,7 @@ fn spawn(plan: ExecPlan<'_>) -> io::Result<OwnedFd> {
         .envs(plan.command.iter().enumerate().map(|(index, arg)| (format!("{ARG_VAR_PREFIX}{index}"), arg)));
     command
         .env(WORKER_NAME_VAR, plan.worker)
+        .env(TAIL_ONLY_VAR, plan.tail_only.to_string())
         .env(TIMEOUT_VAR, millis(plan.timeout).to_string())
         .env(DEADLINE_VAR, deadline.to_string());
     // Tokio reaps a dropped child in the background.

@@ -1,7 +1,7 @@
 //! Buffers a command's output, and splits it into numbered response parts.
 //!
-//! A slow caller applies backpressure to the command. A worker that is down does not, because the command may be the
-//! one that restarts the worker.
+//! A slow caller applies backpressure to the command, unless it needs only the tail. A worker that is down does not,
+//! because the command may be the one that restarts the worker.
 
 use longshore_wire::job::{ExecOutput, MIN_PART_BYTES, ResponsePart};
 use longshore_wire::{Failure, encode};
@@ -13,9 +13,11 @@ const MAX_CHUNK_BYTES: usize = MIN_PART_BYTES - 64;
 const CONNECTED_BUFFER_BYTES: usize = 64 * 1024;
 /// How much is buffered while no worker is connected. Further output is dropped and counted.
 const DISCONNECTED_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+/// How much of each stream is buffered for a caller that needs only the tail.
+const TAIL_BYTES: usize = 64 * 1024;
 
 /// One of the command's two output streams.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stream {
     Stdout,
     Stderr,
@@ -26,12 +28,13 @@ pub(super) enum Stream {
 pub(super) struct OutputBuffer {
     /// The number of open connections from the worker.
     pub(super) connections: usize,
+    pub(super) tail_only: bool,
     /// The incomplete last line of each stream.
     partial: [Vec<u8>; 2],
     /// The encoded output chunks that have not been returned in a response part yet.
-    chunks: VecDeque<Vec<u8>>,
-    /// The total size of the queued chunks.
-    bytes: usize,
+    chunks: VecDeque<(Stream, Vec<u8>)>,
+    /// The size of each stream's queued chunks.
+    bytes: [usize; 2],
     /// The number of output bytes that were dropped and have not been reported yet.
     dropped: usize,
     /// The final result of the response. `None` while the command is running.
@@ -43,12 +46,12 @@ pub(super) struct OutputBuffer {
 impl OutputBuffer {
     /// Whether more output should be read.
     pub(super) const fn has_capacity(&self) -> bool {
-        self.bytes < CONNECTED_BUFFER_BYTES || self.connections == 0 || self.result.is_some()
+        self.tail_only || self.total_bytes() < CONNECTED_BUFFER_BYTES || self.connections == 0 || self.result.is_some()
     }
 
     /// Whether a part should be sent now, because waiting would add no more output to it.
     pub(super) const fn is_full_or_finished(&self) -> bool {
-        self.bytes >= CONNECTED_BUFFER_BYTES || self.result.is_some()
+        self.total_bytes() >= CONNECTED_BUFFER_BYTES || self.result.is_some()
     }
 
     /// Appends output. Does nothing after [`Self::finish`].
@@ -56,7 +59,7 @@ impl OutputBuffer {
         if self.result.is_some() {
             return;
         }
-        if self.bytes >= DISCONNECTED_BUFFER_BYTES {
+        if self.total_bytes() >= DISCONNECTED_BUFFER_BYTES {
             self.dropped += bytes.len();
             return;
         }
@@ -64,6 +67,12 @@ impl OutputBuffer {
         self.partial[stream as usize].extend_from_slice(bytes);
         while let length @ 1.. = next_chunk_len(&self.partial[stream as usize]) {
             self.queue(stream, length);
+        }
+        while self.tail_only
+            && self.bytes[stream as usize] > TAIL_BYTES
+            && let Some(oldest) = self.chunks.iter().position(|(other, _)| *other == stream)
+        {
+            self.remove(oldest);
         }
     }
 
@@ -89,10 +98,9 @@ impl OutputBuffer {
             _ => {}
         }
         let mut bytes = Vec::new();
-        while self.chunks.front().is_some_and(|chunk| bytes.len() + chunk.len() <= max_bytes) {
-            bytes.extend(self.chunks.pop_front().unwrap_or_default());
+        while self.chunks.front().is_some_and(|(_, chunk)| bytes.len() + chunk.len() <= max_bytes) {
+            bytes.extend(self.remove(0));
         }
-        self.bytes -= bytes.len();
         let part = match &self.result {
             Some(Ok(())) if self.chunks.is_empty() => ResponsePart::Last(bytes),
             Some(Err(failure)) if bytes.is_empty() => ResponsePart::Failed(failure.clone()),
@@ -136,8 +144,19 @@ impl OutputBuffer {
 
     fn push(&mut self, output: &ExecOutput) {
         let chunk = encode(output);
-        self.bytes += chunk.len();
-        self.chunks.push_back(chunk);
+        let stream = if matches!(output, ExecOutput::Stderr(_)) { Stream::Stderr } else { Stream::Stdout };
+        self.bytes[stream as usize] += chunk.len();
+        self.chunks.push_back((stream, chunk));
+    }
+
+    fn remove(&mut self, index: usize) -> Vec<u8> {
+        let Some((stream, chunk)) = self.chunks.remove(index) else { return Vec::new() };
+        self.bytes[stream as usize] -= chunk.len();
+        chunk
+    }
+
+    const fn total_bytes(&self) -> usize {
+        self.bytes[0] + self.bytes[1]
     }
 }
 
@@ -173,12 +192,27 @@ mod tests {
     }
 
     #[test]
+    fn tail_never_blocks_and_keeps_the_end_of_each_stream() {
+        let mut buffer = OutputBuffer { connections: 1, tail_only: true, ..OutputBuffer::default() };
+        buffer.write(Stream::Stderr, b"warning\n");
+        for line in 1..=20_000 {
+            buffer.write(Stream::Stdout, format!("{line}\n").as_bytes());
+            assert!(buffer.has_capacity() && buffer.total_bytes() <= 2 * TAIL_BYTES);
+        }
+        buffer.finish(Ok(0));
+        let ResponsePart::Last(all) = buffer.take_part(0, usize::MAX) else { panic!("not the last part") };
+        let all: Vec<ExecOutput> = decode_all(&all).unwrap();
+        assert_eq!(all[0], ExecOutput::Stderr(b"warning\n".to_vec()));
+        assert!(all.ends_with(&[ExecOutput::Stdout(b"20000\n".to_vec()), ExecOutput::Exit(0)]));
+    }
+
+    #[test]
     fn disconnected_buffer_never_blocks_and_counts_dropped_bytes() {
         let mut buffer = OutputBuffer::default();
         for _ in 0..1000 {
             buffer.write(Stream::Stdout, &[b'x'; 5000]);
         }
-        assert!(buffer.has_capacity() && buffer.bytes < DISCONNECTED_BUFFER_BYTES + 3 * MIN_PART_BYTES);
+        assert!(buffer.has_capacity() && buffer.total_bytes() < DISCONNECTED_BUFFER_BYTES + 3 * MIN_PART_BYTES);
         buffer.connections = 1;
         assert!(!buffer.has_capacity());
         buffer.finish(Ok(0));

@@ -2,8 +2,8 @@
 
 use super::output::{OutputBuffer, Stream};
 use super::{
-    ARG_VAR_PREFIX, DEADLINE_VAR, GuardRequest, RETRY_DELAY, TIMEOUT_VAR, WORKER_NAME_VAR, group, is_same_user,
-    start_failure,
+    ARG_VAR_PREFIX, DEADLINE_VAR, GuardRequest, RETRY_DELAY, TAIL_ONLY_VAR, TIMEOUT_VAR, WORKER_NAME_VAR, group,
+    is_same_user, start_failure,
 };
 use crate::tasks::clock::BootTimer;
 use crate::tasks::process::exit_code;
@@ -43,6 +43,7 @@ pub(in crate::tasks::guard) fn run() -> io::Result<()> {
         // Handle SIGTERM from here on, so that `pkill longshore` does not leave the command without a timeout.
         let mut terminate = signal(SignalKind::terminate())?;
         let guard = Guard::default();
+        guard.buffer.send_modify(|buffer| buffer.tail_only = env::var(TAIL_ONLY_VAR).as_deref() == Ok("true"));
         let lifetime = async {
             guard.supervise().await;
             let linger = async {
