@@ -206,5 +206,7 @@ enums! {
         ServiceFailing,
         /// A queued command or file failed, expired, or ended with an unknown outcome in the last 24 hours.
         QueueFailed,
+        /// A task could not restart, has a limit that is not enforced, or lacks the time or time zone that it needs.
+        TaskImpaired,
     }
 }

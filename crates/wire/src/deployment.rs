@@ -117,6 +117,9 @@ pub struct DeploymentStatus {
     /// The verdict on the active specification. Workers before 0.6.0 send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verdict: Option<Verdict>,
+    /// How the task differs from its specification without having failed, for example by a limit that is not enforced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub impairment: Option<StatusMessage>,
     /// [`Verdict::is_persistent`], for control nodes below feature level 10.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_failing: bool,

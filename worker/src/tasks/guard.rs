@@ -229,6 +229,9 @@ struct GuardStatus {
     lease_length: LeaseLength,
     /// Set if the guard is stopping the task on its own initiative.
     cause: Option<StopCause>,
+    /// Names the limits that are not enforced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    limits_warning: Option<String>,
     /// The outcome of the run, once it has finished.
     end: Option<RunOutcome>,
 }
@@ -240,12 +243,13 @@ impl GuardStatus {
 }
 
 /// The part of a guard's status that the supervisor needs while the run is active.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct GuardUpdate {
     /// Whether the task's process has started and has not exited.
     pub(super) is_running: bool,
     /// Why the guard is stopping the task, if it does so without a command from the worker.
     pub(super) cause: Option<StopCause>,
+    pub(super) limits_warning: Option<String>,
 }
 
 /// Why a guard stops its task without a command from the worker.

@@ -38,6 +38,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<(NodeId
         let age_ms = view.since_ms.map_or(0, |since_ms| worker_now_ms.abs_diff(since_ms));
         findings.extend(check_process(inputs, task, &view, age_ms));
         findings.extend(check_change(state, task, &view));
+        findings.extend(check_impairment(task));
         check_secrets(state, instance, task, findings);
     }
     states
@@ -129,6 +130,12 @@ fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> 
     let error = task.start_error.as_ref()?;
     let finding = Finding::for_task(Kind::RolloutStalled, task, "cannot receive the last change", advice());
     matches!(view.state, TaskState::Running | TaskState::Scheduled).then(|| finding.detail(error.to_string()))
+}
+
+fn check_impairment(task: &Task) -> Option<Finding> {
+    let reason = task.deployment_status()?.impairment.as_ref().filter(|_| !task.is_done())?;
+    let advice = format!("Remove the cause; see `longshore task show {}`", task.id);
+    Some(Finding::for_task(Kind::TaskImpaired, task, "impaired", advice).detail(reason.to_string()))
 }
 
 fn check_secrets(state: &State, instance: &Instance, task: &Task, findings: &mut Vec<Finding>) {

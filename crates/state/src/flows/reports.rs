@@ -170,6 +170,7 @@ impl Flows {
         if let Some(reported) = &mut status.deployment {
             if self.has_legacy_rollouts() {
                 reported.verdict = None;
+                reported.impairment = None;
                 for change in reported.change.iter_mut().chain(&mut reported.secrets_change) {
                     change.pull_progress = 0;
                 }

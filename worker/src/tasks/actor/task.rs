@@ -172,6 +172,7 @@ impl Task {
             let update = updates.borrow_and_update();
             if update.has_changed() {
                 run.record_guard_status(update.cause, now);
+                run.limits_warning.clone_from(&update.limits_warning);
                 if !update.is_running {
                     run.mark_not_running();
                 }

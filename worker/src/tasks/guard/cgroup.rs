@@ -39,6 +39,23 @@ pub(super) struct EnforcedLimits {
     pub(super) cpu: bool,
 }
 
+impl EnforcedLimits {
+    /// Names the limits that are set, but not enforced.
+    pub(super) fn warning(self, limits: &Limits) -> Option<String> {
+        let (effect, controllers) = match (limits.memory.is_some() && !self.memory, limits.cpu.is_some() && !self.cpu) {
+            (false, false) => return None,
+            (true, false) => ("limits.memory applies only to each process", "memory"),
+            (false, true) => ("limits.cpu is not enforced", "cpu"),
+            (true, true) => {
+                ("limits.cpu is not enforced, and limits.memory applies only to each process", "cpu and memory")
+            }
+        };
+        Some(format!(
+            "{effect}: the worker cannot create a cgroup for {controllers}; it must run as root, on a kernel that has enabled the controller"
+        ))
+    }
+}
+
 impl Cgroup {
     /// Whether the machine has cgroup v2.
     fn is_unified() -> bool {
@@ -98,9 +115,8 @@ impl Cgroup {
                     let _ = fs::create_dir(FALLBACK_PARENT);
                 }
                 for parent in root.into_iter().chain(path.parent()) {
-                    // In a container whose root cgroup has processes, `cpu` alone would make all child cgroups
-                    // unusable.
-                    if write_control(parent, "cgroup.subtree_control", "+memory") && quota.is_some() {
+                    write_control(parent, "cgroup.subtree_control", "+memory");
+                    if quota.is_some() && can_enable_controllers(parent) {
                         write_control(parent, "cgroup.subtree_control", "+cpu");
                     }
                 }
@@ -170,13 +186,29 @@ impl Cgroup {
 
     /// Whether the kernel's OOM killer has killed a process in the cgroup.
     pub(super) fn had_oom_kill(&self) -> bool {
-        let counters = match self {
-            Self::V1 { memory, .. } => memory.join("memory.oom_control"),
-            Self::V2(path) => path.join("memory.events"),
-        };
-        let counters = fs::read_to_string(counters).unwrap_or_default();
-        counters.lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0"))
+        match self {
+            Self::V1 { memory, .. } => has_counted(&memory.join("memory.oom_control"), "oom_kill"),
+            Self::V2(path) => has_counted(&path.join("memory.events"), "oom_kill"),
+        }
     }
+
+    /// Whether an OOM kill is due to the cgroup's own limit, and not to the machine's memory. v1 does not count that.
+    pub(super) fn may_have_hit_memory_limit(&self) -> bool {
+        let Self::V2(path) = self else { return true };
+        has_counted(&path.join("memory.events"), "oom")
+    }
+}
+
+/// Whether a file of counters has this one above 0.
+fn has_counted(file: &Path, counter: &str) -> bool {
+    let counters = fs::read_to_string(file).unwrap_or_default();
+    counters.lines().filter_map(|line| line.split_once(' ')).any(|(name, count)| name == counter && count != "0")
+}
+
+/// Only the machine's root cgroup, which has no type, may have both processes and controllers. In a container's root
+/// the kernel refuses `memory`, but accepts `cpu` and makes all child cgroups unusable.
+fn can_enable_controllers(dir: &Path) -> bool {
+    !dir.join("cgroup.type").exists() || fs::read(dir.join("cgroup.procs")).is_ok_and(|pids| pids.is_empty())
 }
 
 /// Moves a process or thread into a cgroup, and removes the cgroup if that fails. The cleaner would treat an empty
@@ -205,10 +237,37 @@ fn controller_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_without_the_memory_controller_limits_the_cpu_and_names_the_other_limit() {
+        let parent = tempfile::tempdir().unwrap();
+        fs::create_dir(parent.path().join("run")).unwrap();
+        for name in ["cgroup.type", "cgroup.procs", "cgroup.subtree_control", "run/cgroup.procs", "run/cpu.max"] {
+            fs::write(parent.path().join(name), "").unwrap();
+        }
+        let limits = Limits { memory: Some(64 << 20), cpu: Some(500), open_files: None };
+        let enforced = Cgroup::V2(parent.path().join("run")).create(1, &limits);
+        assert!(enforced.warning(&limits).unwrap().starts_with("limits.memory applies only"));
+        assert!(can_enable_controllers(parent.path()));
+        fs::write(parent.path().join("cgroup.procs"), "1\n").unwrap();
+        assert!(!can_enable_controllers(parent.path()));
+    }
+
+    #[test]
+    fn oom_kill_by_the_machine_is_not_blamed_on_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let cgroup = Cgroup::V2(dir.path().to_owned());
+        for count in [0, 1] {
+            fs::write(dir.path().join("memory.events"), format!("max 0\noom {count}\noom_kill 1\n")).unwrap();
+            assert_eq!((cgroup.had_oom_kill(), cgroup.may_have_hit_memory_limit()), (true, count > 0));
+        }
+    }
+
     #[test]
     fn finds_the_cgroup_path_of_each_controller() {
         let proc_cgroup = "4:cpuset:/x\n3:cpuacct,cpu:/a/b:c\n2:memory:/\n0::/unified\n";
-        let paths = ["cpu", "memory", "freezer"].map(|controller| super::controller_path(proc_cgroup, controller));
+        let paths = ["cpu", "memory", "freezer"].map(|controller| controller_path(proc_cgroup, controller));
         assert_eq!(paths, [Some("a/b:c"), Some(""), None]);
     }
 }

@@ -220,7 +220,11 @@ async fn exchange_messages(
             line = lines.next_line() => {
                 let Ok(Some(line)) = line else { return };
                 if let Ok(status) = serde_json::from_slice::<GuardStatus>(line.as_bytes()) {
-                    on_update(GuardUpdate { is_running: !status.is_preparing && status.end.is_none(), cause: status.cause });
+                    on_update(GuardUpdate {
+                        is_running: !status.is_preparing && status.end.is_none(),
+                        cause: status.cause,
+                        limits_warning: status.limits_warning.clone(),
+                    });
                     *last_status = Some(status);
                 }
             }

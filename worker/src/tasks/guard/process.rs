@@ -54,7 +54,16 @@ pub(super) fn run(dir: &Path) -> io::Result<()> {
     let DesiredState { lease, lease_length, .. } = plan.desired;
     let guard = Guard {
         dir,
-        status: GuardStatus { guard, task: None, is_preparing: true, lease, lease_length, cause: None, end: None },
+        status: GuardStatus {
+            guard,
+            task: None,
+            is_preparing: true,
+            lease,
+            lease_length,
+            cause: None,
+            limits_warning: None,
+            end: None,
+        },
         desired: plan.desired,
         log: Arc::new(Mutex::new(LogWriter::new(dir, plan.run))),
         plan,
@@ -159,8 +168,9 @@ impl Guard<'_> {
         let task = pid.cast_signed();
         self.start_cleaner(task)?;
         self.enforced = self.plan.cgroup.create(pid, &self.plan.limits);
-        if self.plan.limits.cpu.is_some() && !self.enforced.cpu {
-            self.log_event("limits.cpu is not enforced: the worker is not permitted to create a cgroup");
+        self.status.limits_warning = self.enforced.warning(&self.plan.limits);
+        if let Some(warning) = &self.status.limits_warning {
+            self.log_event(warning);
         }
         self.status.task = Some(Process::find(task)?);
         self.save_status()?;
@@ -385,6 +395,7 @@ impl Guard<'_> {
             }
             _ if self.sent_signal.is_some() => format!("stopped; {exit}"),
             (_, limit) if self.plan.cgroup.had_oom_kill() => {
+                let limit = limit.filter(|_| self.plan.cgroup.may_have_hit_memory_limit());
                 format!("out of memory ({}); {exit}", limit.as_deref().unwrap_or("the machine's memory is exhausted"))
             }
             // Without a cgroup, allocations simply fail, and the process exits in its own way.

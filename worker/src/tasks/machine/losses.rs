@@ -87,8 +87,7 @@ impl TaskMachine {
         {
             parts.push(format!("the previous process did not drain (code {code})"));
         }
-        parts.extend(self.run.as_ref().and_then(|run| run.render_error.clone()));
-        parts.extend(self.clock_warning());
+        parts.extend(self.impairment());
         parts.extend(message);
         parts.extend(delivery.blocked.as_ref().map(ToString::to_string));
         if parts.is_empty() { None } else { Some(parts.join("; ")) }

@@ -24,6 +24,7 @@ impl TaskMachine {
             secrets_change: self.secrets_change(state),
             is_failing: verdict.is_persistent(),
             verdict: Some(verdict),
+            impairment: self.impairment().map(Into::into),
             change: self.change(state, now),
         }))
     }

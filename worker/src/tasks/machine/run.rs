@@ -109,6 +109,8 @@ pub(crate) struct Run {
     pub(crate) throughput: Damper,
     /// Why the templates no longer render after a label change, or why a rendered value is wrong.
     pub(crate) render_error: Option<String>,
+    /// Names the limits that the guard cannot enforce.
+    pub(crate) limits_warning: Option<String>,
 }
 
 impl Run {
@@ -133,6 +135,7 @@ impl Run {
             drop_cause: None,
             throughput: Damper::default(),
             render_error: None,
+            limits_warning: None,
         }
     }
 

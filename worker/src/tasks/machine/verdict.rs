@@ -3,6 +3,7 @@
 use super::{Run, StopReason, TaskMachine};
 use crate::tasks::guard::{RunOutcome, StopCause};
 use longshore_wire::data::is_default;
+use longshore_wire::deployment::LOCAL_TIME_ZONE;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, Course, Lifetime, STABLE_RUN_MS, Verdict};
 use serde::{Deserialize, Serialize};
@@ -64,6 +65,21 @@ impl TaskMachine {
             (None, None) if is_ready && history.evidence.has_been_healthy => Verdict::Healthy,
             (None, None) => Verdict::Pending,
         }
+    }
+
+    /// Says how the task differs from its specification, without having failed.
+    pub(super) fn impairment(&self) -> Option<String> {
+        let of_run = self.run.iter().flat_map(|run| [run.render_error.clone(), run.limits_warning.clone()]);
+        let parts: Vec<String> = of_run.chain([self.clock_warning(), self.time_zone_warning()]).flatten().collect();
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    fn time_zone_warning(&self) -> Option<String> {
+        let uses_local_zone =
+            self.spec.settings.schedule.as_ref().is_some_and(|schedule| schedule.time_zone == LOCAL_TIME_ZONE)
+                || self.window().is_some_and(|window| window.time_zone == LOCAL_TIME_ZONE);
+        let reason = "the worker's time zone is unknown, so `local` means UTC; set `TZ` or /etc/localtime";
+        (uses_local_zone && !longshore_archive::is_local_time_zone_known()).then(|| reason.to_owned())
     }
 
     /// A scheduled task has no readiness to test, so it is healthy unless its last run has failed.
