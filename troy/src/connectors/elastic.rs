@@ -17,7 +17,7 @@ use crate::hub::{Context, Delivery};
 use crate::log::{redact, reject_unused_setting};
 use crate::prelude::*;
 use anyhow::{Result, anyhow, ensure};
-use bulk::{Bulk, Operation, next_bulk};
+use bulk::{ACTIONS, Bulk, Operation, next_bulk};
 use futures_util::stream::{TryStreamExt, unfold};
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -39,6 +39,9 @@ struct Config {
     nodes: Vec<String>,
     /// The index for events without `$elastic._index`.
     index: Option<String>,
+    /// The action for events without `$elastic.action`.
+    #[serde(default = "default_action")]
+    action: String,
     concurrency: Option<NonZeroUsize>,
     #[serde(default)]
     include_payload_in_response: bool,
@@ -51,12 +54,17 @@ struct Config {
     timeout: Option<u64>,
 }
 
+fn default_action() -> String {
+    "index".to_owned()
+}
+
 impl Connector for Elastic {
     const EMITS_REPLIES: bool = true;
     const SUPPORTS_RECONNECT: bool = true;
 
     fn new(settings: &ConnectorSettings) -> Result<Self> {
         let config: Config = settings.config()?;
+        ensure!(ACTIONS.contains(&config.action.as_str()), "`action` must be index, create, update or delete");
         let tls = config.tls.as_ref().and_then(TlsSetting::settings);
         let mut urls = Vec::new();
         for node in &config.nodes {
@@ -78,7 +86,7 @@ impl Connector for Elastic {
         let client = Client::new(context, self.config.tls.as_ref(), self.config.timeout)?;
         let sink = Sink { connector: &self, context, client };
         context.mark_ready();
-        let bulks = unfold((), async |()| Some((Ok(next_bulk(context.input()).await?), ())));
+        let bulks = unfold((), async |()| Some((Ok(next_bulk(context.input(), &self.config.action).await?), ())));
         let concurrency = self.config.concurrency.map_or(DEFAULT_CONCURRENCY, NonZeroUsize::get);
         bulks.try_for_each_concurrent(concurrency, |bulk| sink.deliver(bulk)).await
     }
@@ -159,7 +167,13 @@ impl Sink<'_> {
 
     /// Sends one bulk request. Returns one item for each operation, in their order.
     async fn send(&self, node: &Node, operations: &[Operation]) -> Result<Vec<Item>, BulkError> {
-        let url = node.bulk_url(&operations[0].parameters);
+        let mut parameters = operations[0].parameters.clone();
+        if parameters.iter().all(|(name, _)| *name != "timeout") {
+            // The server must give up on a missing shard first. Otherwise the whole request would be repeated, with the
+            // documents that it has stored.
+            parameters.push(("timeout", format!("{}ms", self.client.stall_timeout().as_millis() / 2)));
+        }
+        let url = node.bulk_url(&parameters);
         let body = Vec::from_iter(operations.iter().map(|operation| operation.lines.as_slice())).concat();
         let request = Request::new(Method::POST, url, self.connector.headers.clone(), body.into());
         let request = request.map_err(BulkError::Refused)?;

@@ -153,7 +153,7 @@ fn settings_and_metadata_become_the_bulk_request() {
         {"delete": {"_id": "1", "if_seq_no": 5}},
     ]);
     assert_eq!(Value::from_iter(requests.iter().flat_map(json_lines)), expected);
-    assert_eq!(requests[0].head[0], "POST /es/logs/_bulk HTTP/1.1");
+    assert_eq!(requests[0].head[0], "POST /es/logs/_bulk?timeout=30000ms HTTP/1.1");
     assert_eq!(requests.last().unwrap().head[0], "POST /es/logs/_bulk?refresh=wait_for&timeout=5m HTTP/1.1");
     assert!(requests[0].head.contains(&"authorization: ApiKey YTpi".to_owned()));
 }
@@ -166,4 +166,24 @@ fn an_invalid_document_counts_as_dropped_if_no_port_takes_it() {
     let sink = connector("sink", "elastic", &format!("config = {}", json!({"nodes": [server.address], "index": "a"})));
     let log = start_file_flow("{\"n\":0}\n{\"n\":1}\n{\"n\":2}\n", PASSTHROUGH, &[sink]).wait_for_exit(1);
     assert!(log.contains("document_parsing_exception") && log.contains("1 events dropped"), "{log}");
+}
+
+#[test]
+fn data_stream_gets_create_and_its_failure_store_is_a_failure() {
+    let server = MockServer::start(|_, _| {
+        let error =
+            json!({"type": "mapper_parsing_exception", "reason": "r", "caused_by": {"type": "t", "reason": "why"}});
+        let items =
+            json!([{"create": {"status": 201, "failure_store": "used"}}, {"index": {"status": 400, "error": error}}]);
+        Reply::Status(200, json!({"items": items}).to_string())
+    });
+    let events =
+        [json!([{"require_alias": true}, {"n": 0}]), json!([{"require_alias": true, "op_type": "index"}, {"n": 1}])];
+    let results = results(start_batch(&json!({"nodes": [server.address], "action": "create"}), "logs", &events));
+    assert!(results[0]["meta"]["error"].as_str().unwrap().contains("failure store"));
+    assert!(results[1]["meta"]["error"].as_str().unwrap().ends_with("r: t: why"));
+    let request = &server.requests()[0];
+    assert!(request.head[0].contains("require_alias=true"));
+    let expected = json!([{"create": {"_index": "logs"}}, {"n": 0}, {"index": {"_index": "logs"}}, {"n": 1}]);
+    assert_eq!(json!(json_lines(request)), expected);
 }

@@ -11,15 +11,16 @@ use std::rc::Rc;
 const MAX_BULK_BYTES: usize = 256 << 10;
 /// Limits the size of the response, which has about 200 bytes per operation, and more for an error.
 const MAX_BULK_OPERATIONS: usize = 1000;
+pub(super) const ACTIONS: &[&str] = &["index", "create", "update", "delete"];
 /// The fields of `$elastic` that are query parameters, and therefore apply to a whole request.
-const REQUEST_FIELDS: [&str; 2] = ["refresh", "timeout"];
+const REQUEST_FIELDS: [&str; 3] = ["refresh", "require_alias", "timeout"];
 /// The fields of a batch's `$elastic` that are defaults for its events.
-const BATCH_FIELDS: [&str; 5] = ["_index", "pipeline", "refresh", "routing", "timeout"];
+const BATCH_FIELDS: [&str; 6] = ["_index", "pipeline", "refresh", "require_alias", "routing", "timeout"];
 /// The fields of `$elastic` that are copied to the action line, each with the actions that accept it.
 const ACTION_FIELDS: &[(&str, &[&str])] = &[
-    ("_index", &["index", "create", "update", "delete"]),
-    ("_id", &["index", "create", "update", "delete"]),
-    ("routing", &["index", "create", "update", "delete"]),
+    ("_index", ACTIONS),
+    ("_id", ACTIONS),
+    ("routing", ACTIONS),
     ("pipeline", &["index", "create", "update"]),
     ("version", &["index", "update", "delete"]),
     ("version_type", &["index", "update", "delete"]),
@@ -46,7 +47,7 @@ pub(super) struct Bulk {
 }
 
 /// Waits for an event, and adds those that are ready to its request. Returns `None` when the queue is closed.
-pub(super) async fn next_bulk(queue: &Queue) -> Option<Bulk> {
+pub(super) async fn next_bulk(queue: &Queue, default_action: &str) -> Option<Bulk> {
     let mut bulk = Bulk::default();
     let mut bytes = 0;
     loop {
@@ -67,7 +68,7 @@ pub(super) async fn next_bulk(queue: &Queue) -> Option<Bulk> {
             queue.requeue(vec![delivery]);
             break;
         }
-        match encode(&delivery.event) {
+        match encode(&delivery.event, default_action) {
             Ok(lines) => {
                 bytes += lines.len();
                 bulk.operations.push(Operation { delivery, lines, parameters });
@@ -122,10 +123,10 @@ fn request_parameters(event: &Event) -> Vec<(&'static str, String)> {
 }
 
 /// Encodes an event as the lines of one operation.
-fn encode(event: &Event) -> Result<Vec<u8>> {
-    let action = match field(event, "action").map(Value::as_str) {
-        None => "index",
-        Some(Some(action @ ("index" | "create" | "update" | "delete"))) => action,
+fn encode(event: &Event, default_action: &str) -> Result<Vec<u8>> {
+    let action = match field(event, "action").or_else(|| field(event, "op_type")).map(Value::as_str) {
+        None => default_action,
+        Some(Some(action)) if ACTIONS.contains(&action) => action,
         Some(_) => bail!("$elastic.action must be index, create, update or delete"),
     };
     let needs_id = matches!(action, "update" | "delete");
@@ -133,6 +134,10 @@ fn encode(event: &Event) -> Result<Vec<u8>> {
     ensure!(
         field(event, "refresh").is_none_or(|value| value.is_bool() || value.as_str() == Some("wait_for")),
         "$elastic.refresh must be true, false or \"wait_for\""
+    );
+    ensure!(
+        field(event, "require_alias").is_none_or(|value| value.is_bool()),
+        "$elastic.require_alias must be true or false"
     );
     let mut arguments = Value::object();
     for (name, actions) in ACTION_FIELDS {

@@ -75,6 +75,10 @@ fn parse_items(body: Value<'static>) -> Option<Vec<Item>> {
 
 impl Item {
     pub(super) fn outcome(&self) -> ItemOutcome {
+        if self.fields.get_str("failure_store") == Some("used") {
+            let error = anyhow!("{} failed, and the document is in the data stream's failure store", self.action);
+            return ItemOutcome::Failed(DeliveryError::Invalid(error));
+        }
         let status = self.fields.get_u16("status").unwrap_or_default();
         // Deleting a missing document has status 404, but no error.
         let cause = match self.fields.get("error").filter(|cause| !cause.is_null()) {
@@ -110,7 +114,10 @@ fn classify(cause: &Value, error: anyhow::Error) -> DeliveryError {
 
 fn describe(cause: &Value) -> String {
     match (cause.get_str("type"), cause.get_str("reason")) {
-        (Some(kind), Some(reason)) => format!("{kind}: {reason}"),
+        (Some(kind), Some(reason)) => match cause.get("caused_by") {
+            Some(inner) => format!("{kind}: {reason}: {}", describe(inner)),
+            None => format!("{kind}: {reason}"),
+        },
         _ => cause.encode(),
     }
 }

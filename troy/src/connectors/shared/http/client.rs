@@ -174,6 +174,10 @@ impl<'a> Client<'a> {
         Ok(Self { context, tcp, tls: Arc::new(tls).into(), stall_timeout, idle: RefCell::default() })
     }
 
+    pub(crate) const fn stall_timeout(&self) -> Duration {
+        self.stall_timeout
+    }
+
     /// Sends the request once, and reads the response.
     pub(crate) async fn send(&self, request: &Request) -> Result<Response, Unavailable> {
         let origin = request.origin();
