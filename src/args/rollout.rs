@@ -54,9 +54,9 @@ pub(crate) struct RolloutOptions {
 /// The command-line arguments that set an instance's maintenance window.
 #[derive(Debug, Default, Args)]
 pub(crate) struct WindowOptions {
-    /// Switch tasks to a new specification only in a maintenance window that opens at these times, for example
-    /// '0 2 * * *'
-    #[arg(long, value_name = "CRON", requires = "window_length")]
+    /// Switch tasks to a new specification only in a maintenance window: daily hours such as 02:00-05:00, or a cron
+    /// expression such as '0 2 * * SUN' with --window-length
+    #[arg(long, value_name = "HOURS|CRON")]
     pub(crate) window: Option<String>,
     /// How long the window stays open, for example 2h
     #[arg(long, value_name = "DURATION", value_parser = super::parse_duration, requires = "window")]
@@ -113,7 +113,7 @@ mod tests {
         for options in ["--window=@daily --window-length=1h", "--no-window", "--store-options --batch=1"] {
             assert!(is_accepted(&format!("flow update web {options}")), "{options}");
         }
-        for options in ["--window=@daily", "--no-window --time-zone=UTC", "--batch=1"] {
+        for options in ["--window-length=1h", "--no-window --time-zone=UTC", "--batch=1"] {
             assert!(!is_accepted(&format!("flow update web {options}")), "{options}");
         }
     }

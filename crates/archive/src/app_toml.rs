@@ -163,7 +163,7 @@ struct RawStop {
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawLimits {
     memory: Option<Spanned<String>>,
-    cpu: Option<Spanned<f64>>,
+    cpu: Option<Spanned<toml::Value>>,
     open_files: Option<Spanned<i64>>,
 }
 
@@ -298,12 +298,14 @@ impl Source<'_> {
 
     /// Validates and converts a flow's `limits` table.
     fn limits(&self, raw: RawLimits) -> Result<Limits, ArchiveError> {
-        // The kernel's minimum quota is 1% of a CPU.
-        let cpu = |count: &f64| (0.01..=1024.0).contains(count).then(|| (count * 1000.0).round() as u32);
         let files = |count: &i64| (8..=1 << 20).contains(count).then(|| count.unsigned_abs());
         Ok(Limits {
             memory: self.parse_value(raw.memory, "a size", longshore_input::parse_size)?,
-            cpu: self.convert_value(raw.cpu, "a number of CPUs from 0.01 to 1024", cpu)?,
+            cpu: self.convert_value(
+                raw.cpu,
+                r#"a number of CPUs from 0.01 to 1024, or "500m""#,
+                reserve::millicores,
+            )?,
             open_files: self.convert_value(raw.open_files, "a number from 8 to 1048576", files)?,
         })
     }

@@ -40,11 +40,34 @@ pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instan
 /// Returns the maintenance window that the command line sets, if any. Without `--time-zone` it keeps the zone of the
 /// `replaced` one.
 pub(super) fn to_window(options: &WindowOptions, replaced: Option<&Window>) -> Result<Option<Window>, CliError> {
-    let (Some(cron), Some(length)) = (&options.window, options.window_length) else { return Ok(None) };
-    let window = build_window(cron, length, options.time_zone.as_deref().or_else(|| replaced?.time_zone.as_deref()));
+    let Some(text) = &options.window else { return Ok(None) };
+    let (cron, length) = match (parse_hours(text), options.window_length) {
+        (Some(daily), None) => daily,
+        (None, Some(length)) => (text.clone(), length),
+        _ => {
+            return Err(CliError::usage(
+                "--window takes either hours such as 02:00-05:00, or a cron expression with --window-length",
+            ));
+        }
+    };
+    let window = build_window(&cron, length, options.time_zone.as_deref().or_else(|| replaced?.time_zone.as_deref()));
     let window = window.map_err(|reason| CliError::usage(output::sanitize(&reason)))?;
     warn_about_cron(&window);
     Ok(Some(window))
+}
+
+/// Converts daily hours such as `22:30-05:00` to a cron expression and a length.
+fn parse_hours(text: &str) -> Option<(String, Duration)> {
+    const DAY_MINUTES: u64 = 24 * 60;
+    let minute_of_day = |time: &str| {
+        let (hour, minute) = time.trim().split_once(':')?;
+        let (hour, minute): (u64, u64) = (hour.parse().ok()?, minute.parse().ok()?);
+        matches!((hour, minute), (..24, ..60) | (24, 0)).then(|| hour * 60 + minute)
+    };
+    let (start, end) = text.split_once('-')?;
+    let (start, end) = (minute_of_day(start)? % DAY_MINUTES, minute_of_day(end)?);
+    let minutes = if end < start { end + DAY_MINUTES - start } else { end - start };
+    Some((format!("{} {} * * *", start % 60, start / 60), Duration::from_secs(60 * minutes)))
 }
 
 /// Prints a warning if another scheduler would read a window's cron expression differently.
@@ -94,4 +117,23 @@ pub(in crate::commands) fn format_millis(millis: u64) -> String {
 
 fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn window_is_daily_hours_or_a_cron_expression_with_a_length() {
+        let window = |text: &str, window_length| {
+            let options = WindowOptions { window: Some(text.to_owned()), window_length, ..WindowOptions::default() };
+            to_window(&options, None).ok().flatten().map(|window| (window.cron, window.length_ms / 60_000))
+        };
+        assert_eq!(window("02:00-05:00", None), Some(("0 2 * * *".to_owned(), 180)));
+        assert_eq!(window("22:30 - 5:00", None), Some(("30 22 * * *".to_owned(), 390)));
+        assert_eq!(window("02:00-05:00", Some(Duration::from_secs(60))), None);
+        for invalid in ["@daily", "2-5", "02:00-02:00", "02:00-24:01", "02:60-05:00"] {
+            assert_eq!(window(invalid, None), None, "{invalid}");
+        }
+    }
 }

@@ -10,6 +10,8 @@ use longshore_wire::health::Probe;
 
 /// How many ticks of a schedule packing lists.
 const LISTED_TICKS: usize = 3;
+/// This many CPUs are more likely meant as MHz, as in Nomad, whose default is 100.
+const IMPLAUSIBLE_CPUS: u32 = 100;
 
 impl AppToml {
     /// Returns the warnings about all flows and requests, each with its location.
@@ -42,7 +44,7 @@ impl AppToml {
 }
 
 /// Returns the warnings about a flow, each with the key that it concerns.
-fn flow_warnings(runtime: &str, Flow { settings, args, .. }: &Flow) -> Vec<(&'static str, String)> {
+fn flow_warnings(runtime: &str, Flow { settings, args, reserve, .. }: &Flow) -> Vec<(&'static str, String)> {
     let mut warnings = Vec::new();
     let mut literal_words = settings.entry.iter().skip(usize::from(runtime == EXEC));
     if let Some(word) = literal_words.find(|word| template::referenced_roots(word).is_some()) {
@@ -84,6 +86,11 @@ fn flow_warnings(runtime: &str, Flow { settings, args, .. }: &Flow) -> Vec<(&'st
                 "${name} in {variable} is not expanded; write the whole value, or use an input such as {{{{ dirs.app }}}}. \
                  If you mean a dollar sign, write {{{{ '$' }}}}"
             )));
+        }
+    }
+    for (key, millicores) in [("reserve", reserve.cpu), ("limits", settings.limits.cpu.unwrap_or(0))] {
+        if let count @ IMPLAUSIBLE_CPUS.. = millicores / 1000 {
+            warnings.push((key, format!("`cpu` is {count} whole CPUs, not MHz; half a CPU is 0.5 or \"500m\"")));
         }
     }
     if let Some(schedule) = &settings.schedule {
