@@ -87,7 +87,7 @@ files."conf.d/site" = "site.j2"
     worker.start(&[]);
     cli.text(&["node", "label", "w1", "site-"]);
     wait_task(&cli, "probe", "running", "cannot restart: site.j2:2");
-    assert!(cli.run(&["status"]).stdout.contains("cannot restart: site.j2:2"));
+    assert!(String::from_utf8_lossy(&cli.run(&["status"]).stdout).contains("cannot restart: site.j2:2"));
     cli.text(&["node", "label", "w1", "site=bonn"]);
     wait_starts(&["ulm", "bonn"]);
     wait_task(&cli, "probe", "running", "");

@@ -89,7 +89,7 @@ fn data_moves_to_a_new_worker_although_both_restart() {
     let copy = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["set_aside"];
     assert!(run(&cli, &format!("data save db worker-1 {tar}.gz"), 0).contains("plain tar"));
     run(&cli, &format!("data save db worker-1 {tar}.old --copy {copy}"), 0);
-    assert!(fs::read(&tar).unwrap() == fs::read(format!("{tar}.old")).unwrap());
+    assert!(without_record(&tar) == without_record(&format!("{tar}.old")));
     wait_for("the audit records", || {
         let events = cli.text(&["events", "-o", "json"]);
         if events.contains("data.save") && events.contains("data.load") { Ok(()) } else { Err(events) }
@@ -135,4 +135,13 @@ fn full_disk_fails_a_transfer_and_changes_nothing() {
     wait_starts(&cli, "full", "x");
     disk.remove_ballast();
     assert!(run(&cli, &format!("data load db full {tar}"), 0).contains("set aside"));
+}
+
+/// Returns a saved tar without its first entry, the record of versions, which changes when the task becomes healthy.
+fn without_record(path: &str) -> Vec<u8> {
+    let mut bytes = fs::read(path).unwrap();
+    let header = tar::Header::from_byte_slice(&bytes[..512]);
+    assert!(header.entry_type().is_pax_global_extensions());
+    let end = 512 + header.size().unwrap().next_multiple_of(512);
+    bytes.split_off(end.try_into().unwrap())
 }

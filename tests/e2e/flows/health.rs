@@ -43,7 +43,7 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_even_offline() {
     let task = site.wait_task("the reason", has_reason);
     assert_eq!([&task["state"], &task["health"]], ["starting", "starting"]);
     site.write("status", "200");
-    site.wait_task("the task to be healthy", |task| task["health"] == "healthy");
+    site.wait_task("the task to be healthy", |task| task["health"] == "healthy" && task["verdict"] == "healthy");
 
     // If the worker connected before the feature level rose, the ticket key enters the log a few seconds later.
     // Wait for that, so it is not counted below.

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_not_expanded_gets_a_warning() {
+    fn likely_mistake_gets_a_warning() {
         for (lines, expected) in [
             (
                 "entry = ['x', '--site={{ labels.site }}']",
@@ -136,6 +136,7 @@ mod tests {
             ("entry = ['x']\nargs.url = 'mqtt://{{ labels.broker }}'", "the default of 'url'"),
             ("entry = ['x']\n[requests.a]\nentry = ['x', '{{ node.name }}']", "requests.a.entry"),
             ("entry = ['x']\nschedule.cron = '30 2 * * * *'", "is seconds"),
+            ("entry = ['x']\nreserve.cpu = 500", "500 whole CPUs"),
         ] {
             let warnings = app(lines).warnings();
             assert!(warnings.len() == 1 && warnings[0].contains(expected), "{lines}: {warnings:?}");
