@@ -44,8 +44,8 @@ use tokio::time::{Instant, sleep};
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
 /// A longer gap between two passes means that this process was suspended or was waiting for a quorum.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// Maximum number of a plan's commands in one proposal. Each command lists up to 1,000 workers, and the size of a
-/// proposal is limited.
+/// Maximum number of a plan's commands in one proposal. Each command may list thousands of workers, and the size
+/// of a proposal is limited.
 const MAX_COMMANDS_PER_PROPOSAL: usize = 8;
 
 /// The context of a leader loop. Each loop has its own clone, which tracks leadership independently.

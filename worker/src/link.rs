@@ -168,7 +168,7 @@ impl Link {
     fn activate_session(&self, attached: &Attached) -> DropGuard {
         let Attached { connection, accepted, .. } = attached;
         if let Some(time_ms) = accepted.time_ms {
-            self.connector.dispatcher.tasks.set_cluster_time(time_ms);
+            self.connector.dispatcher.tasks.cluster_clock().set(time_ms);
         }
         let session = &connection.session;
         let cancel = CancellationToken::new();

@@ -156,9 +156,8 @@ enum Message {
 }
 
 impl Supervisor {
-    /// Records the owner's time, in Unix milliseconds.
-    pub(crate) fn set_cluster_time(&self, unix_ms: u64) {
-        self.context.cluster_clock.set(unix_ms);
+    pub(crate) fn cluster_clock(&self) -> &clock::ClusterClock {
+        &self.context.cluster_clock
     }
 
     /// Recovers the tasks of the previous worker process, and spawns the supervisor's background loops.

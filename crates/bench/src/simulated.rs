@@ -289,7 +289,9 @@ impl Worker {
         drop(session.notify(class::PACE, encode(&(HEARTBEAT_INTERVAL.as_millis() as u64))).await);
         loop {
             let next = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
-            let reply = session.request(class::HEARTBEAT, encode(&Heartbeat { leases: None }), REQUEST_TIMEOUT).await;
+            let reply = session
+                .request(class::HEARTBEAT, encode(&Heartbeat { leases: None, time: false }), REQUEST_TIMEOUT)
+                .await;
             if let Some(reply) = reply.ok().and_then(|reply| decode::<HeartbeatReply>(&reply).ok()) {
                 *successor = self.shared.node_at(&reply.successor).or(*successor);
                 if reply.report {

@@ -24,6 +24,9 @@ pub struct Heartbeat {
     /// empty list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leases: Option<u64>,
+    /// Requests the owner's time, because the one that it sent last differs from the worker's.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub time: bool,
 }
 
 /// The reply to a [`Heartbeat`].
@@ -43,6 +46,9 @@ pub struct HeartbeatReply {
     /// The addresses of the control node that will own this worker if its owner fails. Sent when that node changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub successor: Vec<ClusterUri>,
+    /// The owner's Unix time, if it was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
 }
 
 /// The exclusive tasks that a worker may run.

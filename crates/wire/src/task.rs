@@ -8,6 +8,7 @@ use crate::deployment::DeploymentStatus;
 use crate::health::HealthStatus;
 use crate::schedule::ScheduleStatus;
 use crate::settings::TaskSettings;
+use crate::verdict::Verdict;
 use crate::{Digest, StatusMessage, TaskId, level, secret};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -416,7 +417,10 @@ impl TaskStatus {
 
     /// Whether the task has finished its work. One that has exited with code 0 but must keep running has not.
     pub fn has_completed(&self) -> bool {
-        let verdict = self.deployment.as_ref().and_then(|reported| reported.verdict.as_ref());
-        self.state == TaskState::Complete && verdict.is_none_or(|verdict| !verdict.is_failing())
+        self.state == TaskState::Complete && !self.has_failing_verdict()
+    }
+
+    pub fn has_failing_verdict(&self) -> bool {
+        self.deployment.as_ref().and_then(|reported| reported.verdict.as_ref()).is_some_and(Verdict::is_failing)
     }
 }

@@ -290,6 +290,7 @@ fn deployment_status_fields_are_documented() {
         secrets: [("db".to_owned(), 1)].into(),
         secrets_change: Some(change.clone()),
         verdict: Some(longshore_wire::verdict::Verdict::Healthy),
+        impairment: Some(String::new().into()),
         is_failing: true,
         change: Some(change),
     };
@@ -320,10 +321,17 @@ fn schedule_fields_are_documented() {
 #[test]
 fn heartbeat_and_report_change_fields_are_documented() {
     use longshore_wire::heartbeat::{Heartbeat, HeartbeatReply, Leases, ReportChanges};
-    assert_fields_documented("### Heartbeat", &Heartbeat { leases: Some(1) });
+    assert_fields_documented("### Heartbeat", &Heartbeat { leases: Some(1), time: true });
     let same_name = vec![ShortId(1)];
     let successor = vec!["longshore://c2.example".parse().unwrap()];
-    let reply = HeartbeatReply { index: 1, leases: Some(Leases::default()), report: true, same_name, successor };
+    let reply = HeartbeatReply {
+        index: 1,
+        leases: Some(Leases::default()),
+        report: true,
+        same_name,
+        successor,
+        time_ms: Some(1),
+    };
     assert_fields_documented("### HeartbeatReply", &reply);
     let status = serde_json::json!({"task": "", "revision": 1, "state": "running", "restarts": 0, "since_ms": 0});
     let tasks = vec![serde_json::from_value(status).unwrap()];

@@ -213,8 +213,10 @@ fn awaits_next_run(task: &Task) -> bool {
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
 }
 
+/// A task that has a process again may have overcome its failures.
 pub(super) fn has_failed(task: &Task) -> bool {
-    task.assigned && legacy::verdict(task) == Verdict::Failed
+    let has_process = matches!(task.state, TaskState::Starting | TaskState::Running | TaskState::Paused);
+    task.assigned && !has_process && legacy::verdict(task) == Verdict::Failed
 }
 
 /// Returns an error that describes the first failed task, if any task has failed.

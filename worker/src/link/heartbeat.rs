@@ -106,9 +106,15 @@ impl HeartbeatSender {
         let requested_at_ms = boot_ms();
         let needs_leases = !required.tasks.is_empty();
         if self.owner_supports_heartbeats {
-            let heartbeat = Heartbeat { leases: needs_leases.then_some(self.leases.number) };
+            let heartbeat = Heartbeat {
+                leases: needs_leases.then_some(self.leases.number),
+                time: self.tasks.cluster_clock().differs(),
+            };
             let reply: HeartbeatReply = self.request(class::HEARTBEAT, encode(&heartbeat), timeout).await?;
             self.reporter.record_response(reply.index, reply.same_name);
+            if let Some(time_ms) = reply.time_ms {
+                self.tasks.cluster_clock().set(time_ms);
+            }
             if reply.report {
                 self.reporter.request_report();
             }

@@ -31,8 +31,13 @@ pub(crate) struct ClusterClock {
 }
 
 impl ClusterClock {
-    pub(super) fn set(&self, unix_ms: u64) {
+    pub(crate) fn set(&self, unix_ms: u64) {
         self.boot_unix_ms.store(unix_ms.saturating_sub(boot_ms()), Ordering::Relaxed);
+    }
+
+    /// Whether the two clocks disagree. The owner may be the one that is wrong, and be corrected later.
+    pub(crate) fn differs(&self) -> bool {
+        clock_skew_ms(self.unix_ms(), unix_ms()).is_some()
     }
 
     pub(super) fn unix_ms(&self) -> u64 {
@@ -79,9 +84,9 @@ mod tests {
         const DAY_MS: u64 = 86_400_000;
         let clock = ClusterClock::default();
         clock.set(unix_ms() + 30_000);
-        assert!(clock.unix_ms() <= unix_ms());
+        assert!(clock.unix_ms() <= unix_ms() && !clock.differs());
         let tomorrow = unix_ms() + DAY_MS;
         clock.set(tomorrow);
-        assert!((tomorrow..tomorrow + DAY_MS).contains(&clock.unix_ms()));
+        assert!((tomorrow..tomorrow + DAY_MS).contains(&clock.unix_ms()) && clock.differs());
     }
 }

@@ -40,8 +40,10 @@ pub(super) struct DataUse {
     pub(super) origin: Origin,
     /// The policy of the active specification.
     pub(super) policy: DataPolicy,
-    /// The active specification, while a process runs it.
+    /// The active specification, from just before its process starts until that has exited.
     pub(super) running: Option<VersionStamp>,
+    /// Whether a process of the active specification is known to have started.
+    pub(super) has_started: bool,
     pub(super) last_good: Option<VersionStamp>,
 }
 
@@ -83,7 +85,7 @@ impl VersionStamp {
 impl DataUse {
     /// Updates a directory's record. Data becomes `scratch` only when a version that says so runs on it.
     pub(super) fn record(&self, policy: &mut DataPolicy, lineage: &mut Option<Lineage>) {
-        if self.policy != DataPolicy::Scratch || self.running.is_some() {
+        if self.policy != DataPolicy::Scratch || self.has_started {
             *policy = self.policy;
         }
         let earlier = self.origin.own(lineage.clone());
@@ -110,6 +112,18 @@ mod tests {
         assert!(last_run.conflict_with(&spec(1, 1, 10)).unwrap().contains("version 2 has run"));
         for allowed in [spec(1, 1, 21), spec(1, 2, 10), spec(3, 3, 10), spec(1, 1, 0)] {
             assert_eq!(last_run.conflict_with(&allowed), None);
+        }
+    }
+
+    #[test]
+    fn data_becomes_scratch_only_once_the_process_has_started() {
+        let spec = spec(2, 2, 20);
+        for (has_started, expected) in [(false, DataPolicy::Keep), (true, DataPolicy::Scratch)] {
+            let (origin, running) = (Origin::new(None, &spec), Some(VersionStamp::of(&spec)));
+            let mut policy = DataPolicy::Keep;
+            DataUse { origin, policy: DataPolicy::Scratch, running, has_started, last_good: None }
+                .record(&mut policy, &mut None);
+            assert_eq!(policy, expected);
         }
     }
 

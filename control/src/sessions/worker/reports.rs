@@ -84,7 +84,8 @@ impl WorkerSession {
         let report = connection.needs_report();
         let same_name = self.workers_with_same_name();
         let successor = self.new_successor();
-        Ok(encode(&HeartbeatReply { index, leases, report, same_name, successor }).into())
+        let time_ms = heartbeat.time.then(crate::clock::now_ms);
+        Ok(encode(&HeartbeatReply { index, leases, report, same_name, successor, time_ms }).into())
     }
 
     /// Returns the addresses of the control node that would take over the worker if this one failed, or none if they

@@ -120,7 +120,7 @@ impl Task {
     }
 
     /// What the worker last reported about its deployment; `None` for a worker below feature level 9.
-    pub(crate) fn deployment_status(&self) -> Option<&DeploymentStatus> {
+    pub fn deployment_status(&self) -> Option<&DeploymentStatus> {
         self.status.as_ref()?.deployment.as_deref()
     }
 

@@ -12,6 +12,7 @@ use longshore_util::sort::CollectMap as _;
 use longshore_wire::deployment::{Hold, Phase};
 use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
 use longshore_wire::task::TaskStatus;
+use longshore_wire::verdict::{Lifetime, Verdict};
 use longshore_wire::worker::Report;
 use longshore_wire::{Epoch, NodeId, StatusMessage, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,12 +93,26 @@ impl Flows {
             task.has_been_healthy = legacy::verdict::has_been_healthy(&task, status.as_ref());
             task.apply_status(status);
             self.track_running_spec(&mut task);
+            self.track_completion(&task);
             self.verdict(&task)
                 .fault()
                 .map(|fault| fault.message.clone().unwrap_or_else(|| "its process exited".to_owned().into()))
         };
         task.track_deployment(failure, now_ms);
         self.modify_task(name, worker, |stored| *stored = task);
+    }
+
+    /// A task that completes shows its instance to be a job, whose next run may be short.
+    fn track_completion(&mut self, task: &Task) {
+        if self.verdict(task) == Verdict::Completed && self.lifetime(task) == Lifetime::LongRunning {
+            self.modify_instance(&task.instance, |instance| {
+                if task.spec() == instance.spec()
+                    && let Some(spec) = instance.specs.get_mut(&task.spec())
+                {
+                    spec.long_running = false;
+                }
+            });
+        }
     }
 
     /// Follows a worker that runs another version than the cluster has expected, because it switched or rolled back by

@@ -199,6 +199,11 @@ impl Flows {
             return Some("it is held after its canaries");
         }
         let is_untried = rollout.succeeded == 0 && rollout.spec() != instance.spec();
+        let has_lost_its_tasks =
+            rollout.wave > 0 && rollout.limit.is_none() && self.placed_tasks(instance).next().is_none();
+        if is_untried && has_lost_its_tasks && !self.has_legacy_rollouts() {
+            return Some("no task is left to try the change on");
+        }
         self.instance_wait_reason(instance, is_untried && !self.moves().can_move(instance, rollout))
     }
 

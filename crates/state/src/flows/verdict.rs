@@ -4,7 +4,7 @@ use crate::flows::tasks::Task;
 use crate::flows::{Flows, legacy};
 use longshore_wire::deployment::Phase;
 use longshore_wire::settings::TaskSettings;
-use longshore_wire::verdict::{Lifetime, Verdict};
+use longshore_wire::verdict::{Cause, Lifetime, Verdict};
 
 impl Flows {
     /// The verdict on what a task last reported to run.
@@ -27,6 +27,11 @@ impl Flows {
     pub fn change_failure(&self, task: &Task) -> Option<String> {
         let failure = task.recorded_change_failure()?;
         (task.phase().is_some_and(Phase::is_failure) || self.verdict(task).is_failing()).then_some(failure)
+    }
+
+    /// Whether the task cannot start because a newer version has run on its data.
+    pub(crate) fn has_newer_data(&self, task: &Task) -> bool {
+        self.verdict(task).fault().is_some_and(|fault| fault.cause == Cause::NewerData)
     }
 
     pub(crate) fn lifetime(&self, task: &Task) -> Lifetime {

@@ -15,7 +15,6 @@ use crate::outcome::ApplyContext;
 use crate::timers::Timers;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
-use longshore_wire::verdict::Cause;
 use longshore_wire::{Failure, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,7 +72,10 @@ impl Draft {
     /// Adds one step for each group of workers with the same one. A worker may occur only once.
     fn push_tasks(&mut self, mut steps: TaskSteps) -> Result<(), Failure> {
         while let Some(&(_, step)) = steps.first() {
-            let workers = steps.extract_if(.., |(_, other)| *other == step).map(|(worker, _)| worker).collect();
+            let workers = steps
+                .extract_if(.., |(_, other)| *other == step)
+                .filter_map(|(worker, _)| Some(self.state.nodes().node(worker)?.short_id))
+                .collect();
             self.push(Step::Tasks(step, workers))?;
         }
         Ok(())
@@ -89,8 +91,7 @@ impl Draft {
     pub(super) fn choose(&mut self, spec: u32) -> Result<(), Failure> {
         self.push(Step::Choose(spec))?;
         self.push_where(TaskStep::Resend, &|state, task| {
-            let is_refused = state.flows.verdict(task).fault().is_some_and(|fault| fault.cause == Cause::NewerData);
-            task.spec() == spec && (is_refused || !task.runs_desired_spec())
+            task.spec() == spec && (state.flows.has_newer_data(task) || !task.runs_desired_spec())
         })
     }
 
@@ -220,7 +221,7 @@ impl Draft {
                 _ => TaskStep::Deploy(to, Terms { uses_window: false, ..released }),
             };
             sent.push((worker, step));
-            if need == Need::Retry {
+            if need == Need::Restart {
                 restarted.push((worker, TaskStep::Restart));
             }
             if active_rollout(&instance, track).is_some() {

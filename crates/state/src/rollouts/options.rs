@@ -70,7 +70,9 @@ pub(super) fn resolve_canary(
     let placement = TargetPlacement::for_spec(flows, instance, to);
     let stays = |node| placement.as_ref().is_none_or(|placement| placement.matches(node));
     let mut workers = tasks().map(|(_, node)| node).filter(|node| is_canary(node) && stays(node)).peekable();
-    let refusal = if !is_testable && given.is_none() {
+    let is_promoted = inherited.is_none()
+        && instance.running_rollout().is_some_and(|running| !flows.process_differs(instance, running.spec(), to));
+    let refusal = if given.is_none() && (!is_testable || is_promoted) {
         return Ok(None);
     } else if !is_testable && flows.moves().moves_tasks(instance, to) {
         "`--canary` cannot apply to a change of placement alone; omit it, and limit the waves with `--batch`".to_owned()

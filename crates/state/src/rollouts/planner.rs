@@ -201,8 +201,11 @@ pub(super) fn next_wave(input: &Input) -> Wave {
     }
     let is_testing = input.policy.canaries.is_some();
     let mut eligible = in_turns(eligible);
-    // A canary that is not ready would prove nothing.
-    eligible.dyn_sort_by_key(|member| (member.availability == Availability::Ready) != is_testing);
+    // Broken tasks go first, except as canaries, where they would prove nothing. The sort is stable.
+    eligible.dyn_sort_by_key(|member| {
+        let is_ready = member.availability == Availability::Ready;
+        if is_testing { !is_ready } else { is_ready }
+    });
 
     let mut sites = Sites::new(input);
     let mut room = missing_canaries(input).unwrap_or(input.policy.batch);

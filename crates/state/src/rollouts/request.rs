@@ -60,6 +60,10 @@ pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> 
     let managed_by = update.managed_by.as_ref().or(instance.managed_by.as_ref());
     draft.push(Step::Configure(managed_by.cloned(), defaults.clone(), window.cloned()))?;
     let Update { options, gates, .. } = update;
+    // A canary that the command stores is no reason to refuse its change of placement.
+    let only_stores_canary = update.rollout_defaults.as_ref().is_some_and(|stored| stored.canary == gates.canary)
+        && !draft.state.flows.work_differs(&instance, &instance.specification(instance.spec()), &desired);
+    let gates = &RolloutGates { canary: gates.canary.clone().filter(|_| !only_stores_canary), now: gates.now };
     // The options of a command that only stores them, or only sets the window, start no rollout.
     let continues_rollout = update.rollout_defaults.is_none() && instance.running_rollout().is_some();
     if update.changes_settings() && !update.changes_spec() && !gates.now && !continues_rollout {
@@ -104,7 +108,7 @@ pub(super) fn change_secret(state: &State, command: &Command) -> Result<Vec<Roll
 
 /// As in a wave, no canary may have failed, and one must work.
 pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollout) -> Option<String> {
-    let must_keep_running = instance.specification(rollout.spec()).long_running && is_long_running(flows, instance);
+    let others_keep_running = is_long_running(flows, instance);
     let mut lack_of_proof = Some("no canary task is left".to_owned());
     for (task, node) in flows.placed_tasks(instance).filter(|(task, _)| task.spec() == rollout.spec()) {
         let Some(turn) = task.turn_since(Track::Spec, rollout.first_revision) else { continue };
@@ -115,7 +119,8 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
             _ if !task.runs_desired_spec() => None,
             Verdict::Failed(_) if !verdict.is_failing() && is_kept_since(task, rollout.first_revision) => None,
             Verdict::Failed(fault) => Some(fault.to_string()),
-            Verdict::Completed if must_keep_running => {
+            // A canary has not proved to be healthy until it is promoted.
+            Verdict::Completed if others_keep_running && flows.lifetime(task).must_keep_running(false) => {
                 Some("has exited, while the other tasks keep running".to_owned())
             }
             _ => None,
@@ -169,19 +174,29 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
         check_keeps_version(&draft.state.flows, &instance, &change.desired)?;
     }
     if let Some(running) = running
-        && keeps_canary(&instance, running, gates.canary.as_ref())?
+        && keeps_canary(&draft.state.flows, &instance, running, gates.canary.as_ref())?
     {
+        // Unlike an update, an upgrade inherits no stored option here.
+        if change.is_upgrade && options.auto_rollback && running.is_rollback {
+            return Err(conflict(format!(
+                "`--auto-rollback` cannot apply: '{}' is already rolling back to that version",
+                instance.name
+            )));
+        }
         let auto_rollback = options.auto_rollback && !running.is_rollback;
         return draft.push(Step::SetOptions(UpgradeOptions { auto_rollback, ..options }, now));
     }
 
     let flows: &Flows = &draft.state.flows;
-    let is_behind =
-        |task: &Task| task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged));
+    let is_behind = |task: &Task| {
+        flows.has_newer_data(task)
+            || task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged))
+    };
     let retries_tasks = (change.is_upgrade || now) && flows.placed_tasks(&instance).any(|(task, _)| is_behind(task));
     let purpose = match instance.unfinished_rollout() {
         _ if to != instance.spec() => Purpose::Change,
         Some(last) if !last.is_retry => Purpose::Change,
+        // Every task has what the command asks for.
         None if !retries_tasks => return Ok(()),
         _ => Purpose::Retry,
     };
@@ -193,14 +208,23 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
 }
 
 /// Whether a running rollout already does what the given canary asks for. Another one starts the rollout again.
-fn keeps_canary(instance: &Instance, running: &Rollout, given: Option<&Canary>) -> Result<bool, Failure> {
+fn keeps_canary(
+    flows: &Flows,
+    instance: &Instance,
+    running: &Rollout,
+    given: Option<&Canary>,
+) -> Result<bool, Failure> {
     match given {
         Some(Canary::Off) if running.pending_canary().is_some() => Err(conflict(format!(
             "`--no-canary` cannot apply: the rollout of '{0}' has started its canaries; continue it with `longshore flow promote {0}`",
             instance.name
         ))),
         None | Some(Canary::Off) => Ok(true),
-        Some(_) => Ok(running.canary.as_ref() == given),
+        Some(_) => {
+            let has_lost_its_canaries =
+                running.is_held() && flows.placed_tasks(instance).all(|(task, _)| task.spec() != running.spec());
+            Ok(running.canary.as_ref() == given && !has_lost_its_canaries)
+        }
     }
 }
 

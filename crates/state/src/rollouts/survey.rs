@@ -54,7 +54,7 @@ pub(super) enum Need {
     Withdraw,
     Change,
     /// The same process has failed or never became ready. It is restarted, without waiting for the window.
-    Retry,
+    Restart,
 }
 
 impl<'a> Survey<'a> {
@@ -119,6 +119,8 @@ impl<'a> Survey<'a> {
         }
     }
 
+    /// The need of a task that has had no turn in this rollout. A *series* is the rollout and the unfinished ones that
+    /// it has replaced: what they started has yet to be judged.
     fn rollout_need(&self, rollout: &Rollout, task: &Task) -> Need {
         let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
         let is_target_new = !self.has_target_work(self.instance.spec());
@@ -129,8 +131,9 @@ impl<'a> Survey<'a> {
         };
         let keeps_process =
             || task.runs_desired_spec() && !self.state.flows.process_differs(self.instance, task.spec(), self.to);
-        if is_of_series && is_unproven() && keeps_process() {
-            Need::Retry
+        let is_refused = rollout.is_retry && self.state.flows.has_newer_data(task);
+        if (is_refused || (is_of_series && is_unproven())) && keeps_process() {
+            Need::Restart
         } else if !self.has_target_work(task.spec()) {
             let runs_target = task.is_before_switch()
                 && task.running_version() == rollout.to
@@ -175,8 +178,8 @@ impl<'a> Survey<'a> {
         let turn = self.turn(task);
         match (self.need(task, node, timers), turn.and_then(|turn| turn.result)) {
             (Need::Nothing | Need::Renumber | Need::Verify, _) => return Stage::Skipped(Skip::Unaffected),
-            (Need::Change | Need::Retry, _) if node.is_disconnected() => return Stage::Skipped(Skip::Offline),
-            (Need::Change | Need::Retry | Need::Withdraw, _) => return Stage::Waiting,
+            (Need::Change | Need::Restart, _) if node.is_disconnected() => return Stage::Skipped(Skip::Offline),
+            (Need::Change | Need::Restart | Need::Withdraw, _) => return Stage::Waiting,
             (Need::Sent, Some(result)) => return counted_stage(result),
             (Need::Sent, None) => (),
         }

@@ -68,6 +68,7 @@ fn deployment_status(deployment: &Deployment, parts: &[&str]) -> Option<Box<Depl
 fn verdict(part: &str) -> Option<Verdict> {
     Some(match part {
         "healthy" => Verdict::Healthy,
+        "completed" => Verdict::Completed,
         "recovered" => Verdict::failed(Cause::Unhealthy, Course::Recovered, None),
         "exited" => Verdict::failed(Cause::Exited, Course::Persistent, None),
         _ => return None,

@@ -4,15 +4,18 @@ use super::TaskMachine;
 use crate::tasks::lineage::{DataUse, Lineage, Origin, VersionStamp};
 use longshore_wire::ClusterId;
 use longshore_wire::deployment::Deployment;
+use longshore_wire::task::TaskState;
 
 impl TaskMachine {
     /// Returns what must be recorded with the data, at the latest before a process starts.
     pub(in crate::tasks) fn data_use(&self, cluster: Option<ClusterId>) -> DataUse {
-        let is_running = self.run.as_ref().is_some_and(|run| !self.is_replaced(run));
+        let run = self.run.as_ref().filter(|run| !self.is_replaced(run));
         DataUse {
             origin: Origin::new(cluster, &self.spec),
             policy: self.spec.data.policy,
-            running: is_running.then(|| VersionStamp::of(&self.spec)),
+            running: run.map(|_| VersionStamp::of(&self.spec)),
+            has_started: run.is_some_and(|run| run.started.is_some())
+                || self.history.result == Some(TaskState::Complete),
             last_good: self.deployment.as_ref().and_then(|state| state.last_good.as_ref()).map(VersionStamp::of),
         }
     }

@@ -44,8 +44,11 @@ impl TaskMachine {
         }
         let state = self.run.as_ref().filter(|run| !run.is_health_unknown()).map(|run| run.state().0);
         let is_ready = matches!(state, Some(TaskState::Running | TaskState::Paused));
+        // Under the policy `always`, a process that works may end itself often.
+        let ends_itself =
+            history.evidence.has_been_healthy && matches!(history.evidence.failure, Some((Cause::Exited, _)));
         let course = match history.failures {
-            CRASH_LOOP_FAILURES.. => Course::Persistent,
+            CRASH_LOOP_FAILURES.. if !ends_itself => Course::Persistent,
             0 => Course::Recovered,
             1 if is_ready => Course::Recovered,
             _ => Course::Retrying,

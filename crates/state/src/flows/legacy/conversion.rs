@@ -6,17 +6,21 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::{Baseline, Rollout, RolloutState, Turn, TurnResult};
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
+use longshore_wire::task::TaskState;
 
 impl Flows {
     pub(crate) fn convert_rollouts(&mut self, ctx: ApplyContext) {
         let update = self.next_revision(ctx);
         for mut instance in self.active_instances().map(|it| self.with_stored_specs(it)).collect::<Vec<_>>() {
-            convert_specs(&mut instance);
+            let has_completed = self.tasks_of_instance(&instance.name).any(Task::has_completed);
+            convert_specs(&mut instance, has_completed);
             let secret_rollout = instance.secret_rollout.as_ref().map(|last| &last.rollout);
             let secret_rollout = secret_rollout.filter(|rollout| rollout.state != RolloutState::Complete);
             for mut task in self.tasks_of_instance(&instance.name).cloned().collect::<Vec<_>>() {
                 task.turn = instance.unfinished_rollout().and_then(|rollout| turn(&instance, rollout, &task));
                 task.secret_turn = secret_rollout.and_then(|rollout| secret_turn(rollout, &task));
+                task.has_been_healthy = matches!(task.state(), TaskState::Running | TaskState::Complete)
+                    && task.turn.is_none_or(|turn| turn.result == Some(TurnResult::Passed));
                 if task.turn.is_some() {
                     // Its worker must learn the new fields of the specification.
                     task.update = update;
@@ -30,7 +34,7 @@ impl Flows {
 }
 
 /// Derives the fields that level 10 adds. Each `chosen_revision` is only a rank until the specifications are chosen.
-fn convert_specs(instance: &mut Instance) {
+fn convert_specs(instance: &mut Instance, has_completed: bool) {
     let current = instance.spec();
     let last = instance.rollout.as_ref();
     let is_unfinished = last.is_some_and(|last| last.state != RolloutState::Complete);
@@ -42,7 +46,8 @@ fn convert_specs(instance: &mut Instance) {
         }
         spec.protects_below = protected.map_or(0, |(number, _)| number);
         let rollout = last.filter(|last| last.spec() == *number);
-        spec.long_running = rollout.is_some_and(|last| last.long_running && !last.is_rollback);
+        spec.long_running =
+            rollout.is_some_and(|last| last.long_running && !last.is_rollback) && (is_unfinished || !has_completed);
         spec.chosen_revision = if rollout.is_some() && is_unfinished { 2 } else { u64::from(*number == current) };
     }
     instance.started_specs.retain(|_, number| instance.specs.contains_key(number));

@@ -13,7 +13,7 @@ use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_util::sort::CollectMap as _;
-use longshore_wire::task::{TaskState, TaskStatus};
+use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
 

@@ -7,7 +7,7 @@ use crate::flows::options::{Canary, Distribution, UpgradeOptions};
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
-use longshore_wire::{Code, Failure, NodeId};
+use longshore_wire::{Code, Failure, NodeId, ShortId};
 use std::sync::Arc;
 
 impl Flows {
@@ -58,9 +58,11 @@ impl Flows {
                 rollout.wave_revision = revision;
             }
             Step::SetLimit(limit) => running(&mut instance, Track::Spec)?.limit = Some(*limit),
-            Step::Tasks(TaskStep::Add, workers) => self.add_tasks(&instance, workers, revision)?,
+            Step::Tasks(TaskStep::Add, workers) => self.add_tasks(&instance, &self.node_ids(workers)?, revision)?,
             Step::Tasks(step, workers) => {
-                workers.iter().try_for_each(|worker| self.change_task(&mut instance, *worker, *step, revision))?;
+                self.node_ids(workers)?
+                    .iter()
+                    .try_for_each(|worker| self.change_task(&mut instance, *worker, *step, revision))?;
             }
             Step::FailMove => {
                 let rollout = running(&mut instance, Track::Spec)?;
@@ -184,6 +186,12 @@ impl Flows {
         }
         self.insert_task(task);
         Ok(())
+    }
+
+    fn node_ids(&self, workers: &[ShortId]) -> Result<Vec<NodeId>, Failure> {
+        let ids: Vec<_> = workers.iter().filter_map(|worker| self.nodes().short_ids.get(worker).copied()).collect();
+        ensure(ids.len() == workers.len())?;
+        Ok(ids)
     }
 
     /// Checks that a specification is stored, and that its version has not been pruned.

@@ -4,6 +4,7 @@
 //! to the wave's limit, so the usual check applies: a task is only replaced once it has exited.
 
 use super::Rollout;
+use super::steps::{Track, TurnResult};
 use crate::flows::Flows;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
@@ -216,7 +217,7 @@ impl<'a> Moves<'a> {
     }
 
     /// The workers whose tasks must be removed to reach the target. If there are too many tasks, completed ones are
-    /// kept first, then healthy ones, then the oldest.
+    /// kept first, then those that the rollout is changing, then healthy ones, then the oldest.
     pub(crate) fn workers_to_remove(self, instance: &Instance, to: u32, placement: &TargetPlacement) -> Vec<NodeId> {
         let target = instance.specification(to);
         let is_finished = |task: &Task| task.has_completed() && !self.flows.needs_restart(instance, task, &target);
@@ -228,10 +229,19 @@ impl<'a> Moves<'a> {
                 !placement.is_compatible(task) || !(placement.keeps(self.flows, task, node) || is_finished(task))
             });
         let is_healthy = |task: &Task, node: &Node| {
-            (task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_disconnected()
+            (task.state() == TaskState::Running || task.is_on_schedule())
+                && !node.is_disconnected()
+                && task.status.as_ref().is_none_or(|status| !status.has_failing_verdict())
+        };
+        // A task is not ready while it switches. If that made it surplus, its wave would end without a verdict.
+        let has_new_work = self.flows.work_differs(instance, &instance.specification(instance.spec()), &target);
+        let since = instance.running_rollout().map(|it| if has_new_work { it.first_revision } else { it.revision });
+        let has_turn = |task: &Task| {
+            let turn = since.and_then(|since| task.turn_since(Track::Spec, since));
+            turn.is_some_and(|turn| matches!(turn.result, None | Some(TurnResult::Passed)))
         };
         staying.dyn_sort_by_key(|(task, node)| {
-            (!is_finished(task), !is_healthy(task, node), task.oldest_revision, node.short_id)
+            (!is_finished(task), !has_turn(task), !is_healthy(task, node), task.oldest_revision, node.short_id)
         });
         // Surplus completed tasks are removed too. Otherwise the next rollout would rerun them all, exceeding the
         // count.

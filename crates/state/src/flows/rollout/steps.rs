@@ -7,7 +7,7 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
 use longshore_wire::deployment::Window;
-use longshore_wire::{NodeId, TaskId};
+use longshore_wire::{ShortId, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// Changes to one instance and its tasks, which are applied together or not at all.
@@ -37,7 +37,8 @@ pub(crate) enum Step {
     /// Lets the placer add tasks up to this total.
     SetLimit(usize),
     /// Changes the tasks on these workers. A task that has ended meanwhile is skipped.
-    Tasks(TaskStep, Vec<NodeId>),
+    /// Short ids keep the plans for 10,000 workers within the size of a log entry.
+    Tasks(TaskStep, Vec<ShortId>),
     /// Counts a failure to stop or place a task.
     FailMove,
     /// Describes the latest failure.
