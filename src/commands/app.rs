@@ -77,11 +77,13 @@ fn describe_data_retention(removed: &AppRemoved) -> String {
         (Some(pending), _) => format!(
             "its data is being deleted; the remaining workers ({pending}) will delete it within a minute, or when they reconnect"
         ),
-        (None, Some(days)) => format!("its data is set aside for {days} days: {undo}, and --purge deletes it now"),
+        (None, Some(days)) => {
+            format!("its data is set aside for {days} days, unless it is `scratch`: {undo}, and --purge deletes it now")
+        }
         _ if removed.data.is_none() => {
             "workers of release 0.1.0 delete its data within a minute, and newer ones set it aside".to_owned()
         }
-        _ => format!("its data is set aside until `longshore data remove` deletes it; {undo}"),
+        _ => format!("its data is set aside until `longshore data remove` deletes it, unless it is `scratch`; {undo}"),
     }
 }
 

@@ -8,7 +8,7 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::ApplyContext;
 use crate::placement::Placer;
-use crate::rollouts::unused_options;
+use crate::rollouts::{missing_protections, unused_options};
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::RestartPolicy;
 use longshore_wire::{Failure, NodeId};
@@ -78,8 +78,9 @@ impl State {
                 continue;
             }
             let mut plan = InstancePlan { instance: instance.name.clone(), ..InstancePlan::default() };
-            plan.warnings =
-                unused_options(&after.flows, self.flows.instance(&instance.name).unwrap_or(instance), instance);
+            let earlier = self.flows.instance(&instance.name).unwrap_or(instance);
+            plan.warnings = unused_options(&after.flows, earlier, instance);
+            plan.warnings.extend(missing_protections(&after.flows, earlier, instance));
             let changes_spec = named.is_some() && self.plan_spec_change(&after, instance, &mut plan);
             if !changes_spec {
                 plan.from_version = instance.version;
@@ -126,7 +127,7 @@ impl State {
             return false;
         };
         let to = rollout.spec();
-        let abandoned = earlier.unfinished_rollout().map(Rollout::spec).filter(|number| *number != to);
+        let abandoned = earlier.unfinished_rollout().filter(|last| last.to != rollout.to).map(Rollout::spec);
         plan.from_version = earlier.specification(abandoned.unwrap_or(earlier.spec())).version;
         plan.to_version = rollout.to;
         if rollout.limit.is_some() {

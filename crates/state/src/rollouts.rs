@@ -18,8 +18,8 @@ mod stage;
 mod survey;
 mod terms;
 
-pub(crate) use options::unused_options;
 pub use options::{ChangeKind, resolve_options};
+pub(crate) use options::{missing_protections, unused_options};
 pub use stage::Stage;
 
 use crate::command::Command;
@@ -48,7 +48,7 @@ impl State {
 
 impl Rollouts<'_> {
     /// Returns the command to commit for an operator's request: with its first steps, if it concerns a rollout. If its
-    /// outcome is [`Reply::Stale`](crate::Reply::Stale), plan again from a newer state.
+    /// outcome is `Reply::Stale`, plan again from a newer state.
     ///
     /// # Errors
     /// If the request is invalid, or one of its options cannot take effect.

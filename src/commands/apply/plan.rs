@@ -300,7 +300,9 @@ impl Plan {
             dry_run: false,
         };
         fields.extend(option_changes.into_iter().chain(window_changes));
-        if fields.is_empty() {
+        // The cluster refuses `--no-canary` for a held rollout.
+        let concerns_canary = waits_for == Some("promotion") && args.waves.no_canary;
+        if fields.is_empty() && !concerns_canary {
             self.plan_unchanged(instance, waits_for);
             return Ok(());
         }

@@ -179,6 +179,9 @@ fn describe_recovery(instance: &Instance, failed: &Rollout) -> String {
         }
         return retry.to_owned();
     }
+    if failed.specification.is_some() && failed.specification == instance.specification {
+        return format!("`longshore flow rollback {name} --dry-run` shows what a rollback would change");
+    }
     let version = instance.version;
     let command =
         if failed.to < version { format!("upgrade {name} --to {version}") } else { format!("rollback {name}") };

@@ -36,7 +36,7 @@ pub(in crate::commands) fn print_effects(plan: &InstancePlan) -> anyhow::Result<
     describe_effects(plan).iter().try_for_each(|effect| output::line(&format!("    {effect}")))
 }
 
-/// Warns of the stored options that do not apply to a change.
+/// Warns of the stored options and protections that do not apply to a change.
 pub(in crate::commands) fn print_warnings(plan: &InstancePlan) {
     for warning in &plan.warnings {
         super::warn(Some(warning));
@@ -97,7 +97,8 @@ pub(super) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<
         && !request.now
         && rollout.kind != Some(RolloutKind::Rollback)
     {
-        gates.push(format!("waits for the window {}", options::describe_window(window)));
+        let exception = if rollout.canary.is_some() { ", which the canary ignores" } else { "" };
+        gates.push(format!("waits for the window {}{exception}", options::describe_window(window)));
     }
     gates
 }

@@ -105,7 +105,8 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         ..api::Rollout::default()
     };
     for (task, node) in state.flows().placed_tasks(instance) {
-        let is_working = task.state() == TaskState::Running || task.is_on_schedule();
+        let is_working =
+            task.state() == TaskState::Running || (task.is_on_schedule() && !state.flows().verdict(task).is_failing());
         described.tasks += 1;
         if has_target(task) {
             described.ready += usize::from(task.is_done() || (is_working && !node.is_disconnected()));

@@ -98,12 +98,19 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
     let title = format!("{name}: the rollout of {target}");
     let is_latest = instance.latest_rollout().is_some_and(|latest| latest.revision == rollout.revision);
     let finding = if rollout.state == RolloutState::Failed {
-        let advice = format!("Fix the cause and repeat the change, or run `longshore flow rollback {name}`");
+        let advice = if is_latest {
+            format!("Fix the cause and repeat the change, or run `longshore flow rollback {name}`")
+        } else {
+            // A rollback would undo the later change.
+            "Fix the cause and repeat the change".to_owned()
+        };
         Finding::fixed(Kind::RolloutFailed, format!("{title} failed"), advice).critical().detail(rollout.reason.clone())
     } else if rollout.state == RolloutState::Running && rollout.is_held() {
-        let advice = format!("Run `longshore flow promote {name}` or `longshore flow rollback {name}`");
+        let problem = state.rollouts().canary_problem(instance, rollout);
+        let first = if problem.is_some() { "show" } else { "promote" };
+        let advice = format!("Run `longshore flow {first} {name}` or `longshore flow rollback {name}`");
         let finding = Finding::fixed(Kind::RolloutHeld, format!("{title} is held until it is promoted"), advice);
-        finding.detail(state.rollouts().canary_problem(instance, rollout))
+        finding.detail(problem)
     } else if let Some(reason) = state.flows().rollout_wait_reason(instance, rollout) {
         let advice = format!("It continues once the cause is removed; see `longshore flow show {name}`");
         Finding::fixed(Kind::RolloutStalled, format!("{title} cannot proceed"), advice).detail(reason.to_owned())

@@ -43,6 +43,9 @@ pub struct Rollout {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "service")]
     pub(crate) long_running: bool,
+    /// Whether any task has had a turn. The target must then pass somewhere, even if those tasks are gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_had_tasks: bool,
     /// The target app version.
     pub to: u32,
     pub options: UpgradeOptions,
@@ -200,8 +203,8 @@ impl Flows {
         }
         let is_untried = rollout.succeeded == 0 && rollout.spec() != instance.spec();
         let has_lost_its_tasks =
-            rollout.wave > 0 && rollout.limit.is_none() && self.placed_tasks(instance).next().is_none();
-        if is_untried && has_lost_its_tasks && !self.has_legacy_rollouts() {
+            rollout.has_had_tasks && rollout.limit.is_none() && self.placed_tasks(instance).next().is_none();
+        if is_untried && has_lost_its_tasks {
             return Some("no task is left to try the change on");
         }
         self.instance_wait_reason(instance, is_untried && !self.moves().can_move(instance, rollout))

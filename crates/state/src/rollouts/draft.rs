@@ -82,7 +82,11 @@ impl Draft {
     }
 
     /// Adds a step for the tasks that satisfy a condition.
-    fn push_where(&mut self, step: TaskStep, condition: &dyn Fn(&State, &Task) -> bool) -> Result<(), Failure> {
+    pub(super) fn push_where(
+        &mut self,
+        step: TaskStep,
+        condition: &dyn Fn(&State, &Task) -> bool,
+    ) -> Result<(), Failure> {
         let tasks = self.state.flows.tasks_of_instance(&self.plan.instance).filter(|task| condition(&self.state, task));
         self.push_tasks(tasks.map(|task| (task.node, step)).collect())
     }

@@ -5,6 +5,7 @@ use crate::flows::Flows;
 use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions, UpgradeTarget};
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, TargetPlacement};
+use longshore_wire::data::DataPolicy;
 use longshore_wire::{Code, Failure};
 
 /// The command for which options are resolved.
@@ -107,4 +108,29 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
     unused
         .map(|(_, option, change)| format!("the stored `{option}` of '{}' does not apply to {change}", after.name))
         .collect()
+}
+
+/// Warns of the protections that the rollout which an instance has started since `before` does not give.
+pub(crate) fn missing_protections(flows: &Flows, before: &Instance, after: &Instance) -> Vec<String> {
+    let is_new = |rollout: &&Rollout| rollout.revision > before.spec_revision() && !rollout.is_rollback;
+    let Some(rollout) = after.rollout.as_ref().filter(is_new) else { return Vec::new() };
+    let Some((_, flow)) = flows.flow_of(after, rollout.to) else { return Vec::new() };
+    let (name, version) = (&after.name, rollout.to);
+    let mut warnings = Vec::new();
+    if flow.data == DataPolicy::Scratch && flows.data_policy(before) != DataPolicy::Scratch {
+        warnings
+            .push(format!("version {version} makes the data of '{name}' `scratch`, which is deleted without a copy"));
+    }
+    if flow.settings.schedule.is_some() && (rollout.options.auto_rollback || rollout.canary.is_some()) {
+        warnings.push(format!(
+            "the scheduled tasks of '{name}' pass without a run; try one on a canary with `longshore flow run`"
+        ));
+    }
+    let has_count = [before.on, after.specification(rollout.spec()).on].iter().any(|on| on.task_count().is_some());
+    if version != before.version && rollout.limit.is_some() && has_count {
+        warnings.push(format!(
+            "a task of '{name}' that moves is stopped before version {version} is prepared; upgrade first to avoid that"
+        ));
+    }
+    warnings
 }

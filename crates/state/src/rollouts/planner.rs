@@ -1,6 +1,7 @@
 //! Decides what a rollout does next. This pure function serves specifications, secret values and catch-ups alike.
 //!
-//! 1. A failure counts at once. More than [`Policy::max_failures`] of them fail the rollout.
+//! 1. A failure counts at once, also that of a task which has passed. More than [`Policy::max_failures`] of them fail
+//!    the rollout.
 //! 2. A wave ends when none of its tasks is active. Its tasks that have passed are counted then.
 //! 3. The next wave replaces tasks, adds tasks and removes tasks, in that order, up to the batch size. It takes tasks
 //!    that are not ready first, and then from each site in turn. It never takes a site's last ready task together with
@@ -66,6 +67,8 @@ pub(super) struct Member<'a> {
 /// Where a task is relative to the waves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
+    /// It is new. Its worker would start with a change that it was sent now, whatever the window.
+    Unreported,
     /// No wave can take it until its worker reports the window as open.
     BeforeWindow,
     /// The next wave can take it.

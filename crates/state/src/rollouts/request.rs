@@ -9,7 +9,7 @@ use crate::flows::instances::check_settings;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Canary, RolloutGates, UpgradeOptions, UpgradeTarget, WindowChange};
 use crate::flows::record::Instance;
-use crate::flows::rollout::{Baseline, Purpose, Rollout, RolloutPlan, Step, Track, TurnResult, Update};
+use crate::flows::rollout::{Baseline, Purpose, Rollout, RolloutPlan, Step, TaskStep, Track, TurnResult, Update};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use longshore_wire::deployment::Phase;
@@ -88,6 +88,10 @@ pub(super) fn promote(draft: &mut Draft, force: bool) -> Result<(), Failure> {
         let advice = format!("run `longshore flow rollback {name}`, or promote with --force");
         return Err(conflict(format!("cannot promote '{name}': {problem}; {advice}")));
     }
+    draft.push_where(TaskStep::Record(Track::Spec, TurnResult::Accepted), &|state, task| {
+        let result = task.turn_since(Track::Spec, rollout.revision).and_then(|turn| turn.result);
+        force && result == Some(TurnResult::Passed) && state.flows.verdict(task).fault().is_some()
+    })?;
     draft.push(Step::Promote)
 }
 

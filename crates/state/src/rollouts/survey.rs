@@ -20,6 +20,7 @@ use crate::timers::{Timer, Timers};
 use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
+use longshore_wire::verdict::Cause;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
@@ -84,6 +85,7 @@ impl<'a> Survey<'a> {
         // Tasks that are not on the instance's specification come first, so earlier canaries are used again.
         tasks.dyn_sort_by_key(|(task, node)| (task.running_spec() == instance.spec(), node.short_id));
 
+        let relapsed = tasks.iter().filter(|(task, _)| self.has_relapsed(task)).count();
         let can_be_canary = self.canary_matcher();
         let mut member = |(task, node): (&'a Task, &'a Node)| {
             let stage = self.stage(task, node, downloaded_bytes, timers);
@@ -102,8 +104,11 @@ impl<'a> Survey<'a> {
         let leaving =
             removed.iter().filter_map(|id| state.flows.task_at(&instance.name, *id).zip(state.nodes().node(*id)));
         let leaving = leaving.map(member).collect();
-        let tally =
-            self.rollout.map(|it| Tally { passed: it.succeeded, failed: it.failures, already_failing: it.excused });
+        let tally = self.rollout.map(|it| Tally {
+            passed: it.succeeded.saturating_sub(relapsed),
+            failed: it.failures,
+            already_failing: it.excused,
+        });
         Input { policy, tally: tally.unwrap_or_default(), members, leaving, joining, moves: self.moves(timers) }
     }
 
@@ -215,7 +220,10 @@ impl<'a> Survey<'a> {
             },
             Need::Sent if task.terms().uses_window && !is_due => Position::BeforeWindow,
             Need::Change if is_of_spec && terms::uses_window(&self.state.flows, self.instance, task, self.to) => {
-                Position::BeforeWindow
+                let is_on_its_way = task.status.is_none()
+                    && task.start_error.is_none()
+                    && self.state.flows.resolver().secret_error(task).is_none();
+                if is_on_its_way { Position::Unreported } else { Position::BeforeWindow }
             }
             Need::Withdraw => Position::Withdrawal,
             _ => Position::Eligible,
@@ -318,7 +326,30 @@ impl<'a> Survey<'a> {
 
     fn turn(&self, task: &Task) -> Option<Turn> {
         let turn = task.turn_since(self.track, self.rollout?.revision)?;
+        let turn = if self.has_relapsed(task) { Turn { result: None, ..turn } } else { turn };
         (self.track == Track::Secrets || task.spec() == self.to).then_some(turn)
+    }
+
+    /// Whether a task that has passed is failing now, which withdraws its pass. A rollout with a window runs for days,
+    /// so a single crash does not count there.
+    fn has_relapsed(&self, task: &Task) -> bool {
+        let Some(rollout) = self.rollout.filter(|rollout| self.track == Track::Spec && !rollout.is_rollback) else {
+            return false;
+        };
+        let has_passed =
+            task.turn_since(Track::Spec, rollout.revision).is_some_and(|turn| turn.result == Some(TurnResult::Passed));
+        let is_own_process = task.spec() == self.to
+            && task.runs_desired_spec()
+            && !is_kept_since(task, task.attempt().max(rollout.first_revision))
+            && secrets_revision(task).is_none_or(|revision| revision <= task.attempt());
+        if !has_passed || !is_own_process {
+            return false;
+        }
+        let verdict = self.state.flows.verdict(task);
+        let is_failing =
+            if self.instance.uses_window(rollout) { verdict.is_persistent() } else { verdict.is_failing() };
+        is_failing
+            && verdict.fault().is_some_and(|fault| !matches!(fault.cause, Cause::Interrupted | Cause::Unprepared))
     }
 
     fn site(&self, node: &'a Node) -> Option<&'a str> {
@@ -348,7 +379,7 @@ fn secrets_revision(task: &Task) -> Option<u64> {
 fn counted_stage(result: TurnResult) -> Stage {
     let reason = || "has failed in its wave".to_owned();
     match result {
-        TurnResult::Passed => Stage::Passed,
+        TurnResult::Passed | TurnResult::Accepted => Stage::Passed,
         TurnResult::Failed => Stage::Failed(reason()),
         TurnResult::AlreadyFailing => Stage::Skipped(Skip::AlreadyFailing(reason())),
     }

@@ -154,15 +154,18 @@ impl Flows {
             _ if !task.should_run() => return Ok(()),
             TaskStep::Add => return Err(misfit()),
             TaskStep::Enroll(track, baseline) => {
-                *task.turn_mut(track) =
-                    Some(Turn { rollout: running(instance, track)?.revision, baseline, result: None });
+                let rollout = running(instance, track)?;
+                rollout.has_had_tasks = true;
+                *task.turn_mut(track) = Some(Turn { rollout: rollout.revision, baseline, result: None });
             }
             TaskStep::Record(track, result) => {
                 let rollout = running(instance, track)?;
                 let turn = task.turn_mut(track).as_mut().ok_or_else(misfit)?;
-                ensure(turn.rollout == rollout.revision && turn.result.replace(result).is_none())?;
+                let earlier = turn.result.replace(result);
+                ensure(turn.rollout == rollout.revision && matches!(earlier, None | Some(TurnResult::Passed)))?;
+                rollout.succeeded = rollout.succeeded.saturating_sub(earlier.is_some().into());
                 match result {
-                    TurnResult::Passed => rollout.succeeded += 1,
+                    TurnResult::Passed | TurnResult::Accepted => rollout.succeeded += 1,
                     TurnResult::Failed => rollout.failures += 1,
                     TurnResult::AlreadyFailing => rollout.excused += 1,
                 }

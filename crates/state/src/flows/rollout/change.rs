@@ -135,6 +135,7 @@ impl Flows {
             to: instance.specification(to).version,
             options,
             state: RolloutState::Running,
+            has_had_tasks: false,
             wave: 0,
             wave_revision: revision,
             succeeded: 0,

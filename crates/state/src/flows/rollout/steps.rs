@@ -115,6 +115,8 @@ pub(crate) enum Baseline {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TurnResult {
     Passed,
+    /// A canary whose failure the operator has accepted with `--force`. It counts as passed, and is not judged again.
+    Accepted,
     Failed,
     /// It has failed as it did before the rollout.
     AlreadyFailing,
