@@ -66,14 +66,14 @@ impl Flows {
                     self.nodes_mut().last_revision += 1;
                     let new_revision = self.nodes().last_revision;
                     let can_stage = self.can_stage(worker);
+                    let keeps_trial = !self.has_legacy_rollouts() && self.knows_versions(&instance, reported);
                     self.modify_task(&instance, worker, |task| {
                         if task.exclusive || !can_stage {
                             return task.restart_and_fence(new_revision);
                         }
-                        // There is nothing to fence, so the worker restarts the task only if it has changed. Its last good
-                        // specification may be one that the cluster does not know.
+                        // There is nothing to fence, so the worker restarts the task only if it has changed.
                         let record = task.reissue(new_revision);
-                        if record.hold == Hold::Released {
+                        if record.hold == Hold::Released && !keeps_trial {
                             record.trial = None;
                         }
                     });
@@ -81,6 +81,19 @@ impl Flows {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Whether a reported task could roll back only to a version that the cluster has, and whose secrets it can replace.
+    fn knows_versions(&self, name: &str, reported: &[TaskStatus]) -> bool {
+        let status = reported.iter().find(|status| instance_of(&status.task) == name);
+        let Some((instance, deployment)) = self.instance(name).zip(status.and_then(|it| it.deployment.as_ref())) else {
+            return false;
+        };
+        deployment
+            .last_good_version
+            .into_iter()
+            .chain([deployment.version])
+            .all(|version| self.flow_of(instance, version).is_some())
     }
 
     fn store_status(&mut self, name: &str, worker: NodeId, status: Option<TaskStatus>, now_ms: u64) {

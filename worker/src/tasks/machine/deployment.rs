@@ -142,14 +142,17 @@ impl TaskMachine {
     /// Whether the active specification must not, or cannot, stay until the desired one is prepared.
     fn must_start_over(&self, Deployment { spec: desired, hold, .. }: &Deployment) -> bool {
         let is_reassigned = self.stop_requested && desired.revision > self.spec.revision;
-        // The process of another app must not receive this app's secrets.
-        let is_other_app = desired.app != self.spec.app || desired.data.app_removed > self.spec.data.app_removed;
         let is_download_obsolete = *hold == Hold::Released
             && desired.digest != self.spec.digest
             && self.deployment.as_ref().is_some_and(|state| state.is_new && !state.observed.has_archive(&self.spec));
         // The cluster decides from the desired specification whether a process needs a lease.
         let is_lease_changed = desired.exclusive != self.spec.exclusive;
-        self.is_orphan() || is_reassigned || is_other_app || is_download_obsolete || is_lease_changed
+        self.is_orphan() || is_reassigned || self.is_other_app(desired) || is_download_obsolete || is_lease_changed
+    }
+
+    /// The process of another app must not receive this app's secrets.
+    fn is_other_app(&self, desired: &TaskSpec) -> bool {
+        desired.app != self.spec.app || desired.data.app_removed > self.spec.data.app_removed
     }
 
     /// Treats the task as new on this worker. Its process is stopped, but that of an orphan only once the desired
@@ -158,12 +161,19 @@ impl TaskMachine {
         let must_stop = !self.is_orphan() || self.stop_requested;
         let started_revision = self.deployment.as_ref().map_or(self.spec.revision, |state| state.started_revision);
         let last_job = self.deployment.as_ref().map_or(0, |state| state.last_job);
+        // A new task has inherited this from its data.
+        let keeps_last_good = self.is_new() && !self.is_other_app(&deployment.spec) && !deployment.spec.exclusive;
+        let mut last_good = self.deployment.as_mut().and_then(|state| state.last_good.take_if(|_| keeps_last_good));
+        if let Some(spec) = &mut last_good {
+            update_secrets(spec, &deployment.secrets);
+        }
         self.reset_calendar_for(&deployment.spec);
         let total_losses = std::mem::take(&mut self.total_losses);
         *self =
             Self { run: self.run.take(), calendar: self.calendar.take(), total_losses, ..Self::deployed(deployment) };
         if let Some(state) = &mut self.deployment {
             state.last_job = last_job;
+            state.last_good = last_good;
             if self.run.is_some() {
                 state.started_revision = started_revision;
             }

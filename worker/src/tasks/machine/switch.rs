@@ -115,8 +115,11 @@ impl TaskMachine {
         state.trial = staged.trial;
         state.is_new = false;
         state.has_been_ready = false;
-        // A scheduled task has no readiness to test, so it passes its trial immediately.
-        if staged.spec.settings.schedule.is_some() {
+        // A scheduled task has no readiness to test, so it passes its trial immediately. A version that was left by
+        // a rollback or a restore is not returned to later.
+        let is_withdrawn =
+            state.trial.is_none() && state.last_good.as_ref().is_some_and(|good| good.version > staged.spec.version);
+        if staged.spec.settings.schedule.is_some() || is_withdrawn {
             state.last_good = None;
         }
         self.activate(staged.spec, now);

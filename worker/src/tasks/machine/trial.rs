@@ -44,6 +44,14 @@ impl TaskMachine {
     /// fails a run that misses the deadline of its trial.
     pub(super) fn advance_trial(&mut self, now: u64) {
         let trial = self.pending_trial();
+        // The task has failed for good while the last good specification still lacked its archive or a secret.
+        if trial.is_some()
+            && self.run.is_none()
+            && self.is_finished()
+            && let Some((_, message)) = self.history.evidence.failure.take()
+        {
+            return self.roll_back(message, self.history.exit_code, now);
+        }
         let (Some(state), Some(run)) = (&mut self.deployment, &mut self.run) else { return };
         // A reboot resets the clock, so the length of a run that it ends is unknown afterwards.
         if run.is_confirmed && run.age(now) >= STABLE_RUN_MS {

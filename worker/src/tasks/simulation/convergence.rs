@@ -25,7 +25,7 @@ use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::{DesiredNodeState, TaskState};
-use longshore_wire::verdict::Verdict;
+use longshore_wire::verdict::{Cause, Verdict};
 use longshore_wire::worker::Fence;
 use std::collections::BTreeSet;
 
@@ -58,6 +58,10 @@ pub(super) fn check(operator: &mut Operator) {
     }
     settle(operator.world);
     for task in placed_tasks(operator.world) {
+        // A restore does not repeat completed work, so it leaves a later run of that task alone.
+        if task.world.memory.had_restore && task.record.is_done() && task.actual.process.is_some() {
+            continue;
+        }
         running_version_is_reported(&task);
         missed_version_is_explained(&task);
         outdated_secrets_are_reported(&task);
@@ -89,7 +93,9 @@ pub(super) fn check(operator: &mut Operator) {
 
 /// The cluster shows the version that a task's process runs, or one that differs only in unwatched files.
 fn running_version_is_reported(task: &Placed) {
-    let Some(process) = &task.actual.process else { return };
+    // After a restore, a task whose reports are outdated is not shown as running.
+    let is_followed = !task.world.memory.had_restore || task.record.current_status().is_some();
+    let Some(process) = task.actual.process.as_ref().filter(|_| is_followed) else { return };
     let (shown, actual) = (task.record.running_version(), process.spec.version);
     let app = &task.world.app;
     assert!(app.contents(shown) == app.contents(actual), "the wrong version is shown: {task}: {shown}, not {actual}");
@@ -173,9 +179,13 @@ fn site_keeps_its_service(task: &Placed) {
         && app.values.values().all(|value| !value.is_wrong);
     // A label that is removed after a version has passed its trial is the operator's fault, and not the rollout's.
     let has_labels = task.host.render(app.contents(task.actual.machine.spec().version)).is_ok();
-    // A new task that lacks an input waits and says why. It has started nothing that could be rolled back.
-    let is_blocked = task.actual.machine.is_new();
-    if has_right_values && !is_blocked && has_labels && works(task.world, task.host, proven) {
+    // A new task that lacks an input, or finds newer data, waits and says why. It has nothing to roll back.
+    let verdict = task.world.state().flows().verdict(task.record);
+    let is_blocked =
+        verdict.fault().is_some_and(|fault| task.actual.machine.is_new() || fault.cause == Cause::NewerData);
+    // A restore ends the local rollback of a task that had a lost version.
+    let is_unprotected = task.world.memory.had_restore && !task.actual.has_trial;
+    if has_right_values && !is_unprotected && !is_blocked && has_labels && works(task.world, task.host, proven) {
         assert!(task.is_working(), "a site has lost its service: {task}: version {proven} would work");
     }
 }
@@ -186,6 +196,10 @@ fn runs_newest_working_version(task: &Placed) {
         return;
     }
     let expected = newest_working_version(task.world, task.host);
+    // Whether such a version stays depends on whether it hangs before its rollout has ended.
+    if task.world.app.contents(expected).behavior(task.host.site) == Behavior::Hangs {
+        return;
+    }
     assert!(task.is_working(), "a task does not work after the repair: {task}");
     assert!(task.record.running_version() == expected, "a newer version would work: {task}: version {expected}");
     assert!(task.outdated_secrets().next().is_none(), "a secret is outdated after the repair: {task}");
@@ -262,7 +276,7 @@ fn is_settled(world: &World, site: &Site) -> bool {
     let records = || world.state().flows().tasks_on(site.host.node);
     let is_task_settled = |record: &Task| {
         let Some(actual) = site.tasks.get(&record.id) else {
-            return world.state().flows().resolver().secret_error(record).is_some();
+            return record.is_done() || world.state().flows().resolver().secret_error(record).is_some();
         };
         let Some(reported) = record.current_status().and_then(|status| status.deployment.as_ref()) else {
             return site.host.level < SAFE_CHANGES && record.state() != TaskState::Stopping;

@@ -19,6 +19,7 @@ pub(super) struct Memory {
     pub(super) leavable_versions: BTreeSet<(String, u32)>,
     /// Whether the cluster has had an earlier feature level, whose rules protect less.
     pub(super) had_legacy_rules: bool,
+    pub(super) had_restore: bool,
     /// Whether a rollout has started while no task of its instance was running.
     pub(super) had_idle_rollout: bool,
     /// How often the process of each site and revision has taken its machine down while it could be rolled back.

@@ -160,6 +160,7 @@ impl<'a> Operator<'a> {
     pub(super) fn restore(&mut self) {
         self.world.run_for(RESTART_MS);
         self.world.trace(format_args!("operator: restores the snapshot"));
+        self.world.memory.had_restore = true;
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
         for instance in self.instances.clone() {
             self.allow_return_to(instance, 0);

@@ -73,8 +73,8 @@ impl Task {
     /// which one is.
     pub(in crate::flows) fn fallback_specs<'a>(&self, instance: &'a Instance) -> impl Iterator<Item = u32> + use<'a> {
         let is_protected = self.status.is_none() && self.terms().trial.is_some();
-        let end = if is_protected { instance.specification(self.spec()).protects_below } else { 0 };
-        instance.specs.range(..end).rev().map(|(number, _)| *number)
+        let own = self.spec();
+        instance.specs.keys().rev().copied().filter(move |number| is_protected && *number != own)
     }
 
     /// Keeps the archives and secrets of [`Task::fallback_specs`] available until the worker has reported.

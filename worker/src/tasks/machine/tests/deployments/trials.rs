@@ -77,6 +77,7 @@ fn job_is_never_run_again_by_a_rollback() {
 
 fn long_running(mut deployment: Deployment) -> Deployment {
     deployment.spec.long_running = true;
+    deployment.spec.settings.restart = RestartPolicy::OnFailure;
     deployment
 }
 
