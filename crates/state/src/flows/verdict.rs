@@ -29,11 +29,6 @@ impl Flows {
         (task.phase().is_some_and(Phase::is_failure) || self.verdict(task).is_failing()).then_some(failure)
     }
 
-    /// Whether the task cannot start because a newer version has run on its data.
-    pub(crate) fn has_newer_data(&self, task: &Task) -> bool {
-        self.verdict(task).fault().is_some_and(|fault| fault.cause == Cause::NewerData)
-    }
-
     pub(crate) fn lifetime(&self, task: &Task) -> Lifetime {
         let spec = self.instance(&task.instance).and_then(|instance| instance.specs.get(&task.running_spec()));
         let long_running = spec.is_some_and(|spec| spec.long_running);
@@ -42,5 +37,13 @@ impl Flows {
 
     fn running_settings(&self, task: &Task) -> Option<&TaskSettings> {
         Some(&self.flow_of(self.instance(&task.instance)?, task.running_version())?.1.settings)
+    }
+}
+
+impl Task {
+    /// Whether the task cannot start because a newer version has run on its data.
+    pub(crate) fn has_newer_data(&self) -> bool {
+        let fault = self.deployment_status().and_then(|reported| reported.verdict.as_ref()?.fault());
+        fault.is_some_and(|fault| fault.cause == Cause::NewerData)
     }
 }

@@ -94,8 +94,8 @@ impl Draft {
     /// Allows a specification to start on the data of newer versions, and tells the tasks that may wait for that.
     pub(super) fn choose(&mut self, spec: u32) -> Result<(), Failure> {
         self.push(Step::Choose(spec))?;
-        self.push_where(TaskStep::Resend, &|state, task| {
-            task.spec() == spec && (state.flows.has_newer_data(task) || !task.runs_desired_spec())
+        self.push_where(TaskStep::Resend, &|_, task| {
+            task.spec() == spec && (task.has_newer_data() || !task.runs_desired_spec())
         })
     }
 

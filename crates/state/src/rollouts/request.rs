@@ -193,8 +193,7 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
 
     let flows: &Flows = &draft.state.flows;
     let is_behind = |task: &Task| {
-        flows.has_newer_data(task)
-            || task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged))
+        task.has_newer_data() || task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged))
     };
     let retries_tasks = (change.is_upgrade || now) && flows.placed_tasks(&instance).any(|(task, _)| is_behind(task));
     let purpose = match instance.unfinished_rollout() {

@@ -136,7 +136,7 @@ impl<'a> Survey<'a> {
         };
         let keeps_process =
             || task.runs_desired_spec() && !self.state.flows.process_differs(self.instance, task.spec(), self.to);
-        let is_refused = rollout.is_retry && self.state.flows.has_newer_data(task);
+        let is_refused = rollout.is_retry && task.has_newer_data();
         if (is_refused || (is_of_series && is_unproven())) && keeps_process() {
             Need::Restart
         } else if !self.has_target_work(task.spec()) {

@@ -72,7 +72,7 @@ impl Actor {
             None => TaskMachine::deployed(deployment.clone()),
         };
         // If the record cannot be read, the task's start fails and says why.
-        if machine.is_new()
+        if machine.may_inherit(&deployment)
             && let Ok(Some(lineage)) = self.context.lineage(&deployment.spec).await
         {
             machine.inherit_last_good(&lineage, &deployment);

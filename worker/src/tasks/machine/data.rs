@@ -25,6 +25,11 @@ impl TaskMachine {
         self.deployment.as_ref().is_some_and(|state| state.is_new)
     }
 
+    /// The cluster also sends fallbacks to a task whose data has kept it from starting.
+    pub(in crate::tasks) fn may_inherit(&self, deployment: &Deployment) -> bool {
+        self.is_new() || !deployment.fallbacks.is_empty()
+    }
+
     /// Gives a new task the last good specification that its data remembers, if the deployment has it.
     pub(in crate::tasks) fn inherit_last_good(&mut self, lineage: &Lineage, deployment: &Deployment) {
         let (Some(state), Some(good)) = (&mut self.deployment, lineage.last_good) else { return };

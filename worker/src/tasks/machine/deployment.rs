@@ -315,7 +315,10 @@ impl TaskMachine {
 
     /// Returns the specifications whose secret values must stay on disk. All other values are erased.
     pub(in crate::tasks) fn specs_with_secrets(&self) -> Vec<&TaskSpec> {
-        let may_switch = self.staged().is_some() && !self.stop_requested;
+        let may_roll_back = self.deployment.as_ref().is_some_and(|state| {
+            state.trial.is_some() && state.last_good.as_ref().is_some_and(|good| !good.is_same_workload(&self.spec))
+        });
+        let may_switch = (self.staged().is_some() || may_roll_back) && !self.stop_requested;
         if self.is_finished() && self.run.is_none() && !may_switch {
             Vec::new()
         } else if self.is_deployed() {

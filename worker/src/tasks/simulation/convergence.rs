@@ -62,12 +62,12 @@ pub(super) fn check(operator: &mut Operator) {
         if task.world.memory.had_restore && task.record.is_done() && task.actual.process.is_some() {
             continue;
         }
-        running_version_is_reported(&task);
-        missed_version_is_explained(&task);
         outdated_secrets_are_reported(&task);
-        // A worker of 0.4.2 gets no command for a version that lacks a secret.
+        // A worker of 0.4.2 gets no command for a version that lacks a secret, and reports no version.
         if task.host.level >= SAFE_CHANGES || task.world.state().flows().resolver().secret_error(task.record).is_none()
         {
+            running_version_is_reported(&task);
+            missed_version_is_explained(&task);
             secrets_are_newest_unless_held_back(&task);
             erased_values_are_gone(&task);
         }
@@ -93,9 +93,7 @@ pub(super) fn check(operator: &mut Operator) {
 
 /// The cluster shows the version that a task's process runs, or one that differs only in unwatched files.
 fn running_version_is_reported(task: &Placed) {
-    // After a restore, a task whose reports are outdated is not shown as running.
-    let is_followed = !task.world.memory.had_restore || task.record.current_status().is_some();
-    let Some(process) = task.actual.process.as_ref().filter(|_| is_followed) else { return };
+    let Some(process) = &task.actual.process else { return };
     let (shown, actual) = (task.record.running_version(), process.spec.version);
     let app = &task.world.app;
     assert!(app.contents(shown) == app.contents(actual), "the wrong version is shown: {task}: {shown}, not {actual}");
@@ -183,8 +181,9 @@ fn site_keeps_its_service(task: &Placed) {
     let verdict = task.world.state().flows().verdict(task.record);
     let is_blocked =
         verdict.fault().is_some_and(|fault| task.actual.machine.is_new() || fault.cause == Cause::NewerData);
-    // A restore ends the local rollback of a task that had a lost version.
-    let is_unprotected = task.world.memory.had_restore && !task.actual.has_trial;
+    // A restore can lose the version to roll back to, or the rollout that asked for it.
+    let is_unprotected =
+        task.world.memory.has_lost_versions || (task.world.memory.had_restore && !task.actual.has_trial);
     if has_right_values && !is_unprotected && !is_blocked && has_labels && works(task.world, task.host, proven) {
         assert!(task.is_working(), "a site has lost its service: {task}: version {proven} would work");
     }
@@ -211,6 +210,12 @@ fn repair_secrets(operator: &mut Operator) {
     let world = &*operator.world;
     let needs_repair = world.app.values.values().any(|value| value.is_wrong || !value.rolled_back_on.is_empty())
         || SECRETS.iter().any(|name| world.app.newest_value(name, None).is_none())
+        || world
+            .state()
+            .flows()
+            .instances()
+            .filter_map(|it| it.secret_rollout.as_ref())
+            .any(|last| last.rollout.state == RolloutState::Failed)
         || placed_tasks(world).any(|task| task.outdated_secrets().next().is_some());
     if !needs_repair {
         return;

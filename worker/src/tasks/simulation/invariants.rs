@@ -4,7 +4,7 @@ use super::app::{App, LEDGER, SITE_LABEL, TILL};
 use super::site::Message;
 use super::task::Transition;
 use super::world::World;
-use longshore_state::{Batch, State};
+use longshore_state::{Batch, RolloutState, State};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::task::{TaskSpec, TaskState};
 use longshore_wire::worker::LEASE_TERM_MS;
@@ -20,6 +20,7 @@ pub(super) struct Memory {
     /// Whether the cluster has had an earlier feature level, whose rules protect less.
     pub(super) had_legacy_rules: bool,
     pub(super) had_restore: bool,
+    pub(super) has_lost_versions: bool,
     /// Whether a rollout has started while no task of its instance was running.
     pub(super) had_idle_rollout: bool,
     /// How often the process of each site and revision has taken its machine down while it could be rolled back.
@@ -59,7 +60,13 @@ pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
     let state = world.state();
     let Some(rollout) = state.flows().instance(TILL).and_then(|till| till.rollout.as_ref()) else { return };
     let has_changed = before.flows().instance(TILL).and_then(|till| till.rollout.as_ref()) != Some(rollout);
-    if world.memory.had_legacy_rules || !has_changed || rollout.options.batch == Batch::Percent(100) {
+    let of_secrets = state.flows().instance(TILL).and_then(|till| Some(&till.secret_rollout.as_ref()?.rollout));
+    let is_all_at_once = of_secrets
+        .into_iter()
+        .filter(|it| it.state == RolloutState::Running)
+        .chain([rollout])
+        .any(|it| it.options.batch == Batch::Percent(100));
+    if world.memory.had_legacy_rules || !has_changed || is_all_at_once {
         return;
     }
     let mut restarts = BTreeMap::<_, Vec<bool>>::new();

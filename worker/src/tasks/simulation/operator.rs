@@ -161,6 +161,8 @@ impl<'a> Operator<'a> {
         self.world.run_for(RESTART_MS);
         self.world.trace(format_args!("operator: restores the snapshot"));
         self.world.memory.had_restore = true;
+        self.world.memory.has_lost_versions |=
+            self.snapshot.flows().app(APP).unwrap().versions.len() < self.world.versions().len();
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
         for instance in self.instances.clone() {
             self.allow_return_to(instance, 0);

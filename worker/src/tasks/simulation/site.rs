@@ -153,7 +153,7 @@ impl Site {
                 task.deploy((*deployment).clone(), now);
                 let lineage = self.data.get(&deployment.spec.instance).and_then(|data| data.lineage.as_ref());
                 if self.host.level == CURRENT
-                    && task.machine.is_new()
+                    && task.machine.may_inherit(&deployment)
                     && let Some(lineage) = lineage
                 {
                     task.machine.inherit_last_good(lineage, &deployment);

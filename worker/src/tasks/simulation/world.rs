@@ -193,7 +193,11 @@ impl World {
     pub(super) fn is_rolling_out(&self) -> bool {
         let is_in_progress = |rollout: &Rollout| rollout.state == RolloutState::Running && !rollout.is_held();
         self.state().flows().instances().any(|instance| {
-            instance.rollout.as_ref().is_some_and(is_in_progress)
+            let flows = self.state().flows();
+            let lacks_tasks = |rollout| {
+                flows.placed_tasks(instance).next().is_none() && flows.rollout_wait_reason(instance, rollout).is_some()
+            };
+            instance.rollout.as_ref().is_some_and(|rollout| is_in_progress(rollout) && !lacks_tasks(rollout))
                 || instance.secret_rollout.as_ref().is_some_and(|secrets| is_in_progress(&secrets.rollout))
         })
     }

@@ -72,7 +72,7 @@ impl Task {
     /// The specifications that may be the last good one of a new task's data, newest first. Only its worker knows
     /// which one is.
     pub(in crate::flows) fn fallback_specs<'a>(&self, instance: &'a Instance) -> impl Iterator<Item = u32> + use<'a> {
-        let is_protected = self.status.is_none() && self.terms().trial.is_some();
+        let is_protected = (self.status.is_none() || self.has_newer_data()) && self.terms().trial.is_some();
         let own = self.spec();
         instance.specs.keys().rev().copied().filter(move |number| is_protected && *number != own)
     }
