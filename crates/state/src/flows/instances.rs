@@ -27,12 +27,7 @@ impl Flows {
     /// toward the new instance until they have exited.
     pub(crate) fn start_instance(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
         let name = &spec.instance;
-        check_names(spec).map_err(|message| Failure::new(Code::Invalid, message))?;
-        if self.level() < DURABLE_WORKERS {
-            Selector::check_original(&spec.selector)?;
-        }
-        Selector::parse_for_flow(&spec.selector)?;
-        super::groups::check_per(spec)?;
+        self.check_syntax(spec)?;
         let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
         let missing =
             || format!("the app '{0}' does not have the requested version; see `longshore app show {0}`", spec.app);
@@ -98,6 +93,15 @@ impl Flows {
         self.update_pins(name);
         self.prune_stopped_instances();
         Ok(Reply::Started { revision, version })
+    }
+
+    fn check_syntax(&self, spec: &InstanceSpec) -> Result<(), Failure> {
+        check_names(spec).map_err(|message| Failure::new(Code::Invalid, message))?;
+        if self.level() < DURABLE_WORKERS {
+            Selector::check_original(&spec.selector)?;
+        }
+        Selector::parse_for_flow(&spec.selector)?;
+        super::groups::check_per(spec)
     }
 
     /// Removes the oldest stopped instances without tasks beyond `MAX_STOPPED_INSTANCES`.
