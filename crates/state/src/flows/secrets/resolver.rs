@@ -123,7 +123,10 @@ impl<'a> SecretResolver<'a> {
                 is_withdrawn,
             })
         };
-        self.flows.declared_secrets(instance, task.running_version()).filter_map(outdated).collect()
+        let mut names: BTreeSet<_> = self.flows.declared_secrets(instance, task.running_version()).collect();
+        // Only the worker knows the secrets of a version that was lost in a restore.
+        names.extend(task.deployment_status().into_iter().flat_map(|reported| reported.secrets.keys()));
+        names.into_iter().filter_map(outdated).collect()
     }
 
     /// The version of each secret of a task's desired app version. Missing secrets are omitted.
