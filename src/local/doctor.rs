@@ -18,9 +18,10 @@ use longshore_transport::{
     DialError, DialOptions, HandshakeError, Identity, Keyring, Secret, Stage, client_handshake, dial_traced,
 };
 use longshore_util::sort::DynSort as _;
+use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
-use longshore_worker::{generated_secrets, stored_node_id};
+use longshore_worker::{compose_obstacles, generated_secrets, stored_node_id};
 use std::time::Instant;
 use ulid::Ulid;
 
@@ -69,6 +70,11 @@ pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<
             output::message(&format!(
                 "cannot load the TLS certificates: {error}; a running node keeps using its old certificates, but would fail to restart"
             ));
+        }
+    }
+    if config.has_role(Role::Worker) && config.worker.runtimes.iter().any(|name| name == COMPOSE_RUNTIME) {
+        for obstacle in longshore_spawn::spawn_blocking(compose_obstacles).await? {
+            output::message(&format!("warning: this worker cannot run Compose projects: {obstacle}"));
         }
     }
     let discovery = Discovery::new(run::resolver_options(&config));

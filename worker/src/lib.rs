@@ -42,5 +42,5 @@ pub use data_dir::identity::stored_node_id;
 pub use error::StartError;
 pub use link::{Tickets, generated_secrets};
 pub use options::{Listen, OnStop, Options};
-pub use tasks::run_guard;
+pub use tasks::{compose_obstacles, run_guard};
 pub use worker::Worker;

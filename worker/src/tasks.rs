@@ -44,6 +44,7 @@ pub use guard::run_guard;
 pub(crate) use guard::{Cgroup, ExecGuard, ExecPlan, TasksUnit};
 pub(crate) use process::Process;
 pub(crate) use runtimes::Runtimes;
+pub use runtimes::compose_obstacles;
 pub(crate) use spawn::inherited_env;
 
 use crate::background::Background;

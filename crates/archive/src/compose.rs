@@ -35,14 +35,25 @@ pub struct Config {
 
 impl Compose {
     /// Finds the plugin of the `docker` command, or else the standalone binary. Blocks.
-    pub fn find() -> Option<Self> {
+    ///
+    /// # Errors
+    /// Returns a message for users, which tells a missing Compose from an outdated one.
+    pub fn find() -> Result<Self, String> {
         let in_home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".docker"));
         let config_dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or_else(in_home);
-        [("docker", vec!["compose".to_owned()]), ("docker-compose", Vec::new())].into_iter().find_map(|(name, args)| {
-            let compose = Self { program: find_on_path(name)?, args, config_dir: config_dir.clone() };
-            let version = compose.command().args(["version", "--short"]).output().ok()?;
-            (version.status.success() && !is_too_old(&String::from_utf8_lossy(&version.stdout))).then_some(compose)
-        })
+        let mut cause =
+            "Docker Compose is not installed: neither `docker compose` nor `docker-compose` works".to_owned();
+        for (name, args) in [("docker", vec!["compose".to_owned()]), ("docker-compose", Vec::new())] {
+            let Some(program) = find_on_path(name) else { continue };
+            let compose = Self { program, args, config_dir: config_dir.clone() };
+            let Ok(output) = check(compose.command().args(["version", "--short"]).output()) else { continue };
+            let version = String::from_utf8_lossy(&output.stdout);
+            if !is_too_old(&version) {
+                return Ok(compose);
+            }
+            cause = format!("Docker Compose {} is too old", version.trim());
+        }
+        Err(format!("{cause}; install 2.26 or later"))
     }
 
     /// Builds a command for the project `name` in `dir`. `variables` are its whole environment.
@@ -85,6 +96,20 @@ impl Config {
             }
         }
         Ok(Self { model, unset })
+    }
+
+    /// Returns a value for each unset variable, for [`Config::forget_unused`].
+    pub fn placeholders(&self) -> Vec<(String, String)> {
+        self.unset.iter().map(|name| (name.clone(), placeholder(name))).collect()
+    }
+
+    /// Forgets the unset variables that have no effect: Compose 2 also warns of `B` in `${A:-${B}}` while `A` is set.
+    /// `probe` is the result of the same command with [`Config::placeholders`]. If it has failed, one has an effect.
+    pub fn forget_unused(&mut self, probe: &Result<Self, String>) {
+        if let Ok(probe) = probe {
+            let model = probe.model.to_string();
+            self.unset.retain(|name| model.contains(&placeholder(name)));
+        }
     }
 
     /// Describes the unset variables, if there are any.
@@ -139,6 +164,10 @@ pub fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
 /// Returns the items of a list in a model. An absent one has none.
 pub fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn placeholder(variable: &str) -> String {
+    format!("unset.{variable}.invalid")
 }
 
 /// Earlier releases cannot print every model as JSON, with and without interpolation. Some builds have no number.

@@ -122,6 +122,11 @@ pub enum ArchiveError {
     /// A flow's Compose project is invalid or cannot be built, or Compose is missing.
     #[error("cannot pack the Compose project of flow '{flow}': {reason}")]
     Compose { flow: String, reason: String },
+    /// The app has no name, and that of its directory does not yield one.
+    #[error(
+        "cannot name the app after its directory {0}; give that a short name with ASCII letters, set `name` in app.toml, or deploy with --name"
+    )]
+    NoAppName(PathBuf),
     /// `app.toml` is invalid.
     #[error("{file}:{line}: {reason}")]
     AppToml {

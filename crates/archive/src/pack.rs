@@ -241,7 +241,9 @@ fn app_name_from_dir(dir: &Path) -> Result<String, ArchiveError> {
     let canonical = dir.canonicalize().map_err(|error| ArchiveError::io(dir.display(), error))?;
     let name = canonical.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
-    Ok(name.trim_matches(['-', '_']).to_owned())
+    let name = name.trim_matches(['-', '_']);
+    check_name("app", name).map_err(|_| ArchiveError::NoAppName(canonical))?;
+    Ok(name.to_owned())
 }
 
 /// Returns the content of `app.json`: indented if that fits the small formats, and otherwise compact. Raises the

@@ -39,7 +39,7 @@ fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
     let reason = match group.reason {
         SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
         SkipReason::NoRuntime if runtime == "compose" => {
-            "without the runtime 'compose' (it needs Docker, Compose 2.26 and worker.runtimes)".to_owned()
+            "without the runtime 'compose' (list it in worker.runtimes; `longshore doctor` there names what else is missing)".to_owned()
         }
         SkipReason::NoRuntime => format!("without the runtime '{runtime}'"),
         SkipReason::MissingLabel => {

@@ -1,4 +1,4 @@
-//! A private Docker engine that does not touch the machine's network.
+//! A private Docker engine that does not touch the machine's network. With `just test-podman`, it is Podman.
 
 use crate::harness::process::wait_for;
 use longshore_archive::compose::Compose;
@@ -7,6 +7,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::process::{Child, Command};
 use tempfile::TempDir;
+
+/// Names the prefix of a Podman installation, to test with that instead of Docker.
+const PODMAN_VAR: &str = "LONGSHORE_TEST_PODMAN";
 
 /// A private `dockerd` in its own network namespace, which is stopped when dropped.
 pub(crate) struct Engine {
@@ -26,7 +29,7 @@ impl Engine {
     /// Starts an engine with a bridge and the image `box:1`, which is BusyBox. `enter` is a command that provides a
     /// network namespace of the test's own, and runs its arguments there.
     pub(crate) fn for_compose(enter: &str) -> Option<Self> {
-        or_skip(Compose::find().ok_or("Docker Compose 2.26 or later"))?;
+        or_skip(Compose::find())?;
         if !has_executables(&["busybox", "iptables", "ip"]) {
             return None;
         }
@@ -58,10 +61,16 @@ impl Engine {
         let log = File::create(dir.path().join("log")).unwrap();
         fs::write(dir.path().join("config"), "{}").unwrap();
         let host = format!("unix://{dir_path}/docker.sock");
-        let line = format!(
-            "PATH=$PATH:/usr/sbin exec {enter} dockerd -H {host} --config-file {dir_path}/config --data-root {dir_path}/data \
-            --exec-root {dir_path}/exec --pidfile {dir_path}/pid {options} --default-ulimit nofile=1024:1024 --shutdown-timeout 1"
-        );
+        let engine = if let Ok(prefix) = std::env::var(PODMAN_VAR) {
+            fs::write(dir.path().join("podman.sh"), include_str!("podman.sh")).unwrap();
+            format!("unshare --mount --propagation slave sh {dir_path}/podman.sh {prefix} {dir_path}")
+        } else {
+            format!(
+                "dockerd -H {host} --config-file {dir_path}/config --data-root {dir_path}/data --exec-root {dir_path}/exec \
+                --pidfile {dir_path}/pid {options} --default-ulimit nofile=1024:1024 --shutdown-timeout 1"
+            )
+        };
+        let line = format!("PATH=$PATH:/usr/sbin exec {enter} {engine}");
         let process =
             Command::new("sh").args(["-c", &line]).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let mut engine = Self { process, host, dir };
@@ -105,6 +114,14 @@ impl Engine {
         self.wait_output("docker ps -a --format '{{.State}}'", expected);
     }
 
+    /// Counts the processes by which Podman monitors this engine's containers and their commands. Docker has none.
+    pub(crate) fn count_monitors(&self) -> usize {
+        let dir = self.dir.path().to_str().unwrap();
+        let processes = fs::read_dir("/proc").unwrap().flatten();
+        let commands = processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
+        commands.filter(|command| command.contains("conmon\0") && command.contains(dir)).count()
+    }
+
     /// Sends `signal` to the `dockerd` process.
     pub(crate) fn signal(&self, signal: Signal) {
         let _ = kill_process(Pid::from_child(&self.process), signal);
@@ -115,6 +132,10 @@ impl Drop for Engine {
     fn drop(&mut self) {
         if matches!(self.process.try_wait(), Ok(None)) {
             self.signal(Signal::CONT);
+            if std::env::var_os(PODMAN_VAR).is_some() {
+                // Podman's containers outlive its service.
+                let _ = self.try_shell("docker ps -aq | xargs -r docker rm -f");
+            }
             self.signal(Signal::TERM);
         }
         let _ = self.process.wait();

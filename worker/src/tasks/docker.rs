@@ -17,8 +17,10 @@ mod container;
 mod exec;
 mod image;
 mod login;
+mod oci;
 mod output;
 mod pull;
+mod security;
 
 pub(super) use compose::{Predecessor, Project, holds_project};
 pub(super) use container::{Container, dirs};
@@ -64,13 +66,15 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// Returns the local engine, if the current user can connect to it.
-    pub(super) fn detect() -> Option<Self> {
+    /// Returns the local engine, or why the current user cannot connect to it.
+    pub(super) fn detect() -> Result<Self, String> {
         let docker_host = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
         // Only Unix sockets are accepted, because a remote engine could not mount the task's directories.
-        let socket = docker_host.as_deref().map_or(Some(DEFAULT_SOCKET), |host| host.strip_prefix("unix://"))?;
-        let engine = Self { socket: socket.to_owned() };
-        engine.is_reachable().then_some(engine)
+        let socket = docker_host.as_deref().map_or(Some(DEFAULT_SOCKET), |host| host.strip_prefix("unix://"));
+        let socket = socket.ok_or("DOCKER_HOST must name a local engine, as unix://PATH")?;
+        UnixStream::connect(socket)
+            .map_err(|error| format!("cannot connect to a Docker engine at {socket}: {error}"))?;
+        Ok(Self { socket: socket.to_owned() })
     }
 
     fn is_reachable(&self) -> bool {
@@ -246,14 +250,25 @@ mod tests {
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
     use tokio::net::UnixListener;
 
-    /// Answers like Podman 4.3 with one old container and one image. Adds the path of each `DELETE` to `removed`.
-    async fn serve_like_podman(listener: UnixListener, tag: &str, removed: &mut Vec<String>) {
+    /// Acts as an engine. `respond` gets the method and the path of each request, and returns a status and a body.
+    pub(super) async fn serve(listener: UnixListener, mut respond: impl FnMut(&str, &str) -> (u16, Value)) {
         loop {
             let mut stream = BufReader::new(listener.accept().await.unwrap().0);
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
-            let Some(path) = head.split(' ').nth(1) else { continue };
-            let (status, body) = if head.starts_with("DELETE") {
+            let [method, path, ..] = head.split(' ').collect::<Vec<_>>()[..] else { continue };
+            let (status, body) = respond(method, path);
+            let body = body.to_string();
+            let response =
+                format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    /// Answers like Podman 4.3 with one old container and one image. Adds the path of each `DELETE` to `removed`.
+    async fn serve_like_podman(listener: UnixListener, tag: &str, removed: &mut Vec<String>) {
+        let respond = |method: &str, path: &str| {
+            if method == "DELETE" {
                 removed.push(path.to_owned());
                 (200, json!([]))
             } else if path.contains("dead%22") {
@@ -268,12 +283,9 @@ mod tests {
                 (200, json!([]))
             } else {
                 (404, json!({"message": "not found"}))
-            };
-            let body = body.to_string();
-            let response =
-                format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-            stream.write_all(response.as_bytes()).await.unwrap();
-        }
+            }
+        };
+        serve(listener, respond).await;
     }
 
     #[tokio::test]

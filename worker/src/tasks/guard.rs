@@ -270,10 +270,22 @@ pub(super) struct GuardUpdate {
 pub(super) enum Condition {
     #[default]
     Normal,
-    /// A service has crashed soon after the start, so the task must not pass as healthy yet.
-    Recovering(String),
+    /// Services have crashed since the project became ready, and the launcher has restarted them.
+    Restarted(ServiceCrashes),
     /// The run has failed, and the guard is stopping the other services.
     Failed(String),
+}
+
+/// The crashes of a project's services in one run. It is cumulative, because the worker may miss a report.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ServiceCrashes {
+    pub(super) count: u32,
+    /// Describes the latest one.
+    pub(super) message: String,
+    /// When the latest one happened, in boot-clock milliseconds.
+    pub(super) at: u64,
+    /// Whether the task counts as starting until its services are ready again.
+    pub(super) is_recovering: bool,
 }
 
 /// Why a guard stops its task without a command from the worker.

@@ -40,7 +40,6 @@ pub(super) use longshore_wire::delivery::EventLosses;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
-use longshore_wire::verdict::STABLE_RUN_MS;
 use losses::TotalLosses;
 pub(super) use preparation::PrepareJob;
 use run::StopReason;
@@ -282,6 +281,7 @@ impl TaskMachine {
     pub(super) fn start_run(&mut self, now: u64) -> &Run {
         let history = &mut self.history;
         history.restarts = history.restarts.saturating_add(std::mem::take(&mut history.is_restart).into());
+        history.evidence.service_crashes = 0;
         if let Some(calendar) = &mut self.calendar {
             calendar.start_run(&self.spec);
         }
@@ -347,7 +347,7 @@ impl TaskMachine {
         }
         history.exit_code = code;
         history.is_restart = true;
-        if run.age(now) >= STABLE_RUN_MS {
+        if now >= run.stable_at() {
             history.failures = 0;
         }
         if let Some(reason) = &run.failure {

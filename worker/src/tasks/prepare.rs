@@ -55,9 +55,7 @@ pub(super) async fn prepare(
         return project.prepare(&plan, predecessor, &pull_progress).await.map_err(PrepareError::Failed);
     }
     match &plan.container {
-        Some(container) => {
-            container.provide_image(&plan.launch, &pull_progress).await.map(drop).map_err(PrepareError::Failed)
-        }
+        Some(container) => container.prepare(&plan.launch, &pull_progress).await.map_err(PrepareError::Failed),
         None => Ok(()),
     }
 }

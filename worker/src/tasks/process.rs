@@ -244,6 +244,13 @@ pub(super) fn pids_with_env(variable: &str) -> Vec<i32> {
     pids().filter(|pid| has_env(*pid, variable)).collect()
 }
 
+/// Returns the pids of the processes that have this argument.
+pub(super) fn pids_with_argument(argument: &str) -> Vec<i32> {
+    let has_it =
+        |pid: &i32| read_live(*pid, "cmdline").split(|byte| *byte == 0).any(|word| word == argument.as_bytes());
+    pids().filter(has_it).collect()
+}
+
 /// Whether the environment of a process contains the given `NAME=VALUE`.
 pub(super) fn has_env(pid: i32, variable: &str) -> bool {
     read_live(pid, "environ").split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes())

@@ -9,10 +9,10 @@ use longshore_upgrade::Upgrader;
 use longshore_wire::Digest;
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::task::TaskSpec;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -22,6 +22,7 @@ const DETECT_INTERVAL: Duration = Duration::from_secs(3);
 /// For this long after it starts, the worker offers the runtimes of its existing tasks even if they are missing.
 /// Otherwise each reboot would move those tasks away from their data.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(120);
+const NO_TROY_BINARY: &str = "longshore-flow is not installed";
 
 /// A runtime that is available on this machine.
 #[derive(Debug, Clone)]
@@ -43,6 +44,8 @@ enum Runtime {
 pub(crate) struct Runtimes {
     /// The runtimes that `worker.runtimes` allows, by name. Each cell is set once its runtime has been detected.
     allowed: Arc<[(String, OnceLock<Runtime>)]>,
+    /// What each runtime that has not been detected lacks, by name.
+    missing: Arc<Mutex<BTreeMap<String, String>>>,
     /// This binary's path, read at startup because the kernel marks it as deleted once the file is replaced.
     binary: Option<PathBuf>,
     /// Locates the `longshore-flow` binary for the Troy runtime.
@@ -63,6 +66,7 @@ impl Runtimes {
         let allowed = allowed.iter().map(|name| (name.clone(), OnceLock::new())).collect();
         let runtimes = Self {
             allowed,
+            missing: Arc::default(),
             upgrades,
             binary: std::env::current_exe().ok(),
             offered: watch::Sender::default(),
@@ -102,17 +106,32 @@ impl Runtimes {
 
     /// Checks whether each allowed runtime that was not found so far has become available. Blocks.
     fn detect_missing(&self) {
-        let find = |name: &str| match name {
-            "exec" => Some(Runtime::Exec),
-            "troy" => self.upgrades.troy_runtime().map(|_| Runtime::Troy),
-            "docker" => Some(Runtime::Docker(Engine::detect()?, self.binary.clone()?)),
-            COMPOSE_RUNTIME => Some(Runtime::Compose(Engine::detect()?, Compose::find()?, self.binary.clone()?)),
-            _ => None,
-        };
         for (name, slot) in self.allowed.iter().filter(|(_, slot)| slot.get().is_none()) {
-            if let Some(runtime) = find(name) {
-                slot.get_or_init(|| runtime);
+            match self.find(name) {
+                Ok(runtime) => {
+                    slot.get_or_init(|| runtime);
+                }
+                Err(cause) => {
+                    let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+                    // The other runtimes are allowed by default, and most machines lack some.
+                    if missing.get(name) != Some(&cause) && name == COMPOSE_RUNTIME {
+                        tracing::warn!(runtime = name, cause, "an allowed runtime is not available");
+                    }
+                    missing.insert(name.clone(), cause);
+                }
             }
+        }
+    }
+
+    /// Returns a runtime, or what it lacks. Blocks.
+    fn find(&self, name: &str) -> Result<Runtime, String> {
+        let binary = || self.binary.clone().ok_or("the worker cannot find its own binary");
+        match name {
+            "exec" => Ok(Runtime::Exec),
+            "troy" => self.upgrades.troy_runtime().map(|_| Runtime::Troy).ok_or_else(|| NO_TROY_BINARY.to_owned()),
+            "docker" => Ok(Runtime::Docker(Engine::detect()?, binary()?)),
+            COMPOSE_RUNTIME => Ok(Runtime::Compose(Engine::detect()?, Compose::find()?, binary()?)),
+            _ => Err("there is no such runtime".to_owned()),
         }
     }
 
@@ -130,8 +149,10 @@ impl Runtimes {
             Runtime::Docker(engine, binary) => Container::add_to_plan(engine, binary, spec, plan),
             Runtime::Compose(engine, compose, binary) => Project::add_to_plan((engine, compose), binary, spec, plan)?,
             Runtime::Troy => {
-                let program =
-                    self.upgrades.troy_runtime().ok_or_else(|| SpawnError::RuntimeUnavailable(spec.runtime.clone()))?;
+                let program = self
+                    .upgrades
+                    .troy_runtime()
+                    .ok_or_else(|| SpawnError::RuntimeUnavailable(spec.runtime.clone(), NO_TROY_BINARY.to_owned()))?;
                 plan.launch.program = program;
                 plan.launch.args = vec!["task".to_owned()];
                 plan.pause = PauseMode::Signals;
@@ -185,6 +206,15 @@ impl Runtimes {
     fn get(&self, name: &str) -> Result<&Runtime, SpawnError> {
         let found = self.allowed.iter().find(|(allowed, _)| allowed == name).map(|(_, slot)| slot);
         let slot = found.ok_or_else(|| SpawnError::UnknownRuntime(name.to_owned(), self.names().join(", ")))?;
-        slot.get().ok_or_else(|| SpawnError::RuntimeUnavailable(name.to_owned()))
+        slot.get().ok_or_else(|| {
+            let cause = self.missing.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
+            SpawnError::RuntimeUnavailable(name.to_owned(), cause.unwrap_or_default())
+        })
     }
+}
+
+/// Returns everything that keeps this user from running Compose projects on this machine, as messages. Blocks.
+pub fn compose_obstacles() -> Vec<String> {
+    let engine = Engine::detect().and_then(|engine| engine.check_for_projects());
+    engine.err().into_iter().chain(Compose::find().err()).collect()
 }

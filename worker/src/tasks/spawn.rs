@@ -42,8 +42,9 @@ pub(super) enum SpawnError {
     /// The requested runtime's name, and the list of the available runtimes.
     #[error("this worker has no runtime '{0}'; available runtimes: {1}")]
     UnknownRuntime(String, String),
-    #[error("the runtime '{0}' is not available on this machine yet")]
-    RuntimeUnavailable(String),
+    /// The runtime's name, and what it lacks.
+    #[error("the runtime '{0}' is not available on this machine yet: {1}")]
+    RuntimeUnavailable(String, String),
     #[error(
         "a Compose project cannot have a lease; stop the instance, and start it with `--on all` or `--when-lost wait`"
     )]

@@ -82,8 +82,7 @@ impl<'a> Project<'a> {
         if settings.compose.is_empty() && !compose::has_default_file(&selection.root) {
             return Err("the app has no compose.yaml; add one, or name the flow's files in `compose`".to_owned());
         }
-        let compose = Compose::find()
-            .ok_or("Docker Compose 2.26 or later is not installed; `docker compose` or `docker-compose` must work")?;
+        let compose = Compose::find()?;
         let dir = settings.compose.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new("")).into();
         let mut project = Self { compose, selection, name: app.replace('.', "-"), settings, dir, model: Value::Null };
         let options = ["--no-interpolate", "--no-path-resolution", "--no-normalize"];
@@ -102,12 +101,17 @@ impl<'a> Project<'a> {
         literal.map(|(name, value)| (name.into(), value.into()))
     }
 
-    /// Runs `compose config` without this user's variables, which a worker will not have.
     fn config(&self, options: &[&str]) -> Result<Config, String> {
+        Config::parse(self.config_command().args(options).output())
+    }
+
+    /// Builds a `compose config` without this user's variables, which a worker will not have.
+    fn config_command(&self) -> Command {
         let basic = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME");
         let variables: Vec<_> = basic.chain(self.literal_variables()).collect();
         let mut command = self.compose.project_command(&self.name, &self.selection.root, &variables);
-        Config::parse(command.args(Config::args(&self.settings.compose)).args(options).output())
+        command.args(Config::args(&self.settings.compose));
+        command
     }
 
     /// Compose checks a model fully only when it interpolates, so do that unless a value depends on the worker.
@@ -117,7 +121,7 @@ impl<'a> Project<'a> {
         if has_templates || self.model.to_string().contains("LONGSHORE_") {
             return Ok(None);
         }
-        Ok(self.config(&[])?.describe_unset())
+        Ok(interpolate(&|| Ok(self.config_command()))?.describe_unset())
     }
 
     /// Returns the archive paths of the files and directories that the project refers to. Fails if a worker would lack
@@ -181,7 +185,11 @@ impl<'a> Project<'a> {
     /// Builds the services that have `build`, and saves their images. Returns the file of each service.
     fn build(&self) -> Result<Vec<(String, TempPath)>, String> {
         let Some(model) = self.build_model() else { return Ok(Vec::new()) };
-        let config = Config::parse(self.command_on(&model)?.args(Config::args(&[])).output())?;
+        let config = interpolate(&|| {
+            let mut command = self.command_on(&model)?;
+            command.args(Config::args(&[]));
+            Ok(command)
+        })?;
         if let Some(unset) = config.describe_unset() {
             return Err(format!("cannot build: {unset}"));
         }
@@ -233,6 +241,15 @@ impl<'a> Project<'a> {
         command.args(["--project-directory=.", "--file=-"]).stdin(input);
         Ok(command)
     }
+}
+
+/// Runs a `compose config` that interpolates, and again if it reports unset variables, to see which of them matter.
+fn interpolate(command: &dyn Fn() -> Result<Command, String>) -> Result<Config, String> {
+    let mut config = Config::parse(command()?.output())?;
+    if !config.unset.is_empty() {
+        config.forget_unused(&Config::parse(command()?.envs(config.placeholders()).output()));
+    }
+    Ok(config)
 }
 
 /// Writes an image to a temporary file.

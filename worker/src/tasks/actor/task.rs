@@ -182,10 +182,9 @@ impl Task {
                 if !update.is_running {
                     run.mark_not_running();
                 }
-                run.recovery = None;
                 match update.condition.clone() {
                     Condition::Normal => {}
-                    Condition::Recovering(reason) => run.recovery = Some(reason),
+                    Condition::Restarted(crashes) => self.machine.record_crashes(crashes, now),
                     Condition::Failed(reason) => self.machine.fail_run(reason, now),
                 }
             }

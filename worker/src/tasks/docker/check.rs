@@ -8,7 +8,7 @@ use crate::tasks::process::{pids_with_env, signal_group, signal_process};
 use futures_util::StreamExt as _;
 use longshore_wire::shell::ShellOutput;
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::io;
 use std::time::Duration;
 use tokio_util::codec::FramedRead;
@@ -34,14 +34,22 @@ impl super::Container {
             "AttachStdout": true,
             "AttachStderr": true,
         });
+        let mut exec_id = None;
+        let run = async {
+            let id = exec_id.insert(self.engine.create_exec(&self.name, config).await?);
+            exec(&self.engine, id, tail).await
+        };
         let result = tokio::select! {
-            code = exec(&self.engine, &self.name, config, tail) => code.map(Some),
+            code = run => code.map(Some),
             _ = cancelled => Ok(None),
         };
         // The engine cannot kill an exec, so kill it directly. Its first process is a process group leader.
         for pid in pids_with_env(&marker) {
             signal_group(pid, Signal::KILL);
             signal_process(pid, Signal::KILL);
+        }
+        if let Some(id) = exec_id {
+            self.engine.remove_exec(&id).await;
         }
         match result {
             Err(Error::Rejected { message, .. }) => {
@@ -53,17 +61,16 @@ impl super::Container {
     }
 }
 
-/// Executes a command in the container `name`, collects its output in `tail`, and returns its exit code.
-async fn exec(engine: &Engine, name: &str, config: Value, tail: &mut OutputTail) -> Result<i32, Error> {
-    let id = engine.create_exec(name, config).await?;
-    let mut output = FramedRead::new(engine.start_exec(&id).await?, OutputDecoder::default());
+/// Starts the prepared command `id`, collects its output in `tail`, and returns its exit code.
+async fn exec(engine: &Engine, id: &str, tail: &mut OutputTail) -> Result<i32, Error> {
+    let mut output = FramedRead::new(engine.start_exec(id).await?, OutputDecoder::default());
     while let Some(chunk) = output.next().await {
         if let ShellOutput::Stdout(bytes) | ShellOutput::Stderr(bytes) = chunk? {
             tail.push(&bytes);
         }
     }
     loop {
-        let exec = engine.inspect_exec(&id).await?;
+        let exec = engine.inspect_exec(id).await?;
         if exec["Running"] != true
             && let Some(code) = exec["ExitCode"].as_i64()
         {

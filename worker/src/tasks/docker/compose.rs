@@ -58,6 +58,7 @@ pub(in crate::tasks) struct Project {
     flow: String,
     /// The flow's `compose` setting.
     files: Vec<String>,
+    has_secrets: bool,
     /// The variables whose values may contain secrets.
     secret_variables: Vec<String>,
     pub(in crate::tasks) stop_timeout_ms: u64,
@@ -98,6 +99,7 @@ impl Project {
             name,
             flow: spec.flow.clone(),
             files: spec.settings.compose.clone(),
+            has_secrets: !spec.secrets.is_empty(),
             secret_variables: secret_variables.map(|(name, _)| name.clone()).collect(),
             stop_timeout_ms: crate::tasks::machine::stop_timeout_ms(spec),
         });
@@ -166,26 +168,36 @@ impl Project {
 
     /// Interpolates the files, checks the model against this machine, and adapts it.
     async fn load(&self, plan: &RunPlan, predecessor: Predecessor, progress: &AtomicU64) -> Result<Model, String> {
-        let mut command = self.command(&plan.launch);
-        let output = timeout(CONFIG_TIMEOUT, command.args(Config::args(&self.files)).output()).await;
-        let config = Config::parse(output.unwrap_or_else(|elapsed| Err(elapsed.into())))?;
-        if let Some(unset) = config.describe_unset() {
-            // Compose takes what follows a `$` in a rendered `env_file` for a name, but it may be part of a secret.
-            let rendered_dir = plan.launch.env.iter().find(|(name, _)| name == "LONGSHORE_CONFIG");
-            let is_rendered = |name: &String| rendered_dir.is_some_and(|(_, dir)| mentions(Path::new(dir), name));
-            if config.unset.iter().any(is_rendered) {
-                return Err(
-                    "a rendered file has a `$`, which Compose reads as a variable; put the value in single quotes"
-                        .into(),
-                );
-            }
-            return Err(unset);
-        }
-        checks::check_services(&config.model, &plan.endpoints)?;
-        let model = Model::adapt(config.model, self, plan, progress).await?;
+        let (security, json) = tokio::join!(self.engine.security(), self.interpolate(&plan.launch));
+        security.check_project()?;
+        let mut json = json?;
+        checks::check_services(&json, &plan.endpoints)?;
+        security.adapt_project(&mut json);
+        let model = Model::adapt(json, self, plan, progress).await?;
         // This comes last, because a pull can take hours.
         checks::check_machine(&model.json, self, predecessor).await?;
         Ok(model)
+    }
+
+    /// Returns the model of the project's files with this run's variables.
+    async fn interpolate(&self, launch: &LaunchSpec) -> Result<Value, String> {
+        let print_model = |extra_variables: Vec<(String, String)>| async move {
+            let mut command = self.command(launch);
+            command.envs(extra_variables).args(Config::args(&self.files));
+            Config::parse(timeout(CONFIG_TIMEOUT, command.output()).await.unwrap_or_else(|elapsed| Err(elapsed.into())))
+        };
+        let rendered = launch.path_in("LONGSHORE_CONFIG").map(read_files).unwrap_or_default();
+        let hide_secrets = |message| if self.has_secrets { hide_lines(&rendered, message) } else { message };
+        let mut config = print_model(Vec::new()).await.map_err(hide_secrets)?;
+        if !config.unset.is_empty() {
+            config.forget_unused(&print_model(config.placeholders()).await);
+        }
+        // Compose takes what follows a `$` in a rendered `env_file` for a name, but it may be part of a secret.
+        if config.unset.iter().any(|name| rendered.contains(name)) {
+            let reason = "a rendered file has a `$`, which Compose reads as a variable; put the value in single quotes";
+            return Err(reason.to_owned());
+        }
+        config.describe_unset().map_or(Ok(config.model), Err)
     }
 
     /// Runs a Compose command on the adapted model. Dropping the future kills it.
@@ -226,10 +238,20 @@ impl Project {
     }
 }
 
-/// Whether a file at or below `path` contains `text`.
-fn mentions(path: &Path, text: &str) -> bool {
-    std::fs::read_to_string(path).is_ok_and(|content| content.contains(text))
-        || crate::budget::list_dir(path).any(|child| mentions(&child, text))
+/// Returns the lines of all files at or below `path`.
+fn read_files(path: &Path) -> String {
+    std::fs::read_to_string(path)
+        .unwrap_or_else(|_| crate::budget::list_dir(path).map(|child| read_files(&child) + "\n").collect())
+}
+
+/// Removes the lines of `rendered` and their values from a message: Compose quotes an `env_file` that it rejects.
+fn hide_lines(rendered: &str, mut message: String) -> String {
+    let parts = rendered.lines().flat_map(|line| std::iter::once(line).chain(line.split(['=', ':'])));
+    for part in parts.map(str::trim).filter(|part| part.len() >= MIN_REDACTED_PART_BYTES) {
+        let quoted = format!("{part:?}");
+        message = message.replace(part, "***").replace(&quoted[1..quoted.len() - 1], "***");
+    }
+    message
 }
 
 async fn run_with_input(mut command: Command, input: String) -> io::Result<Output> {

@@ -1,6 +1,7 @@
 //! A task's container: its configuration, and how the launcher starts and supervises it.
 
 use super::output::OutputDecoder;
+use super::security::Security;
 use super::{Engine, Error, RUN_LABEL, RegistryLogin, WORKER_LABEL, account, block_on, elements, image, worker_id};
 use crate::tasks::account::Account;
 use crate::tasks::guard::{LaunchSpec, PauseMode, REMOVE_CONTAINER_SUBCOMMAND, RUN_ID_VAR, RunOutcome, RunPlan};
@@ -79,12 +80,19 @@ impl Container {
         &self.user
     }
 
-    /// Pulls or loads the image unless the engine has it, and returns its name. An error is a message for users.
-    pub(in crate::tasks) async fn provide_image(
-        &self,
-        launch: &LaunchSpec,
-        progress: &AtomicU64,
-    ) -> Result<String, String> {
+    /// Checks that the engine can run the container, and provides its image. An error is a message for users.
+    pub(in crate::tasks) async fn prepare(&self, launch: &LaunchSpec, progress: &AtomicU64) -> Result<(), String> {
+        self.check_engine().await?;
+        self.provide_image(launch, progress).await.map(drop)
+    }
+
+    async fn check_engine(&self) -> Result<Security, String> {
+        let security = self.engine.security().await;
+        security.check_container(geteuid().as_raw()).map(|()| security)
+    }
+
+    /// Pulls or loads the image unless the engine has it, and returns its name.
+    async fn provide_image(&self, launch: &LaunchSpec, progress: &AtomicU64) -> Result<String, String> {
         let login = launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
         let image = image::ensure_present(&self.engine, &launch.dir, &self.image, login.as_ref(), progress).await;
         image.map_err(|error| format!("cannot get the image '{}': {error}", self.image))
@@ -95,11 +103,12 @@ impl Container {
     pub(in crate::tasks) fn run(&self, plan: &RunPlan, on_started: impl FnOnce()) -> Result<i32, RunOutcome> {
         let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run_to_exit = async {
+            let security = self.check_engine().await.map_err(not_started)?;
             let image = self.provide_image(&plan.launch, &AtomicU64::default()).await.map_err(not_started)?;
             self.warn_of_volumes(&image).await;
             let start_error = |error| not_started(format!("cannot start the container: {error}"));
             let mut config = self.config(image, plan);
-            self.adapt_to_engine(&mut config).await;
+            security.adapt_container(&mut config);
             let output = self.start(config).await.map_err(start_error)?;
             let engine_error =
                 |error| RunOutcome::Exited { code: None, cause: None, description: format!("killed: {error}") };
@@ -117,22 +126,6 @@ impl Container {
             let _ = writeln!(
                 io::stderr(),
                 "warning: the image declares VOLUME {path}, whose data is discarded when the task restarts; store data in {DATA_DIR}, or use the runtime `compose`"
-            );
-        }
-    }
-
-    /// Handles engines under which a container could not use the task's directories.
-    async fn adapt_to_engine(&self, config: &mut Value) {
-        let info = self.engine.get("/info").call().await.unwrap_or_default();
-        let options = || elements(&info["SecurityOptions"]).iter().filter_map(Value::as_str);
-        if options().any(|option| option == "name=selinux") {
-            // The directories have the worker's label. An app's plain processes are not confined by SELinux either.
-            config["HostConfig"]["SecurityOpt"] = json!(["no-new-privileges", "label=disable"]);
-        }
-        if options().any(|option| option == "name=rootless") {
-            let _ = writeln!(
-                io::stderr(),
-                "warning: the engine is rootless, so the container's user may be unable to use {DATA_DIR} and the app socket; use an engine that runs as root"
             );
         }
     }

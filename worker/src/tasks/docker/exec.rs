@@ -2,13 +2,14 @@
 
 use super::output::OutputDecoder;
 use super::{Container, ENGINE_TIMEOUT, Engine, Error, block_on};
-use crate::tasks::process::{Process, has_env, read_live};
+use crate::tasks::process::{Process, has_env, pids_with_argument, read_live, signal_process};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use longshore_transport::Backoff;
 use longshore_wire::shell::{ShellOutput, ShellRequest, WindowSize};
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::io;
@@ -23,6 +24,8 @@ use ulid::Ulid;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A command that the worker cannot see is polled until it exits. Docker discards its unread output 2 s later.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The result of a command waits for its removal, which is not essential.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Detaching cannot be turned off, and the default sequence would delay Ctrl-P. Nobody types this one.
 const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-_,ctrl-],ctrl-@,ctrl-_,ctrl-],ctrl-@";
 /// The exit code of a command whose container is gone, which killed it with SIGKILL.
@@ -118,7 +121,9 @@ impl ContainerExec {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(ENGINE_TIMEOUT, polling).await?
+        let code = timeout(ENGINE_TIMEOUT, polling).await?;
+        self.engine.remove_exec(&self.id).await;
+        code
     }
 
     /// Sends SIGHUP directly, because the engine cannot signal an exec. Blocks.
@@ -181,6 +186,16 @@ impl Engine {
     pub(super) async fn start_exec(&self, id: &str) -> Result<TokioIo<Upgraded>, Error> {
         // Without `Tty` in this request, Docker also frames a terminal's output.
         self.post(&format!("/exec/{id}/start")).json(json!({"Detach": false, "Tty": false})).upgrade().await
+    }
+
+    /// Releases a command that has exited or was killed. Podman would keep two `conmon` processes for five minutes,
+    /// which only wait to do this. Docker has no such route, and nothing to release.
+    pub(super) async fn remove_exec(&self, id: &str) {
+        let request = self.post(&format!("/v4.0.0/libpod/exec/{id}/remove")).json(json!({"Force": true}));
+        if request.timeout(REMOVE_TIMEOUT).call().await.is_ok() {
+            let monitors = pids_with_argument(id).into_iter().filter(|pid| read_live(*pid, "comm") == b"conmon\n");
+            monitors.for_each(|pid| signal_process(pid, Signal::KILL));
+        }
     }
 
     pub(super) async fn inspect_exec(&self, id: &str) -> Result<Value, Error> {

@@ -1,7 +1,7 @@
 //! Provides a flow's image to the engine, by pulling it from a registry or loading it from a file in the archive.
 
 use super::pull::{Pull, PullPolicy};
-use super::{Engine, Error, RegistryLogin, elements, short_hash};
+use super::{Engine, Error, RegistryLogin, elements, oci, short_hash};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::fs::File;
@@ -16,9 +16,9 @@ use tokio::net::unix::pipe::Receiver;
 pub(super) const ARCHIVE_IMAGE_PREFIX: &str = "longshore.invalid/";
 /// The file in a saved image that lists its layers and tags.
 const MANIFEST_FILE: &str = "manifest.json";
-const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
+pub(super) const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
 /// Other files in a saved image from which an engine would read tags.
-const TAG_FILES: [&str; 3] = ["repositories", "index.json", "oci-layout"];
+const TAG_FILES: [&str; 3] = ["repositories", oci::INDEX_FILE, "oci-layout"];
 /// Long enough to load the largest archive on a slow disk.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
@@ -53,7 +53,7 @@ pub(super) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     let new_name = name.clone();
     let request =
         engine.post("/images/load?quiet=false").tar(Receiver::from_owned_fd(reader.into())?).timeout(LOAD_TIMEOUT);
-    let retag_task = longshore_spawn::spawn_blocking(move || retag(saved, &new_name, writer));
+    let retag_task = longshore_spawn::spawn_blocking(move || retag(&saved, &new_name, writer));
     let loaded =
         async { request.send().await?.follow_progress(LOAD_TIMEOUT, "the load has stalled", progress).await }.await;
     match retag_task.await.map_err(io::Error::other)? {
@@ -66,7 +66,7 @@ pub(super) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
 
 /// Copies a saved image, replacing all its tags with `name`. With its original tags it could overwrite any image on the
 /// machine, including one that runs as root.
-fn retag(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
+fn retag(saved: &File, name: &str, out: impl Write) -> io::Result<()> {
     let mut copy = tar::Builder::new(out);
     let mut images = Vec::<Value>::new();
     let mut has_index = false;
@@ -77,7 +77,7 @@ fn retag(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
         let mut header = tar_header(kind, if kind.is_file() { entry.size() } else { 0 });
         match path.file_name().and_then(|name| name.to_str()) {
             Some(MANIFEST_FILE) => images = serde_json::from_reader(entry.take(MAX_MANIFEST_BYTES))?,
-            Some(file) if TAG_FILES.contains(&file) => has_index |= file == "index.json",
+            Some(file) if TAG_FILES.contains(&file) => has_index |= file == oci::INDEX_FILE,
             Some(_) if kind.is_file() => copy.append_data(&mut header, &path, entry)?,
             // A layer that occurs twice in the image is stored as a symlink.
             Some(_) if kind.is_symlink() => {
@@ -87,9 +87,7 @@ fn retag(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
         }
     }
     if images.is_empty() && has_index {
-        return Err(io::Error::other(
-            "the image file is in the OCI format only (with Podman, save it as docker-archive)",
-        ));
+        images = oci::list_images(saved)?;
     }
     let [image] = images.as_slice() else {
         return Err(io::Error::other(format!("the image file contains {} images, expected one", images.len())));

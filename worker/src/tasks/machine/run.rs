@@ -6,11 +6,12 @@ use super::losses::TROY_RUNTIME;
 use crate::socket::Partitions;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::millis;
-use crate::tasks::guard::{Deadlines, DesiredState, Lease, StopCause};
+use crate::tasks::guard::{Deadlines, DesiredState, Lease, ServiceCrashes, StopCause};
 use longshore_util::sort::CollectMap as _;
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::EventLosses;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
+use longshore_wire::verdict::STABLE_RUN_MS;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a stopping task has to respond to the requests it has accepted. This is the default request timeout.
@@ -111,8 +112,8 @@ pub(crate) struct Run {
     pub(crate) render_error: Option<String>,
     /// Names the limits that the guard cannot enforce.
     pub(crate) limits_warning: Option<String>,
-    /// Why a Compose project that has been ready counts as starting again.
-    pub(crate) recovery: Option<String>,
+    /// The crashes of services that a Compose project has outlived.
+    pub(super) crashes: ServiceCrashes,
 }
 
 impl Run {
@@ -138,7 +139,7 @@ impl Run {
             throughput: Damper::default(),
             render_error: None,
             limits_warning: None,
-            recovery: None,
+            crashes: ServiceCrashes::default(),
         }
     }
 
@@ -154,6 +155,11 @@ impl Run {
     /// Returns the milliseconds since the run's guard was launched.
     pub(super) const fn age(&self, now: u64) -> u64 {
         now.saturating_sub(self.launched_at)
+    }
+
+    /// Returns when the run will have gone without a failure for long enough to end a series of them.
+    pub(super) fn stable_at(&self) -> u64 {
+        self.launched_at.max(self.crashes.at) + STABLE_RUN_MS
     }
 
     /// Whether the run must not execute twice, because it is scheduled or never restarts. It is not restarted for new
@@ -325,7 +331,7 @@ impl Run {
             (_, Some(StopReason::Failure)) => (TaskState::Stopping, self.failure.as_deref()),
             (Some(_), _) | (_, Some(_)) => (TaskState::Stopping, None),
             _ if self.spec.paused => (TaskState::Paused, None),
-            _ if self.recovery.is_some() => (TaskState::Starting, self.recovery.as_deref()),
+            _ if self.crashes.is_recovering => (TaskState::Starting, Some(&self.crashes.message)),
             _ if !self.has_passed() => (TaskState::Starting, self.health_wait_reason.as_deref()),
             _ if self.ready => (TaskState::Running, None),
             _ if self.spec.settings.ready == Ready::Socket => {

@@ -6,7 +6,7 @@ use super::delivery::{Damper, Throughput};
 use super::deployment::DeploymentState;
 use super::run::{PendingStop, StopReason};
 use super::{EventLosses, Evidence, Run, RunHistory, TaskMachine, TotalLosses};
-use crate::tasks::guard::{Deadlines, StopCause};
+use crate::tasks::guard::{Deadlines, ServiceCrashes, StopCause};
 use longshore_wire::StatusMessage;
 use longshore_wire::data::is_default;
 use longshore_wire::health::HealthStatus;
@@ -254,7 +254,7 @@ impl From<Run> for StoredRun {
             is_confirmed: _,
             health_wait_reason: _,
             health_check_error: _,
-            recovery: _,
+            crashes: _,
         }: Run,
     ) -> Self {
         let pending_stop =
@@ -320,7 +320,7 @@ impl From<StoredRun> for Run {
             is_confirmed: false,
             health_wait_reason: None,
             health_check_error: None,
-            recovery: None,
+            crashes: ServiceCrashes::default(),
         }
     }
 }

@@ -7,6 +7,7 @@ use super::*;
 use crate::tasks::guard::Deadlines;
 use crate::testing::with_settings;
 use longshore_wire::task::Ready;
+use longshore_wire::verdict::STABLE_RUN_MS;
 
 /// Returns the default specification of the test task `t-1`.
 fn spec() -> TaskSpec {

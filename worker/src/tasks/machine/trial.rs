@@ -6,7 +6,7 @@ use super::{Run, TaskMachine};
 use crate::tasks::guard::RunOutcome;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
-use longshore_wire::verdict::{Cause, STABLE_RUN_MS};
+use longshore_wire::verdict::Cause;
 use std::time::Duration;
 
 /// The timers of the current run. They start again after a pause or a restart of the worker.
@@ -54,7 +54,7 @@ impl TaskMachine {
         }
         let (Some(state), Some(run)) = (&mut self.deployment, &mut self.run) else { return };
         // A reboot resets the clock, so the length of a run that it ends is unknown afterwards.
-        if run.is_confirmed && run.age(now) >= STABLE_RUN_MS {
+        if run.is_confirmed && now >= run.stable_at() {
             self.history.failures = 0;
         }
         let previous = std::mem::take(&mut state.timers);
@@ -87,7 +87,7 @@ impl TaskMachine {
         let fails_at =
             waiting_since.zip(self.pending_trial()).map(|(since, trial)| since.saturating_add(trial.deadline_ms));
         let passes_at = ready_since.map(|since| since + MIN_READY_TIME_MS);
-        let stable_at = self.run.as_ref()?.launched_at + STABLE_RUN_MS;
+        let stable_at = self.run.as_ref()?.stable_at();
         let stable_at = (self.history.failures > 0).then_some(stable_at);
         [fails_at, passes_at, stable_at].into_iter().flatten().filter(|time| *time > now).min()
     }

@@ -1,7 +1,7 @@
 //! Judges whether the task works. The local rollback, the window and the cluster all go by this verdict.
 
 use super::{Run, StopReason, TaskMachine};
-use crate::tasks::guard::{RunOutcome, StopCause};
+use crate::tasks::guard::{RunOutcome, ServiceCrashes, StopCause};
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, UNKNOWN_TIME_ZONE_REASON};
 use longshore_wire::task::TaskState;
@@ -20,6 +20,9 @@ pub(super) struct Evidence {
     /// How often the machine or the worker has gone down before any run was healthy.
     #[serde(skip_serializing_if = "is_default")]
     interruptions: u32,
+    /// How many of the current run's [`ServiceCrashes`] have been counted, so that a restarted worker skips them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) service_crashes: u32,
 }
 
 impl TaskMachine {
@@ -141,6 +144,28 @@ impl TaskMachine {
         };
         self.history.evidence.failure = Some(failure);
         true
+    }
+
+    /// Judges each new crash of a project's service like that of a process, although the run continues.
+    pub(in crate::tasks) fn record_crashes(&mut self, crashes: ServiceCrashes, now: u64) {
+        let is_on_trial = self.pending_trial().is_some();
+        let Some(run) = self.run.as_mut().filter(|run| run.stop_reason().is_none() && run.cause.is_none()) else {
+            return;
+        };
+        let history = &mut self.history;
+        let new = crashes.count.saturating_sub(history.evidence.service_crashes);
+        history.evidence.service_crashes = crashes.count;
+        // A scheduled run is judged by its outcome alone.
+        if new > 0 && run.spec.settings.schedule.is_none() {
+            if is_on_trial {
+                return run.fail(crashes.message, now);
+            }
+            history.failures = history.failures.saturating_add(new);
+            history.restarts = history.restarts.saturating_add(new);
+            history.message = None;
+            history.evidence.failure = Some((Cause::Crashed, crashes.message.clone()));
+        }
+        run.crashes = crashes;
     }
 
     /// Why the worker has stopped a run as failed.

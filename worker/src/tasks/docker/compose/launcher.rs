@@ -5,8 +5,9 @@
 use super::member::{Finding, Member};
 use super::model::Model;
 use super::{Predecessor, Project, logs, relay};
+use crate::tasks::clock::boot_ms;
 use crate::tasks::docker::{Engine, Error, block_on};
-use crate::tasks::guard::{Condition, RunOutcome, RunPlan};
+use crate::tasks::guard::{Condition, RunOutcome, RunPlan, ServiceCrashes};
 use longshore_spawn::JoinSet;
 use longshore_wire::verdict::STABLE_RUN_MS;
 use std::io;
@@ -106,8 +107,8 @@ impl Launcher<'_> {
         let mut pause = signal(SignalKind::user_defined1())?;
         let mut resume = signal(SignalKind::user_defined2())?;
         self.start().await?;
-        let (ready_at, mut condition) = (Instant::now(), Condition::Normal);
-        report(condition.clone());
+        let (ready_at, mut crashes) = (Instant::now(), ServiceCrashes::default());
+        report(Condition::Normal);
         for container in &mut self.containers {
             container.member.mark_project_ready();
         }
@@ -118,9 +119,10 @@ impl Launcher<'_> {
                 if findings.iter().all(|finding| *finding == Finding::Completed) {
                     return Ok(());
                 }
-                if let Some(next) = self.condition(&findings, ready_at).filter(|next| *next != condition) {
-                    condition = next;
-                    report(condition.clone());
+                let next = self.add_crashes(crashes.clone(), &findings, ready_at);
+                if next != crashes {
+                    crashes = next;
+                    report(Condition::Restarted(crashes.clone()));
                 }
             }
             tokio::select! {
@@ -138,21 +140,19 @@ impl Launcher<'_> {
         }
     }
 
-    /// Returns the project's condition, unless the findings leave it as it is. Once the project has run for a while,
-    /// the restart of one service no longer takes the others out of use.
-    fn condition(&self, findings: &[Finding], ready_at: Instant) -> Option<Condition> {
-        if findings.iter().all(Finding::is_settled) || ready_at.elapsed() >= Duration::from_millis(STABLE_RUN_MS) {
-            return Some(Condition::Normal);
+    /// Adds the crashes among the findings to the earlier ones.
+    fn add_crashes(&self, mut crashes: ServiceCrashes, findings: &[Finding], ready_at: Instant) -> ServiceCrashes {
+        for (container, finding) in self.containers.iter().zip(findings) {
+            if let Finding::Exited { exit, is_crash: true } = finding {
+                let message = format!("service '{}' {exit}", container.service);
+                crashes = ServiceCrashes { count: crashes.count + 1, message, at: boot_ms(), is_recovering: true };
+            }
         }
-        self.describe_exit(findings).map(|exit| Condition::Recovering(format!("{exit}, and was restarted")))
-    }
-
-    /// Describes a service that has just exited and will be restarted, if there is one.
-    fn describe_exit(&self, findings: &[Finding]) -> Option<String> {
-        self.containers.iter().zip(findings).find_map(|(container, finding)| match finding {
-            Finding::Exited(exit) => Some(format!("service '{}' {exit}", container.service)),
-            _ => None,
-        })
+        // Once the project has run for a while, the restart of one service no longer takes the others out of use.
+        if findings.iter().all(Finding::is_settled) || ready_at.elapsed() >= Duration::from_millis(STABLE_RUN_MS) {
+            crashes.is_recovering = false;
+        }
+        crashes
     }
 
     /// Creates and starts the containers, and waits until each is ready or has completed.
@@ -162,7 +162,8 @@ impl Launcher<'_> {
         project.call(&plan.launch, model, &["up", "--no-start"]).await?;
         for (service, listed) in project.containers().await? {
             let id = listed["Id"].as_str().unwrap_or_default().to_owned();
-            let member = Member::new(model.rules.get(&service).copied().unwrap_or_default());
+            let rules = model.rules.get(&service).copied().unwrap_or_default();
+            let member = Member::new(if project.has_secrets { rules.with_secrets() } else { rules });
             let mut container = Container { id, service, member, attachment: Weak::new() };
             container.attach(&project.engine, &mut self.outputs).await.map_err(|error| container.failure(&error))?;
             self.containers.push(container);
@@ -177,7 +178,7 @@ impl Launcher<'_> {
             }
             // A container's state explains a failure better than Compose does.
             let findings = self.inspect_all().await?;
-            has_exits |= self.describe_exit(&findings).is_some();
+            has_exits |= findings.iter().any(|finding| matches!(finding, Finding::Exited { .. }));
             match &result {
                 Some(Err(cause)) if !has_exits => return Err(cause.clone().into()),
                 // Compose gives up at a dependency's first exit, since it knows nothing of the restart policy.
@@ -228,7 +229,7 @@ impl Container {
         let details = engine.get(&format!("/containers/{}/json", self.id)).call().await?;
         let finding = self.member.observe(&details, Instant::now());
         match &finding {
-            Finding::Exited(exit) => logs::note(&self.service, &format!("{exit}; restarting the service")),
+            Finding::Exited { exit, .. } => logs::note(&self.service, &format!("{exit}; restarting the service")),
             Finding::Restart => {
                 self.attach(engine, outputs).await?;
                 engine.post(&format!("/containers/{}/start", self.id)).call().await?;

@@ -2,17 +2,17 @@
 
 use longshore_archive::compose::{entries, items};
 use longshore_wire::task::RestartPolicy;
-use longshore_wire::verdict::STABLE_RUN_MS;
+use longshore_wire::verdict::{CRASH_LOOP_FAILURES, STABLE_RUN_MS};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// The delays before a container's consecutive restarts while the project starts. It may crash until a database is up.
 const STARTING_DELAYS_MS: &[u64] = &[1000, 2000, 4000, 8000, 8000];
-/// The same once the project is ready. They are few, because restarting the project restores the order of its services.
-const READY_DELAYS_MS: &[u64] = &[200, 1000];
+/// The same once the project is ready. A crash loop restarts the project, which restores the order of its services.
+const READY_DELAYS_MS: &[u64; CRASH_LOOP_FAILURES as usize - 1] = &[200, 1000];
 /// A container without a health check is ready after this long, which detects one that exits immediately.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// The same after it has failed. An exit with code 0 after this long is no failure.
+/// The same after it has failed. A job that exits with code 0 after this long has not crashed.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 /// The engine's default for `healthcheck.interval` and `timeout`.
 const DEFAULT_HEALTH_TIME: Duration = Duration::from_secs(30);
@@ -26,6 +26,8 @@ pub(super) struct Rules {
     max_restarts: Option<u64>,
     /// Whether the service has ports or a health check, and no other waits for it to complete. It must then not exit.
     is_server: bool,
+    /// Whether the output of a health check must stay out of the task's status, because it may contain a secret.
+    hides_check_output: bool,
 }
 
 impl Rules {
@@ -51,9 +53,14 @@ impl Rules {
         let is_server = !is_awaited && (is_checked || has_ports);
         // A restart gives it a new network namespace, which the others would not be in. The project restarts instead.
         if entries(&model["services"]).any(|(_, other)| other["network_mode"] == format!("service:{name}")) {
-            return Self { restart: RestartPolicy::Never, max_restarts: None, is_server: true };
+            return Self { restart: RestartPolicy::Never, is_server: true, ..Self::default() };
         }
-        Self { restart, max_restarts: max_restarts.filter(|max| *max > 0), is_server }
+        Self { restart, max_restarts: max_restarts.filter(|max| *max > 0), is_server, ..Self::default() }
+    }
+
+    /// Returns the rules for a flow that has secrets.
+    pub(super) const fn with_secrets(self) -> Self {
+        Self { hides_check_output: true, ..self }
     }
 }
 
@@ -63,8 +70,11 @@ pub(super) enum Finding {
     Pending,
     Ready,
     Completed,
-    /// It has just exited as described, and will be restarted.
-    Exited(String),
+    /// It has just exited as described, and will be restarted. Under the policy `always`, that need not be a crash.
+    Exited {
+        exit: String,
+        is_crash: bool,
+    },
     /// The caller must start it now.
     Restart,
     /// It fails the task, with this exit code and description.
@@ -135,7 +145,8 @@ impl Member {
             Some("healthy") => Finding::Ready,
             // Docker also calls a container unhealthy from a pause until its next check.
             Some("unhealthy") if health["FailingStreak"].as_u64() >= retries.or(Some(DEFAULT_HEALTH_RETRIES)) => {
-                let output = items(&health["Log"]).last().and_then(|check| check["Output"].as_str());
+                let checks = if self.rules.hides_check_output { &[] } else { items(&health["Log"]) };
+                let output = checks.last().and_then(|check| check["Output"].as_str());
                 let last_line = output.and_then(|output| output.trim().lines().next_back());
                 Finding::Failed(
                     1,
@@ -165,7 +176,10 @@ impl Member {
             RestartPolicy::Always => {}
             _ => return failed(exit),
         }
-        if uptime >= Duration::from_millis(STABLE_RUN_MS) || (code == 0 && uptime >= RECOVERY_TIME) {
+        let is_stable = uptime >= Duration::from_millis(STABLE_RUN_MS);
+        let has_finished_job = !self.rules.is_server && uptime >= RECOVERY_TIME;
+        let is_crash = code != 0 || !(is_stable || has_finished_job);
+        if is_stable || !is_crash {
             self.failures = 0;
         }
         let is_allowed = self.rules.max_restarts.is_none_or(|max| self.restarts < max);
@@ -175,7 +189,7 @@ impl Member {
         self.phase = Phase::Backoff { until: now + Duration::from_millis(*delay) };
         self.failures += 1;
         self.restarts += 1;
-        Finding::Exited(exit)
+        Finding::Exited { exit, is_crash }
     }
 }
 
@@ -206,7 +220,7 @@ mod tests {
         let mut now = Instant::now();
         let restarts = (0..10).take_while(|_| {
             now += uptime;
-            let is_restarted = matches!(member.observe(&exited(1), now), Finding::Exited(_));
+            let is_restarted = matches!(member.observe(&exited(1), now), Finding::Exited { .. });
             now += Duration::from_secs(10);
             is_restarted && member.observe(&exited(1), now) == Finding::Restart
         });
@@ -233,6 +247,19 @@ mod tests {
         assert_eq!(finding, Finding::Failed(1, "exited with code 0".to_owned()));
         let mut unchecked = member(json!({"healthcheck": {"test": ["NONE"]}}));
         assert_eq!(unchecked.observe(&exited(0), Instant::now()), Finding::Completed);
+    }
+
+    #[test]
+    fn an_exit_with_code_0_is_a_crash_unless_the_service_has_done_its_work() {
+        let is_crash = |service: Value, uptime_seconds| {
+            let (mut member, now) = (member(service), Instant::now());
+            member.observe(&json!({"State": {"Status": "running"}}), now);
+            let finding = member.observe(&exited(0), now + Duration::from_secs(uptime_seconds));
+            matches!(finding, Finding::Exited { is_crash: true, .. })
+        };
+        assert_eq!([1, 12, 60].map(|uptime| is_crash(json!({"restart": "always"}), uptime)), [true, false, false]);
+        let server = json!({"restart": "always", "expose": ["80"]});
+        assert_eq!([1, 12, 60].map(|uptime| is_crash(server.clone(), uptime)), [true, true, false]);
     }
 
     #[test]

@@ -163,9 +163,6 @@ impl Mounts {
             let group = self.app.metadata().map_err(|error| format!("cannot read the app: {error}"))?.gid();
             service["group_add"] = [items(&service["group_add"]), &[json!(group.to_string())]].concat().into();
         }
-        if (source.starts_with(&self.app) || source.starts_with(&self.data)) && mount["bind"]["selinux"].is_null() {
-            mount["bind"]["selinux"] = json!("z");
-        }
         mount["source"] = escape(&source);
         Ok(())
     }
