@@ -82,7 +82,7 @@ alias package-flow := package
 
 # Runs the soak tests, which the suite lists as ignored, and the randomized unit tests at full size. Requires root.
 soak:
-    cargo test --workspace --locked --test e2e -- --ignored --skip flows::shop::outages:: --skip compose::benchmark::
+    cargo test --workspace --locked --test e2e -- --ignored --skip flows::shop::outages:: --skip compose::benchmark:: --skip compose::postgres::
     LONGSHORE_FULL=slow cargo test --workspace --locked --lib --test placer -- schedules:: log::tests::crash::
 
 # Injects mixed faults on workers. The faults of disks require root and loop devices.
@@ -101,6 +101,14 @@ simulate seeds="0..100000":
 # Changes examples/shop on three sites, one offline and one at 2 Mbit/s, and prints the outages. Requires PostgreSQL.
 test-shops:
     cargo test --workspace --locked --test e2e flows::shop::outages:: -- --ignored --nocapture
+
+# Takes PostgreSQL in a Compose project through changes, an outage and a replaced machine. Requires root and PostgreSQL.
+test-compose-shops:
+    cargo test --workspace --locked --test e2e apps::compose::postgres:: -- --ignored --nocapture
+
+# Runs the container tests against Podman. Requires root and aardvark-dns. PREFIX: micromamba create -p PREFIX -c conda-forge podman
+test-podman prefix:
+    LONGSHORE_TEST_PODMAN={{prefix}} cargo test --workspace --locked --test e2e -- apps::docker:: apps::compose::
 
 # Compares the start of a Compose project with `docker compose up --wait`, and measures its memory. Requires root.
 bench-compose:

@@ -2,6 +2,7 @@
 
 mod benchmark;
 mod images;
+mod postgres;
 
 use crate::harness::apps::wait_logs;
 use crate::harness::engine::Engine;
@@ -102,7 +103,8 @@ impl Fleet {
 
     fn stop(&self) {
         self.cli.text(&["flow", "stop", "stack", "--wait"]);
-        let left = self.engine.shell("docker ps -aq; docker volume ls -q; docker network ls -q --filter type=custom");
+        let networks = "docker network ls -q --filter label=com.docker.compose.project";
+        let left = self.engine.shell(&format!("docker ps -aq; docker volume ls -q; {networks}"));
         assert_eq!(left, "");
     }
 }
@@ -145,9 +147,9 @@ fn a_service_is_restarted_by_its_policy_or_fails_the_task_by_name() {
         fleet.engine.wait_containers(states);
     }
     fleet.engine.shell(&format!("docker kill {}", fleet.container("web")));
+    fleet.wait_task(|task| task["state"] == "starting" && task["restarts"] == 1 && task["verdict"] != "healthy");
     fleet.wait_log("rows 1 starts 2");
     assert_eq!(fleet.container("db"), db);
-    fleet.wait_task(|task| task["state"] == "starting" && task.to_string().contains("service 'web' exited"));
 
     fleet.engine.shell(&format!("docker kill {db}"));
     fleet.wait_log("service 'db' exited with code 137");
@@ -225,6 +227,7 @@ fn a_dependency_may_crash_or_be_inactive_and_a_new_version_may_add_rendered_file
     image: box:1
     init: true
     command: sh -c 'echo "started$$WHO"; exec sleep 900'
+    environment: ["NESTED=${LONGSHORE_APP:-${NOWHERE}}"]
     depends_on: {api: {condition: service_healthy}, db: {condition: service_started, required: false}}
 "#;
     fleet.run(&[("compose.yaml", project)]);
@@ -238,4 +241,62 @@ fn a_dependency_may_crash_or_be_inactive_and_a_new_version_may_add_rendered_file
     fleet.upgrade(&[("web.env", "WHO=-{{ node.name }}")]);
     fleet.wait_log("web | started-worker-1");
     fleet.stop();
+}
+
+#[test]
+fn neither_a_health_check_nor_compose_quotes_a_secret_from_a_rendered_file() {
+    let Some(fleet) = Fleet::start() else { return };
+    let app = "runtime = 'compose'\n[flows.main]\nsecrets = ['db']\nfiles.'db.env' = 'db.env'\n";
+    let project = r#"services:
+  db:
+    image: box:1
+    init: true
+    command: sleep 900
+    env_file: ${LONGSHORE_CONFIG}/db.env
+    healthcheck: {test: [CMD, sh, -c, "echo refused $$PASSWORD; false"], interval: 300ms, retries: 1}
+"#;
+    let files = [("app.toml", app), ("compose.yaml", project), ("db.env", "PASSWORD={{ secrets.db }}")];
+    assert!(fleet.deploy(&files, &[]).status.success());
+    for (secret, reason) in [("hunter2", "service 'db' is unhealthy"), ("a\nhunter2+hunter2", "db.env")] {
+        put(&fleet.cli, &["stack/db"], secret);
+        fleet.cli.text(&["flow", "start", "stack"]);
+        let task = fleet.wait_task(|task| task["reason"].to_string().contains(reason));
+        assert!(!task.to_string().contains("hunter2"), "{task}");
+        fleet.stop();
+    }
+}
+
+#[test]
+fn a_worker_and_its_doctor_say_what_it_lacks_for_compose() {
+    let single = SingleNode::start();
+    let (secret, bin) = (single.dir.path().join("made/worker.secret"), single.dir.path().join("bin"));
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let socket = single.dir.path().join("none.sock").display().to_string();
+    let mut worker = single
+        .peer("worker-1", identity, &single.wss_uri())
+        .with_env("PATH", bin.to_str().unwrap())
+        .with_env("DOCKER_HOST", &format!("unix://{socket}"))
+        .with_env("LONGSHORE_WORKER__RUNTIMES", "exec,compose");
+    let no_engine = format!("cannot connect to a Docker engine at {socket}");
+    let report = stderr(&worker.command(&["doctor"]));
+    assert!(report.contains(&no_engine) && report.contains("Docker Compose is not installed"), "{report}");
+
+    crate::harness::apps::write(&bin, "old", "#!/bin/sh\necho 1.29.2\n");
+    fs::rename(bin.join("run.sh"), bin.join("docker-compose")).unwrap();
+    let too_old = "Docker Compose 1.29.2 is too old; install 2.26 or later";
+    assert!(stderr(&worker.command(&["doctor"])).contains(too_old));
+    worker.start(&[]);
+    worker.wait_log(&[&no_engine]);
+    let _engine = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    worker.wait_log(&[too_old]);
+}
+
+#[test]
+fn a_directory_whose_name_has_no_ascii_letter_needs_another_name_for_the_app() {
+    let dir = tempfile::tempdir().unwrap();
+    let app = dir.path().join("店");
+    fs::create_dir(&app).unwrap();
+    fs::write(app.join("compose.yaml"), STACK).unwrap();
+    let error = stderr(&Command::new(BINARY).args(["app", "pack"]).arg(app).current_dir(&dir).output().unwrap());
+    assert!(error.contains("店; give that a short name with ASCII letters"), "{error}");
 }

@@ -1,6 +1,6 @@
 //! The `docker` runtime, tested against a private Docker engine that does not touch the machine's network.
 
-mod registry;
+pub(super) mod registry;
 
 use crate::harness::apps::{example, wait_key, wait_logs, write};
 use crate::harness::engine::Engine;
@@ -47,11 +47,10 @@ fn a_container_supports_the_full_task_lifecycle() {
     cli.text(&["flow", "start", "container", "--name", "container", "--wait"]);
     wait_start(&cli, "1");
     assert_eq!(engine.shell("docker images -q longshore-example"), "", "an app must not be able to tag images");
-    let limits = "{{.HostConfig.Memory}} {{.HostConfig.CpuQuota}} {{range .HostConfig.Ulimits}}[{{.Name}}={{.Soft}}:{{.Hard}}]{{end}}";
-    assert_eq!(
-        engine.shell(&format!("docker inspect -f '{limits}' $(docker ps -q)")),
-        "67108864 50000 [nofile=256:256]"
-    );
+    let limits = engine.shell("docker inspect -f '{{.HostConfig.Memory}} {{.HostConfig.CpuQuota}}' $(docker ps -q)");
+    assert_eq!(limits, "67108864 50000");
+    let open_files = "grep 'open files' /proc/$(docker inspect -f '{{.State.Pid}}' $(docker ps -q))/limits | xargs";
+    assert_eq!(engine.shell(open_files), "Max open files 256 256 files");
 
     // The container outlives its worker, and reaches the restarted worker's app socket.
     worker.kill();
@@ -87,6 +86,34 @@ fn a_container_supports_the_full_task_lifecycle() {
     engine.wait_output("docker images -q", "");
 }
 
+/// Writes `oci/image.tar`: the files of the example's image in the OCI layout, without a `manifest.json`.
+const WRITE_OCI_IMAGE: &str = r#"mkdir -p oci layout/blobs/sha256; cd layout
+blob() {
+    sum=$(sha256sum ../blob | cut -c1-64); cp ../blob blobs/sha256/$sum
+    echo "{\"mediaType\": \"application/vnd.oci.image.$1\", \"digest\": \"sha256:$sum\", \"size\": $(wc -c < ../blob)}"
+}
+id=$(docker create longshore-example:1 sh); docker export $id > ../files; docker rm $id
+gzip < ../files > ../blob; layer=$(blob layer.v1.tar+gzip)
+echo "{\"os\": \"linux\", \"architecture\": \"$(docker inspect -f '{{.Architecture}}' longshore-example:1)\",
+    \"config\": {\"Cmd\": [\"/bin/sh\", \"-c\", \"echo from an OCI file\"]},
+    \"rootfs\": {\"type\": \"layers\", \"diff_ids\": [\"sha256:$(sha256sum ../files | cut -c1-64)\"]}}" > ../blob
+config=$(blob config.v1+json)
+echo "{\"schemaVersion\": 2, \"config\": $config, \"layers\": [$layer]}" > ../blob
+echo "{\"schemaVersion\": 2, \"manifests\": [$(blob manifest.v1+json)]}" > index.json
+echo '{"imageLayoutVersion": "1.0.0"}' > oci-layout; tar -cf ../oci/image.tar ."#;
+
+#[test]
+fn an_image_file_may_have_only_the_oci_layout() {
+    let Some((engine, single, _worker)) = start() else { return };
+    let (cli, dir) = (single.cli(), engine.dir.path().join("oci"));
+    engine.shell(WRITE_OCI_IMAGE);
+    fs::write(dir.join("app.toml"), "runtime = 'docker'\nflows.main.image = './image.tar'\n").unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
+    cli.text(&["flow", "start", "oci"]);
+    wait_logs(&cli, &["oci"], "from an OCI file");
+    cli.text(&["flow", "stop", "oci", "--wait"]);
+}
+
 #[test]
 fn task_exec_runs_inside_the_container() {
     let Some((engine, single, _worker)) = start() else { return };
@@ -96,6 +123,7 @@ fn task_exec_runs_inside_the_container() {
     let tasks = cli.json(&["task", "list"]);
     let task = tasks[0]["task"].as_str().unwrap();
     assert_eq!(cli.text(&["task", "exec", task, "--", "cat", "/longshore/data/starts"]), "1\n");
+    assert!(engine.count_monitors() <= 1, "only the container may have one");
     shell::check_pipes(&cli, task);
     shell::check_disconnect(&cli, task);
     if has_executables(&["tmux"]) {
@@ -175,12 +203,14 @@ stop.timeout = "60s"
     fs::write(dir.join("app.toml"), toml).unwrap();
     cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     cli.text(&["flow", "start", "checked", "--wait", "--timeout", "90s"]);
-    engine.shell("docker exec $(docker ps -q) sh -c 'echo >/longshore/data/hang'");
+    let task = cli.json(&["task", "list"])[0]["task"].take();
+    cli.text(&["task", "exec", task.as_str().unwrap(), "--", "sh", "-c", "echo >/longshore/data/hang"]);
     // The container survives SIGTERM, so the check was killed by its timeout and not by the container's exit.
     wait_logs(&cli, &["checked"], "stopping");
     assert_eq!(cli.json(&["task", "list"])[0]["health_reason"], "./run.sh: killed after 5s: checked hangs");
     let processes = engine.shell("docker top $(docker ps -q)");
     assert!(processes.contains("trap") && !processes.contains("sleep 77"), "{processes}");
+    assert!(engine.count_monitors() <= 1, "only the container may have one");
     engine.shell("docker kill $(docker ps -q)");
     cli.text(&["flow", "stop", "checked", "--wait"]);
 }

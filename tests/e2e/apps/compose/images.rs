@@ -1,8 +1,10 @@
 //! Tags are resolved once for each version, and pulled images are removed again.
 
 use super::Fleet;
+use crate::apps::docker::registry as private;
 use crate::harness::middleboxes::Middlebox;
 use crate::harness::process::wait_for;
+use crate::harness::secrets::{assert_nowhere, put};
 use longshore_testkit::has_executables;
 use std::fs;
 
@@ -89,4 +91,24 @@ fn a_version_that_restarts_nothing_keeps_the_image() {
     fleet.cli.text(&["flow", "start", "stack", "--wait"]);
     fleet.wait_log("first 2");
     fleet.stop();
+}
+
+#[test]
+fn a_secret_is_the_login_for_a_private_image() {
+    if !has_executables(&["docker-registry", "nsenter"]) {
+        return;
+    }
+    let Some(fleet) = Fleet::start() else { return };
+    let _registry = private::move_to_registry(&fleet.engine, "box:1");
+    let command = "sh -c 'env; echo pulled; exec sleep 900'";
+    let project = format!("services:\n  web:\n    image: {}\n    init: true\n    command: {command}\n", private::IMAGE);
+    let app = "runtime = 'compose'\n[flows.main]\nregistry_login = 'pull'\n";
+    assert!(fleet.deploy(&[("compose.yaml", &project), ("app.toml", app)], &[]).status.success());
+    put(&fleet.cli, &["stack/pull"], "puller:wrong");
+    fleet.cli.text(&["flow", "start", "stack"]);
+    fleet.wait_task(|task| task["reason"].to_string().contains("authentication required"));
+    put(&fleet.cli, &["stack/pull"], private::LOGIN);
+    assert!(!fleet.wait_log("web | pulled").contains(private::LOGIN));
+    fleet.stop();
+    assert_nowhere(fleet.single.dir.path(), private::LOGIN.as_bytes());
 }

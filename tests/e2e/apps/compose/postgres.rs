@@ -1,0 +1,172 @@
+//! Real PostgreSQL in a project on two sites, through a bad version, a good one in a window, and a replaced machine.
+
+use crate::harness::blackhole_proxy::start_throttled_proxy;
+use crate::harness::engine::Engine;
+use crate::harness::process::{BINARY, Cli, Process, stderr, wait_feature_level, wait_for};
+use crate::harness::schedule::daily_cron_in;
+use crate::harness::secrets::wait_task;
+use crate::harness::single::SingleNode;
+use longshore_testkit::has_executables;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+/// Builds `postgres:test` from `box:1` and the files of Debian's packages.
+const BUILD_IMAGE: &str = r#"pg=$(ls -d /usr/lib/postgresql/* | tail -1); cd root
+mkdir -p etc var/lib/pg var/run/postgresql; echo postgres:x:999:999::/:/bin/sh > etc/passwd
+programs="$pg/bin/postgres $pg/bin/initdb $pg/bin/psql $pg/bin/pg_isready"
+cp -a --parents $programs $pg/lib/plpgsql.so $pg/lib/dict_snowball.so /usr/share/postgresql /usr/share/zoneinfo .
+ldd $programs | grep -o '/[^ ]* (' | cut -d' ' -f1 | sort -u | xargs cp --parents --dereference -t .
+chmod -R a+rX .; chmod 1777 tmp var/run/postgresql; chown 999:999 var/lib/pg
+tar -c . | docker import -c "ENV PATH=/bin:$pg/bin PGDATA=/var/lib/pg/data PGUSER=postgres" -c 'USER 999:999' - postgres:test"#;
+
+/// The till prints each row that the database has acknowledged, as `sold|VERSION|ID`.
+const PROJECT: &str = r#"services:
+  db:
+    image: postgres:test
+    restart: always
+    stop_signal: SIGINT
+    command: sh -c '[ -e $$PGDATA/PG_VERSION ] || { initdb -A trust -N --no-locale; echo host all all all trust >> $$PGDATA/pg_hba.conf; }; exec postgres -h "*"'
+    volumes: [pg:/var/lib/pg]
+    healthcheck: {test: [CMD, pg_isready], interval: 1s, retries: 60}
+  till:
+    image: postgres:test
+    init: true
+    depends_on: {db: {condition: service_healthy}}
+    environment: {PGHOST: db, SALE: "insert into sales (version) values (${VERSION}) returning 'sold', version, id"}
+    command: sh -c 'psql -qc "create table if not exists sales (id serial, version int)"; while psql -qAtc "$$SALE" && [ ${VERSION} != 2 ]; do sleep 0.5; done; exit 3'
+volumes:
+  pg:
+"#;
+
+/// A machine that reaches the cluster through its own proxy.
+struct Machine {
+    worker: Process,
+    dir: PathBuf,
+    /// While set, the proxy drops all traffic.
+    is_cut: Arc<AtomicBool>,
+}
+
+impl Machine {
+    /// Joins a worker for `site`. `machine` names its directory and its token, which gets these options.
+    fn join((single, engine): (&SingleNode, &Engine), machine: &str, site: &str, options: &[&str]) -> Self {
+        let token = single.cli().json(&[&["token", "create", machine, "--scope", "join"], options].concat());
+        let dir = single.dir.path().join(machine);
+        let mut join = Command::new(BINARY);
+        join.args(["join", &single.wss_uri(), "--name", site, "--token", token["token"].as_str().unwrap()]);
+        let joined = join.arg("--dir").arg(&dir).output().unwrap();
+        assert!(joined.status.success(), "{}", stderr(&joined));
+        let is_cut = Arc::default();
+        let mut worker = Process::new(machine, dir.join("worker.toml"))
+            .with_env("LONGSHORE_PROXY__URL", &start_throttled_proxy(single.subnet, &is_cut, None))
+            .with_env("DOCKER_HOST", &engine.host)
+            .with_env("LONGSHORE_WORKER__RUNTIMES", "exec,compose")
+            .with_env("LONGSHORE_WORKER__SHELL", "true");
+        worker.start(&[]);
+        Self { worker, dir, is_cut }
+    }
+
+    /// Returns the acknowledged rows from the machine's own logs, which can be read while it is offline.
+    fn sales(&self) -> BTreeSet<String> {
+        let mut grep = Command::new("grep");
+        let found = grep.args(["-rahoE", "--exclude-dir=volumes", r"sold\|[0-9]+\|[0-9]+"]).arg(&self.dir).output();
+        String::from_utf8_lossy(&found.unwrap().stdout).lines().map(str::to_owned).collect()
+    }
+
+    /// Waits until this version has sold something from now on.
+    fn wait_sale(&self, version: u8) {
+        let before = self.sales();
+        wait_for(&format!("a sale by version {version} in {}", self.worker.name), || {
+            let is_sold = self.sales().difference(&before).any(|row| row.starts_with(&format!("sold|{version}|")));
+            if is_sold { Ok(()) } else { Err(self.worker.log()) }
+        });
+    }
+}
+
+fn wait_node(cli: &Cli, name: &str, state: &str) {
+    wait_for(&format!("{name} to be {state}"), || {
+        let node = cli.try_json(&["node", "show", name])?;
+        if node["state"] == state { Ok(()) } else { Err(node.to_string()) }
+    });
+}
+
+/// Asserts that the database of a site has every one of these rows.
+fn assert_stored(cli: &Cli, site: &str, acknowledged: &BTreeSet<String>) {
+    let task = wait_task(cli, "stack", site, |task| task["state"] == "running" && task["version"] == 3);
+    let (task, query) = (task["task"].as_str().unwrap(), "select 'sold', version, id from sales");
+    let stored = cli.text(&["task", "exec", task, "--service", "db", "--", "psql", "-Atc", query]);
+    let stored: BTreeSet<_> = stored.lines().map(str::to_owned).collect();
+    println!("{site}: {} rows acknowledged, {} stored", acknowledged.len(), stored.len());
+    assert!(acknowledged.is_subset(&stored), "{site} has lost {:?}", acknowledged.difference(&stored));
+}
+
+#[test]
+#[ignore = "takes several minutes; run `just test-compose-shops`"]
+fn changes_and_a_replaced_machine_lose_no_row() {
+    if !has_executables(&["psql", "pg_isready"]) {
+        return;
+    }
+    let Some(engine) = Engine::for_compose("unshare --net") else { return };
+    engine.shell(BUILD_IMAGE);
+    let single = SingleNode::start();
+    let cli = single.cli();
+    wait_feature_level(&cli);
+    let [mut ulm, bonn] = ["ulm", "bonn"]
+        .map(|site| Machine::join((&single, &engine), site, site, &["--label", &format!("site={site}")]));
+    let app = single.dir.path().join("stack");
+    fs::create_dir(&app).unwrap();
+    fs::write(app.join("app.toml"), "runtime = 'compose'\n[flows.main]\ndata = 'pinned'\n").unwrap();
+    fs::write(app.join("compose.yaml"), PROJECT).unwrap();
+    let deploy = |version: u8| {
+        fs::write(app.join(".env"), format!("VERSION={version}")).unwrap();
+        cli.text(&["app", "deploy", app.to_str().unwrap()]);
+    };
+    deploy(1);
+    wait_node(&cli, "ulm", "ready");
+    wait_node(&cli, "bonn", "ready");
+    cli.text(&["flow", "start", "stack", "--on", "one", "--per", "site", "--wait", "--timeout", "180s"]);
+    bonn.is_cut.store(true, Relaxed);
+    wait_node(&cli, "bonn", "not_connected");
+
+    // Version 2 writes a row, and then crashes.
+    deploy(2);
+    let upgrade = cli.run(&["flow", "upgrade", "stack", "--auto-rollback"]);
+    assert!(!upgrade.status.success() && stderr(&upgrade).contains("'till' exited with code 3"), "{upgrade:?}");
+    ulm.wait_sale(1);
+    bonn.wait_sale(1);
+
+    // The site `bonn` is connected only to stage version 3, and switches while it is offline.
+    deploy(3);
+    let update = ["flow", "update", "stack", "--detach", "--window-length", "1h", "--window"];
+    let later = daily_cron_in(Duration::from_secs(12 * 3600));
+    cli.text(&[&update[..], &[&later, "--app-version", "3", "--auto-rollback"]].concat());
+    bonn.is_cut.store(false, Relaxed);
+    let staged = wait_task(&cli, "stack", "bonn", |task| task["change"]["phase"] == "staged");
+    cli.text(&[&update[..], &[&daily_cron_in(Duration::from_secs(30))]].concat());
+    wait_task(&cli, "stack", "bonn", |task| task["change"]["opens"].as_u64() < staged["change"]["opens"].as_u64());
+    bonn.is_cut.store(true, Relaxed);
+    ulm.wait_sale(3);
+    bonn.wait_sale(3);
+
+    let tar = single.dir.path().join("ulm.tar");
+    cli.text(&["node", "drain", "ulm"]);
+    cli.text(&["data", "save", "stack", "ulm", tar.to_str().unwrap()]);
+    ulm.worker.kill();
+    wait_node(&cli, "ulm", "not_connected");
+    let spare = Machine::join((&single, &engine), "spare", "ulm", &["--replaces", "ulm"]);
+    wait_node(&cli, "ulm", "standby");
+    cli.text(&["data", "load", "stack", "ulm", tar.to_str().unwrap()]);
+    cli.text(&["node", "ready", "ulm"]);
+    spare.wait_sale(3);
+    bonn.is_cut.store(false, Relaxed);
+
+    assert!(ulm.sales().iter().any(|row| row.starts_with("sold|2|")));
+    assert_stored(&cli, "ulm", &(&ulm.sales() | &spare.sales()));
+    assert_stored(&cli, "bonn", &bonn.sales());
+    cli.text(&["flow", "stop", "stack", "--wait"]);
+    engine.wait_containers("");
+}
