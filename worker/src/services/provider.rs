@@ -99,8 +99,11 @@ impl Providers {
     }
 
     async fn connect_to_port(&self, provider: &LocalProvider) -> Result<TcpStream, Failure> {
-        provider.check_port().map_err(|reason| Failure::new(Code::Unavailable, reason))?;
-        loopback::connect(loopback::IPV4_FIRST, provider.port, &self.0.worker_name).await
+        let unavailable = |reason| Failure::new(Code::Unavailable, reason);
+        provider.check_port().map_err(unavailable)?;
+        let tcp = loopback::connect(loopback::IPV4_FIRST, provider.port, &self.0.worker_name).await?;
+        provider.check_connection(&tcp).map_err(unavailable)?;
+        Ok(tcp)
     }
 
     /// Returns the providers that would take the connection, and why one of the others would not.

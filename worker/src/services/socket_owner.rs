@@ -17,7 +17,8 @@ const TCP_LISTEN: u8 = 10;
 /// The states of a connection that may be waiting for `accept`: established, SYN received and close wait.
 const ACCEPTABLE_STATES: [u8; 3] = [1, 3, 8];
 const ANY_STATE: [u8; 4] = [0xff; 4];
-const ANY_INTERFACE: [u8; 4] = [0; 4];
+/// The index of `lo`. A lookup on it also finds a socket that is bound to that device, as a connection would.
+const LOOPBACK_INTERFACE: [u8; 4] = 1_u32.to_ne_bytes();
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
 /// Opened at the first lookup.
@@ -65,7 +66,7 @@ fn encode_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
         IpAddr::V6(ip) => ip.octets(),
     });
     let protocol = [family.as_raw() as u8, IPPROTO_TCP, 0, 0];
-    let body = [&protocol[..], &ANY_STATE, &ports, &hosts.concat(), &ANY_INTERFACE, &NO_COOKIE].concat();
+    let body = [&protocol[..], &ANY_STATE, &ports, &hosts.concat(), &LOOPBACK_INTERFACE, &NO_COOKIE].concat();
     let length = ((HEADER_BYTES + body.len()) as u32).to_ne_bytes();
     [&length[..], &SOCK_DIAG_BY_FAMILY.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8], &body].concat()
 }

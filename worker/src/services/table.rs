@@ -3,6 +3,7 @@
 use super::socket_owner;
 use longshore_wire::TaskId;
 use std::collections::BTreeSet;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 /// A service that a task of this worker offers.
@@ -29,6 +30,19 @@ impl LocalProvider {
         check_listeners(self.port, &self.service, self.uid)
     }
 
+    /// Checks that no other user has taken a connection by binding the port just after [`Self::check_port`]. That user
+    /// must either still listen, or have accepted it.
+    pub(super) fn check_connection(&self, tcp: &TcpStream) -> Result<(), String> {
+        self.check_port()?;
+        let (Some(uid), Ok(worker), Ok(provider)) = (self.uid, tcp.local_addr(), tcp.peer_addr()) else {
+            return Ok(());
+        };
+        match socket_owner::of_client(provider, worker) {
+            Ok(Some(owner)) if owner != uid => Err(describe_foreign_port(self.port, &self.service, owner)),
+            _ => Ok(()),
+        }
+    }
+
     /// Explains that another task cannot serve `service` on this provider's port.
     pub(super) fn describe_conflict(&self, service: &str) -> String {
         let Self { port, task, .. } = self;
@@ -40,11 +54,15 @@ impl LocalProvider {
 pub(super) fn check_listeners(port: u16, service: &str, uid: Option<u32>) -> Result<(), String> {
     let Some(uid) = uid else { return Ok(()) };
     match socket_owner::of_listeners(port).find(|owner| *owner != uid) {
-        Some(owner) => Err(format!(
-            "port {port} of service '{service}' is in use by a process of another user (uid {owner}); stop that process, or choose another port",
-        )),
+        Some(owner) => Err(describe_foreign_port(port, service, owner)),
         None => Ok(()),
     }
+}
+
+fn describe_foreign_port(port: u16, service: &str, owner: u32) -> String {
+    format!(
+        "port {port} of service '{service}' is in use by a process of another user (uid {owner}); stop that process, or choose another port",
+    )
 }
 
 /// Every service of every task on this worker, whether or not it takes new connections.
