@@ -109,6 +109,13 @@ responses! {
         /// The topics that the tasks may use.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub topics: Vec<String>,
+        /// The rights on those `topics` that list them: some of `append`, `read` and `commit`. The tasks have all three
+        /// on the others.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub topic_rights: BTreeMap<String, Vec<String>>,
+        /// `site` if the tasks are confined to the keys of their site. Absent if they may use all keys of the app.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub keys: Option<String>,
         /// The secrets that the tasks receive: `NAME` for the app's own, or `APP/NAME`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub secrets: Vec<String>,

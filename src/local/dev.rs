@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 struct Workload {
     /// The loaded file and its apps, unless the argument is an app directory.
     apply_file: Option<(ApplyFile, Apps)>,
-    /// Whether a flow uses a service of its own site.
+    /// Whether a flow uses a service or the keys of its own site.
     needs_site: bool,
 }
 

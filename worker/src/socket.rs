@@ -282,7 +282,7 @@ impl Drop for OpenSocket {
 }
 
 fn router<S>(app: AppState, sockets: &Sockets, extra_routes: Routes<S>) -> Router {
-    let store = TaskStore::new(app.uplink.clone(), &app.spec, Arc::clone(&sockets.key_cache));
+    let store = TaskStore::new(app.uplink.clone(), &app.spec, Arc::clone(&sockets.key_cache), &app.labels);
     let outbox = TaskOutbox::new(sockets.outbox(), Arc::clone(&app.spec));
     let shared = Arc::new(app.clone());
     let uplink = app.uplink.clone();

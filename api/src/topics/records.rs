@@ -101,6 +101,9 @@ responses! {
         /// For a buffered record: when the app wrote it, in Unix milliseconds by the worker's clock.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub written_ms: Option<u64>,
+        /// For a record that a task has appended: the name that its worker had then. The cluster sets it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub node: Option<String>,
         /// The record key, if any.
         pub key: Option<String>,
         /// The record's value, encoded as given by `encoding`.

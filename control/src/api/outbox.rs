@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 /// The backlogs on a task's worker for the topics that its flow declares. Tasks of one app share them.
 pub(super) fn of_task<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a OutboxBacklog> {
     let backlogs = state.outboxes().on(task.node).iter();
-    backlogs.filter(|backlog| backlog.app == task.app && state.flows().check_topic_access(task, &backlog.topic).is_ok())
+    backlogs.filter(|backlog| backlog.app == task.app && state.flows().declares_topic(task, &backlog.topic))
 }
 
 /// Why a task's outbox is blocked. As for other causes, only a running task counts as blocked.

@@ -3,6 +3,7 @@
 //! `access` rejects a site token on every route that does not declare `site()`. Handlers of the routes that do must
 //! read the state through [`Site::view`], which hides all other nodes.
 
+use crate::resources::files::Uploader;
 use longshore_state::{Selector, State, Token};
 use longshore_wire::{Code, Failure, NodeId};
 use std::sync::Arc;
@@ -30,6 +31,13 @@ impl Site {
             Some(selector) => Arc::new(state.filter_for_site(selector)),
             None => state,
         }
+    }
+
+    /// Returns the site whose share an upload counts against, or `None` if the token covers all nodes.
+    pub(super) fn uploader(&self, state: &State) -> Option<Uploader> {
+        let site = self.selector()?.to_string();
+        let (queued_bytes, all_queued_bytes) = state.queue().site_file_bytes(&site);
+        Some(Uploader { site, queued_bytes, all_queued_bytes })
     }
 
     /// Whether the caller's token covers this node.

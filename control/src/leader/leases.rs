@@ -79,7 +79,7 @@ mod tests {
 
     /// Builds a key-value lease that has been renewed `renewals` times.
     fn lease(id: u64, ttl_ms: u64, renewals: u64) -> Lease {
-        Lease { id, ttl_ms, renewals }
+        Lease { id, ttl_ms, renewals, worker: None }
     }
 
     #[test]

@@ -108,7 +108,7 @@ impl Blobs {
     /// too full, and [`Code::Internal`] for a disk error.
     pub(crate) async fn store(&self, reader: impl AsyncRead + Unpin) -> Result<Inspection, Failure> {
         let upload = Upload { kind: "archive", max_bytes: self.inner.limits.max_bytes, disk: &self.inner.disk };
-        let (incoming, _) = upload.receive(reader, self.incoming_path(), |_| ()).await?;
+        let (incoming, _) = upload.receive(reader, self.incoming_path(), |_| Ok(())).await?;
         let blobs = self.clone();
         let verify_task = longshore_spawn::spawn_blocking(move || {
             let path = incoming.path();
@@ -129,7 +129,11 @@ impl Blobs {
         let max_bytes = self.inner.limits.max_bytes.max(MAX_FILE_BYTES);
         let upload = Upload { kind: "file", max_bytes, disk: &self.inner.disk };
         let mut hasher = Sha256::new();
-        let (incoming, _) = upload.receive(reader, self.incoming_path(), |bytes| hasher.update(bytes)).await?;
+        let hash = |bytes: &[u8]| {
+            hasher.update(bytes);
+            Ok(())
+        };
+        let (incoming, _) = upload.receive(reader, self.incoming_path(), hash).await?;
         let actual = Digest(hasher.finalize().into());
         if actual != digest {
             return Err(Failure::new(Code::Corrupt, format!("a copy of {digest} is corrupt: its SHA-256 is {actual}")));

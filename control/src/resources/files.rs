@@ -11,6 +11,9 @@
 mod binaries;
 mod compressed;
 mod difference;
+mod shares;
+
+pub(crate) use shares::Uploader;
 
 use super::blobs::{SendOptions, send_file_with};
 use super::deltas::Deltas;
@@ -24,6 +27,7 @@ use longshore_transport::Stream;
 use longshore_wire::file::{FileContent, FileGet};
 use longshore_wire::{Code, Digest, Failure, NodeId, class, encode};
 use sha2::{Digest as _, Sha256};
+use shares::{Charge, Shares};
 use std::collections::HashMap;
 use std::fs;
 use std::io;
@@ -59,6 +63,7 @@ struct Inner {
     entries: Mutex<HashMap<Digest, Arc<CachedFile>>>,
     binaries: Binaries,
     deltas: Deltas,
+    shares: Shares,
 }
 
 /// A cache entry. It is not evicted while a reference to it exists, nor for [`FILE_TTL`] after its last use.
@@ -72,15 +77,18 @@ pub(crate) struct CachedFile {
     /// Built when a binary is first compared with a possible base.
     sketch: OnceCell<Sketch>,
     last_used: Mutex<Instant>,
+    /// Set if a site token has uploaded the file.
+    charge: Option<Charge>,
 }
 
 impl CachedFile {
-    fn new(file: Option<TempFile>) -> Arc<Self> {
+    fn new(file: Option<TempFile>, charge: Option<Charge>) -> Arc<Self> {
         Arc::new(Self {
             file: OnceCell::new_with(file),
             compressed: OnceCell::new(),
             sketch: OnceCell::new(),
             last_used: Mutex::new(Instant::now()),
+            charge,
         })
     }
 
@@ -112,6 +120,7 @@ impl Files {
             download_permits: Semaphore::new(MAX_DOWNLOADS),
             xz_permits: Semaphore::new(1),
             entries: Mutex::default(),
+            shares: Shares::default(),
         }))
     }
 
@@ -132,14 +141,20 @@ impl Files {
     /// Stores a file that a caller uploads. Returns its SHA-256 and its size in bytes.
     ///
     /// # Errors
-    /// [`Code::NoSpace`] if the disk is too full, or another failure if the upload is interrupted.
-    pub(crate) async fn put(&self, reader: impl AsyncRead + Unpin) -> Result<(Digest, u64), Failure> {
-        let (file, size, digest) = self.receive(reader).await?;
+    /// [`Code::NoSpace`] if the disk or the share of `uploader` is full, or another failure if the upload is
+    /// interrupted.
+    pub(crate) async fn put(
+        &self,
+        reader: impl AsyncRead + Unpin,
+        uploader: Option<Uploader>,
+    ) -> Result<(Digest, u64), Failure> {
+        let mut charge = uploader.map(|uploader| self.0.shares.charge(uploader, &self.0.disk)).transpose()?;
+        let (file, size, digest) = self.receive(reader, charge.as_mut()).await?;
         let mut entries = self.entries();
         match entries.get(&digest).filter(|cached| cached.path().is_some()) {
             Some(cached) => *cached.last_used() = Instant::now(),
             // This replaces any entry whose fetch is still in progress, and may fail.
-            None => drop(entries.insert(digest, CachedFile::new(Some(file)))),
+            None => drop(entries.insert(digest, CachedFile::new(Some(file), charge))),
         }
         Ok((digest, size))
     }
@@ -149,7 +164,7 @@ impl Files {
     /// # Errors
     /// [`Code::NotFound`] if the holder has evicted the file, or the reason why the fetch failed.
     pub(crate) async fn get(&self, content: FileContent) -> Result<Arc<CachedFile>, Failure> {
-        let cached = Arc::clone(self.entries().entry(content.digest).or_insert_with(|| CachedFile::new(None)));
+        let cached = Arc::clone(self.entries().entry(content.digest).or_insert_with(|| CachedFile::new(None, None)));
         if let Err(failure) = cached.file.get_or_try_init(|| self.fetch(content)).await {
             // Remove only this entry: another one may have replaced it under the same digest.
             self.entries().retain(|_, other| !Arc::ptr_eq(other, &cached));
@@ -164,7 +179,7 @@ impl Files {
         if let Some(kept) = self.0.binaries.find(content.digest)
             && let Ok(source) = tokio::fs::File::open(&kept).await
         {
-            let (file, _, digest) = self.receive(source).await?;
+            let (file, _, digest) = self.receive(source, None).await?;
             if digest == content.digest {
                 return Ok(file);
             }
@@ -175,7 +190,7 @@ impl Files {
         }
         let request = FileGet { content: FileContent { rate: None, ..content }, offset: 0, xz: false };
         let stream = self.0.peers.open(content.holder, class::FILE_GET, encode(&request)).await?;
-        let (file, _, digest) = self.receive(stream).await?;
+        let (file, _, digest) = self.receive(stream, None).await?;
         if digest != content.digest {
             return Err(Failure::new(Code::Corrupt, "the file was corrupted in transit between two control nodes"));
         }
@@ -183,11 +198,19 @@ impl Files {
     }
 
     /// Writes an upload to a temporary file. Returns the file, its size in bytes and its SHA-256.
-    async fn receive(&self, reader: impl AsyncRead + Unpin) -> Result<(TempFile, u64, Digest), Failure> {
+    async fn receive(
+        &self,
+        reader: impl AsyncRead + Unpin,
+        mut charge: Option<&mut Charge>,
+    ) -> Result<(TempFile, u64, Digest), Failure> {
         let path = self.0.dir.join(self.0.next_file_id.fetch_add(1, Ordering::Relaxed).to_string());
         let upload = Upload { kind: "file", max_bytes: u64::MAX, disk: &self.0.disk };
         let mut hasher = Sha256::new();
-        let (file, size) = upload.receive(reader, path, |bytes| hasher.update(bytes)).await?;
+        let on_chunk = |bytes: &[u8]| {
+            hasher.update(bytes);
+            charge.as_mut().map_or(Ok(()), |charge| charge.grow(bytes.len() as u64, &self.0.disk))
+        };
+        let (file, size) = upload.receive(reader, path, on_chunk).await?;
         Ok((file, size, Digest(hasher.finalize().into())))
     }
 

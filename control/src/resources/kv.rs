@@ -8,17 +8,19 @@ mod watch;
 
 pub(crate) use watch::{MAX_BATCH_BYTES as MAX_CHANGES_BYTES, Watch, WatchUpdate, to_kv_change};
 
-use super::task_caller::TaskCaller;
+use super::task_caller::{TaskCaller, WriteOrigin};
 use crate::consensus::Group;
 use crate::metrics::write_gauges;
 use longshore_http::kv::Store;
 use longshore_state::{Command, Reply, State, check_txn};
+use longshore_transport::Peer;
 use longshore_wire::kv::{
-    Consistency, KvChange, KvReply, KvRequest, KvResponse, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_VALUE_BYTES, TxnOp,
-    WriteId,
+    Consistency, KvChange, KvEntry, KvReply, KvRequest, KvResponse, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_VALUE_BYTES,
+    TxnOp, WriteId,
 };
-use longshore_wire::worker::{Fence, TaskKv};
-use longshore_wire::{Code, Failure, NodeId, TaskId};
+use longshore_wire::rights::SiteKeys;
+use longshore_wire::worker::TaskKv;
+use longshore_wire::{Code, Failure};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::counter::Counter;
@@ -42,9 +44,10 @@ pub(crate) struct Kv {
     task_watch_permits: Arc<Semaphore>,
     /// Counts how often a watch fell behind the retained history and missed changes.
     gaps: Counter,
-    /// The exclusive task that this clone serves and its fencing token, which the state machine checks on each write.
-    /// `None` for all other callers.
-    fence: Option<(TaskId, Fence)>,
+    /// The task that this clone serves.
+    origin: WriteOrigin,
+    /// The keys that its listings and watches show, if it is confined to its site.
+    site_keys: Option<SiteKeys>,
 }
 
 impl Store for Kv {
@@ -79,7 +82,8 @@ impl Kv {
             watch_permits: Arc::new(Semaphore::new(MAX_WATCHES)),
             task_watch_permits: Arc::new(Semaphore::new(MAX_TASK_WATCHES)),
             gaps,
-            fence: None,
+            origin: WriteOrigin::default(),
+            site_keys: None,
         }
     }
 
@@ -94,7 +98,7 @@ impl Kv {
             KvRequest::Get { key, consistency } => Ok(KvReply::Entry(self.read_state(consistency).await?.kv_get(&key))),
             KvRequest::List { prefix, after, limit, consistency } => {
                 let state = self.read_state(consistency).await?;
-                let (entries, more) = state.kv_list(&prefix, after.as_deref(), limit);
+                let (entries, more) = state.kv_list_for(self.site_keys.as_ref(), &prefix, after.as_deref(), limit);
                 Ok(KvReply::Entries { entries, more, revision: state.kv_revision() })
             }
             KvRequest::Watch { prefix, from, consistency } => {
@@ -164,7 +168,7 @@ impl Kv {
         // A revision above the current one was issued before the cluster was restored from a snapshot.
         let is_future_revision = consistency == Consistency::Linearizable && after > state.kv_revision();
         let start = if is_future_revision { Err(state.kv_revision()) } else { Ok(after) };
-        Ok(Watch::new(self.group.clone(), prefix, start, permit, self.gaps.clone()))
+        Ok(Watch::new(self.group.clone(), prefix, start, permit, self.gaps.clone()).for_site(self.site_keys.clone()))
     }
 
     /// Commits a write that counts against the cluster's write rate limit.
@@ -177,28 +181,35 @@ impl Kv {
     /// write is rejected if the task has been replaced.
     async fn commit(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
         self.group.admit_user_write()?;
-        let command = match self.fence.clone() {
-            Some((task, fence)) => Command::Fenced { task, fence, write: Box::new(command) },
-            None => command,
-        };
-        self.group.propose_with_id(id, command).await
+        self.group.propose_with_id(id, self.origin.wrap(command)).await
     }
 
     /// Executes a task's operation within `apps/<app>/`. The task must be assigned to `worker`.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] if the worker has no such task; otherwise as [`Kv::execute`].
-    pub(crate) async fn execute_for_task(&self, worker: NodeId, mut operation: TaskKv) -> Result<KvResponse, Failure> {
-        let (prefix, fence) = {
+    /// [`Code::Forbidden`] if the worker has no such task, or the task lacks a right; otherwise as [`Kv::execute`].
+    pub(crate) async fn execute_for_task(&self, worker: &Peer, operation: TaskKv) -> Result<KvResponse, Failure> {
+        let TaskKv { task, fence, write, request } = operation;
+        let (prefix, request, kv) = {
             let state = self.group.state();
-            let caller = TaskCaller::find(&state, worker, &operation.task, operation.fence)?;
-            if let KvRequest::Txn(txn) = &mut operation.request {
-                caller.authorize_txn(txn)?;
-            }
-            (caller.key_prefix(), caller.fence())
+            let caller = TaskCaller::find(&state, worker, &task, fence)?;
+            let prefix = caller.key_prefix();
+            let mut request = add_key_prefix(&prefix, request);
+            caller.authorize_kv(&mut request)?;
+            let watch_permits = Arc::clone(&self.task_watch_permits);
+            (
+                prefix,
+                request,
+                Self { origin: caller.origin(), site_keys: caller.site_keys(), watch_permits, ..self.clone() },
+            )
         };
-        let kv = Self { fence, watch_permits: Arc::clone(&self.task_watch_permits), ..self.clone() };
-        let reply = kv.execute(operation.write, add_key_prefix(&prefix, operation.request)).await?;
+        let mut reply = kv.execute(write, request).await?;
+        // The task may have lost a right while its watch was waiting.
+        if let KvReply::Changes { changes, .. } = &mut reply
+            && let Some(keys) = TaskCaller::find(&self.group.state(), worker, &task, fence)?.site_keys()
+        {
+            changes.retain(|(KvChange::Put(KvEntry { key, .. }) | KvChange::Delete { key, .. })| keys.can_read(key));
+        }
         Ok(self.with_index(strip_key_prefix(&prefix, reply)))
     }
 
@@ -332,7 +343,6 @@ fn too_long_failure(subject: &str, length: usize, limit: usize) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_wire::kv::KvEntry;
 
     #[test]
     fn task_keys_are_confined_to_the_app_prefix() {

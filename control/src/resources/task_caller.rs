@@ -1,25 +1,60 @@
-//! Authorizes what a worker does on behalf of a task: it may use the app's keys and the flow's topics, under the task's
-//! fence.
+//! Authorizes what a worker does on behalf of a task, by the rights of the task's flow, and marks the task's writes.
 
-use longshore_state::{State, Task};
-use longshore_wire::kv::{Txn, TxnOp};
+use longshore_state::{Command, State, Task, Writer};
+use longshore_transport::Peer;
+use longshore_wire::kv::{KvRequest, TxnOp};
+use longshore_wire::level::RIGHTS;
+use longshore_wire::rights::{KeyScope, SiteKeys, TopicRight};
+use longshore_wire::topic::{Commit, TopicRequest};
 use longshore_wire::worker::Fence;
-use longshore_wire::{Code, Failure, NodeId, TaskId};
+use longshore_wire::{Code, Failure, TaskId};
 
 /// A task that is assigned to the calling worker.
 pub(super) struct TaskCaller<'a> {
     state: &'a State,
     task: &'a Task,
+    /// The worker's site, if its session has proved it.
+    site: Option<&'a str>,
     /// The fencing token that the worker sent, which lets the cluster reject writes from a replaced run of an exclusive
     /// task. `None` for other tasks.
     fence: Option<Fence>,
 }
 
+/// What the state machine must know of the task that makes a write. Empty for all other callers.
+#[derive(Debug, Clone, Default)]
+pub(super) struct WriteOrigin {
+    /// The id and fencing token of an exclusive task.
+    fence: Option<(TaskId, Fence)>,
+    /// `None` below the feature level that records it.
+    writer: Option<Writer>,
+}
+
+impl WriteOrigin {
+    pub(super) fn wrap(&self, mut write: Command) -> Command {
+        // Writes of keys are the most frequent, and do not depend on their writer.
+        let writer = match &write {
+            Command::Kv(_) => None,
+            Command::Txn(txn) if txn.operations().all(|op| op.topic().is_none()) => None,
+            _ => self.writer.clone(),
+        };
+        if let Some((task, fence)) = self.fence.clone() {
+            write = Command::Fenced { task, fence, write: Box::new(write) };
+        }
+        match writer {
+            Some(writer) => Command::ByTask { writer, write: Box::new(write) },
+            None => write,
+        }
+    }
+}
+
 impl<'a> TaskCaller<'a> {
     /// Looks up task `id`, and checks that it is assigned to `worker`.
-    pub(super) fn find(state: &'a State, worker: NodeId, id: &TaskId, fence: Option<Fence>) -> Result<Self, Failure> {
+    pub(super) fn find(state: &'a State, worker: &Peer, id: &TaskId, fence: Option<Fence>) -> Result<Self, Failure> {
         match state.flows().task(id) {
-            Some(task) if task.node == worker => Ok(Self { state, task, fence }),
+            Some(task) if task.node == worker.node => {
+                let node = state.nodes().node(worker.node).filter(|node| *node.credential == *worker.credential);
+                Ok(Self { state, task, site: node.and_then(|node| state.site_of(node)), fence })
+            }
             // The outcome is unknown: this may be a retry of a write that succeeded before the assignment ended.
             None if fence.is_some() => Err(Failure::unknown(
                 Code::Conflict,
@@ -34,29 +69,110 @@ impl<'a> TaskCaller<'a> {
         format!("apps/{}/", self.task.app)
     }
 
-    /// The task's id and fencing token, which the state machine checks on each write. `None` unless the task is
-    /// exclusive.
-    pub(super) fn fence(&self) -> Option<(TaskId, Fence)> {
+    /// The task's keys, if it is confined to its site.
+    pub(super) fn site_keys(&self) -> Option<SiteKeys> {
+        let is_confined = self.state.flows().key_scope(self.task) == KeyScope::Site;
+        is_confined.then(|| SiteKeys::new(&self.key_prefix(), self.site))
+    }
+
+    pub(super) fn origin(&self) -> WriteOrigin {
+        let Task { id, app, node, .. } = self.task;
         // No assignment has revision 0, so a write without a fence is rejected.
         let fence = self.fence.unwrap_or(Fence { revision: 0, partition: None });
-        self.task.exclusive.then(|| (self.task.id.clone(), fence))
+        let writer = || Writer { task: id.clone(), app: app.clone(), node: *node };
+        WriteOrigin {
+            fence: self.task.exclusive.then(|| (id.clone(), fence)),
+            writer: (self.state.level() >= RIGHTS).then(writer),
+        }
     }
 
-    /// Checks that the calling task may access this topic.
-    pub(super) fn authorize_topic(&self, topic: &str) -> Result<(), Failure> {
-        self.state.flows().check_topic_access(self.task, topic)
+    pub(super) fn authorize_topic(&self, request: &TopicRequest) -> Result<(), Failure> {
+        let check = |right| self.check_right(request.topic(), right);
+        match request {
+            TopicRequest::Append(_) => check(TopicRight::Append),
+            TopicRequest::Commit(commit) => self.check_commit(commit),
+            TopicRequest::Show { group: Some(_), .. } => check(TopicRight::Commit).or_else(|_| check(TopicRight::Read)),
+            TopicRequest::Read(_) | TopicRequest::Show { .. } => check(TopicRight::Read),
+        }
     }
 
-    /// Checks that the task may access every topic in both branches of a transaction. An offset commit without a
-    /// consumer group defaults to the task's instance.
-    pub(super) fn authorize_txn(&self, txn: &mut Txn) -> Result<(), Failure> {
-        for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
-            if let TxnOp::Commit(commit) = op
-                && commit.group.is_empty()
-            {
-                commit.group.clone_from(&self.task.instance);
+    /// Checks a request whose keys have the app's prefix, including both branches of a transaction. An offset commit
+    /// without a consumer group defaults to the task's instance.
+    pub(super) fn authorize_kv(&self, request: &mut KvRequest) -> Result<(), Failure> {
+        if let KvRequest::Txn(txn) = request {
+            for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
+                match op {
+                    TxnOp::Append(append) => self.check_right(&append.topic, TopicRight::Append)?,
+                    TxnOp::Commit(commit) => {
+                        if commit.group.is_empty() {
+                            commit.group.clone_from(&self.task.instance);
+                        }
+                        // Only an operator moves running consumers.
+                        commit.seek = false;
+                        self.check_commit(commit)?;
+                    }
+                    TxnOp::Put { .. } | TxnOp::Delete { .. } | TxnOp::Get { .. } => (),
+                }
             }
         }
-        txn.operations().filter_map(TxnOp::topic).try_for_each(|topic| self.authorize_topic(topic))
+        self.site_keys().map_or(Ok(()), |keys| self.check_keys(&keys, request))
+    }
+
+    fn check_keys(&self, keys: &SiteKeys, request: &KvRequest) -> Result<(), Failure> {
+        let read = |key: &str| if keys.can_read(key) { Ok(()) } else { Err(keys.missing("read", key)) };
+        let write = |key: &str, lease: Option<u64>| {
+            if !keys.can_write(key) {
+                return Err(keys.missing("write", key));
+            }
+            lease.map_or(Ok(()), |lease| self.check_lease(lease))
+        };
+        match request {
+            KvRequest::Get { key, .. } => read(key),
+            KvRequest::Put { key, lease, .. } => write(key, *lease),
+            KvRequest::Delete { key, .. } => write(key, None),
+            KvRequest::List { prefix, .. } | KvRequest::Watch { prefix, .. } if !keys.can_list(prefix) => read(prefix),
+            KvRequest::List { .. } | KvRequest::Watch { .. } | KvRequest::Grant { .. } => Ok(()),
+            KvRequest::Txn(txn) => {
+                txn.compare.iter().try_for_each(|compare| read(&compare.key))?;
+                txn.operations().try_for_each(|op| match op {
+                    TxnOp::Get { key } => read(key),
+                    TxnOp::Put { key, lease, .. } => write(key, *lease),
+                    TxnOp::Delete { key } => write(key, None),
+                    TxnOp::Append(_) | TxnOp::Commit(_) => Ok(()),
+                })
+            }
+        }
+    }
+
+    /// A lease holds a limited number of keys, so a site must not fill one of another's. A lease that this node does
+    /// not know has expired, or has just been granted.
+    fn check_lease(&self, id: u64) -> Result<(), Failure> {
+        let Some((lease, _)) = self.state.lease(id) else { return Ok(()) };
+        let worker = lease.worker.and_then(|worker| self.state.nodes().node(worker));
+        if worker.is_some_and(|worker| self.state.site_of(worker) == self.site) {
+            return Ok(());
+        }
+        let message = format!(
+            "the flow lacks the right to use lease {id}: it has keys = \"site\", and no task of its site was granted that lease"
+        );
+        Err(Failure::new(Code::Forbidden, message))
+    }
+
+    fn check_right(&self, topic: &str, right: TopicRight) -> Result<(), Failure> {
+        self.state.flows().check_topic_right(self.task, topic, right)
+    }
+
+    /// The narrow right does not extend to a group that is named after another worker's task.
+    fn check_commit(&self, Commit { topic, group, .. }: &Commit) -> Result<(), Failure> {
+        self.check_right(topic, TopicRight::Commit)?;
+        let flows = self.state.flows();
+        let is_foreign = *group != self.task.instance
+            && flows.task(&TaskId(group.clone())).is_some_and(|other| other.node != self.task.node);
+        if is_foreign && !flows.has_plain_topic(self.task, topic) {
+            let message =
+                format!("the right 'commit' does not cover group '{group}', which belongs to another worker's task");
+            return Err(Failure::new(Code::Forbidden, message));
+        }
+        Ok(())
     }
 }

@@ -2,15 +2,16 @@
 //!
 //! A follower of a topic is only a position and a long-polling read, so it has no queue.
 
-use super::task_caller::TaskCaller;
+use super::task_caller::{TaskCaller, WriteOrigin};
 use crate::consensus::Group;
 use longshore_http::topics::Store;
 use longshore_state::{Command, Reply, State, Topic, TopicCommand, check_commit};
+use longshore_transport::Peer;
 use longshore_wire::kv::{Consistency, WriteId};
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::topic::{Append, Commit, Page, Read, Start, TopicReply, TopicRequest, check_records};
-use longshore_wire::worker::{Fence, TaskTopic, TopicResponse};
-use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId};
+use longshore_wire::worker::{TaskTopic, TopicResponse};
+use longshore_wire::{Code, Failure, RequestId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -32,9 +33,8 @@ pub(crate) struct Topics {
     follower_permits: Arc<Semaphore>,
     /// Limits the concurrent long-polling reads of tasks.
     task_follower_permits: Arc<Semaphore>,
-    /// The exclusive task that this clone serves and its fencing token, which the state machine checks on each write.
-    /// `None` for all other callers.
-    fence: Option<(TaskId, Fence)>,
+    /// The task that this clone serves.
+    origin: WriteOrigin,
 }
 
 impl Store for Topics {
@@ -58,27 +58,29 @@ impl Topics {
             group,
             follower_permits: permits(MAX_FOLLOWERS),
             task_follower_permits: permits(MAX_TASK_FOLLOWERS),
-            fence: None,
+            origin: WriteOrigin::default(),
         }
     }
 
-    /// Executes a task's request. The task must be assigned to `worker`, and its flow must declare the topic.
-    pub(crate) async fn execute_for_task(
-        &self,
-        worker: NodeId,
-        mut operation: TaskTopic,
-    ) -> Result<TopicResponse, Failure> {
-        let fence = {
+    /// Executes a task's request. The task must be assigned to `worker`, and have the right.
+    pub(crate) async fn execute_for_task(&self, worker: &Peer, operation: TaskTopic) -> Result<TopicResponse, Failure> {
+        let TaskTopic { task, fence, write, mut request } = operation;
+        let authorize = |request: &TopicRequest| {
             let state = self.group.state();
-            let caller = TaskCaller::find(&state, worker, &operation.task, operation.fence)?;
-            caller.authorize_topic(operation.request.topic())?;
-            caller.fence()
+            let caller = TaskCaller::find(&state, worker, &task, fence)?;
+            caller.authorize_topic(request).map(|()| caller.origin())
         };
-        let topics = Self { fence, follower_permits: Arc::clone(&self.task_follower_permits), ..self.clone() };
-        if let TopicRequest::Commit(commit) = &mut operation.request {
+        let origin = authorize(&request)?;
+        let topics = Self { origin, follower_permits: Arc::clone(&self.task_follower_permits), ..self.clone() };
+        if let TopicRequest::Commit(commit) = &mut request {
             commit.seek = false;
         }
-        let reply = topics.execute(operation.write, operation.request).await?;
+        let waiting_read = matches!(&request, TopicRequest::Read(read) if read.wait).then(|| request.clone());
+        let reply = topics.execute(write, request).await?;
+        if let Some(request) = waiting_read {
+            // The task may have lost the right meanwhile.
+            authorize(&request)?;
+        }
         Ok(TopicResponse { index: self.group.committed_index(), reply })
     }
 
@@ -139,11 +141,7 @@ impl Topics {
 
     async fn write(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
         self.group.admit_user_write()?;
-        let command = match self.fence.clone() {
-            Some((task, fence)) => Command::Fenced { task, fence, write: Box::new(command) },
-            None => command,
-        };
-        self.group.propose_with_id(id, command).await
+        self.group.propose_with_id(id, self.origin.wrap(command)).await
     }
 
     /// Reads a page of records. If `read.wait` is set and there are none, long-polls for new ones.

@@ -25,7 +25,8 @@ pub(super) struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    /// Writes the upload to a new file and syncs it. Passes every chunk to `on_chunk`. Returns the file and its size.
+    /// Writes the upload to a new file and syncs it. Passes every chunk to `on_chunk`, which may reject it. Returns
+    /// the file and its size.
     ///
     /// # Errors
     /// [`Code::TooLarge`], [`Code::NoSpace`] or [`Code::Timeout`]; [`Code::Corrupt`] if the upload is interrupted, and
@@ -34,7 +35,7 @@ impl Upload<'_> {
         &self,
         mut reader: impl AsyncRead + Unpin,
         path: PathBuf,
-        mut on_chunk: impl FnMut(&[u8]),
+        mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<(TempFile, u64), Failure> {
         let Self { kind, max_bytes, disk } = self;
         let incoming = TempFile { path };
@@ -61,7 +62,7 @@ impl Upload<'_> {
             if !disk.fits(total_bytes) {
                 return Err(self.no_space_failure(total_bytes));
             }
-            on_chunk(&buffer[..count]);
+            on_chunk(&buffer[..count])?;
             file.write_all(&buffer[..count]).await.map_err(|error| disk_failure(path, &error))?;
         }
         file.sync_all().await.map_err(|error| disk_failure(path, &error))?;

@@ -9,8 +9,10 @@
 //!
 //! A session that no proxy uses and that carries no stream is closed after a timeout, with a redirect to the owner.
 
+mod downloads;
 mod drain;
 mod events;
+mod limits;
 mod outbox;
 mod replaced;
 mod reports;
@@ -28,13 +30,14 @@ use crate::resources::topics::Topics;
 use crate::services::Services;
 use crate::workers::{AttachedSession, Attacher, Successors, WorkerConnection, redirect};
 use bytes::Bytes;
+use limits::{LimitsByWorker, MAX_SESSIONS_PER_WORKER, WorkerLimits};
 use longshore_state::Command;
 use longshore_transport::{
     AuthenticatedLink, Head, Peer, RejectAll, Request, Session, SessionHandler, SessionOptions, Stream, splice,
 };
 use longshore_wire::credential::{NewSecret, OwnSecret};
 use longshore_wire::data::Removal;
-use longshore_wire::file::{DeltaGet, FileContent, FileGet};
+use longshore_wire::file::FileGet;
 use longshore_wire::heartbeat::Leases;
 use longshore_wire::info::{MAX_NODE_INFO_BYTES, NodeSummary};
 use longshore_wire::level::DURABLE_WORKERS;
@@ -47,7 +50,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 /// A worker that does not attach within this time is disconnected.
@@ -59,9 +61,6 @@ const UNUSED_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const MOVED_SESSION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a worker's session is checked for being unused.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of concurrent downloads by one worker. Further downloads wait, so that one slow worker cannot
-/// take the download permits of all others.
-const MAX_DOWNLOADS_PER_WORKER: usize = 16;
 
 /// The state that all worker sessions share.
 #[derive(Debug)]
@@ -76,6 +75,7 @@ pub(crate) struct WorkerContext {
     members: events::MemberReaders,
     /// Predicts which control node would take over each worker if this one failed.
     successors: Successors,
+    limits: LimitsByWorker,
     next_session_id: AtomicU64,
 }
 
@@ -99,32 +99,8 @@ impl WorkerContext {
             lifecycle,
             members,
             successors,
+            limits: LimitsByWorker::default(),
             next_session_id: AtomicU64::new(0),
-        }
-    }
-
-    /// Sends a worker the requested content: a queued or cached file, or else an app's archive with that digest.
-    async fn serve_download(&self, content: FileContent, options: SendOptions, stream: Stream) {
-        let state = self.attacher.group.state();
-        let is_blob = state.queue().has_file(content.digest)
-            || (!self.files.can_serve(content) && state.flows().blobs().contains_key(&content.digest));
-        drop(state);
-        if !is_blob {
-            return self.files.serve_worker(content, options, stream).await;
-        }
-        self.attacher.proxies.send_archive(content.digest, options, stream).await;
-    }
-
-    /// Sends a worker an archive or a binary as a difference.
-    async fn serve_delta(&self, request: &DeltaGet, mut stream: Stream) {
-        let result = if self.attacher.group.state().flows().blobs().contains_key(&request.content.digest) {
-            self.attacher.proxies.send_archive_delta(self.files.deltas(), request, &mut stream).await
-        } else {
-            self.files.send_delta(request, &mut stream).await
-        };
-        if let Err(failure) = result {
-            tracing::debug!(digest = %request.content.digest, %failure, "failed to send a difference");
-            stream.reset(failure);
         }
     }
 
@@ -150,8 +126,7 @@ struct WorkerSession {
     leases: Mutex<Leases>,
     /// The control node that would take over the worker if this one failed, as last sent in a heartbeat reply.
     successor: Mutex<Option<ShortId>>,
-    /// Limits this worker's concurrent downloads.
-    download_permits: Semaphore,
+    limits: Arc<WorkerLimits>,
 }
 
 /// Handles the requests, notifications and streams of one worker.
@@ -172,9 +147,13 @@ pub(super) fn start(
         ticket: TicketSender::default(),
         leases: Mutex::default(),
         successor: Mutex::default(),
-        download_permits: Semaphore::new(MAX_DOWNLOADS_PER_WORKER),
+        limits: context.limits.get(authenticated.peer.node),
     });
     let session = Session::start(authenticated, options, Arc::new(WorkerHandler(Arc::clone(&worker))));
+    if Arc::strong_count(&worker.limits) > MAX_SESSIONS_PER_WORKER {
+        let message = format!("this worker already has {MAX_SESSIONS_PER_WORKER} sessions with this control node");
+        session.close(Failure::new(Code::Busy, message));
+    }
     (session.clone(), worker.supervise(session))
 }
 
@@ -231,18 +210,20 @@ impl SessionHandler for WorkerHandler {
             class::KV | class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached_failure())),
             class::KV => match decode_body::<TaskKv>(&request.body) {
                 Ok(operation) => {
-                    let kv = this.context.kv.clone();
-                    let worker = this.peer.node;
-                    request.spawn(async move { Ok(encode(&kv.execute_for_task(worker, operation).await?).into()) });
+                    let worker = Arc::clone(this);
+                    request.spawn(async move {
+                        Ok(encode(&worker.context.kv.execute_for_task(&worker.peer, operation).await?).into())
+                    });
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
             class::OUTBOX | class::OUTBOX_REPORT => outbox::handle_request(this, request),
             class::TOPIC => {
-                let topics = this.context.topics.clone();
-                let worker = this.peer.node;
+                let worker = Arc::clone(this);
                 let operation = decode_body(&request.body);
-                request.spawn(async move { Ok(encode(&topics.execute_for_task(worker, operation?).await?).into()) });
+                request.spawn(async move {
+                    Ok(encode(&worker.context.topics.execute_for_task(&worker.peer, operation?).await?).into())
+                });
             }
             class::SERVICE_PROVIDERS => {
                 let page = this.list_providers(&request.body);
@@ -271,28 +252,19 @@ impl SessionHandler for WorkerHandler {
         let lifecycle = &self.0.context.lifecycle;
         match head.class {
             class::BLOB_GET => match decode_body::<Digest>(&body) {
-                Ok(digest) => lifecycle.spawn_task(async move {
-                    let _permit = worker.download_permits.acquire().await;
-                    worker.context.attacher.proxies.send_whole_archive(worker.peer.node, digest, stream).await;
-                }),
+                Ok(digest) => lifecycle.spawn_task(async move { worker.serve_whole_archive(digest, stream).await }),
                 Err(failure) => stream.reset(failure),
             },
             class::FILE_GET | class::FILE_GET_ZSTD => match decode_body(&body) {
                 Ok(FileGet { content, offset, xz }) => {
                     let options =
                         SendOptions { offset, rate: content.rate, zstd: head.class == class::FILE_GET_ZSTD, xz };
-                    lifecycle.spawn_task(async move {
-                        let _permit = worker.download_permits.acquire().await;
-                        worker.context.serve_download(content, options, stream).await;
-                    });
+                    lifecycle.spawn_task(async move { worker.serve_download(content, options, stream).await });
                 }
                 Err(failure) => stream.reset(failure),
             },
             class::FILE_GET_DELTA => match decode_body(&body) {
-                Ok(request) => lifecycle.spawn_task(async move {
-                    let _permit = worker.download_permits.acquire().await;
-                    worker.context.serve_delta(&request, stream).await;
-                }),
+                Ok(request) => lifecycle.spawn_task(async move { worker.serve_delta(&request, stream).await }),
                 Err(failure) => stream.reset(failure),
             },
             class::MEMBERS if worker.connection().is_none() => stream.reset(not_attached_failure()),
@@ -316,7 +288,9 @@ impl SessionHandler for WorkerHandler {
 async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure>) -> Result<Bytes, Failure> {
     let claim = claim?;
     // Check first, so that a worker cannot fill the Raft log with arbitrary task names.
-    group.state().flows().find_task(&claim.task)?;
+    if group.state().flows().find_task(&claim.task)?.node != node {
+        return Err(Failure::new(Code::Forbidden, format!("task {} is not one of this worker's tasks", claim.task)));
+    }
     group.propose_one(Command::ClaimTick { node, claim }).await.map(|_| Bytes::new())
 }
 

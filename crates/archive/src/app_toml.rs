@@ -8,6 +8,7 @@ mod secrets;
 mod services;
 mod supervision;
 mod templates;
+mod topics;
 mod watch;
 
 pub(crate) use diagnostics::{line_of, suggestion};
@@ -17,6 +18,7 @@ use crate::manifest::{DOCKER, EXEC};
 use crate::troy::TROY;
 use longshore_wire::app::{COMPOSE_RUNTIME, Flow, RequestEntry, check_name};
 use longshore_wire::data::DataPolicy;
+use longshore_wire::rights::KeyScope;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 use serde::Deserialize;
@@ -138,7 +140,9 @@ struct RawFlow {
     data: DataPolicy,
     /// The topics that the flow's tasks may access.
     #[serde(default)]
-    topics: Vec<Spanned<String>>,
+    topics: Vec<Spanned<toml::Value>>,
+    #[serde(default)]
+    keys: KeyScope,
     #[serde(default)]
     serves: BTreeMap<Spanned<String>, services::RawServedPort>,
     #[serde(default)]
@@ -302,12 +306,6 @@ impl Source<'_> {
         Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
     }
 
-    /// Validates a topic name.
-    fn topic(&self, name: Spanned<String>) -> Result<String, ArchiveError> {
-        longshore_wire::topic::check_name(name.get_ref()).map_err(|reason| self.error_at(name.span().start, reason))?;
-        Ok(name.into_inner())
-    }
-
     /// Validates and converts a flow's `limits` table.
     fn limits(&self, raw: RawLimits) -> Result<Limits, ArchiveError> {
         let files = |count: &i64| (8..=1 << 20).contains(count).then(|| count.unsigned_abs());
@@ -365,7 +363,7 @@ impl Source<'_> {
             |text: &str| if text == "socket" { Ok(Ready::Socket) } else { parse_duration_ms(text).map(Ready::After) };
         let single_word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         let secrets = self.secrets(raw.secrets, raw.registry_login.as_ref(), runtime, raw.image.as_ref())?;
-        let topics = raw.topics.into_iter().map(|name| self.topic(name)).collect::<Result<_, _>>()?;
+        let topics = self.topics(raw.topics)?;
         let settings = TaskSettings {
             registry_login: raw.registry_login.map(Spanned::into_inner),
             entry: self.entry(raw.entry)?,
@@ -389,9 +387,12 @@ impl Source<'_> {
             serves: self.serves(raw.serves)?,
             uses: self.uses(raw.uses)?,
             compose: self.compose_files(raw.compose)?,
+            topic_rights: topics.rights,
+            keys: raw.keys,
         };
         let runtime = (is_compose || runtime != app_runtime).then(|| runtime.to_owned());
-        Ok(Flow { settings, args, data: raw.data, topics, secrets, reserve: self.reserve(raw.reserve)?, runtime })
+        let reserve = self.reserve(raw.reserve)?;
+        Ok(Flow { settings, args, data: raw.data, topics: topics.names, secrets, reserve, runtime })
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
             || flow.settings.image.is_some()
             || flow.settings.stop_signal != StopSignal::Term
         {
-            let keys = "`data`, `env`, `files`, `health`, `restart`, `schedule`, `secrets`, `serves`, `stop.timeout`, `limits`, `reserve`, `topics`, `user`, `uses` and `watch`";
+            let keys = "`data`, `env`, `files`, `health`, `keys`, `restart`, `schedule`, `secrets`, `serves`, `stop.timeout`, `limits`, `reserve`, `topics`, `user`, `uses` and `watch`";
             return Err(failed(format!("{APP_TOML} can set only {keys} for the Troy flow '{name}'")));
         }
     }

@@ -49,6 +49,14 @@ pub struct Proposal {
     pub command: Command,
 }
 
+/// The task that makes a write, as the control node that manages its worker has verified.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Writer {
+    pub task: TaskId,
+    pub app: String,
+    pub node: NodeId,
+}
+
 /// A change to the replicated state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -301,6 +309,8 @@ pub enum Command {
         /// The write to apply if the task's assignment is still current.
         write: Box<Command>,
     },
+    /// A task's append, commit, transaction or lease grant, which may be [`Command::Fenced`].
+    ByTask { writer: Writer, write: Box<Command> },
     /// Records the status of all tasks on a worker. Rejected with [`longshore_wire::Code::StaleEpoch`] unless the epoch
     /// is current.
     ReportTasks {

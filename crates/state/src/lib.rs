@@ -47,7 +47,7 @@ pub use auth::admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, 
 pub use auth::credentials::{Credential, Holder, MAX_CREDENTIALS, MAX_VALID_SECRETS, wrong_holder_message};
 pub use auth::replacements::{ReplacedWorker, Succession};
 pub use auth::tokens::{JoinGrant, MAX_TOKENS, Scope, Token};
-pub use command::{Command, Proposal, SpacePriority};
+pub use command::{Command, Proposal, SpacePriority, Writer};
 pub use deadlines::Deadlines;
 pub use dedup::DEFAULT_DEDUP_CAPACITY;
 pub use event::{AUDIT_DROPPED_KIND, CLUSTER_ACTOR, Category, NewEvent, format_time, list_names};

@@ -20,6 +20,7 @@ mod reports;
 mod restore;
 mod site;
 mod site_addresses;
+mod task_writes;
 mod ticks;
 mod topics;
 
@@ -199,14 +200,14 @@ impl State {
             Command::SetSiteAddresses { node, addresses } => self.set_site_addresses(*node, addresses),
             Command::SetWorkerLevel { node, boot, level } => self.nodes_mut().set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
-            Command::Txn(txn) => self.txn(ctx, txn),
-            Command::Append(append) => self.append(ctx, append),
+            Command::Txn(txn) => self.txn(ctx, txn, None),
+            Command::Append(append) => self.append(ctx, append, None),
             Command::Outbox(command) => self.apply_outbox_command(ctx, command),
             Command::Response(command) => self.responses.apply(ctx, command),
             Command::Topic(command) => self.apply_topic_command(ctx, command),
             Command::GrantLease { ttl_ms } => {
                 let id = self.flows.next_revision(ctx);
-                self.kv.grant(id, *ttl_ms)
+                self.kv.grant(id, *ttl_ms, None)
             }
             Command::RenewLease { lease } => self.kv.renew(*lease),
             Command::RevokeLease { lease, renewals } => self.kv.revoke(*lease, *renewals),
@@ -255,7 +256,11 @@ impl State {
             Command::ReleaseWorkers(workers) => self.flows.release_workers(workers),
             Command::ReleaseLeases { workers, up_to } => self.flows.release_leases(workers, *up_to),
             Command::SetStartError { task, revision, error } => self.flows.set_start_error(task, *revision, error),
-            Command::Fenced { task, fence, write } => self.execute_fenced(ctx, task, *fence, write),
+            Command::Fenced { task, fence, write } => {
+                self.check_fenced(task, *fence, write)?;
+                self.execute(ctx, write)
+            }
+            Command::ByTask { writer, write } => self.execute_by_task(ctx, writer, write),
             Command::ReportTasks { node, epoch, tasks, ended } => {
                 self.flows.report_tasks(ctx, (*node, *epoch), tasks, None, ended)
             }

@@ -32,8 +32,11 @@ pub struct Outboxes {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct WorkerOutbox {
     backlogs: Vec<OutboxBacklog>,
-    /// Each app and topic that an earlier task or version on this worker has declared, oldest first.
+    /// Below feature level 10: each topic that any flow of an earlier task's app has declared, with the app, oldest first.
     grants: Vec<(String, String)>,
+    /// The instance, app and topic of each right to append that an earlier task on this worker had, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    instance_grants: Vec<(String, String, String)>,
     /// The log index at which the worker was last removed, or 0.
     removed: u64,
 }
@@ -68,19 +71,27 @@ impl Outboxes {
         }
     }
 
-    /// Iterates over a worker's remembered grants, as app and topic.
-    pub(crate) fn grants(&self, node: NodeId) -> impl Iterator<Item = (&str, &str)> {
-        let grants = self.by_node.get(&node).into_iter().flat_map(|outbox| &outbox.grants);
-        grants.map(|(app, topic)| (app.as_str(), topic.as_str()))
+    /// Iterates over a worker's remembered grants, as instance (if recorded), app and topic.
+    pub(crate) fn grants(&self, node: NodeId) -> impl Iterator<Item = (Option<&str>, &str, &str)> {
+        self.by_node.get(&node).into_iter().flat_map(|outbox| {
+            let old = outbox.grants.iter().map(|(app, topic)| (None, app.as_str(), topic.as_str()));
+            old.chain(outbox.instance_grants.iter().map(|(name, app, topic)| (Some(&**name), &**app, &**topic)))
+        })
     }
 
-    pub(crate) fn grant(&mut self, node: NodeId, app: &str, topic: &str) {
-        let grants = &mut Arc::make_mut(self.by_node.entry(node).or_default()).grants;
-        let grant = (app.to_owned(), topic.to_owned());
-        grants.retain(|earlier| *earlier != grant);
-        grants.push(grant);
-        if grants.len() > MAX_GRANTS {
-            grants.remove(0);
+    pub(crate) fn grant(&mut self, node: NodeId, instance: Option<&str>, app: &str, topic: &str) {
+        let outbox = Arc::make_mut(self.by_node.entry(node).or_default());
+        match instance {
+            Some(name) => remember(&mut outbox.instance_grants, (name.to_owned(), app.to_owned(), topic.to_owned())),
+            None => remember(&mut outbox.grants, (app.to_owned(), topic.to_owned())),
         }
+    }
+}
+
+fn remember<T: PartialEq>(grants: &mut Vec<T>, grant: T) {
+    grants.retain(|earlier| *earlier != grant);
+    grants.push(grant);
+    if grants.len() > MAX_GRANTS {
+        grants.remove(0);
     }
 }

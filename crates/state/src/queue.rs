@@ -114,9 +114,10 @@ impl Queue {
         self.entries().filter_map(Entry::needed_blob).map(|blob| blob.digest)
     }
 
-    /// Whether an unfinished entry needs this file.
-    pub fn has_file(&self, digest: Digest) -> bool {
-        self.files().any(|file| file == digest)
+    /// Whether an unfinished entry has this file for this worker.
+    pub fn has_file(&self, worker: NodeId, digest: Digest) -> bool {
+        let entries = self.entries().filter(|entry| entry.target(worker).is_some());
+        entries.filter_map(Entry::needed_blob).any(|blob| blob.digest == digest)
     }
 
     /// Whether [`QueueCommand::Expire`] would change anything.

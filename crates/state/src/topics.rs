@@ -6,6 +6,7 @@
 //! read       pages of records, merged across partitions
 //! quota      which appends fit, and who holds the space
 //! events     removal of selected records from the built-in topic
+//! creators   who has created each group, and the share of a site
 //! groups     committed offsets and lag
 //! topic      one topic: chooses partitions, applies retention
 //! partition  chunks by offset, and the gaps that restores have left
@@ -13,6 +14,7 @@
 //! ```
 
 mod chunk;
+mod creators;
 mod events;
 mod groups;
 mod partition;
@@ -23,6 +25,8 @@ mod streams;
 mod topic;
 
 pub use chunk::RecordRef;
+pub(crate) use chunk::Stamp;
+pub(crate) use creators::Creator;
 pub use groups::check_commit;
 pub(crate) use quota::QuotaRule;
 pub(crate) use stored::TopicRecord;
@@ -178,26 +182,27 @@ impl Topics {
     pub(crate) fn append(
         &mut self,
         append: &Append,
-        now_ms: u64,
+        stamp: Stamp<'_>,
         rule: QuotaRule,
     ) -> Result<Vec<OffsetRange>, Failure> {
-        self.append_records(&append.topic, &append.records, (now_ms, None), rule)
+        self.append_records(&append.topic, &append.records, stamp, rule)
     }
 
     fn append_records(
         &mut self,
         name: &str,
         records: &[NewRecord],
-        (now_ms, written_ms): (u64, Option<u64>),
+        stamp: Stamp<'_>,
         rule: QuotaRule,
     ) -> Result<Vec<OffsetRange>, Failure> {
-        let added = (check_records(name, records)? + records.len() * chunk::header_bytes(written_ms)) as u64;
+        let added =
+            (check_records(name, records)? + records.len() * chunk::header_bytes(stamp.written_ms, stamp.node)) as u64;
         let topic = self.find(name)?;
         records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
         let (used, quota) = self.usage();
         // Retention may free as much as the append adds, so try the append and roll it back if it exceeds the quota.
         let before = (used + added > quota).then(|| self.clone());
-        let ranges = self.modify(name, |topic| topic.append(records, now_ms, written_ms))?;
+        let ranges = self.modify(name, |topic| topic.append(records, stamp))?;
         if let Some(before) = before
             && self.bytes > quota.max(used)
             && (rule == QuotaRule::Strict || !before.may_exceed_quota(before.find(name)?, self.bytes))
@@ -225,7 +230,7 @@ impl Topics {
     pub fn append_event(&mut self, partition: u32, now_ms: u64, key: Option<&str>, value: &[u8], max_bytes: u64) {
         let Some(topic) = self.by_name.get_mut(EVENTS).map(Arc::make_mut) else { return };
         let key = key.filter(|key| key.len() <= MAX_KEY_BYTES).map(str::to_owned);
-        topic.append(&[NewRecord { key, value: value.to_vec(), partition: Some(partition) }], now_ms, None);
+        topic.append(&[NewRecord { key, value: value.to_vec(), partition: Some(partition) }], Stamp::new(now_ms, None));
         topic.modify_partition(partition, |partition| {
             while partition.bytes > max_bytes && partition.records > 1 {
                 partition.pop();

@@ -2,6 +2,7 @@
 
 use crate::data::{DataPolicy, is_default};
 use crate::resources::Resources;
+use crate::rights::TopicRight;
 use crate::settings::TaskSettings;
 use crate::{Digest, level, secret};
 use serde::{Deserialize, Serialize};
@@ -104,6 +105,11 @@ pub struct Flow {
 }
 
 impl Flow {
+    /// Whether the flow declares a topic with this right.
+    pub fn can(&self, topic: &str, right: TopicRight) -> bool {
+        self.topics.contains(topic) && self.settings.allows(topic, right)
+    }
+
     #[deny(unused_variables)]
     fn level(&self) -> u32 {
         let Self { settings, args: _, data, topics, secrets, reserve, runtime } = self;

@@ -33,6 +33,8 @@ pub const PLANNED_ROLLOUTS: u32 = 10;
 pub const INCIDENTS: u32 = PLANNED_ROLLOUTS;
 /// The feature level that adds the runtime `compose`, and a runtime for each flow.
 pub const COMPOSE: u32 = PLANNED_ROLLOUTS;
+/// The feature level that adds narrow rights, the node of a record, and the shares of sites.
+pub const RIGHTS: u32 = PLANNED_ROLLOUTS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = PLANNED_ROLLOUTS;
 

@@ -35,6 +35,7 @@ pub mod note;
 pub mod outbox;
 pub mod peer;
 pub mod resources;
+pub mod rights;
 pub mod schedule;
 pub mod secret;
 pub mod service;

@@ -4,6 +4,7 @@ use crate::app::Flow;
 use crate::data::{DataPolicy, DataSpec, is_default};
 use crate::health::HealthCheck;
 use crate::resources::Resources;
+use crate::rights::{KeyScope, TopicRight};
 use crate::schedule::Schedule;
 use crate::service::{ServedPort, Upstream};
 use crate::task::{Limits, Ready, RestartPolicy, StopSignal, TaskSpec};
@@ -53,9 +54,17 @@ pub struct TaskSettings {
     pub uses: BTreeMap<String, Upstream>,
     /// For the runtime `compose`: the archive paths of its files, in order. If empty, Compose finds them itself.
     pub compose: Vec<String>,
+    /// The rights on those of [`Flow::topics`] that list them. The flow has every right on the others.
+    pub topic_rights: BTreeMap<String, BTreeSet<TopicRight>>,
+    pub keys: KeyScope,
 }
 
 impl TaskSettings {
+    /// Whether a right on a declared topic is granted.
+    pub fn allows(&self, topic: &str, right: TopicRight) -> bool {
+        self.topic_rights.get(topic).is_none_or(|rights| rights.contains(&right))
+    }
+
     /// The lowest feature level that supports these settings. A new field does not compile until it is handled here.
     #[deny(unused_variables)]
     pub(crate) fn level(&self) -> u32 {
@@ -79,6 +88,8 @@ impl TaskSettings {
             serves,
             uses,
             compose,
+            topic_rights,
+            keys,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -91,6 +102,7 @@ impl TaskSettings {
             (watch_digest.is_some(), level::SAFE_CHANGES),
             (true, *syntax_level),
             (!compose.is_empty(), level::COMPOSE),
+            (!topic_rights.is_empty() || !is_default(keys), level::RIGHTS),
             (!serves.is_empty() || !uses.is_empty(), level::SAFE_CHANGES),
         ])
     }
@@ -206,6 +218,10 @@ impl_flat_serde! {
         settings {
             #[serde(default, skip_serializing_if = "Vec::is_empty")]
             compose: Vec<String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            topic_rights: BTreeMap<String, BTreeSet<TopicRight>>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            keys: KeyScope,
         }
     }
 }
@@ -290,6 +306,10 @@ impl_flat_serde! {
             uses: BTreeMap<String, Upstream>,
             #[serde(default, skip_serializing_if = "Vec::is_empty")]
             compose: Vec<String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            topic_rights: BTreeMap<String, BTreeSet<TopicRight>>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            keys: KeyScope,
         }
     }
 }

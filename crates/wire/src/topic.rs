@@ -3,6 +3,7 @@
 
 use crate::data::is_default;
 use crate::kv::{Consistency, MAX_KEY_BYTES};
+use crate::rights::TopicRight;
 use crate::{Code, Failure};
 use serde::{Deserialize, Serialize};
 
@@ -171,6 +172,9 @@ pub struct Page {
     /// Records that follow `items`. They omit the field names, which would take a fifth of a slow link.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packed: Vec<PackedRecord>,
+    /// The [`Record::node`] of the packed records, as runs: how many consecutive records have which node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packed_nodes: Vec<(u32, Option<String>)>,
 }
 
 /// A [`Record`] as an array: partition, offset, time, key and value.
@@ -183,16 +187,23 @@ impl Page {
         let fits = |item: &Item| matches!(item, Item::Record(Record { written_ms: None, .. }));
         let start = self.items.iter().rposition(|item| !fits(item)).map_or(0, |last| last + 1);
         for item in self.items.drain(start..) {
-            if let Item::Record(Record { partition, offset, time_ms, key, value, .. }) = item {
+            if let Item::Record(Record { partition, offset, time_ms, key, value, node, .. }) = item {
                 self.packed.push(PackedRecord(partition, offset, time_ms, key, value));
+                match self.packed_nodes.last_mut() {
+                    Some((count, last)) if *last == node => *count += 1,
+                    _ => self.packed_nodes.push((1, node)),
+                }
             }
         }
+        self.packed_nodes.pop_if(|(_, node)| node.is_none());
     }
 
     /// Moves the packed records back to `items`.
     pub fn unpack(&mut self) {
+        let mut nodes = self.packed_nodes.drain(..).flat_map(|(count, node)| std::iter::repeat_n(node, count as usize));
         for PackedRecord(partition, offset, time_ms, key, value) in self.packed.drain(..) {
-            self.items.push(Item::Record(Record { partition, offset, time_ms, written_ms: None, key, value }));
+            let node = nodes.next().flatten();
+            self.items.push(Item::Record(Record { partition, offset, time_ms, written_ms: None, node, key, value }));
         }
     }
 }
@@ -215,6 +226,9 @@ pub struct Record {
     /// For a record from an outbox: when the worker accepted it, in Unix milliseconds by its clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written_ms: Option<u64>,
+    /// For a record of a task: the name of its worker. From level 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     pub key: Option<String>,
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
@@ -361,8 +375,10 @@ pub fn check_not_builtin(name: &str) -> Result<(), Failure> {
 }
 
 /// The rejection of a topic that a flow does not list.
-pub fn undeclared_topic_message(topic: &str, version: u32) -> String {
-    format!("version {version} of the flow does not declare topic '{topic:.80}'; add it to `topics` in app.toml")
+pub fn undeclared_topic_message(topic: &str, version: u32, right: TopicRight) -> String {
+    format!(
+        "version {version} of the flow does not declare topic '{topic:.80}'; add it to `topics` in app.toml, for the right '{right}'"
+    )
 }
 
 /// Validates a topic name. A name of only digits is rejected, because `--on partitions:16` would be ambiguous.

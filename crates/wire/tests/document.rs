@@ -228,6 +228,8 @@ fn worker_message_fields_are_documented() {
         watch_digest: Some(Digest([0; 32])),
         syntax_level: 9,
         compose: vec![String::new()],
+        topic_rights: [(String::new(), Default::default())].into(),
+        keys: longshore_wire::rights::KeyScope::Site,
         serves: [(String::new(), services::served_port())].into(),
         uses: [(String::new(), services::upstream())].into(),
     };

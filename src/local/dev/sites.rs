@@ -8,14 +8,15 @@ use longshore_transport::{Secret, make_verifier};
 use longshore_wire::Role;
 use longshore_wire::app::Flow;
 use longshore_wire::credential::MIN_ITERATIONS;
+use longshore_wire::rights::KeyScope;
 use longshore_wire::service::Reach;
 
 /// The site of all workers, if an app needs one and `--label` sets none.
 pub(super) const DEFAULT_SITE: &str = "dev";
 
-/// Whether the flow starts only on a worker that has a site.
+/// Whether the flow works only on a worker that has a site.
 pub(super) fn needs_site(flow: &Flow) -> bool {
-    flow.settings.uses.values().any(|upstream| upstream.reach == Reach::Site)
+    flow.settings.keys == KeyScope::Site || flow.settings.uses.values().any(|upstream| upstream.reach == Reach::Site)
 }
 
 /// Gives each worker a credential of its own name, unless an earlier run has. The cluster trusts the site only of a

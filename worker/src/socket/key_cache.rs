@@ -19,6 +19,7 @@ use disk::DiskStore;
 use longshore_http::kv::CachedRead;
 use longshore_spawn::TaskTracker;
 use longshore_wire::kv::{KvReply, KvRequest};
+use longshore_wire::rights::SiteKeys;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure};
 use std::collections::BTreeMap;
@@ -63,6 +64,7 @@ impl KeyCache {
     pub(super) async fn send_and_update<F: Future<Output = Result<KvReply, Failure>>>(
         self: &Arc<Self>,
         scope: &Scope,
+        site_keys: Option<&SiteKeys>,
         request: KvRequest,
         send: impl FnOnce(KvRequest) -> F,
     ) -> Result<KvReply, Failure> {
@@ -73,7 +75,7 @@ impl KeyCache {
         if self.existed_at_start {
             self.load().await;
         }
-        if self.table().apply_reply(scope, (&request_copy, &reply), sent_at, unix_seconds()) {
+        if self.table().apply_reply((scope, site_keys), (&request_copy, &reply), sent_at, unix_seconds()) {
             self.persist().await;
         }
         Ok(reply)

@@ -5,6 +5,8 @@ use crate::background::Background;
 use crate::data_dir::replace_file;
 use longshore_spawn::spawn_blocking;
 use longshore_wire::Labels;
+use longshore_wire::rights::SiteKeys;
+use longshore_wire::service::SITE_LABEL;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,6 +42,11 @@ impl NodeLabels {
     /// Returns the configured labels, overridden by those that operators have set.
     pub(crate) fn merged(&self) -> Labels {
         self.configured.merged(&self.assigned.borrow(), &[])
+    }
+
+    /// The keys of this worker's site. Only the cluster knows the site for certain.
+    pub(super) fn site_keys(&self) -> SiteKeys {
+        SiteKeys::new("", self.assigned.borrow().get(SITE_LABEL).flatten())
     }
 
     /// Replaces the assigned labels. They take effect immediately, and are persisted in the background.

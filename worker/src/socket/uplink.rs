@@ -4,6 +4,7 @@
 //! cluster applies a write only once. A task notices a change of owner only as a slower response.
 
 use super::key_cache::{KeyCache, Scope, scope_of};
+use super::labels::NodeLabels;
 use super::run_state::FENCE;
 use crate::log_index::LogIndex;
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use longshore_http::kv::{CachedRead, Store};
 use longshore_transport::{Backoff, Session};
 use longshore_wire::data::{Removal, RemovalAction};
 use longshore_wire::kv::{Consistency, KvReply, KvRequest, KvResponse, WriteId};
+use longshore_wire::rights::{KeyScope, SiteKeys};
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::topic::TopicReply;
@@ -51,13 +53,20 @@ pub(super) struct TaskStore {
     key_cache: Arc<KeyCache>,
     /// The app's namespace in the key cache.
     scope: Scope,
+    /// Set if the task is confined to the keys of its site. The cache also holds those of the app's other flows.
+    labels: Option<Arc<NodeLabels>>,
 }
 
 impl TaskStore {
-    pub(super) fn new(uplink: Uplink, spec: &TaskSpec, key_cache: Arc<KeyCache>) -> Self {
+    pub(super) fn new(uplink: Uplink, spec: &TaskSpec, key_cache: Arc<KeyCache>, labels: &Arc<NodeLabels>) -> Self {
         let task = spec.task.clone();
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS_PER_TASK));
-        Self { uplink, task, permits, key_cache, scope: scope_of(spec) }
+        let labels = (spec.settings.keys == KeyScope::Site).then(|| Arc::clone(labels));
+        Self { uplink, task, permits, key_cache, scope: scope_of(spec), labels }
+    }
+
+    fn site_keys(&self) -> Option<SiteKeys> {
+        self.labels.as_deref().map(NodeLabels::site_keys)
     }
 
     /// Acquires a permit for a request, and generates a write id unless the task has supplied one.
@@ -88,7 +97,7 @@ impl Store for TaskStore {
         let task = self.task.clone();
         let fence = FENCE.try_get().ok();
         let send = |request| self.uplink.call_kv(TaskKv { task, fence, write: Some(write), request });
-        self.key_cache.send_and_update(&self.scope, request, send).await
+        self.key_cache.send_and_update(&self.scope, self.site_keys().as_ref(), request, send).await
     }
 
     async fn read_cached(&self, key: &str) -> Result<CachedRead, Failure> {
@@ -105,7 +114,12 @@ impl Store for TaskStore {
             uplink.log_index.record(index);
             Ok(reply)
         };
-        self.key_cache.read(&self.scope, key, self.uplink.is_connected().then_some(cluster_read)).await
+        let read = self.key_cache.read(&self.scope, key, self.uplink.is_connected().then_some(cluster_read)).await;
+        let is_from_cluster = read.as_ref().is_ok_and(|read| read.stale_secs.is_none());
+        match self.site_keys() {
+            Some(keys) if !is_from_cluster && !keys.can_read(key) => Err(keys.missing("read", key)),
+            _ => read,
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::resources::Resources;
+use longshore_wire::rights::KeyScope;
 use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
@@ -92,6 +93,8 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         serves,
         uses,
         compose,
+        topic_rights,
+        keys,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
@@ -127,6 +130,11 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         env,
         files,
         topics: topics.into_iter().collect(),
+        topic_rights: topic_rights
+            .into_iter()
+            .map(|(topic, rights)| (topic, rights.iter().map(ToString::to_string).collect()))
+            .collect_map(),
+        keys: (keys == KeyScope::Site).then(|| "site".to_owned()),
         secrets: secrets.into_iter().collect(),
         registry_login,
         watch_digest: watch_digest.map(|digest| digest.to_string()),

@@ -37,8 +37,9 @@ const OLD_WORKER_WARNING: &str =
 pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<UploadedFile, Problem> {
     let connection = input.extension::<ClientConnection>();
     connection.reserve(UPLOAD_MEMORY_BYTES)?;
+    let uploader = input.extension::<Site>().uploader(&api.group.state());
     let reader = StreamReader::new(input.body.into_data_stream().map_err(io::Error::other));
-    let (sha256, size) = api.files.put(std::pin::pin!(reader)).await?;
+    let (sha256, size) = api.files.put(std::pin::pin!(reader), uploader).await?;
     let event = NewEvent::action("file.uploaded", format!("uploaded {size} bytes to a control node"));
     api.group.record_action(event.with("sha256", sha256).with("size", size));
     Ok(UploadedFile { sha256: sha256.to_string(), size, holder: api.node_id.to_string() })

@@ -22,6 +22,8 @@ use std::time::SystemTime;
 
 /// Two releases of `longshore`, and two of `longshore-flow`.
 const MAX_BINARIES_PER_ARCH: usize = 4;
+/// A worker can have any cached file kept, whatever architecture its header names.
+const MAX_BINARIES: usize = 4 * MAX_BINARIES_PER_ARCH;
 /// A binary is kept only if the disk has room for this many, because a base is never worth a full disk.
 const MIN_FREE_SIZES: u64 = 4;
 
@@ -63,10 +65,13 @@ impl Binaries {
         let incoming = TempFile::new(self.dir.join("incoming"));
         io::copy(&mut file, &mut File::create(incoming.path())?)?;
         fs::rename(incoming.path(), &path)?;
-        let mut others = self.paths_where(|name| name.starts_with(&prefix));
-        others.retain(|other| *other != path);
-        others.dyn_sort_by_key(|other| Reverse(modified(other)));
-        others.iter().skip(MAX_BINARIES_PER_ARCH - 1).try_for_each(fs::remove_file)
+        for (prefix, limit) in [(prefix.as_str(), MAX_BINARIES_PER_ARCH), ("", MAX_BINARIES)] {
+            let mut others = self.paths_where(|name| name.starts_with(prefix));
+            others.retain(|other| *other != path);
+            others.dyn_sort_by_key(|other| Reverse(modified(other)));
+            others.iter().skip(limit - 1).try_for_each(fs::remove_file)?;
+        }
+        Ok(())
     }
 
     fn paths_where(&self, matches_name: impl Fn(&str) -> bool) -> Vec<PathBuf> {

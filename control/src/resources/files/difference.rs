@@ -31,7 +31,10 @@ impl Files {
         let no_base = || Failure::new(Code::NotFound, "no control node has the worker's binary");
         let target = self.get(request.content).await?;
         let target_path = target.path().ok_or_else(no_base)?;
-        self.keep_binary(target_path.to_owned(), Some(request.content.digest)).await;
+        // A site cannot upgrade nodes, and a kept copy would escape its share.
+        if target.charge.is_none() {
+            self.keep_binary(target_path.to_owned(), Some(request.content.digest)).await;
+        }
         let mut candidates = Vec::new();
         for digest in request.bases.iter().take(MAX_BASES) {
             if let Some(base) = self.find_base(*digest).await {

@@ -6,6 +6,7 @@
 use crate::consensus::Group;
 use longshore_state::{KvRecord, State};
 use longshore_wire::kv::{KvChange, KvReply};
+use longshore_wire::rights::SiteKeys;
 use prometheus_client::metrics::counter::Counter;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -33,6 +34,8 @@ pub(crate) struct Watch {
     /// Notifies the watch when the replicated state may have new changes.
     changed: watch::Receiver<u64>,
     prefix: String,
+    /// Hides the keys of other sites.
+    site_keys: Option<SiteKeys>,
     /// The last revision that was reported to the reader.
     after: u64,
     /// Whether a gap must be reported before any change.
@@ -53,7 +56,11 @@ impl Watch {
     ) -> Self {
         let changed = group.subscribe_applied();
         let (Ok(after) | Err(after)) = start;
-        Self { group, changed, prefix, after, has_pending_gap: start.is_err(), _permit: permit, gaps }
+        Self { group, changed, prefix, site_keys: None, after, has_pending_gap: start.is_err(), _permit: permit, gaps }
+    }
+
+    pub(super) fn for_site(self, site_keys: Option<SiteKeys>) -> Self {
+        Self { site_keys, ..self }
     }
 
     /// The last revision that was reported.
@@ -97,7 +104,10 @@ impl Watch {
             }
             let state = self.group.state();
             if state.kv_revision() > self.after {
-                let (event, position) = next_changes(&state, &self.prefix, self.after);
+                let (mut event, position) = next_changes(&state, &self.prefix, self.after);
+                if let (WatchUpdate::Changes(changes), Some(keys)) = (&mut event, &self.site_keys) {
+                    changes.retain(|change| keys.can_read(change.key()));
+                }
                 self.after = position;
                 return event;
             }

@@ -100,7 +100,7 @@ fn describe(item: Item) -> RecordLine {
             let reason = if restored { GapReason::Restore } else { GapReason::Retention };
             RecordLine::Gap { gap: RecordGap { partition, from, to, reason } }
         }
-        Item::Record(Record { partition, offset, time_ms, written_ms, key, value }) => {
+        Item::Record(Record { partition, offset, time_ms, written_ms, node, key, value }) => {
             let (value, encoding) = Encoding::encode(value);
             let time = format_time(time_ms);
             let written = written_ms.map(format_time);
@@ -111,6 +111,7 @@ fn describe(item: Item) -> RecordLine {
                 time_ms,
                 written,
                 written_ms,
+                node,
                 key,
                 value,
                 encoding,

@@ -88,6 +88,7 @@ impl Command {
             Self::Audited { who: _, command } => command.level().max(TOPICS),
             Self::RecordEvent { who: _, time_ms: _, event: _ } => TOPICS,
             Self::Fenced { task: _, fence: _, write } => write.level(),
+            Self::ByTask { writer: _, write } => write.level().max(longshore_wire::level::RIGHTS),
             Self::StartInstance(InstanceSpec {
                 instance: _,
                 app: _,

@@ -27,7 +27,7 @@ impl Command {
         match self {
             Self::Audited { command, .. } if command.space_priority() > SpacePriority::None => SpacePriority::Operator,
             Self::Planned { request: Some(request), .. } => request.space_priority(),
-            Self::Fenced { write, .. } => write.space_priority(),
+            Self::Fenced { write, .. } | Self::ByTask { write, .. } => write.space_priority(),
             Self::Txn(txn) if !txn.operations().any(|op| matches!(op, TxnOp::Put { .. } | TxnOp::Append(_))) => {
                 SpacePriority::Automatic
             }

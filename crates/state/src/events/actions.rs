@@ -217,6 +217,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::ReportChanges { .. }
         | Command::SetStartError { .. }
         | Command::Fenced { .. }
+        | Command::ByTask { .. }
         | Command::ReportTasks { .. }
         | Command::BindCredential { .. }
         | Command::AddOwnSecret { .. }

@@ -26,7 +26,7 @@ pub const EVENT_KINDS: &str = "\
     task.blocked task.dropped task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop \
     task.run_lost task.unblocked task.unhealthy \
     token.created token.revoked token.used \
-    topic.append topic.commit topic.created topic.deleted topic.group_deleted topic.updated \
+    topic.append topic.commit topic.created topic.deleted topic.foreign_commit topic.group_deleted topic.updated \
     webhook.added webhook.refused webhook.removed webhook.stopped webhook.tested";
 
 /// A decoded event.

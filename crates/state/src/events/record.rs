@@ -6,7 +6,7 @@
 
 use crate::event::{CLUSTER_ACTOR, Category, NewEvent, format_time};
 use crate::topics::{RecordRef, Topics};
-use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::level::{RIGHTS, SAFE_CHANGES};
 use longshore_wire::topic::EVENTS;
 use serde_json::json;
 use std::cmp::Reverse;
@@ -22,7 +22,7 @@ const FREED_DIVISOR: u64 = 8;
 struct Candidate<'a> {
     offset: u64,
     bytes: u64,
-    /// The caller. For the cluster's own events, also the id of the node that they are about.
+    /// The caller. For the events of the cluster and of tasks, also the id of the node that they are about.
     actor: (&'a str, &'a str),
     /// The event's kind and the magnitude of its size, so that a few huge records cannot displace many ordinary ones.
     class: (&'a str, u32),
@@ -56,17 +56,18 @@ impl Topics {
         if bytes > max_bytes
             && let Some(topic) = self.get(EVENTS)
         {
-            let offsets = offsets_to_drop(topic.scan(partition, 0), bytes, max_bytes);
+            let offsets =
+                offsets_to_drop(topic.scan(partition, 0).map(|record| Candidate::new(record, level)), bytes, max_bytes);
             self.remove_events(partition, &offsets);
         }
     }
 }
 
 /// Returns the offsets of the records that a partition of `bytes` drops to get below `max_bytes`.
-fn offsets_to_drop<'a>(records: impl Iterator<Item = RecordRef<'a>>, bytes: u64, max_bytes: u64) -> BTreeSet<u64> {
+fn offsets_to_drop<'a>(records: impl Iterator<Item = Candidate<'a>>, bytes: u64, max_bytes: u64) -> BTreeSet<u64> {
     let mut candidates = Vec::new();
     let mut newer_bytes = bytes;
-    for candidate in records.map(Candidate::new) {
+    for candidate in records {
         newer_bytes -= candidate.bytes;
         if newer_bytes < max_bytes / RECENT_DIVISOR {
             break;
@@ -117,13 +118,14 @@ fn select_fairly<'c, 'a, G: Ord>(
 }
 
 impl<'a> Candidate<'a> {
-    fn new(record: RecordRef<'a>) -> Self {
+    fn new(record: RecordRef<'a>, level: u32) -> Self {
         let json = std::str::from_utf8(record.value).unwrap_or_default();
         // Parsing a whole partition would stall apply. A search is exact, because quotes in strings are escaped, and
         // these fields precede all JSON that users supply.
         let field = |prefix| json.split_once(prefix).and_then(|(_, rest)| rest.split('"').next()).unwrap_or_default();
         let who = field("\"who\":\"");
-        let node = if who == CLUSTER_ACTOR { field("\"node\":\"") } else { "" };
+        let is_of_task = level >= RIGHTS && who.starts_with("app:");
+        let node = if who == CLUSTER_ACTOR || is_of_task { field("\"node\":\"") } else { "" };
         let bytes = Topics::stored_bytes(record);
         Self {
             offset: record.offset,

@@ -167,6 +167,17 @@ impl Flows {
         let mut versions = self.apps().flat_map(|app| app.versions.values());
         versions.find(|version| version.digest == digest).map_or(FIRST, |version| version.manifest.level())
     }
+
+    /// Whether a worker may download an archive: it has a task of the app, or the archive has a request with an
+    /// `entry`, which runs on any worker.
+    pub fn may_download(&self, worker: longshore_wire::NodeId, digest: Digest) -> bool {
+        self.apps().any(|app| {
+            app.versions.values().filter(|version| version.digest == digest).any(|version| {
+                version.manifest.requests.values().any(|request| !request.entry.is_empty())
+                    || self.tasks_on(worker).any(|task| task.app == app.name)
+            })
+        })
+    }
 }
 
 pub(crate) fn app_not_found(name: &str) -> Failure {

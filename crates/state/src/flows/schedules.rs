@@ -6,7 +6,7 @@ use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::data::is_default;
-use longshore_wire::level::{INCIDENTS, SAFE_CHANGES};
+use longshore_wire::level::{INCIDENTS, RIGHTS, SAFE_CHANGES};
 use longshore_wire::schedule::{RunResult, Schedule, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
@@ -39,6 +39,10 @@ struct Claimant {
     /// Under `--per`, the task's label value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     group: Option<String>,
+    /// From feature level 10 each value of `--per` has its own newest tick, so that a site cannot outdate the ticks of
+    /// others. `None` stands for [`TickClaims::tick_ms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tick_ms: Option<u64>,
 }
 
 /// The settings that decide which ticks an instance's tasks claim, and how often each is granted.
@@ -137,7 +141,12 @@ impl Flows {
                 "cannot claim the scheduled run: the worker's clock is ahead of the control nodes' clocks",
             ));
         }
-        let TickClaims { tick_ms: newest, mut holders, valid_from_ms } = instance.claims.clone();
+        let TickClaims { tick_ms: shared_ms, holders, valid_from_ms } = instance.claims.clone();
+        let group = self.task_group(&instance.for_placement(), task).map(str::to_owned);
+        let has_own_tick = group.is_some() && self.level() >= RIGHTS;
+        let (others, mut holders): (Vec<_>, Vec<_>) =
+            holders.into_iter().partition(|holder| has_own_tick && holder.group != group);
+        let newest = holders.iter().filter_map(|holder| holder.tick_ms).max().unwrap_or(shared_ms);
         if newest != *tick_ms {
             holders.clear();
         }
@@ -145,7 +154,6 @@ impl Flows {
             return Ok(Reply::Done);
         }
         let partitions: Vec<u32> = task.held_partitions().collect();
-        let group = self.task_group(&instance.for_placement(), task).map(str::to_owned);
         let granted = holders.iter().filter(|holder| group.is_none() || holder.group == group).count();
         let is_free = match instance.on {
             Distribution::All => true,
@@ -174,10 +182,12 @@ impl Flows {
                 "this scheduled run was due before the instance was resumed or changed",
             ));
         }
-        holders.push(Claimant { node, token: *token, partitions, group });
+        holders.push(Claimant { node, token: *token, partitions, group, tick_ms: has_own_tick.then_some(*tick_ms) });
+        holders.extend(others);
+        let shared_ms = if has_own_tick { shared_ms } else { *tick_ms };
         let name = instance.name.clone();
         self.modify_instance(&name, |instance| {
-            instance.claims = TickClaims { tick_ms: *tick_ms, holders, valid_from_ms }
+            instance.claims = TickClaims { tick_ms: shared_ms, holders, valid_from_ms }
         });
         if self.level() >= INCIDENTS {
             self.modify_task(&name, node, |task| task.claimed_tick_ms = *tick_ms);

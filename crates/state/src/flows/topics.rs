@@ -1,37 +1,14 @@
-//! Topic permissions of tasks, and the rules for instances that share a topic's partitions.
+//! The rules for instances that share a topic's partitions.
 
 use crate::flows::Flows;
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use longshore_wire::app::Flow;
+use longshore_wire::rights::TopicRight;
 use longshore_wire::topic::{Commit, undeclared_topic_message};
 use longshore_wire::{Code, Failure, TaskId};
 
 impl Flows {
-    /// Checks that a task's flow declares a topic.
-    ///
-    /// # Errors
-    /// [`Code::Forbidden`] if it does not.
-    pub fn check_topic_access(&self, task: &Task, topic: &str) -> Result<(), Failure> {
-        // A process that is being replaced must be able to finish its work. Its version is not recorded, and neither is
-        // its flow once the instance's name has been reused. So until it exits, any of the app's declarations counts.
-        // A deployment does record the versions that its worker may run.
-        let has_known_versions = task.deployment.is_some() && task.deployment_status().is_some();
-        let is_replaced = task.oldest_revision < task.revision && !has_known_versions;
-        let instance = self.instance(&task.instance).filter(|instance| instance.revision <= task.oldest_revision);
-        let mut flows = self
-            .app(&task.app)
-            .into_iter()
-            .flat_map(|app| app.versions.values())
-            .filter(|app| is_replaced || task.versions().any(|version| version == app.version))
-            .flat_map(|app| &app.manifest.flows)
-            .filter(|(name, _)| instance.is_none_or(|instance| instance.flow == **name));
-        if flows.any(|(_, flow)| flow.topics.contains(topic)) {
-            return Ok(());
-        }
-        Err(Failure::new(Code::Forbidden, undeclared_topic_message(topic, task.version)))
-    }
-
     /// Checks that a task only commits offsets of partitions that it holds, even if the write has no fencing number.
     pub(crate) fn check_partition_holder(&self, id: &TaskId, commit: &Commit) -> Result<(), Failure> {
         let topic_of = |task: &Task| self.instance(&task.instance)?.topic.as_ref();
@@ -56,13 +33,17 @@ impl Flows {
     }
 }
 
-/// Checks that a flow declares the topic whose partitions it gets. The declaration also keeps the flow off workers that
+/// Checks that a flow may read the topic whose partitions it gets. The declaration also keeps the flow off workers that
 /// do not support topics.
 pub(super) fn check_declared(topic: Option<&str>, flow: &Flow, version: u32) -> Result<(), Failure> {
     match topic {
         Some(topic) if !flow.topics.contains(topic) => {
-            Err(Failure::new(Code::Invalid, undeclared_topic_message(topic, version)))
+            Err(Failure::new(Code::Invalid, undeclared_topic_message(topic, version, TopicRight::Read)))
         }
+        Some(topic) if !flow.can(topic, TopicRight::Read) => Err(Failure {
+            code: Code::Invalid,
+            ..TopicRight::Read.missing(topic, &format!("version {version} of the flow"))
+        }),
         _ => Ok(()),
     }
 }

@@ -7,7 +7,7 @@
 use super::store::Store;
 use crate::outcome::{Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -16,6 +16,10 @@ pub const MIN_TTL_MS: u64 = 1_000;
 /// Maximum time to live of a lease.
 pub const MAX_TTL_MS: u64 = 24 * 60 * 60 * 1_000;
 const MAX_LEASES: usize = 65_536;
+/// The share of one worker's tasks.
+const MAX_LEASES_PER_WORKER: usize = MAX_LEASES / 8;
+/// The leases that only operators can be granted.
+const RESERVED_LEASES: usize = 1024;
 /// Maximum number of keys per lease. Bounds the work of revoking a lease, which deletes all its keys in one command.
 const MAX_KEYS_PER_LEASE: usize = 10_000;
 
@@ -27,6 +31,9 @@ pub struct Lease {
     pub ttl_ms: u64,
     /// How many times the lease has been renewed.
     pub renewals: u64,
+    /// The worker whose task was granted the lease. From feature level 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub worker: Option<NodeId>,
 }
 
 /// A lease with the keys that are attached to it.
@@ -36,18 +43,32 @@ struct LeaseEntry {
     keys: OrdSet<Arc<str>>,
 }
 
-/// All key-value leases, by id.
+/// All key-value leases.
 #[derive(Clone, Default)]
-pub(super) struct Leases(OrdMap<u64, LeaseEntry>);
+pub(super) struct Leases {
+    by_id: OrdMap<u64, LeaseEntry>,
+    /// How many leases each worker holds.
+    counts: OrdMap<NodeId, usize>,
+}
 
 impl Leases {
     pub(super) fn insert(&mut self, lease: Lease) {
-        self.0.insert(lease.id, LeaseEntry { lease, keys: OrdSet::new() });
+        self.by_id.insert(lease.id, LeaseEntry { lease, keys: OrdSet::new() });
+        if let Some(worker) = lease.worker {
+            *self.counts.entry(worker).or_default() += 1;
+        }
+    }
+
+    fn remove(&mut self, id: u64) {
+        let Some(worker) = self.by_id.remove(&id).and_then(|entry| entry.lease.worker) else { return };
+        if let Some(count @ 2..) = self.counts.remove(&worker) {
+            self.counts.insert(worker, count - 1);
+        }
     }
 
     /// Checks that `key` can be attached to this lease.
     pub(super) fn check_attach(&self, lease: u64, key: &str) -> Result<(), Failure> {
-        let entry = self.0.get(&lease).ok_or_else(|| lease_not_found(lease))?;
+        let entry = self.by_id.get(&lease).ok_or_else(|| lease_not_found(lease))?;
         if entry.keys.len() >= MAX_KEYS_PER_LEASE && !entry.keys.contains(key) {
             let message = format!(
                 "cannot attach the key: lease {lease} has reached the limit of {MAX_KEYS_PER_LEASE} keys; grant another lease"
@@ -59,13 +80,13 @@ impl Leases {
 
     /// Adds a key to the set of keys that are deleted with this lease.
     pub(super) fn attach(&mut self, lease: u64, key: &str) {
-        if let Some(entry) = self.0.get_mut(&lease) {
+        if let Some(entry) = self.by_id.get_mut(&lease) {
             entry.keys.insert(Arc::from(key));
         }
     }
 
     pub(super) fn detach(&mut self, lease: u64, key: &str) {
-        if let Some(entry) = self.0.get_mut(&lease) {
+        if let Some(entry) = self.by_id.get_mut(&lease) {
             entry.keys.remove(key);
         }
     }
@@ -74,41 +95,47 @@ impl Leases {
 impl Store {
     /// Iterates over all leases in id order, each with its number of keys.
     pub(crate) fn leases(&self) -> impl Iterator<Item = (Lease, usize)> {
-        self.leases.0.values().map(|entry| (entry.lease, entry.keys.len()))
+        self.leases.by_id.values().map(|entry| (entry.lease, entry.keys.len()))
     }
 
     /// Looks up a lease and its keys.
     pub(crate) fn lease(&self, id: u64) -> Option<(Lease, impl Iterator<Item = &str>)> {
-        let entry = self.leases.0.get(&id)?;
+        let entry = self.leases.by_id.get(&id)?;
         Some((entry.lease, entry.keys.iter().map(AsRef::as_ref)))
     }
 
     /// Creates a lease with this id and time to live.
-    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64) -> Outcome {
+    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, worker: Option<NodeId>) -> Outcome {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
             let message = format!("the lease TTL must be between 1 second and 24 hours, not {ttl_ms} ms");
             return Err(Failure::new(Code::Invalid, message));
         }
-        if self.leases.0.len() >= MAX_LEASES {
+        let own = worker.and_then(|worker| self.leases.counts.get(&worker));
+        let (count, limit, whose) = match own {
+            Some(&own) if own >= MAX_LEASES_PER_WORKER => (own, MAX_LEASES_PER_WORKER, " for one worker"),
+            _ if worker.is_some() => (self.leases.by_id.len(), MAX_LEASES - RESERVED_LEASES, " for tasks"),
+            _ => (self.leases.by_id.len(), MAX_LEASES, ""),
+        };
+        if count >= limit {
             let message = format!(
-                "cannot grant the lease: the limit of {MAX_LEASES} leases is reached; revoke unused ones, or share leases between keys"
+                "cannot grant the lease: the limit of {limit} leases{whose} is reached; revoke unused ones, or share leases between keys"
             );
             return Err(Failure::new(Code::TooLarge, message));
         }
-        self.leases.insert(Lease { id, ttl_ms, renewals: 0 });
+        self.leases.insert(Lease { id, ttl_ms, renewals: 0, worker });
         Ok(Reply::Lease { lease: id, ttl_ms })
     }
 
     /// Counts a renewal of a lease, which makes the leader restart its expiry timer.
     pub(crate) fn renew(&mut self, id: u64) -> Outcome {
-        let entry = self.leases.0.get_mut(&id).ok_or_else(|| lease_not_found(id))?;
+        let entry = self.leases.by_id.get_mut(&id).ok_or_else(|| lease_not_found(id))?;
         entry.lease.renewals += 1;
         Ok(Reply::Lease { lease: id, ttl_ms: entry.lease.ttl_ms })
     }
 
     /// Revokes a lease and deletes its keys. If `renewals` is set, fails unless it equals the lease's renewal count.
     pub(crate) fn revoke(&mut self, id: u64, renewals: Option<u64>) -> Outcome {
-        let entry = self.leases.0.get(&id).ok_or_else(|| lease_not_found(id))?;
+        let entry = self.leases.by_id.get(&id).ok_or_else(|| lease_not_found(id))?;
         if renewals.is_some_and(|seen| seen != entry.lease.renewals) {
             let message = format!("cannot revoke lease {id}: it was renewed in the meantime");
             return Err(Failure::new(Code::Conflict, message));
@@ -117,7 +144,7 @@ impl Store {
         for key in &keys {
             self.remove(key);
         }
-        self.leases.0.remove(&id);
+        self.leases.remove(id);
         Ok(Reply::LeaseEnded { keys: u32::try_from(keys.len()).unwrap_or(u32::MAX) })
     }
 }

@@ -6,6 +6,7 @@ use super::record::KvRecord;
 use crate::history::History;
 use imbl::OrdSet;
 use longshore_wire::kv::{Condition, KvEntry, KvReply, KvRequest, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_VALUE_BYTES};
+use longshore_wire::rights::SiteKeys;
 use longshore_wire::{Code, Failure};
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -194,7 +195,14 @@ impl Store {
     }
 
     /// Lists up to `limit` entries that start with `prefix` and sort after `after`, and returns whether more follow.
-    pub(crate) fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> (Vec<KvEntry>, bool) {
+    /// With `site`, it skips the keys of other sites.
+    pub(crate) fn list(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        limit: u32,
+        site: Option<&SiteKeys>,
+    ) -> (Vec<KvEntry>, bool) {
         let from: Bound<&[u8]> = match after {
             Some(after) if after >= prefix => Bound::Excluded(after.as_bytes()),
             _ => Bound::Included(prefix.as_bytes()),
@@ -202,9 +210,15 @@ impl Store {
         let limit = usize::try_from(limit.min(MAX_LIST_ENTRIES)).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for ByKey(record) in self.entries.range::<_, [u8]>((from, Bound::Unbounded)) {
+        let mut records = self.entries.range::<_, [u8]>((from, Bound::Unbounded));
+        while let Some(ByKey(record)) = records.next() {
             if !record.key_bytes().starts_with(prefix.as_bytes()) {
                 break;
+            }
+            if let Some(site) = site.filter(|site| !site.can_read(record.key())) {
+                let next = site.next_readable(record.key());
+                records = self.entries.range::<_, [u8]>((Bound::Included(next.as_bytes()), Bound::Unbounded));
+                continue;
             }
             if entries.len() == limit || bytes >= MAX_LIST_BYTES {
                 return (entries, true);
@@ -305,11 +319,26 @@ mod tests {
         }
         let keys =
             |(entries, more): (Vec<KvEntry>, bool)| (entries.into_iter().map(|e| e.key).collect::<Vec<_>>(), more);
-        assert_eq!(keys(store.list("a/", None, 10)), (vec!["a/1".into(), "a/2".into()], true));
-        assert_eq!(keys(store.list("a/", Some("a/2"), 10)), (vec!["a/3".into()], false));
-        assert_eq!(keys(store.list("a/", Some("a/"), 1)), (vec!["a/1".into()], true));
-        assert_eq!(keys(store.list("", Some("a/3"), 1)), (vec!["b".into()], false));
-        assert_eq!(keys(store.list("a/", Some("b"), 1)), (vec![], false));
-        assert_eq!(keys(store.list("a/", None, 0)), (vec![], true));
+        assert_eq!(keys(store.list("a/", None, 10, None)), (vec!["a/1".into(), "a/2".into()], true));
+        assert_eq!(keys(store.list("a/", Some("a/2"), 10, None)), (vec!["a/3".into()], false));
+        assert_eq!(keys(store.list("a/", Some("a/"), 1, None)), (vec!["a/1".into()], true));
+        assert_eq!(keys(store.list("", Some("a/3"), 1, None)), (vec!["b".into()], false));
+        assert_eq!(keys(store.list("a/", Some("b"), 1, None)), (vec![], false));
+        assert_eq!(keys(store.list("a/", None, 0, None)), (vec![], true));
+    }
+
+    #[test]
+    fn listing_of_a_site_skips_other_sites() {
+        let mut store = Store::default();
+        for key in ["a", "sites/bonn/1", "sites/ulm/1", "sites/ulm2/1", "sites0"] {
+            put(&mut store, key, b"").unwrap();
+        }
+        let list = |prefix, after, limit| {
+            let (entries, more) = store.list(prefix, after, limit, Some(&SiteKeys::new("", Some("ulm"))));
+            (entries.into_iter().map(|entry| entry.key).collect::<Vec<_>>().join(" "), more)
+        };
+        assert_eq!(list("", None, 9), ("a sites/ulm/1 sites0".into(), false));
+        assert_eq!(list("", Some("a"), 1), ("sites/ulm/1".into(), true));
+        assert_eq!(list("sites/", None, 1), ("sites/ulm/1".into(), false));
     }
 }

@@ -12,7 +12,9 @@ use longshore_wire::topic::{Append, Commit};
 pub(super) fn checksum(command: &Command) -> Option<u32> {
     let mut hasher = None;
     match command {
-        Command::Audited { command, .. } | Command::Fenced { write: command, .. } => return checksum(command),
+        Command::Audited { command, .. }
+        | Command::Fenced { write: command, .. }
+        | Command::ByTask { write: command, .. } => return checksum(command),
         Command::Append(append) => add_append(hasher.get_or_insert_default(), append),
         Command::Topic(TopicCommand::Commit(commit)) => add_commit(hasher.get_or_insert_default(), commit),
         Command::Txn(txn) => txn.operations().for_each(|op| match op {

@@ -22,6 +22,7 @@ impl State {
             | Command::Append(_)
             | Command::Outbox(_)
             | Command::Topic(_)
+            | Command::ByTask { .. }
             | Command::Fenced { .. } => {
                 return self.execute(ctx, command);
             }

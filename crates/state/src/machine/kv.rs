@@ -4,6 +4,7 @@ use crate::kv::{KvGap, KvRecord, Lease};
 use crate::machine::State;
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::kv::KvEntry;
+use longshore_wire::rights::SiteKeys;
 use longshore_wire::{Code, Failure};
 use std::sync::Arc;
 
@@ -25,7 +26,18 @@ impl State {
     ///
     /// The result is limited by `limit`, by [`longshore_wire::kv::MAX_LIST_ENTRIES`], and by the size of one message.
     pub fn kv_list(&self, prefix: &str, after: Option<&str>, limit: u32) -> (Vec<KvEntry>, bool) {
-        self.kv.list(prefix, after, limit)
+        self.kv_list_for(None, prefix, after, limit)
+    }
+
+    /// Like [`State::kv_list`], but skips the keys that `site` may not read.
+    pub fn kv_list_for(
+        &self,
+        site: Option<&SiteKeys>,
+        prefix: &str,
+        after: Option<&str>,
+        limit: u32,
+    ) -> (Vec<KvEntry>, bool) {
+        self.kv.list(prefix, after, limit, site)
     }
 
     /// The changes of the key-value store after a revision, oldest first, without gaps.

@@ -7,8 +7,10 @@ use crate::machine::State;
 use crate::nodes::diff_key;
 use crate::outboxes::{OutboxCommand, Outboxes};
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::level::{PLANNED_ROLLOUTS, SAFE_CHANGES};
+use crate::topics::Stamp;
+use longshore_wire::level::{PLANNED_ROLLOUTS, RIGHTS, SAFE_CHANGES};
 use longshore_wire::outbox::{MAX_REPORTED_BACKLOGS, OutboxBacklog, OutboxBatch, OutboxPosition, TopicHistory};
+use longshore_wire::rights::TopicRight;
 use longshore_wire::{Code, Failure, NodeId, app, topic};
 use std::collections::BTreeSet;
 
@@ -21,7 +23,7 @@ impl State {
     pub fn outbox_grants(&self, node: NodeId) -> impl Iterator<Item = (&str, &str)> {
         let apps: BTreeSet<&str> = self.flows.tasks_on(node).map(|task| task.app.as_str()).collect();
         let current = apps.into_iter().flat_map(|app| declared_topics(&self.flows, app).map(move |topic| (app, topic)));
-        current.chain(self.outboxes.grants(node))
+        current.chain(self.outboxes.grants(node).map(|(_, app, topic)| (app, topic)))
     }
 
     /// How far a batch's topic has received the batch's stream.
@@ -56,9 +58,16 @@ impl State {
         let now = self.flows.clone();
         for item in before.tasks.diff(&now.tasks) {
             let Some(old) = before.tasks.get(diff_key(&item)) else { continue };
-            if now.tasks.get(diff_key(&item)).is_none_or(|new| new.app != old.app || new.version != old.version) {
+            let new = now.tasks.get(diff_key(&item));
+            if self.level() >= RIGHTS {
+                if new.is_none_or(|new| new.app != old.app) {
+                    for topic in before.appendable_topics(old) {
+                        self.outboxes.grant(old.node, Some(&old.instance), &old.app, topic);
+                    }
+                }
+            } else if new.is_none_or(|new| new.app != old.app || new.version != old.version) {
                 for topic in BTreeSet::from_iter(declared_topics(before, &old.app)) {
-                    self.outboxes.grant(old.node, &old.app, topic);
+                    self.outboxes.grant(old.node, None, &old.app, topic);
                 }
             }
         }
@@ -83,10 +92,16 @@ impl State {
             );
             return Err(Failure::new(Code::Forbidden, message));
         }
+        let has_rights = self.level() >= RIGHTS;
+        if has_rights && !self.may_deliver(node, app, topic) {
+            let subject = format!("the current specification of each instance of '{app}' on this worker");
+            return Err(TopicRight::Append.missing(topic, &subject));
+        }
         let delivered = if batch.appends.is_empty() && self.level() >= PLANNED_ROLLOUTS {
             self.topics.skip_stream(node, batch)?
         } else {
-            self.topics.deliver(node, batch, ctx.now_ms)?
+            let name = has_rights.then(|| self.nodes().node_name(node));
+            self.topics.deliver(node, batch, Stamp::new(ctx.now_ms, name.as_deref()))?
         };
         let missing = delivered.missing;
         let is_repeat = delivered.appended == 0 && !batch.appends.is_empty();
@@ -104,6 +119,18 @@ impl State {
         let event = outbox_event(&self.flows, node, (app, topic), "outbox.gap", &text);
         self.record_outbox_loss(ctx, node, topic, &event.with("missing", missing).with("corrupt", corrupt));
         Ok(Reply::Done)
+    }
+
+    /// Whether an instance that has or had a task on the worker may append to the topic now.
+    fn may_deliver(&self, node: NodeId, app: &str, topic: &str) -> bool {
+        let tasks = || self.flows.tasks_on(node).filter(|task| task.app == app);
+        let is_valid = |instance: Option<&str>| {
+            // A grant without an instance covers every flow of the app, so it ends once the worker's flows are known.
+            (instance.is_some() || tasks().next().is_none())
+                && self.flows.may_deliver(instance, app, topic) != Some(false)
+        };
+        tasks().any(|task| self.flows.appendable_topics(task).any(|name| name == topic))
+            || self.outboxes.grants(node).any(|grant| (grant.1, grant.2) == (app, topic) && is_valid(grant.0))
     }
 
     fn report_outbox(&mut self, ctx: ApplyContext, node: NodeId, backlogs: &[OutboxBacklog]) -> Outcome {
@@ -152,7 +179,7 @@ impl State {
     }
 }
 
-/// The topics of all flows and versions of an app. The worker has checked the writing task's own flow.
+/// The topics of all flows and versions of an app.
 fn declared_topics<'a>(flows: &'a Flows, app: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let versions = flows.app(app).into_iter().flat_map(|app| app.versions.values());
     versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).map(String::as_str)

@@ -1,9 +1,10 @@
 //! Topic commands, and transactions, which span keys and topics.
 
+use crate::command::Writer;
 use crate::kv::check_txn;
 use crate::machine::{MAX_ENTRY_REPLY_BYTES, State};
 use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
-use crate::topics::{QuotaRule, Topic, TopicCommand, Topics};
+use crate::topics::{QuotaRule, Stamp, Topic, TopicCommand, Topics};
 use longshore_wire::kv::{KvReply, Txn, TxnOp};
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::topic::Append;
@@ -15,9 +16,10 @@ impl State {
     }
 
     /// Appends records to a topic, if the reply fits the log entry's reply budget.
-    pub(super) fn append(&mut self, ctx: ApplyContext, append: &Append) -> Outcome {
+    pub(super) fn append(&mut self, ctx: ApplyContext, append: &Append, writer: Option<&Writer>) -> Outcome {
         self.budget_after_append(ctx.reply_budget, append)?;
-        self.topics.append(append, ctx.now_ms, self.quota_rule()).map(Reply::Appended)
+        let node = writer.map(|writer| self.nodes().node_name(writer.node));
+        self.topics.append(append, Stamp::new(ctx.now_ms, node.as_deref()), self.quota_rule()).map(Reply::Appended)
     }
 
     /// The size of all keys and records. A snapshot is at least this large.
@@ -31,7 +33,7 @@ impl State {
 
     /// Applies a transaction atomically. Topics are changed in a clone, which is discarded if any operation is
     /// rejected.
-    pub(super) fn txn(&mut self, ctx: ApplyContext, txn: &Txn) -> Outcome {
+    pub(super) fn txn(&mut self, ctx: ApplyContext, txn: &Txn, writer: Option<&Writer>) -> Outcome {
         check_txn(txn)?;
         let reply_budget = txn.operations().try_fold(ctx.reply_budget, |reply_budget, op| match op {
             TxnOp::Append(append) => self.budget_after_append(reply_budget, append),
@@ -39,11 +41,14 @@ impl State {
         })?;
         let mut topics = self.topics.clone();
         let quota_rule = self.quota_rule();
+        let node = writer.map(|writer| self.nodes().node_name(writer.node));
+        let stamp = Stamp::new(ctx.now_ms, node.as_deref());
+        let creator = self.creator(writer);
         // The first reply in an entry gets the full budget, so that a transaction within the limits can always succeed.
         let reply_budget = if ctx.reply_budget == MAX_ENTRY_REPLY_BYTES { MAX_ENTRY_REPLY_BYTES } else { reply_budget };
         let reply = self.kv.txn(txn, reply_budget, |op| match op {
-            TxnOp::Append(append) => topics.append(append, ctx.now_ms, quota_rule).map(KvReply::Appended),
-            TxnOp::Commit(commit) => topics.commit(commit).map(|()| KvReply::Committed),
+            TxnOp::Append(append) => topics.append(append, stamp, quota_rule).map(KvReply::Appended),
+            TxnOp::Commit(commit) => topics.commit_as(commit, creator.as_ref()).map(|()| KvReply::Committed),
             _ => Err(Failure::new(Code::Internal, "expected a topic operation (append or commit) in the transaction")),
         })?;
         self.topics = topics;
@@ -72,7 +77,10 @@ impl State {
             TopicCommand::Delete { topic } => {
                 self.flows.check_no_consumer(topic).and_then(|()| self.topics.delete(topic))
             }
-            TopicCommand::Commit(commit) => self.topics.commit(commit),
+            TopicCommand::Commit(commit) => {
+                let creator = self.creator(None);
+                self.topics.commit_as(commit, creator.as_ref())
+            }
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
             TopicCommand::Expire { topic } => self.topics.expire(topic, ctx.now_ms),
             TopicCommand::SetQuota { bytes } => self.topics.set_quota(*bytes),

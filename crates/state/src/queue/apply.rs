@@ -86,7 +86,7 @@ impl QueueUpdate<'_> {
         if workers.is_empty() || workers.iter().any(|worker| self.auth.nodes.node(*worker).is_none()) {
             return Err(Failure::new(Code::Conflict, "a selected worker has just been removed; try again"));
         }
-        let request_bytes = self.queue.admit(request, workers.len())?;
+        let request_bytes = self.queue.admit(request, workers.len(), self.auth.nodes.level())?;
         let seq = self.auth.nodes.next_revision(self.ctx);
         let entry = Entry {
             seq,
@@ -212,7 +212,7 @@ impl QueueUpdate<'_> {
         let growth = output.bytes().saturating_sub(self.target(job.seq, job.worker).output.bytes());
         let request = Arc::clone(&self.queue.entries[&job.seq].request);
         let needed = Usage { record_bytes: growth as u64, ..Usage::default() };
-        if growth > 0 && self.queue.make_room(&request, needed).is_err() {
+        if growth > 0 && self.queue.make_room(&request, needed, self.auth.nodes.level()).is_err() {
             output = OutputTail::DROPPED;
         }
         self.store(job.seq, job.worker, Target { phase, output, name: None });

@@ -1,8 +1,11 @@
 //! Bounds the queue. Finished entries make room for new ones, oldest first; unfinished ones are never dropped.
+//!
+//! From feature level 10, site tokens have a quota of their own, apart from all other callers, and each site a share.
 
 use super::Queue;
 use super::record::{End, Entry, Request, Target};
 use longshore_util::sort::DynSort as _;
+use longshore_wire::level::RIGHTS;
 use longshore_wire::{Code, Failure, encode};
 
 const MIB: u64 = 1024 * 1024;
@@ -13,10 +16,14 @@ const MAX_REQUEST_BYTES: u64 = 64 * 1024;
 /// What a target counts without its output and its error message.
 const TARGET_BYTES: u64 = 256;
 
-/// The limits of the whole queue.
+/// The limits of all site tokens together, and those of all other callers.
 pub(super) const QUOTA: Usage = Usage { entries: 1000, record_bytes: 128 * MIB, file_bytes: 4 * MAX_FILE_BYTES };
-/// The share of one site token, which must neither fill the queue nor displace the outcomes of all other callers.
+/// The share of one site.
 const SITE_QUOTA: Usage = Usage { entries: 100, record_bytes: 8 * MIB, file_bytes: MAX_FILE_BYTES };
+/// Once the sites' unfinished entries take this much, a site gets only [`SMALL_SITE_QUOTA`]. A few sites then cannot
+/// fill the quota of all.
+const CROWDED: Usage = Usage { entries: 499, record_bytes: 64 * MIB, file_bytes: 2 * MAX_FILE_BYTES - 64 * MIB };
+const SMALL_SITE_QUOTA: Usage = Usage { entries: 10, record_bytes: MIB, file_bytes: 64 * MIB };
 
 /// The resources that entries use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,16 +63,23 @@ impl Queue {
         self.entries().fold(Usage::default(), Usage::plus)
     }
 
+    /// The size of the queued files of one site, and of all sites.
+    pub fn site_file_bytes(&self, site: &str) -> (u64, u64) {
+        let of_sites = || self.entries().filter(|entry| entry.request.site.is_some());
+        let own = of_sites().filter(|entry| entry.request.site.as_deref() == Some(site));
+        (own.fold(Usage::default(), Usage::plus).file_bytes, of_sites().fold(Usage::default(), Usage::plus).file_bytes)
+    }
+
     /// Checks that a request for this many workers would fit now.
     ///
     /// # Errors
     /// [`Code::TooLarge`] if it never fits, and [`Code::NoSpace`] if the queue is full.
-    pub fn check_quota(&self, request: &Request, workers: usize) -> Result<(), Failure> {
-        self.clone().admit(request, workers).map(drop)
+    pub fn check_quota(&self, request: &Request, workers: usize, level: u32) -> Result<(), Failure> {
+        self.clone().admit(request, workers, level).map(drop)
     }
 
     /// Makes room for a new entry, and returns the size of its request.
-    pub(super) fn admit(&mut self, request: &Request, workers: usize) -> Result<u64, Failure> {
+    pub(super) fn admit(&mut self, request: &Request, workers: usize, level: u32) -> Result<u64, Failure> {
         let request_bytes = encode(request).len() as u64;
         if request_bytes > MAX_REQUEST_BYTES {
             let limit = MAX_REQUEST_BYTES / 1024;
@@ -81,12 +95,12 @@ impl Queue {
             return Err(Failure::new(Code::TooLarge, message));
         }
         let record_bytes = request_bytes + workers as u64 * TARGET_BYTES;
-        self.make_room(request, Usage { entries: 1, record_bytes, file_bytes })?;
+        self.make_room(request, Usage { entries: 1, record_bytes, file_bytes }, level)?;
         Ok(request_bytes)
     }
 
     /// Removes finished entries until the caller of `request` can store `needed`. Removes nothing if that fails.
-    pub(super) fn make_room(&mut self, request: &Request, needed: Usage) -> Result<(), Failure> {
+    pub(super) fn make_room(&mut self, request: &Request, needed: Usage, level: u32) -> Result<(), Failure> {
         let full = |whose: &str, limit: String| {
             let message = format!(
                 "the queue is full: {whose} quota is {limit}; wait for entries to finish, or see `longshore queue list` and cancel some"
@@ -94,11 +108,18 @@ impl Queue {
             Failure::new(Code::NoSpace, message)
         };
         let mut trimmed = self.clone();
+        let has_shares = level >= RIGHTS;
+        let has_same_quota = |entry: &Entry| !has_shares || entry.request.site.is_some() == request.site.is_some();
         if request.site.is_some() {
-            let is_own = |entry: &Entry| entry.request.token == request.token;
-            trimmed.evict(is_own, needed, SITE_QUOTA).map_err(|limit| full("a site token's", limit))?;
+            let is_own = |entry: &Entry| {
+                if has_shares { entry.request.site == request.site } else { entry.request.token == request.token }
+            };
+            let unfinished = self.entries().filter(|entry| has_same_quota(entry) && entry.finished_ms.is_none());
+            let is_crowded = unfinished.fold(Usage::default(), Usage::plus).exceeded(CROWDED).is_some();
+            let share = if has_shares && is_crowded && needed.entries > 0 { SMALL_SITE_QUOTA } else { SITE_QUOTA };
+            trimmed.evict(is_own, needed, share).map_err(|limit| full("a site token's", limit))?;
         }
-        trimmed.evict(|_| true, needed, QUOTA).map_err(|limit| full("its", limit))?;
+        trimmed.evict(has_same_quota, needed, QUOTA).map_err(|limit| full("its", limit))?;
         *self = trimmed;
         Ok(())
     }

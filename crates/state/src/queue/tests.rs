@@ -273,6 +273,23 @@ fn site_token_fills_and_evicts_only_its_own_share() {
 }
 
 #[test]
+fn sites_together_evict_no_outcome_of_others_and_leave_each_other_room() {
+    let mut cluster = Cluster::new();
+    for id in 0..1000 {
+        cluster.add(request(id)).unwrap();
+        cluster.cancel(id);
+    }
+    let mut fill = |site: u128| {
+        let request =
+            |number: u128| Request { site: Some(format!("site={site}")), ..site_request(1000 * site + number) };
+        (0..200).take_while(|number| cluster.add(request(*number)).is_ok()).count()
+    };
+    assert_eq!(Vec::from_iter((1..=12).map(&mut fill)), [100, 100, 100, 100, 100, 10, 10, 10, 10, 10, 10, 10]);
+    assert!((0..1000).all(|id| cluster.has(id)));
+    cluster.add(with_file(99_000, quota::MAX_FILE_BYTES)).unwrap();
+}
+
+#[test]
 fn full_queue_stores_the_outcome_without_its_output() {
     let mut cluster = Cluster::new();
     cluster.add(request(1)).unwrap();

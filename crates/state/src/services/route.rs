@@ -56,6 +56,13 @@ impl ServiceRequest {
             let message = format!("task {} does not declare this service and reach under `uses`", task.id);
             return Err(Failure::new(Code::Forbidden, message));
         }
+        if upstream.reach == Reach::Cluster && !state.flows.has_cluster_reach(task, &upstream.service) {
+            let message = format!(
+                "no right: the current specification of instance '{}' does not use {} with reach = \"cluster\"",
+                task.instance, upstream.service
+            );
+            return Err(Failure::new(Code::Forbidden, message));
+        }
         check_right(state, &upstream.service, &task.app)?;
         let site = state.site_of(own).filter(|_| *own.credential == *credential).map(str::to_owned);
         if upstream.reach == Reach::Site && site.is_none() {

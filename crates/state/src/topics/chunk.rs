@@ -4,7 +4,8 @@
 //! seq (8) │ time (8) │ key length (2, 0 = no key) │ value length (4) │ key │ value      (little-endian)
 //! ```
 //!
-//! In a record from an outbox, the top bit of the value length is set, and the time of writing (8) follows it.
+//! In a record from an outbox, the top bit of the value length is set, and the time of writing (8) follows it. In a
+//! record of a task, the next bit is set, and the length (1) and name of its worker come before the key.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,11 +13,26 @@ use std::sync::Arc;
 /// The size of a record's fixed fields.
 const HEADER_BYTES: usize = 22;
 const WRITTEN_FLAG: u32 = 1 << 31;
+const NODE_FLAG: u32 = 1 << 30;
 /// The size at which a chunk is full; the chunk ends with the record that reaches it. Together with `MAX_RECORDS`, this
 /// bounds the cost of a read, which scans its first chunk from the start.
 const MAX_BYTES: usize = 32 * 1024;
 /// Maximum number of records per chunk.
 const MAX_RECORDS: u32 = 256;
+
+/// What the cluster adds to each record of an append. See [`RecordRef`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stamp<'a> {
+    pub(super) now_ms: u64,
+    pub(super) written_ms: Option<u64>,
+    pub(super) node: Option<&'a str>,
+}
+
+impl<'a> Stamp<'a> {
+    pub(crate) const fn new(now_ms: u64, node: Option<&'a str>) -> Self {
+        Self { now_ms, written_ms: None, node }
+    }
+}
 
 /// A stored record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +45,8 @@ pub struct RecordRef<'a> {
     pub time_ms: u64,
     /// When a worker's outbox accepted the record, in Unix milliseconds.
     pub written_ms: Option<u64>,
+    /// The name of the worker whose task has appended the record.
+    pub node: Option<&'a str>,
     pub key: Option<&'a str>,
     pub value: &'a [u8],
 }
@@ -36,7 +54,7 @@ pub struct RecordRef<'a> {
 impl<'a> RecordRef<'a> {
     /// The record's encoded size in bytes, including its header.
     pub(super) fn size(&self) -> usize {
-        header_bytes(self.written_ms) + self.key.map_or(0, str::len) + self.value.len()
+        header_bytes(self.written_ms, self.node) + self.key.map_or(0, str::len) + self.value.len()
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -46,11 +64,14 @@ impl<'a> RecordRef<'a> {
         out.extend_from_slice(&self.time_ms.to_le_bytes());
         out.extend_from_slice(&u16::try_from(key.len()).expect("the key length was validated").to_le_bytes());
         let value_length = u32::try_from(self.value.len()).expect("the value length was validated");
+        let flags = self.written_ms.map_or(0, |_| WRITTEN_FLAG) | self.node.map_or(0, |_| NODE_FLAG);
+        out.extend_from_slice(&(value_length | flags).to_le_bytes());
         if let Some(written_ms) = self.written_ms {
-            out.extend_from_slice(&(value_length | WRITTEN_FLAG).to_le_bytes());
             out.extend_from_slice(&written_ms.to_le_bytes());
-        } else {
-            out.extend_from_slice(&value_length.to_le_bytes());
+        }
+        if let Some(node) = self.node {
+            out.push(u8::try_from(node.len()).expect("a node's name has at most 128 bytes"));
+            out.extend_from_slice(node.as_bytes());
         }
         out.extend_from_slice(key.as_bytes());
         out.extend_from_slice(self.value);
@@ -64,8 +85,15 @@ impl<'a> RecordRef<'a> {
         let value_length = u32::from_le_bytes(*value_length);
         let (written, rest) = rest.split_at_checked(if value_length & WRITTEN_FLAG == 0 { 0 } else { 8 })?;
         let written_ms = written.try_into().ok().map(u64::from_le_bytes);
+        let (node, rest) = if value_length & NODE_FLAG == 0 {
+            (None, rest)
+        } else {
+            let (length, rest) = rest.split_first()?;
+            let (name, rest) = rest.split_at_checked((*length).into())?;
+            (std::str::from_utf8(name).ok(), rest)
+        };
         let (key, rest) = rest.split_at_checked(u16::from_le_bytes(*key_length).into())?;
-        let (value, rest) = rest.split_at_checked((value_length & !WRITTEN_FLAG) as usize)?;
+        let (value, rest) = rest.split_at_checked((value_length & !(WRITTEN_FLAG | NODE_FLAG)) as usize)?;
         *input = rest;
         let key = if key.is_empty() { None } else { std::str::from_utf8(key).ok() };
         Some(Self {
@@ -73,6 +101,7 @@ impl<'a> RecordRef<'a> {
             seq: u64::from_le_bytes(*seq),
             time_ms: u64::from_le_bytes(*time_ms),
             written_ms,
+            node,
             key,
             value,
         })
@@ -173,8 +202,8 @@ impl Chunk {
 }
 
 /// The size of a record without its key and value.
-pub(super) const fn header_bytes(written_ms: Option<u64>) -> usize {
-    if written_ms.is_some() { HEADER_BYTES + 8 } else { HEADER_BYTES }
+pub(super) fn header_bytes(written_ms: Option<u64>, node: Option<&str>) -> usize {
+    HEADER_BYTES + written_ms.map_or(0, |_| 8) + node.map_or(0, |name| 1 + name.len())
 }
 
 /// Whether a chunk with this many records and bytes has reached either limit.

@@ -19,7 +19,7 @@ impl Topics {
         let Commit { topic: name, group, offsets, topic_id, seek } = commit;
         let topic = self.find(name)?;
         topic.check_id(*topic_id)?;
-        let max = MAX_GROUPS.min(MAX_OFFSETS / topic.partitions.len());
+        let max = topic.max_groups();
         if topic.groups.len() >= max && !topic.groups.contains_key(group.as_str()) {
             let message = format!(
                 "cannot create the consumer group: topic '{name}' has reached the limit of {max} groups; delete one first"
@@ -43,6 +43,8 @@ impl Topics {
             let missing = || Failure::new(Code::NotFound, format!("topic '{name}' has no group '{group}'"));
             topic.groups.remove(group).ok_or_else(missing)?;
             topic.last_seeks.remove(group);
+            topic.creators.remove(group);
+            topic.foreign_commits.remove(group);
             topic.trim_consumed(0..topic.partitions());
             Ok(())
         })?
@@ -85,6 +87,10 @@ impl Topic {
             return Err(Failure::new(Code::NotFound, message));
         }
         Ok(())
+    }
+
+    pub(super) fn max_groups(&self) -> usize {
+        MAX_GROUPS.min(MAX_OFFSETS / self.partitions.len())
     }
 
     /// The number of stored records that a group has not consumed.

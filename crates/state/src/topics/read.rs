@@ -63,13 +63,23 @@ impl Topic {
                 offset: record.offset,
                 time_ms: record.time_ms,
                 written_ms: record.written_ms,
+                node: record.node.map(str::to_owned),
                 key: record.key.map(str::to_owned),
                 value: record.value.to_vec(),
             }));
             heap.push(Reverse((records.peek().map(|record| record.seq), source)));
         }
         drop(sources);
-        Ok(Page { id: self.id, appended: self.appended, items, next, caught_up, seeks: self.seeks, packed: Vec::new() })
+        Ok(Page {
+            id: self.id,
+            appended: self.appended,
+            items,
+            next,
+            caught_up,
+            seeks: self.seeks,
+            packed: Vec::new(),
+            packed_nodes: Vec::new(),
+        })
     }
 
     /// The starting offset in each partition that is read.

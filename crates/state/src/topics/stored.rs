@@ -3,12 +3,13 @@
 
 use super::chunk::Chunk;
 use super::streams::Stream;
-use super::{Topic, Topics};
-use longshore_wire::RequestId;
+use super::{Creator, Topic, Topics};
 use longshore_wire::data::is_default;
 use longshore_wire::topic::{Retention, Seek};
+use longshore_wire::{NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::sync::Arc;
 
 /// A snapshot record of the topics. Variant and field names are part of the format.
 #[derive(Serialize, Deserialize)]
@@ -66,6 +67,10 @@ struct StoredGroup {
     offsets: Vec<(u32, u64)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     seeks: Vec<Seek>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    creator: Option<Creator>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    foreign_commits: Vec<((String, NodeId), u64)>,
 }
 
 impl Topics {
@@ -118,6 +123,8 @@ impl From<&Topic> for StoredTopic {
             name: name.to_string(),
             offsets: offsets.iter().map(|(number, offset)| (*number, *offset)).collect(),
             seeks: topic.seeks_of(name),
+            creator: topic.creators.get(name).cloned(),
+            foreign_commits: topic.foreign_commits.get(name).cloned().into_iter().flatten().collect(),
         });
         let name = topic.name().to_owned();
         let partitions = partitions.collect();
@@ -140,7 +147,11 @@ impl From<StoredTopic> for Topic {
                 partition.gaps = gaps;
             });
         }
-        for StoredGroup { name, offsets, seeks } in groups {
+        for StoredGroup { name, offsets, seeks, creator, foreign_commits } in groups {
+            topic.creators.extend(creator.map(|creator| (Arc::<str>::from(name.as_str()), creator)));
+            if !foreign_commits.is_empty() {
+                topic.foreign_commits.insert(name.as_str().into(), foreign_commits.into_iter().collect());
+            }
             if !seeks.is_empty() {
                 topic
                     .last_seeks

@@ -1,6 +1,6 @@
 //! Appends the batches of workers' outboxes exactly once. Each topic remembers how far every stream has come.
 
-use super::{QuotaRule, Topic, Topics};
+use super::{QuotaRule, Stamp, Topic, Topics};
 use imbl::OrdMap;
 use longshore_util::sort::DynSort as _;
 use longshore_wire::outbox::OutboxBatch;
@@ -53,7 +53,12 @@ impl Topics {
     }
 
     /// Appends the records of a batch that the topic does not have yet: all of them, or none.
-    pub(crate) fn deliver(&mut self, node: NodeId, batch: &OutboxBatch, now_ms: u64) -> Result<Delivered, Failure> {
+    pub(crate) fn deliver(
+        &mut self,
+        node: NodeId,
+        batch: &OutboxBatch,
+        stamp: Stamp<'_>,
+    ) -> Result<Delivered, Failure> {
         let topic = self.find(&batch.topic)?;
         let expected = topic.streams.get(&batch.stream).map_or(0, |stream| stream.next);
         let mut changed = self.clone();
@@ -64,8 +69,8 @@ impl Topics {
             // A worker never splits an append, so it is either new or a repeat as a whole.
             if next >= expected {
                 let records = wrap_partitions(&append.records, topic.partitions());
-                let written_ms = Some(append.written_ms);
-                changed.append_records(&batch.topic, &records, (now_ms, written_ms), QuotaRule::WithReserve)?;
+                let stamp = Stamp { written_ms: Some(append.written_ms), ..stamp };
+                changed.append_records(&batch.topic, &records, stamp, QuotaRule::WithReserve)?;
                 appended += count;
             }
             next = next.saturating_add(count);

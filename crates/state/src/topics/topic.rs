@@ -1,6 +1,7 @@
 //! One topic: chooses the partition of each record, and applies retention by count, size and age.
 
-use super::chunk::{Chunk, RecordRef};
+use super::chunk::{Chunk, RecordRef, Stamp};
+use super::creators::{Creator, ForeignCommits};
 use super::partition::Partition;
 use super::streams::Streams;
 use imbl::{OrdMap, OrdSet};
@@ -32,6 +33,10 @@ pub struct Topic {
     pub(super) partitions: OrdMap<u32, Arc<Partition>>,
     /// Committed offsets by group and partition.
     pub(super) groups: OrdMap<Arc<str>, OrdMap<u32, u64>>,
+    /// The creator of each group, from feature level 10.
+    pub(super) creators: OrdMap<Arc<str>, Creator>,
+    /// By group.
+    pub(super) foreign_commits: OrdMap<Arc<str>, ForeignCommits>,
     /// The last seek by group and partition.
     pub(super) last_seeks: OrdMap<Arc<str>, OrdMap<u32, Seek>>,
     /// The number of the last seek in any group; 0 before the first.
@@ -104,6 +109,8 @@ impl Topic {
             last_ms: 0,
             partitions: (0..partitions.max(1)).map(|number| (number, Arc::clone(&empty))).collect(),
             groups: OrdMap::new(),
+            creators: OrdMap::new(),
+            foreign_commits: OrdMap::new(),
             last_seeks: OrdMap::new(),
             seeks: 0,
             streams: Streams::new(),
@@ -137,7 +144,8 @@ impl Topic {
     }
 
     /// Appends records to their partitions, applies retention by count or size, and returns their offsets.
-    pub(super) fn append(&mut self, records: &[NewRecord], now_ms: u64, written_ms: Option<u64>) -> Vec<OffsetRange> {
+    pub(super) fn append(&mut self, records: &[NewRecord], stamp: Stamp<'_>) -> Vec<OffsetRange> {
+        let Stamp { now_ms, written_ms, node } = stamp;
         if now_ms > self.last_ms || self.last_ms - now_ms > CLOCK_SKEW_MS {
             self.last_ms = now_ms;
         }
@@ -159,6 +167,7 @@ impl Topic {
                     seq: *seq,
                     time_ms,
                     written_ms,
+                    node,
                     key: record.key.as_deref(),
                     value: &record.value,
                 });

@@ -215,6 +215,18 @@ fn scheduled_run_is_granted_once_for_each_site() {
 }
 
 #[test]
+fn later_tick_of_one_site_does_not_outdate_that_of_another() {
+    let mut fixture = one_per_site("scratch");
+    let mut claim = |worker, tick_ms, token| {
+        let task = fixture.state.flows().tasks_on(id(worker)).next().unwrap();
+        let claim = TickClaim { task: task.id.clone(), revision: task.revision, tick_ms, token };
+        commit(&mut fixture.state, Command::ClaimTick { node: id(worker), claim }).is_ok()
+    };
+    assert!(claim(0, 2000, 1) && claim(2, 1000, 1) && claim(0, 3000, 2));
+    assert!(!claim(2, 1000, 2) && !claim(0, 2000, 3) && claim(2, 2000, 3));
+}
+
+#[test]
 fn after_a_restore_only_unreported_sites_wait() {
     let mut fixture = one_per_site("scratch");
     fixture.run(connected(2, NodeState::NotConnected));

@@ -11,6 +11,7 @@ mod lost_runs;
 mod outbox;
 mod replacement;
 mod reservations;
+mod rights;
 mod scale;
 mod schedules;
 mod topics;

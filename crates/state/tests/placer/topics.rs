@@ -4,6 +4,7 @@ use super::{EPOCH, cluster, commit, id, start};
 use longshore_state::placement::Placer;
 use longshore_state::{Command, ControlNode, InstanceSpec, LEVEL, State, TopicCommand, UpgradeOptions, UpgradeTarget};
 use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::rights::TopicRight;
 use longshore_wire::task::NodeState;
 use longshore_wire::{Digest, NodeId, RequestId};
 use serde_json::json;
@@ -58,8 +59,9 @@ fn outdated_worker_does_not_run_flow_with_topics() {
 #[test]
 fn replaced_process_retains_topic_access_until_it_exits() {
     let allowed = |state: &State| {
-        ["a", "b", "side"]
-            .map(|topic| state.flows().check_topic_access(state.flows().tasks().next().unwrap(), topic).is_ok())
+        ["a", "b", "side"].map(|topic| {
+            state.flows().check_topic_right(state.flows().tasks().next().unwrap(), topic, TopicRight::Read).is_ok()
+        })
     };
     let report = |state: &mut State| {
         let task = state.flows().tasks().next().unwrap();

@@ -60,6 +60,7 @@ impl Model {
             offset: *end,
             time_ms: 0,
             written_ms: None,
+            node: None,
             key: None,
             value: value.clone(),
         });

@@ -152,12 +152,18 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         let (outlet, held) =
             self.outlets.get_mut(&partition).context("received a record for a partition that was not requested")?;
         let key = record.key.take().map_or_else(Value::null, Value::from);
+        let node = record.node.take();
         let bytes = record.bytes()?;
         let time = time_ms.saturating_mul(1_000_000);
         self.partitions.clock.set(Clock::Replay(time));
         // Pipelines outside a vnode use the wall clock, which would close the windows of a backlog immediately.
         outlet.ingest_ns = held.is_vnode().then_some(time);
-        outlet.meta = literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key}});
+        outlet.meta = match node {
+            Some(node) => {
+                literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key, "node": node}})
+            }
+            None => literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key}}),
+        };
         if bytes.is_empty() {
             outlet.emit(Port::Out, Value::null(), outlet.meta.clone()).await;
         } else if self.connector.has_processors {

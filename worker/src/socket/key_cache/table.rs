@@ -5,6 +5,7 @@
 //! order is unclear, the cached value is dropped.
 
 use longshore_wire::kv::{Consistency, KvChange, KvEntry, KvReply, KvRequest, TxnOp};
+use longshore_wire::rights::SiteKeys;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -134,7 +135,7 @@ impl CacheTable {
     /// Applies the reply to any request. Returns whether it affects a tracked key.
     pub(super) fn apply_reply(
         &mut self,
-        scope: &Scope,
+        (scope, site_keys): (&Scope, Option<&SiteKeys>),
         exchange: (&KvRequest, &KvReply),
         sent_at: Stamp,
         now_s: u64,
@@ -182,7 +183,9 @@ impl CacheTable {
                 let keys = keys.take_while(|id| id.0 == *scope && id.1.starts_with(prefix)).map(|id| id.1.clone());
                 let last = if *more { entries.last() } else { None };
                 let is_listed = |key: &String| Some(key) > after.as_ref() && last.is_none_or(|last| *key <= last.key);
-                for key in Vec::from_iter(keys.filter(is_listed)) {
+                // A listing says nothing about the keys that it hides.
+                let is_visible = |key: &String| site_keys.is_none_or(|site| site.can_read(key));
+                for key in Vec::from_iter(keys.filter(is_listed).filter(is_visible)) {
                     let entry = entries.binary_search_by(|entry| entry.key.cmp(&key)).ok().map(|index| &entries[index]);
                     update(self, &key, entry, Some(*revision), if_linearizable(consistency));
                 }

@@ -48,7 +48,7 @@ async fn read_offline(keys: &Arc<KeyCache>, app: &str, key: &str) -> String {
 
 /// Passes a request of app `a` through the cache, with `reply` as the cluster's response.
 async fn observe_reply(keys: &Arc<KeyCache>, request: KvRequest, reply: KvReply) {
-    keys.send_and_update(&scope("a"), request, |_| ready(Ok(reply))).await.unwrap();
+    keys.send_and_update(&scope("a"), None, request, |_| ready(Ok(reply))).await.unwrap();
 }
 
 /// Returns the cluster's reply to a put that has overwritten a key at `revision`.
@@ -116,16 +116,16 @@ fn reordered_reply_never_restores_a_stale_value() {
     // The first read is overtaken by a write.
     let read = table.track(&id);
     let write = table.next_stamp();
-    table.apply_reply(&id.0, (&KvRequest::put("k", "new"), &written_reply(5)), write, 0);
+    table.apply_reply((&id.0, None), (&KvRequest::put("k", "new"), &written_reply(5)), write, 0);
     table.apply_read(&id, Some(&entry("k", "old", 4)), read, 0);
     let later = table.next_stamp();
-    table.apply_reply(&id.0, (&local, &KvReply::Entry(Some(entry("k", "old", 4)))), later, 0);
+    table.apply_reply((&id.0, None), (&local, &KvReply::Entry(Some(entry("k", "old", 4)))), later, 0);
     assert_eq!(cached_revision(&mut table), Some(Some(5)));
     // A write is overtaken by a read that finds that the key has since been deleted.
     let write = table.next_stamp();
     let read = table.track(&id);
     table.apply_read(&id, None, read, 0);
-    table.apply_reply(&id.0, (&KvRequest::put("k", "deleted"), &written_reply(6)), write, 0);
+    table.apply_reply((&id.0, None), (&KvRequest::put("k", "deleted"), &written_reply(6)), write, 0);
     assert_eq!(cached_revision(&mut table), None);
     let read = table.track(&id);
     table.apply_read(&id, Some(&entry("k", "restored", 2)), read, 0);

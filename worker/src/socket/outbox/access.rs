@@ -4,6 +4,7 @@ use super::log::NewAppend;
 use super::{Outbox, blocking, unix_ms, writer};
 use longshore_wire::app::{self, Flow, MANIFEST_NAME};
 use longshore_wire::outbox::BufferedAppend;
+use longshore_wire::rights::TopicRight;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::topic::{Append, MAX_PARTITIONS, check_records, undeclared_topic_message};
 use longshore_wire::{Code, Failure, RequestId};
@@ -45,11 +46,15 @@ impl TaskOutbox {
                 "fenced writes cannot be buffered: this task has a lease, and may be replaced before they arrive; omit buffer=true, or start the flow with `--on all` or `--when-lost wait`".to_owned(),
             ));
         }
+        let version = self.spec.version;
         // A damaged archive must not cost records. The cluster checks the topic again.
         if let Ok(declared) = self.declared_topics.get_or_try_init(|| self.read_declared_topics()).await
             && !declared.contains(&topic)
         {
-            return Err(Failure::new(Code::Forbidden, undeclared_topic_message(&topic, self.spec.version)));
+            return Err(Failure::new(Code::Forbidden, undeclared_topic_message(&topic, version, TopicRight::Append)));
+        }
+        if !self.spec.settings.allows(&topic, TopicRight::Append) {
+            return Err(TopicRight::Append.missing(&topic, &format!("version {version} of the flow")));
         }
         self.outbox.load().await?;
         let queue = self.outbox.queue(&self.spec.app, &topic)?;

@@ -42,7 +42,7 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
     let ttl = parse_ttl(expires.as_deref())?;
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let Work { workers, action, batch, upload } = match (exec, file) {
-        (Some(exec), None) => exec_work(&api, &state, exec).await?,
+        (Some(exec), None) => exec_work(&api, &site, &state, exec).await?,
         (None, Some(file)) if dry_run || file.sha256.is_some() => file_work(&api, &state, file)?,
         (None, Some(_)) => return Err(Problem::invalid("sha256: upload the file first, with PUT /v1/files")),
         _ => return Err(Problem::invalid("send either exec or file")),
@@ -58,7 +58,7 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
         batch,
         ttl_ms: millis(ttl),
     });
-    state.queue().check_quota(&request, workers.len())?;
+    state.queue().check_quota(&request, workers.len(), state.level())?;
     let mut counts = Counts::default();
     counts[TargetState::Waiting] = workers.len();
     let command = Command::Queue(QueueCommand::Add { request: Arc::clone(&request), workers });
@@ -85,7 +85,7 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
     Ok(entry)
 }
 
-async fn exec_work(api: &Context, state: &State, exec: Exec) -> Result<Work, Problem> {
+async fn exec_work(api: &Context, site: &Site, state: &State, exec: Exec) -> Result<Work, Problem> {
     let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = exec;
     exec::check_command(&command)?;
     if command.first().is_some_and(String::is_empty) {
@@ -98,7 +98,7 @@ async fn exec_work(api: &Context, state: &State, exec: Exec) -> Result<Work, Pro
         None => None,
         // Input may be secret, so even a short one stays out of the log and the snapshots.
         Some(ExecInput::Inline(bytes)) => {
-            let (digest, size) = api.files.put(bytes.as_slice()).await?;
+            let (digest, size) = api.files.put(bytes.as_slice(), site.uploader(state)).await?;
             Some((FileContent { digest, holder: api.node_id, rate: None }, size))
         }
         Some(ExecInput::File { content, size }) => {

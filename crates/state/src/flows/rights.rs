@@ -1,0 +1,111 @@
+//! The rights of tasks on topics and keys (docs/decisions/0047-rights-and-shares.md).
+//!
+//! **Invariant:** a task has a right only if its instance's current specification grants it. Its own version must grant
+//! it too, but its worker reports that version, and may lie.
+
+use crate::flows::Flows;
+use crate::flows::record::{App, Instance};
+use crate::flows::tasks::Task;
+use longshore_wire::app::Flow;
+use longshore_wire::rights::{KeyScope, TopicRight};
+use longshore_wire::service::{Reach, Upstream};
+use longshore_wire::topic::undeclared_topic_message;
+use longshore_wire::{Code, Failure};
+
+impl Flows {
+    /// Checks that a task has a right on a topic.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`], with the missing right.
+    pub fn check_topic_right(&self, task: &Task, topic: &str, right: TopicRight) -> Result<(), Failure> {
+        if !self.declares_topic(task, topic) {
+            return Err(Failure::new(Code::Forbidden, undeclared_topic_message(topic, task.version, right)));
+        }
+        if !self.own_flows(task).any(|flow| flow.can(topic, right)) {
+            return Err(right.missing(topic, &format!("version {} of the flow", task.version)));
+        }
+        if !self.is_granted_now(task, &|flow| flow.can(topic, right)) {
+            return Err(right.missing(topic, &format!("the current specification of instance '{}'", task.instance)));
+        }
+        Ok(())
+    }
+
+    /// Whether a version that the task may be running lists the topic.
+    pub fn declares_topic(&self, task: &Task, topic: &str) -> bool {
+        self.own_flows(task).any(|flow| flow.topics.contains(topic))
+    }
+
+    /// Whether a task has the topic as a plain entry, without a list of rights.
+    pub fn has_plain_topic(&self, task: &Task, topic: &str) -> bool {
+        self.is_granted(task, &|flow| flow.topics.contains(topic) && !flow.settings.topic_rights.contains_key(topic))
+    }
+
+    /// Which of its app's keys a task may use.
+    pub fn key_scope(&self, task: &Task) -> KeyScope {
+        if self.is_granted(task, &|flow| flow.settings.keys == KeyScope::App) { KeyScope::App } else { KeyScope::Site }
+    }
+
+    /// Whether a task may still reach a service outside its site.
+    pub(crate) fn has_cluster_reach(&self, task: &Task, service: &str) -> bool {
+        let reaches = |used: &Upstream| used.service == service && used.reach == Reach::Cluster;
+        self.is_granted_now(task, &|flow| flow.settings.uses.values().any(reaches))
+    }
+
+    /// Whether a worker that has or had a task of this instance may deliver the app's buffered records to a topic.
+    /// Without the instance, any flow of the app's newest version counts. Returns `None` if the app is gone too.
+    pub(crate) fn may_deliver(&self, instance: Option<&str>, app: &str, topic: &str) -> Option<bool> {
+        let can_append = |flow: &Flow| flow.can(topic, TopicRight::Append);
+        match instance.and_then(|name| self.instance_of_app(name, app)) {
+            Some(instance) => Some(self.current_flows(instance).any(can_append)),
+            None => Some(self.app(app)?.newest()?.manifest.flows.values().any(can_append)),
+        }
+    }
+
+    /// The topics to which a task's instance lets it append.
+    pub(crate) fn appendable_topics<'a>(&'a self, task: &Task) -> impl Iterator<Item = &'a str> + use<'a> {
+        let flows = self.instance_of_app(&task.instance, &task.app).into_iter().flat_map(|it| self.current_flows(it));
+        flows
+            .flat_map(|flow| flow.topics.iter().map(String::as_str).filter(|topic| flow.can(topic, TopicRight::Append)))
+    }
+
+    fn is_granted(&self, task: &Task, grants: &dyn Fn(&Flow) -> bool) -> bool {
+        self.own_flows(task).any(grants) && self.is_granted_now(task, grants)
+    }
+
+    fn is_granted_now(&self, task: &Task, grants: &dyn Fn(&Flow) -> bool) -> bool {
+        match self.instance_of_app(&task.instance, &task.app) {
+            Some(instance) => self.current_flows(instance).any(grants),
+            // The task is stopping, and another app has taken its instance's name. It may be of any flow.
+            None => {
+                self.app(&task.app).and_then(App::newest).is_some_and(|app| app.manifest.flows.values().all(grants))
+            }
+        }
+    }
+
+    fn instance_of_app(&self, name: &str, app: &str) -> Option<&Instance> {
+        self.instance(name).filter(|instance| instance.app == app)
+    }
+
+    /// The instance's flow in its current specification, and in the target of an unfinished rollout.
+    fn current_flows<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = &'a Flow> {
+        let target = instance.unfinished_rollout().map(|rollout| instance.specification(rollout.spec()).version);
+        [instance.version].into_iter().chain(target).filter_map(|version| Some(self.flow_of(instance, version)?.1))
+    }
+
+    /// The flows that a task's process may be running.
+    fn own_flows<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Flow> {
+        // A process that is being replaced must be able to finish its work. Its version is not recorded, and neither is
+        // its flow once the instance's name has been reused. So until it exits, any of the app's declarations counts.
+        // A deployment does record the versions that its worker may run.
+        let has_known_versions = task.deployment.is_some() && task.deployment_status().is_some();
+        let is_replaced = task.oldest_revision < task.revision && !has_known_versions;
+        let instance = self.instance(&task.instance).filter(|instance| instance.revision <= task.oldest_revision);
+        self.app(&task.app)
+            .into_iter()
+            .flat_map(|app| app.versions.values())
+            .filter(move |app| is_replaced || task.versions().any(|version| version == app.version))
+            .flat_map(|app| &app.manifest.flows)
+            .filter(move |(name, _)| instance.is_none_or(|instance| instance.flow == **name))
+            .map(|(_, flow)| flow)
+    }
+}

@@ -1,0 +1,82 @@
+//! Applies the writes of tasks under their identity: stamps records, counts groups and leases against a share, and
+//! reports commits for the groups of others.
+
+use crate::command::{Command, Writer};
+use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
+use crate::machine::State;
+use crate::outcome::{ApplyContext, Outcome, Reply};
+use crate::topics::{Creator, TopicCommand};
+use longshore_wire::kv::TxnOp;
+use longshore_wire::level::RIGHTS;
+use longshore_wire::topic::Commit;
+
+impl State {
+    pub(super) fn execute_by_task(&mut self, ctx: ApplyContext, writer: &Writer, write: &Command) -> Outcome {
+        match write {
+            Command::Fenced { task, fence, write } => {
+                self.check_fenced(task, *fence, write)?;
+                self.execute_by_task(ctx, writer, write)
+            }
+            Command::Append(append) => self.append(ctx, append, Some(writer)),
+            Command::GrantLease { ttl_ms } => {
+                let id = self.flows.next_revision(ctx);
+                self.kv.grant(id, *ttl_ms, Some(writer.node))
+            }
+            Command::Topic(TopicCommand::Commit(commit)) => {
+                let creator = self.creator(Some(writer));
+                self.topics.commit_as(commit, creator.as_ref())?;
+                self.report_foreign_commit(ctx, writer, commit);
+                Ok(Reply::Done)
+            }
+            Command::Txn(txn) => {
+                let reply = self.txn(ctx, txn, Some(writer))?;
+                let has_failed = matches!(&reply, Reply::Txn(reply) if reply.unmet.is_some());
+                for op in if has_failed { &txn.otherwise } else { &txn.then } {
+                    if let TxnOp::Commit(commit) = op {
+                        self.report_foreign_commit(ctx, writer, commit);
+                    }
+                }
+                Ok(reply)
+            }
+            _ => self.execute(ctx, write),
+        }
+    }
+
+    /// What a new group records of a task, or of an operator if there is no `writer`. A worker without a site has a
+    /// share of its own.
+    pub(super) fn creator(&self, writer: Option<&Writer>) -> Option<Creator> {
+        let site = |writer: &Writer| {
+            let site = self.nodes().node(writer.node).and_then(|node| self.site_of(node));
+            site.map_or_else(|| writer.node.to_string(), str::to_owned)
+        };
+        let creator = || Creator { app: writer.map(|writer| writer.app.clone()), site: writer.map(site) };
+        (self.level() >= RIGHTS).then(creator)
+    }
+
+    fn report_foreign_commit(&mut self, ctx: ApplyContext, writer: &Writer, commit: &Commit) {
+        let Writer { task, app, node } = writer;
+        let Commit { topic, group, .. } = commit;
+        let is_named_after_task =
+            || *group == task.as_str() || self.flows.task(task).is_some_and(|it| it.instance == *group);
+        let creator = match self.topics.creator(commit) {
+            Some(Creator { app: Some(creator), .. }) if creator == app => return,
+            Some(Creator { app: Some(creator), .. }) => format!("app {creator}"),
+            Some(_) => "an operator".to_owned(),
+            None if is_named_after_task() => return,
+            None => "an unknown caller".to_owned(),
+        };
+        if !self.topics.note_foreign_commit(commit, (app.clone(), *node), ctx.now_ms) {
+            return;
+        }
+        let name = self.nodes().node_name(*node);
+        let text =
+            format!("{task} on {name} committed for group {group} of topic {topic}, which {creator} has created");
+        let event = NewEvent::new(Category::Tasks, "topic.foreign_commit", text)
+            .with_node(*node, &name)
+            .with("task", task)
+            .with("app", app)
+            .with("topic", topic)
+            .with("group", group);
+        self.topics.record_event(self.level(), CLUSTER_ACTOR, ctx.now_ms, &event);
+    }
+}

@@ -1,0 +1,89 @@
+//! Who has created each consumer group. That limits the groups of one site, and reveals commits by other apps.
+
+use super::{Topic, Topics};
+use imbl::OrdMap;
+use longshore_wire::topic::Commit;
+use longshore_wire::{Code, Failure, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// One site may create this fraction (1/N) of a topic's groups.
+const SITE_SHARE_DIVISOR: usize = 16;
+/// This fraction (1/N) of a topic's groups is left to operators, and to each site's first group.
+const FIRST_GROUP_RESERVE_DIVISOR: usize = 8;
+/// Of that reserve, this fraction (1/N) of all groups is left to operators alone.
+const OPERATOR_RESERVE_DIVISOR: usize = 64;
+/// Another app's commits for a group are reported once in this time for each worker, since a consumer commits often.
+const REPORT_INTERVAL_MS: u64 = 24 * 3600 * 1000;
+
+/// The creator of a consumer group. Stored in snapshots from feature level 10.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Creator {
+    /// `None` for an operator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) app: Option<String>,
+    /// The site whose share the group counts against; `None` unless a task has created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) site: Option<String>,
+}
+
+/// When the commit of each app and worker was last reported, in Unix milliseconds.
+pub(super) type ForeignCommits = OrdMap<(String, NodeId), u64>;
+
+impl Topics {
+    /// Like [`Topics::commit`], but records the creator of a new group, and checks its share.
+    pub(crate) fn commit_as(&mut self, commit: &Commit, creator: Option<&Creator>) -> Result<(), Failure> {
+        let topic = self.get(&commit.topic).filter(|topic| !topic.has_group(&commit.group));
+        let (Some(topic), Some(creator)) = (topic, creator) else { return self.commit(commit) };
+        if let Some(site) = &creator.site {
+            topic.check_share(site)?;
+        }
+        self.commit(commit)?;
+        self.set_creator(commit, creator.clone())
+    }
+
+    pub(crate) fn set_creator(&mut self, commit: &Commit, creator: Creator) -> Result<(), Failure> {
+        self.modify(&commit.topic, |topic| drop(topic.creators.insert(commit.group.as_str().into(), creator)))
+    }
+
+    /// The creator of a commit's group; `None` if the group is older than feature level 10.
+    pub(crate) fn creator(&self, commit: &Commit) -> Option<&Creator> {
+        self.get(&commit.topic)?.creators.get(commit.group.as_str())
+    }
+
+    /// Notes that an app has committed for a group that is not its own. Returns whether that must be reported.
+    pub(crate) fn note_foreign_commit(&mut self, commit: &Commit, committer: (String, NodeId), now_ms: u64) -> bool {
+        let is_recent = |time_ms: &u64| now_ms.abs_diff(*time_ms) < REPORT_INTERVAL_MS;
+        let note = |topic: &mut Topic| {
+            let reported = topic.foreign_commits.entry(commit.group.as_str().into()).or_default();
+            if reported.get(&committer).is_some_and(is_recent) {
+                return false;
+            }
+            for (old, _) in reported.clone().iter().filter(|(_, time_ms)| !is_recent(time_ms)) {
+                reported.remove(old);
+            }
+            reported.insert(committer, now_ms);
+            true
+        };
+        self.modify(&commit.topic, note).unwrap_or(false)
+    }
+}
+
+impl Topic {
+    fn check_share(&self, site: &str) -> Result<(), Failure> {
+        let max = self.max_groups();
+        let own = self.creators.values().filter(|creator| creator.site.as_deref() == Some(site)).count();
+        let reserve = max / if own == 0 { OPERATOR_RESERVE_DIVISOR } else { FIRST_GROUP_RESERVE_DIVISOR };
+        let reason = if own >= max / SITE_SHARE_DIVISOR {
+            format!("the tasks of this site have created their share of {own} groups")
+        } else if self.groups.len() + reserve >= max {
+            format!("the last {reserve} of {max} groups are reserved")
+        } else {
+            return Ok(());
+        };
+        let name = self.name();
+        let message = format!(
+            "cannot create the consumer group in topic '{name}': {reason}; delete one, or create this one with `longshore topic commit`"
+        );
+        Err(Failure::new(Code::TooLarge, message))
+    }
+}
