@@ -55,7 +55,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Run(args) => run::run(&args).await,
         Command::Config(args) => local::config(&args, globals.format()),
         Command::Discover(args) => local::discover(args, globals.format()).await,
-        Command::Doctor(args) => local::doctor(&args, globals.format()).await,
+        Command::Doctor(args) => local::doctor(&args, &globals).await,
         Command::Dashboard { read_only } => commands::dashboard(&remote().await?, &NewLink { read_only }).await,
         Command::Events(args) => commands::events::run(&remote().await?, &args).await,
         Command::Status(args) => commands::status(&remote().await?, args).await,

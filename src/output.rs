@@ -7,6 +7,7 @@
 mod file;
 mod lines;
 mod progress;
+mod prompt;
 mod stdio;
 mod table;
 mod units;
@@ -14,6 +15,7 @@ mod units;
 pub(crate) use file::OutputFile;
 pub(crate) use lines::PartialLines;
 pub(crate) use progress::{Progress, bar as progress_bar};
+pub(crate) use prompt::{confirm, is_interactive};
 pub(crate) use stdio::{async_stdin, stderr, stdin, stdio, stdout, write_async};
 pub(crate) use table::{Table, cell};
 pub(crate) use units::{

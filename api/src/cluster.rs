@@ -17,6 +17,10 @@ routes! {
     LIMITS: GET "/v1/cluster/limits", Read, ((), ()) -> Json<ClusterLimits>;
     /// Changes the cluster's limits.
     SET_LIMITS: PUT "/v1/cluster/limits", Admin, ((), Json<SetLimits>) -> Json<ClusterLimits>;
+    /// Shows whether strict mode is on, in which workers cannot choose their names and labels.
+    STRICT: GET "/v1/cluster/strict", Read, ((), ()) -> Json<StrictMode>;
+    /// Turns strict mode on or off. Turning it on adopts the workers' names and configured labels.
+    SET_STRICT: PUT "/v1/cluster/strict", Admin, ((), Json<SetStrict>) -> Json<StrictMode>;
 }
 
 requests! {
@@ -24,6 +28,15 @@ requests! {
     pub struct SetVoters {
         /// The desired number of voting control nodes.
         pub voters: u32,
+    }
+
+    /// A request to turn strict mode on or off.
+    pub struct SetStrict {
+        /// Whether strict mode is to be on.
+        pub strict: bool,
+        /// Whether to only report what would happen.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
     }
 
     /// A request to change limits. An absent field is left unchanged; `null` restores the default.
@@ -154,6 +167,28 @@ responses! {
         /// The node's own credentials. They stay valid, so the machine can return until they are revoked.
         #[serde(default)]
         pub valid_credentials: Vec<String>,
+    }
+
+    /// The setting of strict mode.
+    pub struct StrictMode {
+        /// Whether strict mode is on, or would be after a dry run.
+        pub strict: bool,
+        /// Whether nothing was changed, because the request was a dry run.
+        pub dry_run: bool,
+        /// If the request turns strict mode on: all workers, by name.
+        pub adopted: Vec<AdoptedWorker>,
+        /// The names of the workers with a shared credential, whose holders can pose as each other.
+        pub shared_credential: Vec<String>,
+    }
+
+    /// What strict mode takes over from a worker's configuration.
+    pub struct AdoptedWorker {
+        /// The worker's node id.
+        pub id: String,
+        /// The name that the worker keeps.
+        pub name: String,
+        /// The configured labels that the cluster now sets.
+        pub labels: String,
     }
 
     /// The cluster's current limits.

@@ -223,6 +223,9 @@ responses! {
         /// The secrets whose newest value some tasks lack.
         #[serde(default)]
         pub outdated_secrets: Vec<OutdatedSecret>,
+        /// The secrets whose app-wide value any worker could get, by describing itself so that it matches the selector.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub claimable_secrets: Vec<String>,
         /// The tasks on which the latest change failed, if there are any.
         pub failed_changes: Option<FailedChanges>,
         /// Set if a task is blocked or has a backlog, or if the instance has lost events.

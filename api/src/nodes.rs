@@ -124,6 +124,9 @@ requests! {
         /// Whether to remove a worker even if it has pinned data, or tasks without a lease that may still be running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub force: bool,
+        /// Whether to lock a stolen worker out, connected or not, and list its secrets. Implies `force`.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub revoke: bool,
     }
 
     /// Options for draining a worker.
@@ -160,8 +163,11 @@ responses! {
         pub id: String,
         /// The name of the removed node.
         pub name: String,
-        /// Always true.
+        /// True, unless `pending` is set.
         pub removed: bool,
+        /// Only with `revoke`: why the worker, which is locked out, cannot be removed yet. Repeat the request.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub pending: Option<String>,
         /// Tasks that may keep running until the machine shuts down or reconnects.
         pub may_still_run: Vec<String>,
         /// A warning about undelivered records in the worker's outbox.
@@ -170,6 +176,25 @@ responses! {
         /// The node's own credentials. They stay valid, so the machine can return until they are revoked.
         #[serde(default)]
         pub valid_credentials: Vec<String>,
+        /// The worker's own credentials that were revoked, because of `revoke` or strict mode.
+        #[serde(default)]
+        pub revoked_credentials: Vec<String>,
+        /// Only with `revoke`: the secrets that may be on the worker's disk.
+        #[serde(default)]
+        pub secrets: Vec<ExposedSecret>,
+    }
+
+    /// A secret value that a removed worker may have.
+    pub struct ExposedSecret {
+        /// The secret, as `APP/NAME`.
+        pub secret: String,
+        /// The selector of a site's value; `null` for the app-wide value.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// True if one of the worker's tasks uses the value, and false if only an earlier task may have.
+        pub in_use: bool,
+        /// The command that replaces the value.
+        pub command: String,
     }
 
     /// The local worker's status, as reported by the worker itself.

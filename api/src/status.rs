@@ -82,7 +82,7 @@ responses! {
         pub state: Option<String>,
         /// When the problem began, or the last loss occurred, in Unix milliseconds, if known.
         pub since: Option<u64>,
-        /// Whether this is a past incident, which is listed for 24 hours unless it is dismissed.
+        /// Whether this is a past incident, which can be dismissed. Most kinds are listed for 24 hours.
         #[serde(default)]
         pub dismissible: bool,
     }
@@ -242,5 +242,9 @@ enums! {
         DataLost,
         /// A scheduled run has died with its worker in the last 24 hours.
         RunLost,
+        /// A worker has the name of another node, or is configured with it.
+        DuplicateName,
+        /// A restore may have undone revocations of credentials, tokens or secrets. Listed until it is dismissed.
+        AccessRestored,
     }
 }

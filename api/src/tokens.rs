@@ -8,7 +8,7 @@ routes! {
     /// Creates a token. Its secret is returned only in this response.
     CREATE: POST "/v1/tokens", Admin, ((), Json<NewToken>) -> Json<TokenCreated>, status(201);
     /// Revokes a token by name.
-    REVOKE: DELETE "/v1/tokens/{token}", Admin, ((), ()) -> Json<TokenRevoked>;
+    REVOKE: DELETE "/v1/tokens/{token}", Admin, (RevokeQuery, ()) -> Json<TokenRevoked>;
 }
 
 requests! {
@@ -33,6 +33,13 @@ requests! {
         #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
         pub selector: Option<String>,
     }
+
+    /// Options for revoking a token.
+    pub struct RevokeQuery {
+        /// Whether to also revoke the tokens that it has created, directly or through others.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub cascade: bool,
+    }
 }
 
 responses! {
@@ -44,6 +51,9 @@ responses! {
         pub scope: Scope,
         /// When the token was created.
         pub created: u64,
+        /// The name of the token that created this one, or `socket`. Not recorded below feature level 10.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub created_by: Option<String>,
         /// When the token expires.
         pub expires: Option<u64>,
         /// Whether the token has expired.
@@ -84,6 +94,12 @@ responses! {
         pub name: String,
         /// Always true.
         pub revoked: bool,
+        /// The tokens that it has created, directly or through others. They stay valid unless `cascade` is true.
+        #[serde(default)]
+        pub created_tokens: Vec<String>,
+        /// Whether `created_tokens` were revoked too.
+        #[serde(default)]
+        pub cascade: bool,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Arguments of `longshore cluster`.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 /// The subcommands of `longshore cluster`.
 #[derive(Debug, Subcommand)]
@@ -18,6 +18,8 @@ pub(crate) enum Cluster {
     },
     /// Show the feature level, or hold it so that an upgrade can be rolled back
     Level(Level),
+    /// Show or set strict mode, in which workers cannot choose their names and labels
+    Strict(Strict),
     /// Permanently remove this control node from the cluster and stop it
     Leave,
     /// Show or set the size quota of the key-value store
@@ -50,6 +52,22 @@ pub(crate) struct Level {
     /// Allow the feature level to rise. Afterwards, older releases can no longer run as control nodes
     #[arg(long)]
     pub(crate) release: bool,
+}
+
+/// The command-line arguments of `longshore cluster strict`.
+#[derive(Debug, Args)]
+pub(crate) struct Strict {
+    /// `on` adopts the workers' current names and configured labels
+    pub(crate) mode: Option<Switch>,
+    /// Show what would be adopted, without changing anything
+    #[arg(long, requires = "mode")]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Switch {
+    On,
+    Off,
 }
 
 /// The command-line arguments of `longshore cluster events`.

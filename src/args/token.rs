@@ -16,6 +16,9 @@ pub(crate) enum Token {
     Revoke {
         /// Name of the token
         name: String,
+        /// Also revoke the tokens that it has created, directly or through others
+        #[arg(long)]
+        cascade: bool,
     },
 }
 

@@ -2,6 +2,7 @@
 
 mod events;
 mod level;
+mod strict;
 
 use super::Remote;
 use crate::args::cluster::{Cluster, LimitArg};
@@ -23,6 +24,7 @@ pub(crate) async fn cluster(remote: &Remote, args: &Cluster) -> anyhow::Result<(
         }
         Cluster::Voters { count } => return voters(remote, *count).await,
         Cluster::Level(args) => return level::level(remote, args).await,
+        Cluster::Strict(args) => return strict::strict(remote, args).await,
         Cluster::Leave => return leave(remote).await,
         Cluster::Status | Cluster::Members => (),
     }

@@ -11,7 +11,7 @@ mod schedule;
 mod show;
 mod specifications;
 pub(super) mod wait;
-pub(super) mod warnings;
+pub(crate) mod warnings;
 
 use super::{Remote, service, task};
 use crate::args::flow::{Flow, InstanceArg as InstanceName, Start, StateChange};

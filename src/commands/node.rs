@@ -5,6 +5,7 @@ mod change;
 mod drain;
 mod inventory;
 mod machines;
+mod remove;
 
 pub(crate) use drain::drain_local;
 
@@ -62,21 +63,8 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
                 ))
             })
         }
-        args::Node::Remove { node: NodeName { node }, force } => {
-            let removed = remote.api.call(nodes::REMOVE, [&node]).query(&RemoveNodeQuery { force }).await?;
-            remote.print(&removed, |removed| {
-                output::message(&format!("removed node {}", output::sanitize(&node)));
-                let tasks = removed.may_still_run.join(", ");
-                if !tasks.is_empty() {
-                    output::message(&format!(
-                        "the removed node's tasks may still run there until its machine shuts down or reconnects: {tasks}"
-                    ));
-                }
-                Ok(())
-            })?;
-            super::flow::warn(removed.outbox_warning.as_deref());
-            warn_of_valid_credentials(&removed.valid_credentials);
-            Ok(())
+        args::Node::Remove { node: NodeName { node }, force, revoke } => {
+            remove::remove(remote, &node, &RemoveNodeQuery { force, revoke }).await
         }
     }
 }
@@ -142,7 +130,8 @@ fn format_state(node: &Node) -> String {
         others => format!(" (name also used by {})", cell(&others)),
     };
     let reason = node.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    format!("{}{wanted}{reason}{clone}{same_name}", node.state)
+    let claim = node.name_ignored.as_ref().map(|name| format!(" (calls itself {})", cell(name))).unwrap_or_default();
+    format!("{}{wanted}{reason}{clone}{same_name}{claim}", node.state)
 }
 
 fn format_percent(fraction: f64) -> String {

@@ -4,7 +4,7 @@ use super::{Remote, fleet};
 use crate::args::token::{Create, Scope, Token};
 use crate::output::{self, Format, Table, cell, sanitize};
 use longshore_api::nodes;
-use longshore_api::tokens::{self, NewToken, TokenCreated};
+use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
 use longshore_wire::ClusterUri;
 use serde::Serialize;
 use std::net::IpAddr;
@@ -21,7 +21,18 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
             let all = remote.api.call(tokens::LIST, []).await?;
             remote.print(&all, |all| {
                 let mut table = Table::new(
-                    &["NAME", "SCOPE", "CREATED", "EXPIRES", "EXPIRED", "USED", "LABELS", "WHERE", "REPLACES"],
+                    &[
+                        "NAME",
+                        "SCOPE",
+                        "CREATED",
+                        "EXPIRES",
+                        "EXPIRED",
+                        "USED",
+                        "LABELS",
+                        "WHERE",
+                        "REPLACES",
+                        "CREATED BY",
+                    ],
                     remote.wide(),
                 );
                 for token in all {
@@ -35,16 +46,32 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
                         cell(&token.labels),
                         cell(&token.selector),
                         cell(&token.replaces),
+                        cell(&token.created_by),
                     ]);
                 }
                 table.print()
             })
         }
-        Token::Revoke { name } => {
-            let response = remote.api.call(tokens::REVOKE, [&name]).await?;
-            remote.print(&response, |_| output::line(&format!("revoked token '{name}'")))
+        Token::Revoke { name, cascade } => {
+            let response = remote.api.call(tokens::REVOKE, [&name]).query(&RevokeQuery { cascade }).await?;
+            remote.print(&response, print_revocation)
         }
     }
+}
+
+fn print_revocation(response: &TokenRevoked) -> anyhow::Result<()> {
+    output::line(&format!("revoked token '{}'", sanitize(&response.name)))?;
+    if !response.cascade && !response.created_tokens.is_empty() {
+        output::line("The tokens that it has created stay valid. To revoke one with those that it has created:")?;
+    }
+    for name in response.created_tokens.iter().map(|name| sanitize(name)) {
+        if response.cascade {
+            output::line(&format!("revoked token '{name}'"))?;
+        } else {
+            output::line(&format!("  longshore token revoke {name} --cascade"))?;
+        }
+    }
+    Ok(())
 }
 
 /// The JSON output of `longshore token create`.

@@ -4,9 +4,11 @@
 //! same configuration.
 
 mod advice;
+mod flows;
 mod json;
 
 use super::explain;
+use crate::args::Globals;
 use crate::args::local::ConfigFile;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Table};
@@ -62,7 +64,8 @@ impl ProbeError {
 }
 
 /// Runs `longshore doctor`. Fails unless at least one endpoint accepts the configured node.
-pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<()> {
+pub(crate) async fn doctor(args: &ConfigFile, globals: &Globals) -> anyhow::Result<()> {
+    let format = globals.format();
     let config = run::load(args)?;
     match run::check_certificates(&config) {
         Ok(server_tls) => super::config::warn_if_ca_certificate(server_tls.as_ref()),
@@ -88,9 +91,13 @@ pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<
     if !can_join && probe_role(&config) == Role::Control {
         advice.push_str(" If this is the very first control node, start it with `longshore run --bootstrap`.");
     }
+    let warnings = if can_join { flows::warnings(&config, globals).await } else { Vec::new() };
     match format {
-        Format::Json => output::json(&json::report(&reports, &advice))?,
+        Format::Json => output::json(&json::report(&reports, &advice, &warnings))?,
         _ => print(&reports, format, &advice)?,
+    }
+    for warning in &warnings {
+        output::message(&format!("warning: {warning}"));
     }
     // The advice already explains the failure, so the error has no message.
     if can_join { Ok(()) } else { Err(CliError::with_code(Exit::Unreachable as u8).into()) }

@@ -5,6 +5,7 @@ mod certificates;
 mod credentials;
 mod encrypted_keys;
 mod handshake_attacks;
+mod identity;
 mod join_tokens;
 mod rejected_nodes;
 mod secret_key;

@@ -30,8 +30,14 @@ responses! {
         pub labels: String,
         /// The labels that operators have set.
         pub labels_set: String,
-        /// The labels from the node's configuration.
+        /// The labels from the node's configuration. Empty in strict mode.
         pub labels_configured: String,
+        /// In strict mode: the labels from the node's configuration, which have no effect.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        pub labels_ignored: String,
+        /// The name in the worker's configuration, if the cluster has not accepted it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub name_ignored: Option<String>,
         /// A worker's site: the label `site`, if the cluster has set it and the worker has its own credential.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub site: Option<String>,

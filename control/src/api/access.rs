@@ -27,7 +27,6 @@ use longshore_wire::{ClusterUri, Code, Digest, Failure};
 use sha2::{Digest as _, Sha256};
 use std::future::pending;
 use std::time::{Duration, Instant};
-use subtle::ConstantTimeEq as _;
 use tokio::time::sleep;
 
 /// How requests to a listener are authorized.
@@ -106,7 +105,7 @@ impl CallerToken {
             sleep(TOKEN_CHECK_INTERVAL).await;
         }
         let Some(digest) = self.digest else { return pending().await };
-        while group.state().auth().tokens().any(|token| token.digest == digest && !has_expired(token)) {
+        while group.state().auth().token_by_digest(digest).is_some_and(|token| !has_expired(token)) {
             sleep(TOKEN_CHECK_INTERVAL).await;
         }
         Failure::new(Code::Unauthenticated, "the token was revoked or has expired")
@@ -250,7 +249,7 @@ fn authorize(
         return Err(reject("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
     }
     let token = match session.map(|session| session.validate(&state, now_ms())).transpose().map_err(reject_session)? {
-        None => find_token(state.auth().tokens(), presented),
+        None => state.auth().token_by_digest(hash_token(presented)),
         Some(Some(parent)) => Some(parent),
         Some(None) => {
             if let Some(connection) = request.extensions().get::<ClientConnection>() {
@@ -298,13 +297,6 @@ fn has_expired(token: &Token) -> bool {
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
-}
-
-/// Finds the presented token. Compares it with every token in constant time, so that timing does not reveal how much
-/// of a guess was correct.
-fn find_token<'a>(tokens: impl Iterator<Item = &'a Token>, presented: &str) -> Option<&'a Token> {
-    let digest = hash_token(presented);
-    tokens.fold(None, |found, token| if token.digest.0.ct_eq(&digest.0).into() { Some(token) } else { found })
 }
 
 /// Returns the SHA-256 of a token. The cluster stores only this hash.

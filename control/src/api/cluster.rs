@@ -1,5 +1,7 @@
 //! `/v1/cluster`: the Raft group as this node sees it, its voters, and cluster limits. Reads work without a quorum.
 
+mod strict;
+
 use super::{Api, Context, Routes};
 use crate::consensus::GroupStatus;
 use longshore_api::cluster::{
@@ -20,6 +22,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(cluster::LEAVE, leave)
         .add(cluster::LIMITS, limits)
         .add(cluster::SET_LIMITS, set_limits)
+        .add(cluster::STRICT, strict::show)
+        .add(cluster::SET_STRICT, strict::set)
 }
 
 /// Returns this node's view of the cluster: the leader, the Raft progress, and the health of each member.

@@ -2,6 +2,7 @@
 
 mod change;
 mod describe;
+mod remove;
 
 pub(super) use describe::disconnect_reason;
 
@@ -10,14 +11,12 @@ use super::site::Site;
 use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::workers;
-use longshore_api::nodes::{self, Connect, Connected, NodeQuery, NodeSummaryQuery, RemoveNodeQuery, RemovedNode};
-use longshore_api::{Consistency, Json, ReadQuery, Summary};
+use longshore_api::nodes::{self, Connect, Connected, NodeQuery, NodeSummaryQuery};
+use longshore_api::{Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, convert, paginate};
-use longshore_state::NewEvent;
-use longshore_state::{AdmissionCommand, AdmissionStatus, Command, Node, State};
+use longshore_state::{NewEvent, Node};
+use longshore_wire::ClusterUri;
 use longshore_wire::task::DesiredNodeState;
-use longshore_wire::task::NodeState;
-use longshore_wire::{ClusterUri, Code, Failure, NodeId, TaskId};
 use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,7 +32,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(nodes::UPDATE, change::update)
         .add(nodes::UPDATE_ALL, change::update_all)
         .add(nodes::PLAN_LABELS, change::plan_labels)
-        .add(nodes::REMOVE, remove)
+        .add(nodes::REMOVE, remove::remove)
         .add(nodes::CONNECT, connect)
 }
 
@@ -102,95 +101,6 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Probl
     let Input { path: [node], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
     Ok(api.describe_node(&state, state.nodes().find_node(&node)?))
-}
-
-/// Removes a node (both roles, if its machine has two), or a worker that is waiting for readmission.
-async fn remove(
-    api: Api,
-    Input { path: [node], query, .. }: Input<1, RemoveNodeQuery>,
-) -> Result<RemovedNode, Problem> {
-    let state = api.read(Consistency::Linearizable).await?;
-    if state.nodes().find_node(&node).is_err_and(|failure| failure.code == Code::NotFound)
-        && let Some(worker) =
-            state.auth().find_admission(&node).ok().filter(|each| each.status != AdmissionStatus::Removed)
-    {
-        api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.node))).await?;
-        let valid_credentials = state.auth().valid_credentials_of(worker.node);
-        return Ok(RemovedNode { valid_credentials, ..removal_response(worker.node, &worker.ticket.name, &[]) });
-    }
-    let machine = state.nodes().find_machine(&node)?;
-    let mut response = RemovedNode::default();
-    // Check both roles first, so that neither is removed unless both can be. The response describes the last one, which
-    // is the worker.
-    for node in &machine {
-        response = removal_response(node.id, &node.name, &check_removal(&state, node, &query)?);
-    }
-    response.outbox_warning = machine.iter().find_map(|node| super::outbox::node_warning(&state, node));
-    response.valid_credentials = machine.iter().flat_map(|node| state.auth().valid_credentials_of(node.id)).collect();
-    for node in machine {
-        if !query.force
-            && let Some(instance) = state.flows().instances_pinned_to(node.id).first()
-        {
-            let message = format!(
-                "the instance '{instance}' is pinned to worker '{}', which has its data; --force (force=true) releases the pin, and \
-                 the instance starts without that data",
-                node.name
-            );
-            return Err(Failure::new(Code::Conflict, message).into());
-        }
-        api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
-    }
-    Ok(response)
-}
-
-/// Builds the response for a removed node, with its tasks that may still be running.
-fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
-    let may_still_run = tasks.iter().map(ToString::to_string).collect();
-    RemovedNode {
-        id: id.to_string(),
-        name: name.to_owned(),
-        removed: true,
-        may_still_run,
-        outbox_warning: None,
-        valid_credentials: Vec::new(),
-    }
-}
-
-/// Checks that a node may be removed, and returns its tasks that may still run.
-fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveNodeQuery) -> Result<Vec<&'a TaskId>, Problem> {
-    if (node.is_control() && node.alive) || (node.is_worker() && !node.is_disconnected()) {
-        let mut message =
-            format!("cannot remove node '{}': it is connected and would register again; stop it first", node.name);
-        if let Some(other) =
-            state.nodes().other_role(node).filter(|other| state.nodes().node_state(other) == NodeState::NotConnected)
-        {
-            message += &format!(", or remove only its disconnected role by the short id {}", other.short_id);
-        }
-        return Err(Failure::new(Code::Conflict, message).into());
-    }
-    state.flows().check_no_leases(node, now_ms())?;
-    // A disconnected worker may still be running the tasks that it last reported.
-    let unfinished: Vec<&TaskId> =
-        state.flows().tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
-    if !query.force && !unfinished.is_empty() {
-        let message = format!(
-            "worker '{}' is not connected, and its tasks may still run there: {}. Reconnect the worker and stop them, \
-             or turn that machine off and remove it with --force (force=true)",
-            node.name,
-            format_task_list(&unfinished)
-        );
-        return Err(Failure::new(Code::Conflict, message).into());
-    }
-    Ok(unfinished)
-}
-
-/// Lists the first [`MAX_LISTED`] tasks, followed by the number of remaining ones.
-fn format_task_list(tasks: &[&TaskId]) -> String {
-    let listed = tasks.iter().take(MAX_LISTED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    match tasks.len().saturating_sub(MAX_LISTED) {
-        0 => listed,
-        more => format!("{listed} and {more} more"),
-    }
 }
 
 /// Dials the listening worker at the given URI.

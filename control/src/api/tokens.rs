@@ -1,15 +1,16 @@
 //! `/v1/tokens`. A token is generated here and returned once. The cluster stores only its hash or verifier.
 
-use super::access::hash_token;
+use super::access::{CallerName, CallerToken, hash_token};
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use longshore_api::tokens::{self, NewToken, TokenCreated, TokenRevoked};
+use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, JoinGrant, Scope, Selector, State, Token};
+use longshore_state::{Command, JoinGrant, Maker, Scope, Selector, State, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
+use longshore_wire::level::IDENTITY;
 use longshore_wire::{ClusterUri, Labels, Role};
 
 /// The prefix of every API token, so that secret scanners can recognize a leaked one.
@@ -25,6 +26,7 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>
 }
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
+    let maker = maker(&api, input.extension(), input.extension());
     let NewToken { name, scope, expires_in_ms, uses, labels, replaces, selector } = input.body;
     let selector = selector.map(|text| Selector::parse_trusted(&text)).transpose()?.map(|parsed| parsed.to_string());
     let labels = labels.unwrap_or_default().parse::<Labels>().map_err(|error| Problem::invalid(error.to_string()))?;
@@ -54,8 +56,14 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
                 token = token.replacing(&old.name);
             }
             let replaces = replaced.as_ref().map(|old| old.id);
-            let grant =
-                JoinGrant { verifier: join_verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels, replaces };
+            let grant = JoinGrant {
+                verifier: join_verifier(&token)?,
+                uses: uses.unwrap_or(1),
+                used: 0,
+                used_ms: None,
+                labels,
+                replaces,
+            };
             (token.to_string(), Some(grant))
         }
         _ if !labels.is_empty() => {
@@ -67,12 +75,18 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     let created_ms = now_ms();
     let digest = hash_token(&secret);
     let expires_ms = expires_in_ms.map(|millis| created_ms.saturating_add(millis));
-    let token = Token { name, scope, digest, created_ms, expires_ms, join, selector };
+    let token = Token { name, scope, digest, created_ms, expires_ms, join, selector, maker };
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
     let uris = (scope == Scope::Join).then(|| join_uris(&api).iter().map(ToString::to_string).collect());
     let state = api.group.state();
     let outbox_warning = replaced.and_then(|old| super::outbox::node_warning(&state, &old));
     Ok(TokenCreated { info: describe(&state, &token), token: secret, uris, outbox_warning })
+}
+
+/// Describes the caller as the maker of a token, if the cluster's feature level can record that.
+fn maker(api: &Context, CallerName(name): CallerName, token: CallerToken) -> Option<Maker> {
+    let parent = token.digest.is_some().then(|| name.clone());
+    (api.group.state().level() >= IDENTITY).then_some(Maker { name, parent })
 }
 
 /// Derives the verifier of a join token. The secret is random, so the minimum number of iterations is enough; they take
@@ -91,9 +105,16 @@ fn join_uris(api: &Context) -> Vec<ClusterUri> {
     }
 }
 
-async fn revoke(api: Api, Input { path: [name], .. }: Input<1>) -> Result<TokenRevoked, Problem> {
-    api.group.propose_one(Command::RevokeToken { name: name.clone() }).await?;
-    Ok(TokenRevoked { name, revoked: true })
+async fn revoke(api: Api, input: Input<1, RevokeQuery>) -> Result<TokenRevoked, Problem> {
+    let Input { path: [name], query: RevokeQuery { cascade }, .. } = input;
+    let created_tokens = api.read(Consistency::Linearizable).await?.auth().tokens_created_by(&name);
+    let command = if cascade {
+        Command::RevokeTokenTree { name: name.clone() }
+    } else {
+        Command::RevokeToken { name: name.clone() }
+    };
+    api.group.propose_one(command).await?;
+    Ok(TokenRevoked { name, revoked: true, created_tokens, cascade })
 }
 
 fn describe(state: &State, token: &Token) -> tokens::Token {
@@ -113,6 +134,7 @@ fn describe(state: &State, token: &Token) -> tokens::Token {
             state.auth().replaced_worker(old).map_or_else(|| state.nodes().node_name(old), |it| it.name.clone())
         }),
         created: token.created_ms,
+        created_by: token.maker.as_ref().map(|maker| maker.name.clone()),
         expires: token.expires_ms,
         expired: token.expires_ms.is_some_and(|expires| expires <= now_ms()),
         uses: token.join.as_ref().map(|grant| grant.uses),

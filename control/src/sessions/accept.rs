@@ -137,6 +137,14 @@ impl Acceptor {
             tracing::warn!(node = %authenticated.peer.node, "session rejected: {failure}");
             return self.reject(authenticated, failure.into());
         }
+        // A session can download archives before it attaches, so it must not wait for the check at the registration.
+        let peer = &authenticated.peer;
+        if peer.role == Role::Worker
+            && let Err(failure) = self.group.state().auth().check_shared_credential(peer.node, &peer.credential)
+        {
+            tracing::warn!(node = %peer.node, "session rejected: {failure}");
+            return self.reject(authenticated, failure.into());
+        }
         if authenticated.peer.role == Role::Control {
             return self.peers.adopt(authenticated);
         }

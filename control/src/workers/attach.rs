@@ -168,9 +168,6 @@ impl Attacher {
 
     /// Registers the worker, unless its record is already up to date.
     async fn register(&self, peer: &Peer, attach: &Attach) -> Result<(), Failure> {
-        if is_registered(&self.group.state(), peer, attach) {
-            return Ok(());
-        }
         let worker = WorkerNode {
             node: peer.node,
             name: self.group.state().auth().registered_name(peer.node, &attach.name),
@@ -183,6 +180,14 @@ impl Attacher {
             secret: peer.secret_number,
             ephemeral: attach.ephemeral,
         };
+        if is_registered(&self.group.state(), &worker) {
+            return Ok(());
+        }
+        if self.group.state().auth().check_identity(&worker).is_err() {
+            // This node may not have applied the binding of the worker's credential, or its admission.
+            self.group.read_index().await?;
+            self.group.state().auth().check_identity(&worker)?;
+        }
         // Check first, so that a rejected worker costs no log entry.
         self.group.state().nodes().check_worker(&worker)?;
         self.group.state().check_succession(&worker, now_ms())?;
@@ -192,17 +197,15 @@ impl Attacher {
 }
 
 /// Whether the worker's node record already matches its attach request and credential.
-fn is_registered(state: &State, peer: &Peer, attach: &Attach) -> bool {
-    state.nodes().node(peer.node).is_some_and(|node| {
-        node.boot(Role::Worker) == Some(attach.boot)
-            && node.name == state.auth().registered_name(node.id, &attach.name)
-            && *node.labels == attach.labels
-            && node.release == attach.release
-            && *node.runtimes == *attach.runtimes
-            && *node.credential == *peer.credential
-            && node.secret == peer.secret_number
-            && node.ephemeral == attach.ephemeral
-            && (node.is_control() || *node.addresses == *attach.published)
+fn is_registered(state: &State, worker: &WorkerNode) -> bool {
+    state.nodes().node(worker.node).is_some_and(|node| {
+        node.boot(Role::Worker) == Some(worker.boot)
+            && state.auth().has_current_identity(worker)
+            && node.release == worker.release
+            && *node.runtimes == *worker.runtimes
+            && *node.credential == *worker.credential
+            && node.secret == worker.secret
+            && (node.is_control() || *node.addresses == *worker.addresses)
     })
 }
 

@@ -2,8 +2,10 @@
 
 pub(crate) mod admission;
 pub(crate) mod credentials;
+mod identity;
 pub(crate) mod own_secrets;
 pub(crate) mod replacements;
+pub(crate) mod token_tree;
 pub(crate) mod tokens;
 
 use crate::auth::admission::{Admission, TicketKey};
@@ -11,8 +13,8 @@ use crate::auth::credentials::Credential;
 use crate::auth::replacements::ReplacedWorker;
 use crate::auth::tokens::Token;
 use crate::nodes::Nodes;
-use imbl::OrdMap;
-use longshore_wire::NodeId;
+use imbl::{OrdMap, OrdSet};
+use longshore_wire::{Digest, NodeId};
 use std::fmt;
 use std::sync::Arc;
 
@@ -24,6 +26,8 @@ pub struct Auth {
     pub(crate) credentials: OrdMap<String, Arc<Credential>>,
     /// All API and join tokens by name.
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
+    /// An index of the tokens' names by digest.
+    pub(crate) token_digests: OrdSet<(Digest, String)>,
     /// The key that encrypts admission tickets, with which workers prove their earlier membership; `None` until it is
     /// created.
     pub(crate) ticket_key: Option<TicketKey>,

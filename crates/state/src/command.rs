@@ -137,6 +137,8 @@ pub enum Command {
         /// The maximum number of workers per credential; `None` for `DEFAULT_WORKERS_PER_CREDENTIAL`.
         workers: Option<u32>,
     },
+    /// Turns strict mode on or off. Turning it on makes the cluster set the workers' configured labels.
+    SetStrict { strict: bool },
     /// Raises the feature level. Rejected if any control node does not support the new level.
     SetLevel { level: u32 },
     /// Records the highest feature level that a worker supports.
@@ -407,6 +409,8 @@ pub enum Command {
     CreateToken(Token),
     /// Revokes a token immediately.
     RevokeToken { name: String },
+    /// Revokes a token and all that it has created, directly or through others.
+    RevokeTokenTree { name: String },
     /// Changes the queue of commands and files.
     Queue(QueueCommand),
     /// Dismisses past incidents, each given with its time; at most `MAX_INCIDENTS_PER_COMMAND`.

@@ -1,4 +1,4 @@
-//! Past incidents, such as lost records. Each needs attention for a day, unless an operator dismisses it.
+//! Past incidents, such as lost records. Most need attention for a day, unless an operator dismisses them.
 //!
 //! Apply [records](Incidents::record) an incident that leaves no other trace in the state. For one that does, such as
 //! a failed entry of the queue, only the dismissal is stored here. A dismissal names the incident's time, so it never
@@ -34,6 +34,15 @@ pub enum IncidentKind {
     DataLost,
     /// A scheduled run has died with its worker. Named by the instance.
     RunLost,
+    /// A restore may have undone revocations. Named `credentials`, `tokens` or `secrets`.
+    AccessRestored,
+}
+
+impl IncidentKind {
+    /// Whether an incident of this age no longer needs attention. Revived access does not heal with time.
+    pub fn has_expired(self, age_ms: u64) -> bool {
+        self != Self::AccessRestored && age_ms >= INCIDENT_LIFETIME_MS
+    }
 }
 
 /// What an incident has happened to. Only the latest incident of each key is stored.
@@ -110,9 +119,9 @@ impl Incidents {
         }
         let all = self.by_key.clone();
         let mut ranked = Vec::from_iter(&all);
-        ranked.dyn_sort_by_key(|(_, incident)| {
-            let is_recent = now_ms.saturating_sub(incident.time_ms) < INCIDENT_LIFETIME_MS;
-            (is_recent, !incident.is_dismissed, incident.time_ms)
+        ranked.dyn_sort_by_key(|(key, incident)| {
+            let is_recent = !key.kind.has_expired(now_ms.saturating_sub(incident.time_ms));
+            (is_recent, !incident.is_dismissed, key.kind == IncidentKind::AccessRestored, incident.time_ms)
         });
         for (key, _) in &ranked[..ranked.len() - (max - max / 4)] {
             self.by_key.remove(*key);

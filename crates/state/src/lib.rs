@@ -46,6 +46,7 @@ pub use auth::Auth;
 pub use auth::admission::{Admission, AdmissionCommand, AdmissionStatus, Ticket, TicketKey};
 pub use auth::credentials::{Credential, Holder, MAX_CREDENTIALS, MAX_VALID_SECRETS, wrong_holder_message};
 pub use auth::replacements::{ReplacedWorker, Succession};
+pub use auth::token_tree::Maker;
 pub use auth::tokens::{JoinGrant, MAX_TOKENS, Scope, Token};
 pub use command::{Command, Proposal, SpacePriority, Writer};
 pub use deadlines::Deadlines;
@@ -64,7 +65,7 @@ pub use flows::options::{
 };
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 pub use flows::rollout::{Rollout, RolloutPlan, RolloutState, Update, VersionWarning};
-pub use flows::secrets::{OutdatedSecret, SecretResolver, SecretRollout, SecretRolloutKind};
+pub use flows::secrets::{ExposedSecret, OutdatedSecret, SecretResolver, SecretRollout, SecretRolloutKind};
 pub use flows::tasks::Task;
 pub use flows::view::TaskView;
 pub use history::{History, HistoryItem};

@@ -22,6 +22,7 @@ mod site;
 mod site_addresses;
 mod task_writes;
 mod ticks;
+mod tokens;
 mod topics;
 
 pub use restore::Counts;
@@ -194,6 +195,7 @@ impl State {
             Command::SetLabels { nodes, set, removed } => self.flows.relabel(nodes, set, removed),
             Command::RemoveExpiredWorkers { workers } => self.remove_expired_workers(ctx, workers),
             Command::SetWorkerLimit { workers } => self.nodes_mut().set_worker_limit(*workers),
+            Command::SetStrict { strict } => self.nodes_mut().set_strict(*strict),
             Command::SetLevel { level } => self.nodes_mut().set_level(*level),
             Command::SetPlatform { node, platform } => self.set_platform(*node, platform),
             Command::SetCapacity { node, capacity } => self.set_capacity(*node, *capacity),
@@ -295,9 +297,12 @@ impl State {
             Command::KeyRotation(command) => self.apply_key_rotation(command),
             Command::Secret(command) => self.flows.apply_secret_command(ctx, command),
             Command::Webhook(command) => self.webhooks.apply(ctx, command, self.topics.last_event_id()),
-            Command::CreateToken(token) => self.auth_mut().create_token(ctx, token),
+            Command::CreateToken(token) => self.create_token(ctx, token),
             Command::RevokeToken { name } => {
                 self.auth_mut().revoke_token(name).inspect(|_| self.update_queue(ctx).cancel_revoked())
+            }
+            Command::RevokeTokenTree { name } => {
+                self.auth_mut().revoke_token_tree(name).inspect(|_| self.update_queue(ctx).cancel_revoked())
             }
             Command::Queue(command) => self.update_queue(ctx).apply(command),
         }

@@ -9,6 +9,7 @@ pub mod ring;
 pub(crate) mod roster;
 pub mod selector;
 pub(crate) mod settings;
+mod strict;
 
 use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
@@ -85,7 +86,7 @@ impl Nodes {
     }
 
     /// Iterates over the nodes with exactly this name.
-    pub(crate) fn nodes_named(&self, name: &str) -> impl Iterator<Item = &Node> {
+    pub fn nodes_named(&self, name: &str) -> impl Iterator<Item = &Node> {
         let name = name.to_owned();
         let from = self.names.range((name.clone(), NodeId::default())..);
         from.take_while(move |(other, _)| *other == name).filter_map(move |(_, id)| self.node(*id))

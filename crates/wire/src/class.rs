@@ -68,6 +68,8 @@ pub const EVENT: &str = "event";
 pub const MEMBERS: &str = "members";
 /// A worker's operator-assigned labels, sent in each new session and after each change. [`Labels`](crate::Labels).
 pub const LABELS: &str = "labels";
+/// Like [`LABELS`], in strict mode: the worker ignores its configured labels.
+pub const STRICT_LABELS: &str = "labels.strict";
 
 /// A worker registers the secret that it generated after [`NEW_SECRET`]. [`OwnSecret`](crate::credential::OwnSecret) →
 /// empty.

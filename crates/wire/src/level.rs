@@ -29,6 +29,8 @@ pub const DATA_TRANSFER: u32 = SAFE_CHANGES;
 pub const SHELL: u32 = SAFE_CHANGES;
 /// The feature level that adds verdicts, and rollouts that are planned outside apply.
 pub const PLANNED_ROLLOUTS: u32 = 10;
+/// The feature level that adds strict mode, names and labels that outlive a removal, and the makers of tokens.
+pub const IDENTITY: u32 = PLANNED_ROLLOUTS;
 /// The feature level that adds past incidents, and their dismissal.
 pub const INCIDENTS: u32 = PLANNED_ROLLOUTS;
 /// The feature level that adds the runtime `compose`, and a runtime for each flow.

@@ -11,7 +11,6 @@ use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::Labels;
 use longshore_wire::service::SITE_LABEL;
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal as _};
 
 /// Applies an update to the target nodes, and returns the updated nodes.
 pub(super) async fn update_nodes(remote: &Remote, targets: &Targets, update: &NodeUpdate) -> anyhow::Result<Vec<Node>> {
@@ -35,7 +34,7 @@ pub(super) async fn update_nodes(remote: &Remote, targets: &Targets, update: &No
 /// Runs `node ready`. `update` has its options.
 pub(super) async fn ready(remote: &Remote, targets: &Targets, mut update: NodeUpdate) -> anyhow::Result<()> {
     update.state = Some(WantedState::Ready);
-    if !update.empty && io::stdin().is_terminal() && io::stderr().is_terminal() {
+    if !update.empty && output::is_interactive() {
         update.empty = confirm_empty_start(remote, targets).await?;
     }
     let changed = update_nodes(remote, targets, &update).await?;
@@ -69,9 +68,7 @@ async fn confirm_empty_start(remote: &Remote, targets: &Targets) -> anyhow::Resu
     for node in &nodes {
         warn(Some(&describe_missing_data(node)));
     }
-    output::raw_stderr(b"Start the tasks without their data? [y/N] ");
-    let answer = longshore_spawn::spawn_blocking(|| io::stdin().lines().next().transpose()).await??;
-    if ["y", "yes"].contains(&answer.unwrap_or_default().trim().to_lowercase().as_str()) {
+    if output::confirm("Start the tasks without their data?").await? {
         return Ok(true);
     }
     Err(CliError::new(Exit::Conflict, "nothing was changed; load the data, or pass --empty").into())

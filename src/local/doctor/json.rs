@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 pub(super) struct Report<'a> {
     uris: Vec<Uri<'a>>,
     advice: &'a str,
+    /// Advice on the cluster's flows.
+    warnings: &'a [String],
 }
 
 /// The DNS lookups and probe results for one URI in `cluster.discovery`.
@@ -48,14 +50,14 @@ struct Stage {
 }
 
 /// Converts the probe results and the advice to the JSON output of `longshore doctor`.
-pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str) -> Report<'a> {
+pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str, warnings: &'a [String]) -> Report<'a> {
     let uris = reports.iter().map(|report| Uri {
         uri: &report.uri,
         steps: report.steps.iter().map(explain::json).collect(),
         error: report.result.as_ref().err().map(ToString::to_string),
         candidates: report.endpoints().iter().map(candidate).collect(),
     });
-    Report { uris: uris.collect(), advice }
+    Report { uris: uris.collect(), advice, warnings }
 }
 
 /// Converts an endpoint's probe result to its JSON form.

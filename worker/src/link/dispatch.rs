@@ -118,6 +118,11 @@ impl SessionHandler for ControlSessionHandler {
         {
             return self.dispatcher.labels.set(labels);
         }
+        if head.class == class::STRICT_LABELS
+            && let Ok(labels) = decode(&body)
+        {
+            return self.dispatcher.labels.set_strict(labels);
+        }
         if head.class == class::NEW_SECRET
             && let Ok(rotation) = decode(&body)
         {

@@ -42,7 +42,7 @@ impl Session {
         }
         let Some(digest) = self.parent else { return Ok(None) };
         let is_valid = |token: &&Token| token.expires_ms.is_none_or(|expires| expires > now_ms);
-        let parent = state.auth().tokens().find(|token| token.digest == digest).filter(is_valid);
+        let parent = state.auth().token_by_digest(digest).filter(is_valid);
         parent
             .map(Some)
             .ok_or_else(|| invalid_session("is no longer valid, because its token was revoked or has expired"))

@@ -52,6 +52,7 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         window: instance.window.clone().map(options::describe_window),
         rollback: safety::rollback_preview(state, instance),
         outdated_secrets: safety::outdated_secrets(state, instance),
+        claimable_secrets: state.flows().claimable_secrets(instance),
         failed_changes: safety::failed_changes(state, instance),
         delivery: delivery::Totals::new(state, instance, now_ms()).describe(state, now_ms()),
         unprotected: safety::unprotected_workers(state, instance),

@@ -29,7 +29,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     // A drain may remove these before the response is built.
     let failed_jobs = failed_jobs(&state, node);
     let missing_data = missing_data(&api.group.state(), node);
-    commit_node_update(&api, &change, addressed_roles(&state, node, &name)).await?;
+    commit_node_update(&api, &change, addressed_roles(&state, node, &name, &change)?).await?;
     let state = site.view(api.read_after_write().await);
     let node = state
         .nodes()
@@ -74,7 +74,7 @@ pub(super) async fn plan_labels(api: Api, input: Input<0, LabelTarget, NodeUpdat
     let state = api.read(Consistency::Linearizable).await?;
     let nodes = match input.query {
         LabelTarget { node: Some(name), selector: None } => {
-            addressed_roles(&state, state.nodes().find_node(&name)?, &name)
+            addressed_roles(&state, state.nodes().find_node(&name)?, &name, &input.body)?
         }
         LabelTarget { node: None, selector: Some(text) } => {
             let selector = parse_selector(&text, &state)?;
@@ -95,9 +95,19 @@ pub(super) async fn plan_labels(api: Api, input: Input<0, LabelTarget, NodeUpdat
 
 /// Returns the nodes that a change addresses, given the node that `name` resolved to. Labels describe the machine, so
 /// its name addresses both of its roles.
-fn addressed_roles(state: &State, node: &Node, name: &str) -> Vec<NodeId> {
+fn addressed_roles(state: &State, node: &Node, name: &str, change: &NodeUpdate) -> Result<Vec<NodeId>, Failure> {
     let other = state.nodes().other_role(node).filter(|other| other.name.eq_ignore_ascii_case(name));
-    other.into_iter().chain([node]).map(|node| node.id).collect()
+    if let Some(control) = other
+        && !change.labels.is_empty()
+        && state.auth().has_chosen_name(node)
+    {
+        let message = format!(
+            "'{name}' names a control node (short id {}) and a worker (short id {}) that chose this name when it joined, and may be another machine; label each by its short id",
+            control.short_id, node.short_id
+        );
+        return Err(Failure::new(Code::Conflict, message));
+    }
+    Ok(other.into_iter().chain([node]).map(|node| node.id).collect())
 }
 
 /// Returns the caller's site. Site tokens cannot change labels, because labels determine which tasks and secrets a node

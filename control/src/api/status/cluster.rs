@@ -42,6 +42,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         let advice = "See `longshore service list` and `longshore node list -o wide`";
         findings.push(Finding::fixed(Kind::Unchecked, message, advice).scope(Scope::Public));
     }
+    check_control_names(&inputs.state, findings);
     check_keys(inputs, findings);
     check_webhooks(&inputs.state, findings);
     check_storage(&inputs.state, findings);
@@ -76,6 +77,16 @@ fn check_control(inputs: &Inputs, id: NodeId, title: &str) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn check_control_names(state: &State, findings: &mut Vec<Finding>) {
+    for node in state.nodes().controls() {
+        if state.nodes().nodes_named(&node.name).any(|other| other.is_control() && other.id < node.id) {
+            let message = format!("Several control nodes are named {}", node.name);
+            let advice = "Change node.name, or remove one that is gone by its short id in `longshore cluster members`";
+            findings.push(Finding::fixed(Kind::DuplicateName, message, advice).about(Subject::ControlNode, &node.name));
+        }
+    }
 }
 
 fn check_health(inputs: &Inputs, health: &NodeHealth, title: &str, findings: &mut Vec<Finding>) {

@@ -3,7 +3,7 @@
 use super::finding::{Finding, Headline, Occurrence, Scope};
 use super::scan::Inputs;
 use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
-use longshore_state::{INCIDENT_LIFETIME_MS, IncidentKey, IncidentKind, State};
+use longshore_state::{IncidentKey, IncidentKind, State};
 use longshore_wire::NodeId;
 use longshore_wire::topic::EVENTS;
 
@@ -11,7 +11,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     let state = &*inputs.state;
     for (key, incident) in state.incidents().iter() {
         if !incident.is_dismissed
-            && inputs.age_ms(incident.time_ms) < INCIDENT_LIFETIME_MS
+            && !key.kind.has_expired(inputs.age_ms(incident.time_ms))
             && let Some(finding) = describe(key)
         {
             let finding = finding.detail(incident.detail.as_ref().map(ToString::to_string));
@@ -49,6 +49,17 @@ fn describe(key: &IncidentKey) -> Option<Finding> {
             let headline = Headline::counted(name, "task", "lost a scheduled run");
             Finding::new(Kind::RunLost, headline, advice).about(Subject::Instance, name).critical()
         }
+        IncidentKind::AccessRestored => {
+            let advice = match name.as_str() {
+                "credentials" => {
+                    "Check `longshore credential list` and `longshore cluster strict`, and repeat later revocations and rotations before you put new secrets"
+                }
+                "tokens" => "Check `longshore token list`, and repeat later revocations",
+                _ => "Check `longshore secret list`, and put every value again that has changed since",
+            };
+            let message = format!("A restore may have revived {name} that were revoked or replaced");
+            Finding::fixed(Kind::AccessRestored, message, advice).about(Subject::Cluster, name)
+        }
         IncidentKind::EventsDropped
         | IncidentKind::QueueFailed
         | IncidentKind::RolloutFailed
@@ -69,7 +80,7 @@ fn scope(state: &State, worker: Option<NodeId>) -> Scope {
 pub(super) fn needs_attention(inputs: &Inputs, finding: &mut Finding) -> bool {
     let Some(Occurrence { key, time_ms }) = &finding.occurrence else { return true };
     let incidents = inputs.state.incidents();
-    if inputs.age_ms(*time_ms) >= INCIDENT_LIFETIME_MS || incidents.is_dismissed(key, *time_ms) {
+    if key.kind.has_expired(inputs.age_ms(*time_ms)) || incidents.is_dismissed(key, *time_ms) {
         return false;
     }
     match &mut finding.scope {

@@ -1,4 +1,4 @@
-//! Checks the workers' connections, disks, clocks and outboxes.
+//! Checks the workers' names, connections, disks, clocks and outboxes.
 
 use super::finding::{Finding, Headline, Scope, format_free_space, format_skew};
 use super::scan::Inputs;
@@ -17,6 +17,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     for node in inputs.state.nodes().workers() {
         findings.extend(check_connection(inputs, node));
         findings.extend(check_missing_data(inputs, node));
+        findings.extend(check_name(inputs, node));
         if let Some(clone) = &node.clone {
             let texts = ["shares its node id with another machine", "share their node ids with other machines"];
             let advice = "Its data directory was copied. Stop the copy, and join it with a new data directory";
@@ -88,6 +89,20 @@ fn check_connection(inputs: &Inputs, node: &Node) -> Option<Finding> {
             report.is_none_or(Result::is_err).then(|| unchecked([text; 2]))
         }
     }
+}
+
+/// The texts name no other node, because the worker's site sees them.
+fn check_name(inputs: &Inputs, node: &Node) -> Option<Finding> {
+    let nodes = inputs.state.nodes();
+    let texts = if nodes.workers_with_same_name(node).next().is_some() {
+        ["has the name of another node", "share their names with other nodes"]
+    } else if node.ignored_name.as_ref().is_some_and(|name| nodes.nodes_named(name).next().is_some()) {
+        ["has tried to take the name of another node", "have tried to take the names of other nodes"]
+    } else {
+        return None;
+    };
+    let advice = "Find it in `longshore node list`, and correct its node.name. If nobody should have changed that, run `longshore node remove SHORT_ID --revoke`";
+    Some(warning(Kind::DuplicateName, node.id, texts, advice).detail(format!("Its short id is {}", node.short_id)))
 }
 
 fn check_missing_data(inputs: &Inputs, node: &Node) -> Option<Finding> {

@@ -22,7 +22,7 @@ use longshore_state::reconcile::{Reconciliation, Step, StepKey};
 use longshore_state::{Command, State, Task};
 use longshore_transport::Session;
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::TOPICS;
+use longshore_wire::level::{IDENTITY, TOPICS};
 use longshore_wire::task::{NodeState, TaskSpec};
 use longshore_wire::worker::{OwnerCommand, WorkerCommand};
 use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, StatusMessage, TaskId, class, encode};
@@ -95,7 +95,7 @@ pub(crate) struct Actor {
     /// sent.
     pending_cut_off: Option<(u64, bool)>,
     /// The labels that were last sent over this session.
-    sent_labels: Option<Arc<Labels>>,
+    sent_labels: Option<(&'static str, Arc<Labels>)>,
     /// What the worker has been told about services; `None` without a session.
     directory: Option<DirectorySync>,
 }
@@ -218,11 +218,13 @@ impl Actor {
         let (Some(attached), Some(node)) = (&view.attached, state.nodes().node(self.worker())) else { return };
         let is_withheld =
             || view.report.as_ref().is_some_and(|it| state.flows().must_withhold_labels(node.id, &it.tasks));
-        if attached.level >= TOPICS && self.sent_labels.as_ref() != Some(&node.set_labels) && !is_withheld() {
-            let session = attached.session.clone();
-            let body = encode(&node.set_labels);
-            if self.try_start_job(Job::SendLabels, async move { session.notify(class::LABELS, body).await }) {
-                self.sent_labels = Some(Arc::clone(&node.set_labels));
+        let is_strict = state.nodes().is_strict() && attached.level >= IDENTITY;
+        let class = if is_strict { class::STRICT_LABELS } else { class::LABELS };
+        let current = Some((class, Arc::clone(&node.set_labels)));
+        if attached.level >= TOPICS && self.sent_labels != current && !is_withheld() {
+            let (session, body) = (attached.session.clone(), encode(&node.set_labels));
+            if self.try_start_job(Job::SendLabels, async move { session.notify(class, body).await }) {
+                self.sent_labels = current;
             }
         }
     }

@@ -193,6 +193,11 @@ impl Auth {
         if let Some(succession) = ticket.succession.clone() {
             self.record_succession(&ticket.secret.verifier.credential, &ticket.name, succession);
         }
+        if let Some(labels) = &ticket.labels
+            && self.nodes.node(node).is_none()
+        {
+            self.retain_identity(node, &ticket.name, labels);
+        }
         self.put_admission(ctx, node, ticket, AdmissionStatus::Admitted(secret));
         self.finish_admission(node);
         Ok(Reply::Done)

@@ -12,6 +12,7 @@ use crate::outcome::{ApplyContext, Outcome, Reply};
 use imbl::OrdMap;
 use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS, Verifier};
+use longshore_wire::level::IDENTITY;
 use longshore_wire::{Code, Failure, Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +46,10 @@ pub struct Credential {
     pub created_ms: u64,
     /// Revocation time in Unix milliseconds.
     pub revoked_ms: Option<u64>,
-    /// Labels from the join token. They move to the worker when it registers.
+    /// The name with which the holder joined, or that it had when it was removed (workers).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub worker_name: Option<String>,
+    /// Labels from the join token, or from the holder's removed record. They move to the worker when it registers.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
     /// Set if the holder has joined to replace another machine.
@@ -76,6 +80,7 @@ impl Credential {
             secrets: vec![secret],
             created_ms: ctx.now_ms,
             revoked_ms: None,
+            worker_name: None,
             labels: Labels::default(),
             succession: None,
         }
@@ -260,6 +265,7 @@ impl Auth {
     /// disconnected worker.
     pub(crate) fn bind_credential(&mut self, name: &str, node: NodeId) -> Outcome {
         let worker_name = self.nodes.node(node).filter(|node| node.is_worker()).map(|node| node.name.clone());
+        let records_names = self.nodes.level() >= IDENTITY;
         let credential = self.active_credential_mut(name)?;
         match &credential.holder {
             None => Err(Failure::new(
@@ -268,8 +274,11 @@ impl Auth {
             )),
             Some(Holder::Node(holder)) if *holder == node => Ok(Reply::Done),
             Some(Holder::Node(holder)) => Err(Failure::new(Code::Forbidden, wrong_holder_message(name, *holder, node))),
-            Some(Holder::Awaited(_)) => match worker_name {
+            Some(Holder::Awaited(awaited)) => match worker_name {
                 None => {
+                    if records_names && credential.role == Role::Worker {
+                        credential.worker_name = Some(awaited.clone());
+                    }
                     credential.holder = Some(Holder::Node(node));
                     Ok(Reply::Done)
                 }

@@ -2,17 +2,21 @@
 
 use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, is_valid_name};
+use crate::auth::token_tree::Maker;
 use crate::nodes::selector::Selector;
 use crate::nodes::settings::check_set_labels;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::credential::Verifier;
+use longshore_wire::level::IDENTITY;
 use longshore_wire::{Code, Digest, Failure, Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
-/// Maximum number of tokens. Authenticating an API request compares the presented token with all of them.
-pub const MAX_TOKENS: usize = 1_024;
+/// Maximum number of tokens: several for each of 10,000 sites.
+pub const MAX_TOKENS: usize = 65_536;
+/// Maximum number of tokens below feature level 10.
+const LEGACY_MAX_TOKENS: usize = 1_024;
 
 /// The permission level of a token. From `Metrics` to `Admin`, each scope includes the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -73,6 +77,9 @@ pub struct Token {
     /// Limits the token to the nodes that this [trusted selector](Selector::parse_trusted) matches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
+    /// Who created the token. Not recorded below feature level 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maker: Option<Maker>,
 }
 
 /// The additional fields of a join token.
@@ -84,6 +91,9 @@ pub struct JoinGrant {
     pub uses: u32,
     /// How many machines have joined so far.
     pub used: u32,
+    /// When the last machine joined, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_ms: Option<u64>,
     /// Labels that the cluster sets on each worker that joins.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
@@ -96,6 +106,17 @@ impl Auth {
     /// Iterates over all tokens in name order.
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
         self.tokens.values().map(Arc::as_ref)
+    }
+
+    /// Looks up a token by the SHA-256 of its secret. The time that this takes says nothing about any token's secret.
+    pub fn token_by_digest(&self, digest: Digest) -> Option<&Token> {
+        let (_, name) = self.token_digests.get_next(&(digest, String::new())).filter(|(found, _)| *found == digest)?;
+        self.tokens.get(name).map(Arc::as_ref)
+    }
+
+    pub(crate) fn insert_token(&mut self, token: Token) {
+        self.token_digests.insert((token.digest, token.name.clone()));
+        self.tokens.insert(token.name.clone(), Arc::new(token));
     }
 
     pub(crate) fn create_token(&mut self, ctx: ApplyContext, token: &Token) -> Outcome {
@@ -133,23 +154,17 @@ impl Auth {
             let message = format!("token '{}' already exists; revoke it first, or choose another name", token.name);
             return Err(Failure::new(Code::Conflict, message));
         }
-        if self.tokens.len() >= MAX_TOKENS {
+        if token.parent().is_some_and(|parent| !self.tokens.contains_key(parent)) {
+            return Err(Failure::new(Code::Unauthenticated, "the token was revoked"));
+        }
+        let limit = if self.nodes.level() >= IDENTITY { MAX_TOKENS } else { LEGACY_MAX_TOKENS };
+        if self.tokens.len() >= limit {
             let message =
-                format!("cannot create the token: the limit of {MAX_TOKENS} tokens is reached; revoke unused ones");
+                format!("cannot create the token: the limit of {limit} tokens is reached; revoke unused ones");
             return Err(Failure::new(Code::Conflict, message));
         }
-        let token = Token { created_ms: ctx.now_ms, ..token.clone() };
-        self.tokens.insert(token.name.clone(), Arc::new(token));
+        self.insert_token(Token { created_ms: ctx.now_ms, ..token.clone() });
         Ok(Reply::Done)
-    }
-
-    pub(crate) fn revoke_token(&mut self, name: &str) -> Outcome {
-        match self.tokens.remove(name) {
-            Some(_) => Ok(Reply::Done),
-            None => {
-                Err(Failure::new(Code::NotFound, format!("there is no token '{name}'; see `longshore token list`")))
-            }
-        }
     }
 }
 
@@ -194,6 +209,8 @@ impl Auth {
                 let message = format!("the join token '{token}' replaces '{old_name}'; join with `--name {old_name}`");
                 return Err(Failure::new(Code::Invalid, message));
             }
+        } else {
+            self.check_name_is_free(name)?;
         }
         let reply = self.create_credential(ctx, verifier, Some(&Holder::Awaited(name.to_owned())))?;
         if let Some(old) = replaces {
@@ -201,6 +218,9 @@ impl Auth {
         }
         if let Some(grant) = self.tokens.get_mut(token).and_then(|token| Arc::make_mut(token).join.as_mut()) {
             grant.used += 1;
+            if self.nodes.level() >= IDENTITY {
+                grant.used_ms = Some(ctx.now_ms);
+            }
             if let Some(credential) = self.credentials.get_mut(&verifier.credential) {
                 Arc::make_mut(credential).labels = grant.labels.clone();
             }
@@ -208,7 +228,7 @@ impl Auth {
         Ok(reply)
     }
 
-    /// Moves the join token's labels to a worker that has registered. This happens only once, so that a later
+    /// Moves the credential's labels to a worker that has registered. This happens only once, so that a later
     /// registration cannot undo a `node label`.
     pub(crate) fn set_join_labels(&mut self, node: NodeId, credential: &str) {
         let has_pending_labels =
@@ -239,7 +259,16 @@ mod tests {
     fn token(name: &str) -> Token {
         let scope = Scope::Operate;
         let digest = Digest([7; 32]);
-        Token { name: name.to_owned(), scope, digest, created_ms: 0, expires_ms: Some(9), join: None, selector: None }
+        Token {
+            name: name.to_owned(),
+            scope,
+            digest,
+            created_ms: 0,
+            expires_ms: Some(9),
+            join: None,
+            selector: None,
+            maker: None,
+        }
     }
 
     #[test]

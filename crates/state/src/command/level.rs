@@ -29,6 +29,9 @@ impl Command {
             }
             Self::Planned { request: _, plans: _ } => longshore_wire::level::PLANNED_ROLLOUTS,
             Self::DismissIncidents(_) | Self::AcceptEmptyData(_) => longshore_wire::level::INCIDENTS,
+            Self::SetStrict { strict: _ }
+            | Self::RevokeTokenTree { name: _ }
+            | Self::CreateToken(Token { maker: Some(_), .. }) => longshore_wire::level::IDENTITY,
             Self::Outbox(_) => SAFE_CHANGES,
             Self::Queue(_) => SAFE_CHANGES,
             Self::Secret(_) => TASK_CONFIG,
@@ -77,6 +80,7 @@ impl Command {
                 expires_ms: _,
                 join,
                 selector: _,
+                maker: _,
             }) => {
                 if join.is_some() {
                     FLEET

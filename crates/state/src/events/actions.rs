@@ -6,7 +6,7 @@
 use super::writes::DataWrite;
 use crate::auth::admission::AdmissionCommand;
 use crate::command::Command;
-use crate::event::NewEvent;
+use crate::event::{NewEvent, list_names};
 use crate::flows::Flows;
 use crate::flows::options::UpgradeTarget;
 use crate::flows::record::DesiredInstanceState;
@@ -54,6 +54,10 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
 
         Command::SetVoters { desired } => setting_event("voters", Some(*desired)),
         Command::SetWorkerLimit { workers } => setting_event("worker_limit", *workers),
+        Command::SetStrict { strict } => {
+            let text = format!("turned strict mode {}", if *strict { "on" } else { "off" });
+            NewEvent::action("cluster.configured", text).with("setting", "strict").with("value", strict)
+        }
         Command::SetQuota { bytes } => setting_event("quota", *bytes),
         Command::SetWriteLimit { writes } => setting_event("write_limit", *writes),
         Command::SetDedupCapacity { outcomes } => setting_event("remembered", Some(*outcomes)),
@@ -158,6 +162,14 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
                 .with("replaces", token.join.as_ref().and_then(|grant| grant.replaces).map(|old| flows.nodes().node_name(old)))
         }
         Command::RevokeToken { name } => object_event("token.revoked", "revoked", "token", name),
+        Command::RevokeTokenTree { name } => {
+            let created = flows.auth.tokens_created_by(name);
+            let mut text = format!("revoked token {name}");
+            if !created.is_empty() {
+                text = format!("{text}, and those that it created: {}", list_names(&created));
+            }
+            NewEvent::action("token.revoked", text).with("token", name).with("cascade", created.len())
+        }
         Command::Join { token, name, verifier } => object_event("token.used", "joined with", "token", token)
             .with("credential", &verifier.credential)
             .on_nodes(std::slice::from_ref(name)),

@@ -1,9 +1,11 @@
 //! Stores, removes and prunes the secret values that tasks use.
 
+mod exposure;
 mod lost;
 mod resolver;
 mod rollout;
 
+pub use exposure::ExposedSecret;
 pub use resolver::{OutdatedSecret, SecretResolver};
 pub use rollout::{SecretRollout, SecretRolloutKind};
 

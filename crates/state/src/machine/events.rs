@@ -40,6 +40,10 @@ impl State {
         }
         match command {
             Command::SetLabels { nodes, .. } => self.flows.refresh_secrets(ctx, &before, nodes),
+            Command::SetStrict { strict: true } => {
+                let workers = Vec::from_iter(before.nodes().workers().map(|worker| worker.id));
+                self.flows.refresh_secrets(ctx, &before, &workers);
+            }
             // A worker may receive its site's values only while it has a credential of its own.
             Command::RegisterWorker(WorkerNode { node, .. }) | Command::BindCredential { node, .. }
                 if self.flows.has_deployments() =>

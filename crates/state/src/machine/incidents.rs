@@ -38,6 +38,27 @@ impl State {
         }
     }
 
+    /// Records that a restore may have undone revocations. It cannot know which, so it counts all that is valid.
+    pub(super) fn track_restored_access(&mut self, ctx: ApplyContext) {
+        // Without a hold, the restored node raises the level at its first start, before another can join.
+        if self.level() < INCIDENTS && self.is_level_held() {
+            return;
+        }
+        let credentials = self.auth().credentials().filter(|credential| credential.revoked_ms.is_none()).count();
+        let tokens = self.auth().tokens().filter(|token| token.spent_ms(ctx.now_ms).is_none()).count();
+        let secrets = self.flows.secrets().iter().count();
+        for (name, count) in [("credentials", credentials), ("tokens", tokens), ("secrets", secrets)] {
+            if count > 0 {
+                let detail = format!("Valid after the restore: {count}");
+                self.incidents.record(
+                    IncidentKey::new(IncidentKind::AccessRestored, name, None),
+                    Some(detail),
+                    ctx.now_ms,
+                );
+            }
+        }
+    }
+
     /// Records the incidents that show in the difference which a command has made.
     pub(super) fn track_incidents(&mut self, ctx: ApplyContext, before: &Flows, command: &Command) {
         if self.level() < INCIDENTS {

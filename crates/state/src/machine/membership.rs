@@ -27,6 +27,7 @@ impl State {
         self.flows.check_no_leases(&node, ctx.now_ms)?;
         self.nodes_mut().leave_ring(&node)?;
         self.auth_mut().save_own_secret(ctx, id);
+        self.auth_mut().retain_identity(id, &node.name, &node.set_labels);
         self.flows.remove_tasks_on(id);
         self.flows.forget_known_data(id, None);
         self.update_queue(ctx).remove_worker(&node);

@@ -16,7 +16,8 @@ impl State {
     pub fn platform_update(&self, node: NodeId, platform: &Labels) -> Option<Command> {
         let record = self.nodes().node(node).filter(|record| record.is_worker())?;
         let needs_update = self.level() >= TASK_CONFIG && *record.platform != *platform && is_valid_platform(platform);
-        needs_update.then(|| Command::SetPlatform { node, platform: platform.clone() })
+        (needs_update && !self.has_fixed_platform(node))
+            .then(|| Command::SetPlatform { node, platform: platform.clone() })
     }
 
     /// Records a worker's `arch` and `os` labels.
@@ -24,8 +25,15 @@ impl State {
         if !is_valid_platform(platform) {
             return Err(Failure::new(Code::Invalid, "a platform must have the labels `arch` and `os`"));
         }
-        self.nodes_mut().worker_mut(node)?.platform = Arc::new(platform.clone());
+        if !self.has_fixed_platform(node) {
+            self.nodes_mut().worker_mut(node)?.platform = Arc::new(platform.clone());
+        }
         Ok(Reply::Done)
+    }
+
+    /// Selectors match the platform, so in strict mode a worker reports it only once.
+    fn has_fixed_platform(&self, node: NodeId) -> bool {
+        self.nodes().is_strict() && self.nodes().node(node).is_some_and(|record| !record.platform.is_empty())
     }
 }
 

@@ -11,6 +11,7 @@ use crate::auth::replacements::ReplacedWorker;
 use crate::machine::State;
 use crate::nodes::record::{Node, WorkerNode};
 use crate::outcome::{ApplyContext, Outcome};
+use longshore_wire::level::IDENTITY;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, NodeId};
 use std::sync::Arc;
@@ -44,9 +45,13 @@ impl State {
         // After a restore, the ticket of a worker that had registered has newer labels than its predecessor.
         let has_own_labels =
             self.auth().admission(worker.node).is_some_and(|admission| admission.ticket.node.is_some());
-        let reply = self.nodes_mut().register_worker(ctx, worker)?;
+        let identity = self.auth().identify(worker)?;
+        let reply = self.nodes_mut().register_worker(ctx, worker, identity)?;
         self.auth_mut().finish_admission(worker.node);
-        self.auth_mut().set_join_labels(worker.node, &worker.credential);
+        // A second credential of a registered worker may still have the labels from an earlier removal.
+        if is_new || self.level() < IDENTITY {
+            self.auth_mut().set_join_labels(worker.node, &worker.credential);
+        }
         for old in &predecessors {
             if !has_own_labels {
                 let new = self.nodes_mut().worker_mut(worker.node)?;

@@ -88,6 +88,7 @@ impl State {
             self.flows.choose_specs_again(ctx);
         }
         self.update_queue(ctx).end_after_restore();
+        self.track_restored_access(ctx);
     }
 
     /// Advances all counters past any value that the old group can have issued, assuming fewer than a million revisions

@@ -22,6 +22,9 @@ pub struct Cluster {
     pub kv_write_limit: Option<u32>,
     /// How many workers may register with one credential; `None` for the default.
     pub worker_limit: Option<u32>,
+    /// Whether workers are kept from choosing their names and labels.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub strict: bool,
     /// The current feature level. No command in the log needs a higher one.
     pub level: u32,
     /// A release that supports this level.

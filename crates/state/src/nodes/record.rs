@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub id: NodeId,
-    /// A display name, which need not be unique.
+    /// Unique only in strict mode, where just the two roles of a machine share one.
     pub name: String,
     /// Unique among the cluster's current nodes.
     pub short_id: ShortId,
@@ -34,8 +34,14 @@ pub struct Node {
     /// The epoch of the owner that reported `state` and `via` (workers). If the epoch of the worker's ring slot is
     /// higher, its new owner has not reported yet.
     pub reported_epoch: Epoch,
-    /// The labels from the node's own configuration (workers).
+    /// The labels from the node's own configuration (workers). Empty in strict mode.
     pub labels: Arc<Labels>,
+    /// In strict mode, the labels from the node's own configuration (workers). Nothing may select by them.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub ignored_labels: Arc<Labels>,
+    /// The name in the node's own configuration, if the cluster has not accepted it (workers).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ignored_name: Option<Arc<str>>,
     /// The labels that operators have set. They override those from the configuration.
     pub set_labels: Arc<Labels>,
     /// The reported labels `arch` and `os` (workers). All other labels override them.
@@ -91,6 +97,8 @@ impl Node {
             state: NodeState::Launching,
             reported_epoch: Epoch::default(),
             labels: Default::default(),
+            ignored_labels: Default::default(),
+            ignored_name: None,
             set_labels: Default::default(),
             platform: Default::default(),
             capacity: Resources::default(),
@@ -232,6 +240,16 @@ pub struct WorkerNode {
     pub secret: u32,
     /// Whether the worker is removed automatically some time after it disconnects.
     pub ephemeral: bool,
+}
+
+/// What the cluster accepts of a worker's description of itself. The fields are those of [`Node`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) name: String,
+    pub(crate) labels: Labels,
+    pub(crate) ignored_name: Option<Arc<str>>,
+    pub(crate) ignored_labels: Labels,
+    pub(crate) ephemeral: bool,
 }
 
 /// One secret of a credential, as the control nodes store it.

@@ -7,7 +7,7 @@ pub use limits::{DEFAULT_WORKERS_PER_CREDENTIAL, check_worker_addresses};
 use crate::nodes::Nodes;
 use crate::nodes::cluster::Cluster;
 use crate::nodes::level::BinaryTooOldError;
-use crate::nodes::record::{CloneAlarm, ConnectionInfo, ControlNode, Node, WorkerNode};
+use crate::nodes::record::{CloneAlarm, ConnectionInfo, ControlNode, Identity, Node, WorkerNode};
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use limits::check_control;
 use longshore_wire::level::FIRST;
@@ -46,6 +46,7 @@ impl Nodes {
             kv_quota: None,
             kv_write_limit: None,
             worker_limit: None,
+            strict: false,
             level: FIRST,
             level_release: String::new(),
             replaced: Default::default(),
@@ -89,18 +90,20 @@ impl Nodes {
     }
 
     /// Registers a worker or updates its record. A new worker is also counted in the ring.
-    pub(crate) fn register_worker(&mut self, ctx: ApplyContext, worker: &WorkerNode) -> Outcome {
+    pub(crate) fn register_worker(&mut self, ctx: ApplyContext, worker: &WorkerNode, identity: Identity) -> Outcome {
         self.check_worker(worker)?;
         let mut node = self.existing_or_new(ctx, worker.node);
         let is_new = !node.is_worker();
         record_boot(&mut node, Role::Worker, worker.boot);
-        node.name.clone_from(&worker.name);
+        node.name = identity.name;
+        node.ignored_name = identity.ignored_name;
+        node.labels = Arc::new(identity.labels);
+        node.ignored_labels = Arc::new(identity.ignored_labels);
+        node.ephemeral = identity.ephemeral;
         node.release.clone_from(&worker.release);
-        node.labels = Arc::new(worker.labels.clone());
         node.runtimes = worker.runtimes.as_slice().into();
         node.credential = worker.credential.as_str().into();
         node.secret = worker.secret;
-        node.ephemeral = worker.ephemeral;
         if !node.is_control() {
             node.addresses = worker.addresses.as_slice().into();
         }

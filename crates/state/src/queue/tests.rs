@@ -25,7 +25,16 @@ impl Cluster {
         cluster.label(vec![A, B], SITE);
         let Request { who: name, token, site: selector, .. } = site_request(0);
         let digest = token.unwrap();
-        let token = Token { name, scope: Scope::Admin, digest, created_ms: 0, expires_ms: None, join: None, selector };
+        let token = Token {
+            name,
+            scope: Scope::Admin,
+            digest,
+            created_ms: 0,
+            expires_ms: None,
+            join: None,
+            selector,
+            maker: None,
+        };
         cluster.apply(Command::CreateToken(token)).unwrap();
         cluster
     }

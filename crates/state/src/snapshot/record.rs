@@ -206,7 +206,15 @@ const fn list_fields(state: &State) {
     } = state;
     let Flows { auth: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
         below;
-    let Auth { nodes: below, credentials: _, tokens: _, ticket_key: _, admissions: _, replaced_workers: _ } = below;
+    let Auth {
+        nodes: below,
+        credentials: _,
+        tokens: _,
+        token_digests: _index,
+        ticket_key: _,
+        admissions: _,
+        replaced_workers: _,
+    } = below;
     let Nodes {
         applied: _,
         last_revision: _,
@@ -239,7 +247,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
             state.auth_mut().credentials.insert(credential.name.clone(), Arc::new(credential.into_owned()));
         }
         Record::Token(token) => {
-            state.auth_mut().tokens.insert(token.name.clone(), Arc::new(token.into_owned()));
+            state.auth_mut().insert_token(token.into_owned());
         }
         Record::Webhook(webhook) => state.webhooks.insert(webhook.into_owned()),
         Record::SecretKey(id) => state.flows.secrets.keys.push(id),

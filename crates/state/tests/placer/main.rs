@@ -7,6 +7,7 @@ mod delivery;
 mod failed_jobs;
 mod fixture;
 mod groups;
+mod identity;
 mod lost_runs;
 mod outbox;
 mod replacement;
@@ -14,6 +15,7 @@ mod reservations;
 mod rights;
 mod scale;
 mod schedules;
+mod tokens;
 mod topics;
 
 use longshore_state::{Command, ControlNode, InstanceSpec, Outcome, Proposal, State, WorkerNode};

@@ -27,7 +27,8 @@ fn verifier(worker: usize) -> Verifier {
 
 fn token(new: usize, old: usize, uses: u32) -> Command {
     let labels = "model=2".parse().unwrap();
-    let join = Some(JoinGrant { verifier: verifier(new), uses, used: 0, labels, replaces: Some(id(old)) });
+    let join =
+        Some(JoinGrant { verifier: verifier(new), uses, used: 0, used_ms: None, labels, replaces: Some(id(old)) });
     Command::CreateToken(Token {
         name: spare(new),
         scope: Scope::Join,
@@ -36,6 +37,7 @@ fn token(new: usize, old: usize, uses: u32) -> Command {
         expires_ms: None,
         join,
         selector: None,
+        maker: None,
     })
 }
 

@@ -457,8 +457,14 @@ fn verifier(name: &str, line: &Line) -> Verifier {
 fn join_token(name: String, line: &Line) -> Token {
     let verifier = Verifier { role: Role::Joiner, ..verifier("worker", line) };
     let labels = line.option("labels").parse().unwrap();
-    let join =
-        JoinGrant { verifier, uses: line.number("uses", 0).try_into().unwrap(), used: 0, labels, replaces: None };
+    let join = JoinGrant {
+        verifier,
+        uses: line.number("uses", 0).try_into().unwrap(),
+        used: 0,
+        used_ms: None,
+        labels,
+        replaces: None,
+    };
     let expires_ms = Some(line.number("expires", u64::MAX));
     Token {
         name,
@@ -468,6 +474,7 @@ fn join_token(name: String, line: &Line) -> Token {
         expires_ms,
         join: Some(join),
         selector: None,
+        maker: None,
     }
 }
 

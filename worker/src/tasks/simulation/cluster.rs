@@ -89,7 +89,8 @@ pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
     let name = format!("site{}", host.site);
     let credential = format!("c{node}").to_lowercase();
     let verifier = verifier(credential.clone());
-    let grant = JoinGrant { verifier: verifier.clone(), uses: 1, used: 0, labels: Labels::default(), replaces };
+    let grant =
+        JoinGrant { verifier: verifier.clone(), uses: 1, used: 0, used_ms: None, labels: Labels::default(), replaces };
     let token = Token {
         name: credential.clone(),
         scope: Scope::Join,
@@ -98,6 +99,7 @@ pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
         expires_ms: None,
         join: Some(grant),
         selector: None,
+        maker: None,
     };
     let runtimes = vec!["exec".to_owned()];
     [

@@ -1,7 +1,8 @@
 //! Selectors that grant access: to a site's secret, or for a site token. They see only labels that the cluster has set,
 //! through `node label` or a join token, because a worker chooses its own name, id, version and configured labels.
 
-use super::{Expr, Number, Pattern, Selector, Subject};
+use super::{Expr, Field, Number, Pattern, Selector, Subject};
+use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use longshore_wire::{Code, Failure, Labels};
 
@@ -49,7 +50,24 @@ impl Node {
     }
 }
 
+impl Nodes {
+    /// Whether a selector tests something that a worker can say about itself.
+    pub(crate) fn is_claimable(&self, selector: &Selector) -> bool {
+        selector.expr.as_ref().is_some_and(|expr| expr.is_claimable(self))
+    }
+}
+
 impl Expr {
+    fn is_claimable(&self, nodes: &Nodes) -> bool {
+        match self {
+            Self::Any(operands) | Self::All(operands) => operands.iter().any(|expr| expr.is_claimable(nodes)),
+            Self::Not(expr) => expr.is_claimable(nodes),
+            Self::Compare(Subject::Field(Field::Version), _) => true,
+            Self::Compare(Subject::Field(Field::Role | Field::ShortId), _) => false,
+            Self::Has(_) | Self::Compare(..) => !nodes.is_strict(),
+        }
+    }
+
     /// Whether the expression is definitely true for these labels. Comparisons with fields or missing labels are
     /// unknown.
     fn matches_labels(&self, labels: &Labels) -> bool {

@@ -1,0 +1,169 @@
+//! `DELETE /v1/nodes/{node}`: removes a node that is gone, or locks a stolen one out.
+
+use super::MAX_LISTED;
+use crate::api::changes::qualified_name;
+use crate::api::{Api, Context, outbox};
+use crate::clock::now_ms;
+use longshore_api::Consistency;
+use longshore_api::nodes::{self, RemoveNodeQuery, RemovedNode};
+use longshore_http::{Input, Problem};
+use longshore_state::{AdmissionCommand, AdmissionStatus, Command, ExposedSecret, Node, State};
+use longshore_wire::task::NodeState;
+use longshore_wire::{Code, Failure, NodeId, TaskId};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Time for the owner of a revoked worker to close its session, and to commit that.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Removes a node (both roles, if its machine has two), or a worker that is waiting for readmission.
+pub(super) async fn remove(
+    api: Api,
+    Input { path: [name], query, .. }: Input<1, RemoveNodeQuery>,
+) -> Result<RemovedNode, Problem> {
+    let state = api.read(Consistency::Linearizable).await?;
+    let must_revoke = query.revoke || state.nodes().is_strict();
+    if state.nodes().find_node(&name).is_err_and(|failure| failure.code == Code::NotFound)
+        && let Some(worker) =
+            state.auth().find_admission(&name).ok().filter(|each| each.status != AdmissionStatus::Removed)
+    {
+        let mut response = removal_response(worker.node, &worker.ticket.name, &[]);
+        api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.node))).await?;
+        if must_revoke {
+            response.revoked_credentials = revoke_credentials(&api, &state, worker.node).await?;
+        } else {
+            response.valid_credentials = state.auth().valid_credentials_of(worker.node);
+        }
+        return Ok(response);
+    }
+    let machine = state.nodes().find_machine(&name)?;
+    if query.revoke {
+        return Ok(lock_out(&api, &state, check_revocable(&state, &machine)?).await?);
+    }
+    let mut response = RemovedNode::default();
+    // Check both roles first, so that neither is removed unless both can be. The response describes the last one, which
+    // is the worker.
+    for node in &machine {
+        response = removal_response(node.id, &node.name, &check_removal(&state, node, query.force)?);
+    }
+    response.outbox_warning = machine.iter().find_map(|node| outbox::node_warning(&state, node));
+    for node in machine {
+        // Revoke first: if the request fails in between, the worker is still there to be removed again.
+        if must_revoke && !node.is_control() {
+            response.revoked_credentials = revoke_credentials(&api, &state, node.id).await?;
+        } else {
+            response.valid_credentials.extend(state.auth().valid_credentials_of(node.id));
+        }
+        api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
+    }
+    Ok(response)
+}
+
+/// Revokes a worker's credentials at once, and removes it unless it may still hold a lease.
+async fn lock_out(api: &Context, before: &State, worker: &Node) -> Result<RemovedNode, Failure> {
+    let revoked_credentials = revoke_credentials(api, before, worker.id).await?;
+    let is_gone = |state: &State| state.nodes().node(worker.id).is_none_or(Node::is_disconnected);
+    let _ = timeout(DISCONNECT_TIMEOUT, api.group.changed().wait_for(|()| is_gone(&api.group.state()))).await;
+    let pending = if is_gone(&api.group.state()) {
+        api.group.propose_one(Command::RemoveNode { node: worker.id }).await.err().map(|failure| failure.message)
+    } else {
+        Some(format!("the session of '{}' has not been closed yet", worker.name))
+    };
+    let unfinished = before.flows().tasks_on(worker.id).filter(|task| !task.state().is_final());
+    Ok(RemovedNode {
+        removed: pending.is_none(),
+        pending,
+        outbox_warning: outbox::node_warning(before, worker),
+        revoked_credentials,
+        secrets: before.flows().exposed_secrets(worker).iter().map(describe_secret).collect(),
+        ..removal_response(worker.id, &worker.name, &Vec::from_iter(unfinished.map(|task| &task.id)))
+    })
+}
+
+/// Returns the machine's worker, if revoking its own credentials locks the machine out.
+fn check_revocable<'a>(state: &State, machine: &[&'a Node]) -> Result<&'a Node, Failure> {
+    let worker = match machine {
+        [worker] if !worker.is_control() => worker,
+        _ => {
+            let message = "--revoke is for workers. A control node's disk has every key and secret: see \"After a leak\" in the manual's page on credentials. To lock out only a worker of that name, give its short id";
+            return Err(Failure::new(Code::Invalid, message));
+        }
+    };
+    let is_accepted = state.auth().credential(&worker.credential).is_some_and(|entry| entry.accepts(worker.secret));
+    if is_accepted && state.auth().has_shared_credential(worker) {
+        let message = format!(
+            "nothing was changed: '{}' has the shared credential '{1}', with which it could return. Run `longshore credential revoke {1}`, which locks out all of its workers, or rotate it; then repeat this command",
+            worker.name, worker.credential
+        );
+        return Err(Failure::new(Code::Conflict, message));
+    }
+    Ok(worker)
+}
+
+/// Revokes a worker's own credentials, and returns their names.
+async fn revoke_credentials(api: &Context, state: &State, worker: NodeId) -> Result<Vec<String>, Failure> {
+    let credentials = state.auth().valid_credentials_of(worker);
+    for credential in &credentials {
+        api.group.propose_one(Command::RevokeCredential { credential: credential.clone() }).await?;
+    }
+    Ok(credentials)
+}
+
+fn describe_secret(exposed: &ExposedSecret<'_>) -> nodes::ExposedSecret {
+    let secret = qualified_name(exposed.secret);
+    let selector = Some(exposed.secret.selector.clone()).filter(|selector| !selector.is_empty());
+    let option = selector.as_ref().map(|selector| format!(" --where '{}'", selector.replace('\'', r"'\''")));
+    let command = format!("longshore secret put {secret}{} --revoke", option.unwrap_or_default());
+    nodes::ExposedSecret { secret, selector, in_use: exposed.is_in_use, command }
+}
+
+/// Builds the response for a removed node, with its tasks that may still be running.
+fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
+    let may_still_run = tasks.iter().map(ToString::to_string).collect();
+    RemovedNode { id: id.to_string(), name: name.to_owned(), removed: true, may_still_run, ..RemovedNode::default() }
+}
+
+/// Checks that a node may be removed, and returns its tasks that may still run.
+fn check_removal<'a>(state: &'a State, node: &Node, force: bool) -> Result<Vec<&'a TaskId>, Failure> {
+    if (node.is_control() && node.alive) || (node.is_worker() && !node.is_disconnected()) {
+        let mut message =
+            format!("cannot remove node '{}': it is connected and would register again; stop it first", node.name);
+        if let Some(other) =
+            state.nodes().other_role(node).filter(|other| state.nodes().node_state(other) == NodeState::NotConnected)
+        {
+            message += &format!(", or remove only its disconnected role by the short id {}", other.short_id);
+        }
+        return Err(Failure::new(Code::Conflict, message));
+    }
+    state.flows().check_no_leases(node, now_ms())?;
+    // A disconnected worker may still be running the tasks that it last reported.
+    let unfinished: Vec<&TaskId> =
+        state.flows().tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
+    if !force && !unfinished.is_empty() {
+        let message = format!(
+            "worker '{}' is not connected, and its tasks may still run there: {}. Reconnect the worker and stop them, \
+             or turn that machine off and remove it with --force (force=true)",
+            node.name,
+            format_task_list(&unfinished)
+        );
+        return Err(Failure::new(Code::Conflict, message));
+    }
+    if !force && let Some(instance) = state.flows().instances_pinned_to(node.id).first() {
+        let message = format!(
+            "the instance '{instance}' is pinned to worker '{}', which has its data; --force (force=true) releases the pin, and \
+             the instance starts without that data",
+            node.name
+        );
+        return Err(Failure::new(Code::Conflict, message));
+    }
+    Ok(unfinished)
+}
+
+/// Lists the first [`MAX_LISTED`] tasks, followed by the number of remaining ones.
+fn format_task_list(tasks: &[&TaskId]) -> String {
+    let listed = tasks.iter().take(MAX_LISTED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    match tasks.len().saturating_sub(MAX_LISTED) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}

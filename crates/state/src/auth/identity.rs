@@ -1,0 +1,199 @@
+//! Decides who a worker is: its name, its labels, and whether it may register at all. Nothing else may take them from
+//! a worker's description of itself.
+//!
+//! | a worker tries to | in either mode | in strict mode |
+//! |---|---|---|
+//! | take another name | not that of a control node | it keeps the name with which it joined |
+//! | configure a label | the cluster's value wins | the label is ignored |
+//! | shed labels by expiry or removal | its credential keeps them | its name too |
+//! | turn ephemeral | not once it has labels | never |
+//! | use a shared credential | | only if it is registered with that one |
+
+use crate::auth::Auth;
+use crate::auth::admission::{Admission, Ticket};
+use crate::auth::credentials::Holder;
+use crate::nodes::record::{Identity, Node, WorkerNode};
+use longshore_wire::level::IDENTITY;
+use longshore_wire::{Code, Failure, Labels, NodeId, Role};
+use std::sync::Arc;
+
+impl Auth {
+    /// Whether registering this worker would leave its name, labels and lifetime as they are.
+    pub fn has_current_identity(&self, worker: &WorkerNode) -> bool {
+        let (Some(node), Ok(identity)) = (self.nodes.node(worker.node), self.identify(worker)) else { return false };
+        let Identity { name, labels, ignored_name, ignored_labels, ephemeral } = identity;
+        node.name == name
+            && *node.labels == labels
+            && node.ignored_name == ignored_name
+            && *node.ignored_labels == ignored_labels
+            && node.ephemeral == ephemeral
+    }
+
+    /// Checks that a worker may register.
+    ///
+    /// # Errors
+    /// If it has a control node's id, or strict mode rejects its credential or its name.
+    pub fn check_identity(&self, worker: &WorkerNode) -> Result<(), Failure> {
+        self.identify(worker).map(drop)
+    }
+
+    /// Checks that a peer with this credential may act as the worker `node`. A shared credential fits any node id, so
+    /// strict mode confines it to the workers that have it already.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`], with the way to a credential of the worker's own.
+    pub fn check_shared_credential(&self, node: NodeId, credential: &str) -> Result<(), Failure> {
+        if !self.nodes.is_strict() || self.credential(credential).is_some_and(|entry| entry.holder.is_some()) {
+            return Ok(());
+        }
+        let is_known = match self.nodes.node(node) {
+            Some(worker) => *worker.credential == *credential,
+            // A replaced machine must connect to be told to stop its tasks. It cannot register.
+            None => self.admitted_ticket(node, credential).is_some() || self.replaced_worker(node).is_some(),
+        };
+        if is_known {
+            return Ok(());
+        }
+        let message = format!(
+            "the cluster is in strict mode, in which the shared credential '{credential}' registers no new worker; move this machine's configuration aside, and join it with a token (`longshore token create NAME --scope join`)"
+        );
+        Err(Failure::new(Code::Forbidden, message))
+    }
+
+    /// Whether a worker has chosen its name when it joined, so that the name does not show which machine it is.
+    pub fn has_chosen_name(&self, worker: &Node) -> bool {
+        self.credential(&worker.credential).is_some_and(|credential| credential.worker_name.is_some())
+    }
+
+    /// Whether a worker's credential is valid for other workers too.
+    pub fn has_shared_credential(&self, worker: &Node) -> bool {
+        self.credential(&worker.credential).is_some_and(|credential| credential.holder.is_none())
+    }
+
+    /// Decides what the cluster accepts of a worker's description of itself.
+    pub(crate) fn identify(&self, worker: &WorkerNode) -> Result<Identity, Failure> {
+        let mut identity = Identity {
+            name: worker.name.clone(),
+            labels: worker.labels.clone(),
+            ignored_name: None,
+            ignored_labels: Labels::default(),
+            ephemeral: worker.ephemeral,
+        };
+        if self.nodes.level() < IDENTITY {
+            return Ok(identity);
+        }
+        let is_strict = self.nodes.is_strict();
+        let record = self.nodes.node(worker.node);
+        if record.is_some_and(|node| !node.is_worker()) {
+            let message = format!("{} is the id of a control node; give the worker its own node.data_dir", worker.node);
+            return Err(Failure::new(Code::Forbidden, message));
+        }
+        self.check_shared_credential(worker.node, &worker.credential)?;
+        identity.name = self.decide_name(worker)?;
+        if identity.name != worker.name {
+            identity.ignored_name = Some(worker.name.as_str().into());
+        }
+        if is_strict {
+            identity.ignored_labels = std::mem::take(&mut identity.labels);
+        }
+        if record.is_some_and(|node| !node.ephemeral && (is_strict || !node.set_labels.is_empty())) {
+            identity.ephemeral = false;
+        }
+        Ok(identity)
+    }
+
+    fn decide_name(&self, worker: &WorkerNode) -> Result<String, Failure> {
+        let known = self.known_name(worker);
+        if !self.nodes.is_strict() {
+            let is_control_name = self.nodes.nodes_named(&worker.name).any(Node::is_control);
+            return Ok(match known {
+                Some(known) if is_control_name => known,
+                _ => worker.name.clone(),
+            });
+        }
+        let Some(name) = known else {
+            let message = "the cluster is in strict mode, and has no record of this worker's name; revoke its credential, and join it again";
+            return Err(Failure::new(Code::Forbidden, message));
+        };
+        // A predecessor gives its name up in the same command. The names of control nodes were checked at the join.
+        let is_rival = |other: &Node| other.is_worker() && !self.is_predecessor(other.id, &worker.credential);
+        if self.nodes.node(worker.node).is_none() && self.nodes.nodes_named(&name).any(is_rival) {
+            return Err(name_in_use(&name));
+        }
+        Ok(name)
+    }
+
+    /// The name that a worker has, had when it was removed, or gave when it joined.
+    fn known_name(&self, worker: &WorkerNode) -> Option<String> {
+        if let Some(node) = self.nodes.node(worker.node) {
+            return Some(node.name.clone());
+        }
+        let name = match self.admitted_ticket(worker.node, &worker.credential) {
+            Some(ticket) => &ticket.name,
+            None => self.credential(&worker.credential)?.worker_name.as_ref()?,
+        };
+        Some(self.registered_name(worker.node, name))
+    }
+
+    fn is_predecessor(&self, old: NodeId, credential: &str) -> bool {
+        let succession = self.credential(credential).and_then(|entry| entry.succession.as_ref());
+        succession.is_some_and(|succession| succession.predecessors.contains(&old))
+            && self.replaced_worker(old).is_some()
+    }
+
+    /// The ticket of a worker that was admitted with this credential.
+    fn admitted_ticket(&self, node: NodeId, credential: &str) -> Option<&Ticket> {
+        let is_admitted = |entry: &&Admission| entry.secret().is_some_and(|it| it.verifier.credential == credential);
+        Some(&self.admission(node).filter(is_admitted)?.ticket)
+    }
+
+    /// In strict mode, checks that a joining machine's name is not that of a node, or of a worker that may yet
+    /// register. Case is ignored, as in the lookup of names.
+    pub(super) fn check_name_is_free(&self, name: &str) -> Result<(), Failure> {
+        if !self.nodes.is_strict() {
+            return Ok(());
+        }
+        if self.nodes.iter().any(|node| node.name.eq_ignore_ascii_case(name)) {
+            return Err(name_in_use(name));
+        }
+        for credential in self.credentials().filter(|entry| entry.role == Role::Worker && entry.revoked_ms.is_none()) {
+            let reserved = match (&credential.holder, &credential.worker_name) {
+                (Some(Holder::Awaited(reserved)), _) | (_, Some(reserved)) => reserved,
+                _ => continue,
+            };
+            let is_absent = |node| self.nodes.node(node).is_none() && !self.replaced_workers.contains_key(&node);
+            if reserved.eq_ignore_ascii_case(name)
+                && !matches!(credential.holder, Some(Holder::Node(node)) if !is_absent(node))
+            {
+                let message = format!(
+                    "the name '{name}' belongs to a machine that is not registered now; choose another with --name, or run `longshore credential revoke {}`",
+                    credential.name
+                );
+                return Err(Failure::new(Code::Conflict, message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the name and labels of a worker that has no record in its own credentials, so that it returns with them.
+    pub(crate) fn retain_identity(&mut self, node: NodeId, name: &str, labels: &Labels) {
+        // What a replaced worker had belongs to its successor.
+        if self.nodes.level() < IDENTITY || self.replaced_worker(node).is_some() {
+            return;
+        }
+        for credential in self.valid_credentials_of(node) {
+            if let Some(credential) = self.credentials.get_mut(&credential).filter(|entry| entry.role == Role::Worker) {
+                let credential = Arc::make_mut(credential);
+                credential.worker_name = Some(name.to_owned());
+                credential.labels = labels.clone();
+            }
+        }
+    }
+}
+
+fn name_in_use(name: &str) -> Failure {
+    let message = format!(
+        "another node is named '{name}', and names are unique in strict mode; join with another --name, or first remove or replace that node"
+    );
+    Failure::new(Code::Conflict, message)
+}

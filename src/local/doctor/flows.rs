@@ -1,0 +1,32 @@
+//! The advice of `longshore doctor` on the cluster's flows.
+
+use crate::args::Globals;
+use crate::client;
+use crate::commands::flow::warnings::describe_claimable_secrets;
+use crate::output::sanitize;
+use longshore_api::instances::{self, InstanceQuery, InstanceState};
+use longshore_api::{Client, Consistency};
+use longshore_config::Config;
+use longshore_wire::Role;
+
+/// Returns the warnings about the flows. A worker's configuration gives no access to the API, so there are none for it
+/// unless the options name a control node.
+pub(super) async fn warnings(config: &Config, globals: &Globals) -> Vec<String> {
+    let client = if globals.api.is_some() || globals.context.is_some() {
+        client::control_client(globals).await
+    } else if config.has_role(Role::Control) && config.api.socket.exists() {
+        Ok(Client::unix(config.api.socket.clone()).with_timeout(globals.timeout))
+    } else {
+        return Vec::new();
+    };
+    check(client)
+        .await
+        .unwrap_or_else(|error| vec![format!("the flows were not checked: {}", sanitize(&error.to_string()))])
+}
+
+async fn check(client: anyhow::Result<Client>) -> anyhow::Result<Vec<String>> {
+    let query = InstanceQuery { consistency: Consistency::Local, ..InstanceQuery::default() };
+    let instances = client?.call(instances::LIST, []).query(&query).await?;
+    let active = instances.iter().filter(|instance| instance.wanted != InstanceState::Stopped);
+    Ok(active.filter_map(describe_claimable_secrets).collect())
+}

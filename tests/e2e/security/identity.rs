@@ -1,0 +1,192 @@
+//! A worker cannot pose as another machine, and a stolen one can be locked out.
+
+use crate::harness::apps;
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::join::{create_token, join, start, wait_state};
+use crate::harness::process::{BINARY, Cli, Process, stderr, wait_feature_level, wait_for};
+use crate::harness::secrets::{files_with, put, wait_task};
+use serde_json::{Value, json};
+use std::fs;
+use std::process::Command;
+
+const SCRIPT: &str = "#!/bin/sh\necho \"backup=$BACKUP\"\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
+
+fn start_cluster() -> Cluster {
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    cluster.controls[0].start(&["--bootstrap=force"]);
+    wait_feature_level(&cluster.cli(0));
+    cluster
+}
+
+/// Joins a worker whose site is its name, and starts it.
+fn add_worker(cluster: &Cluster, name: &str, options: &str) -> Process {
+    let line = create_token(cluster, &[name, "--label", &format!("site={name}")]);
+    let worker = start(cluster, &join(cluster, &format!("{line} {options}"), name), name);
+    wait_state(cluster, name, "ready");
+    worker
+}
+
+/// Deploys an app whose flow uses the secret `key` and the label `backup`.
+fn deploy(cluster: &Cluster, app: &str) {
+    let dir = cluster.dir.path().join(format!("app-{app}"));
+    apps::write(&dir, app, SCRIPT);
+    let settings =
+        "secrets = ['key']\nenv.KEY = '{{ secrets.key }}'\nenv.BACKUP = '{{ labels.backup | default(\"none\") }}'\n";
+    let manifest = fs::read_to_string(dir.join("app.toml")).unwrap();
+    fs::write(dir.join("app.toml"), format!("{manifest}\n{settings}")).unwrap();
+    cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
+}
+
+fn problems(cli: &Cli, kind: &str) -> Vec<Value> {
+    let status: Value = serde_json::from_slice(&cli.run(&["status", "-o", "json"]).stdout).unwrap_or_default();
+    status["problems"].as_array().into_iter().flatten().filter(|problem| problem["kind"] == kind).cloned().collect()
+}
+
+fn wait_problems(cli: &Cli, kind: &str, count: usize) {
+    wait_for(kind, || {
+        let found = problems(cli, kind);
+        if found.len() == count { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+}
+
+fn restart_as(mut worker: Process, name: &str, labels: &str) -> Process {
+    worker.kill();
+    let mut worker = worker.with_env("LONGSHORE_NODE__NAME", name).with_env("LONGSHORE_NODE__LABELS", labels);
+    worker.start(&[]);
+    worker
+}
+
+#[test]
+fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
+    let cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let _office = add_worker(&cluster, "hq", "--labels backup=daily");
+    let shop = add_worker(&cluster, "ulm", "");
+    put(&cli, &["office/key"], "BANK-4711");
+    deploy(&cluster, "office");
+    let started = cli.run(&["flow", "start", "office", "--where", "backup || name=hq", "--wait"]);
+    assert!(started.status.success() && stderr(&started).contains("any worker could claim"), "{}", stderr(&started));
+    let doctor = || stderr(&cluster.controls[0].command(&["doctor"]));
+    assert!(doctor().contains("office/key"), "{}", doctor());
+    let task = wait_task(&cli, "office", "hq", |task| task["state"] == "running");
+
+    let plan = cli.json(&["cluster", "strict", "on", "--dry-run"]);
+    assert_eq!([&plan["adopted"][0]["name"], &plan["adopted"][0]["labels"]], ["hq", "backup=daily"]);
+    assert_eq!(cli.json(&["cluster", "strict"])["strict"], false);
+    assert!(cli.text(&["cluster", "strict", "on"]).contains("backup=daily"));
+    assert!(!doctor().contains("warning"), "{}", doctor());
+
+    let mut shop = restart_as(shop, "hq", "backup=stolen");
+    wait_problems(&cli, "duplicate_name", 1);
+    shop.wait_log(&["strict mode ignores node.labels"]);
+    let node = cli.json(&["node", "show", "ulm"]);
+    assert_eq!([&node["labels"], &node["labels_ignored"], &node["name_ignored"]], ["site=ulm", "backup=stolen", "hq"]);
+    put(&cli, &["till/key"], "till");
+    deploy(&cluster, "till");
+    cli.text(&["flow", "start", "till", "--where", "site=ulm", "--wait"]);
+    apps::wait_logs(&cli, &["till"], "backup=none");
+    assert!(files_with(&cluster.dir.path().join("ulm"), b"BANK-4711").is_empty());
+    let tasks = cli.json(&["task", "list", "--instance", "office"]);
+    assert!(
+        tasks[1].is_null()
+            && tasks[0]["since"] == task["since"]
+            && tasks[0]["restarts"] == 0
+            && tasks[0]["state"] == "running",
+        "{tasks}"
+    );
+
+    let mut stranger = cluster.worker("stranger", "worker.secret", "");
+    stranger.start(&[]);
+    stranger.wait_log(&["registers no new worker"]);
+    let twin = join(&cluster, &format!("{} --set node.name=hq", create_token(&cluster, &["twin"])), "twin");
+    assert!(twin.status.code() == Some(4) && stderr(&twin).contains("names are unique"), "{}", stderr(&twin));
+
+    shop.kill();
+    wait_state(&cluster, "ulm", "not_connected");
+    let removed = cli.json(&["node", "remove", "ulm", "--force"]);
+    assert!(removed["revoked_credentials"][0].is_string() && removed["valid_credentials"] == json!([]), "{removed}");
+    shop.start(&[]);
+    shop.wait_log(&["was revoked"]);
+}
+
+#[test]
+fn without_strict_mode_a_shared_name_is_a_problem_and_gives_no_labels_of_a_control_node() {
+    let cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let _office = add_worker(&cluster, "hq", "");
+    let shop = restart_as(add_worker(&cluster, "ulm", ""), "control-1", "");
+    wait_problems(&cli, "duplicate_name", 1);
+    cli.text(&["node", "label", "control-1", "vault"]);
+    assert_eq!(cli.json(&["node", "show", "ulm"])["labels"], "site=ulm");
+
+    let _shop = restart_as(shop, "hq", "");
+    wait_problems(&cli, "duplicate_name", 2);
+    assert_eq!(cli.run(&["cluster", "strict", "on"]).status.code(), Some(4));
+
+    let line = format!("{} --set node.name=control-1", create_token(&cluster, &["twin"]));
+    let _twin = start(&cluster, &join(&cluster, &line, "twin"), "twin");
+    wait_for("the label to be refused", || match cli.run(&["node", "label", "control-1", "vault", "--dry-run"]) {
+        refused if refused.status.code() == Some(4) => Ok(()),
+        other => Err(stderr(&other)),
+    });
+    assert_eq!(cli.run(&["node", "label", "control-1", "vault"]).status.code(), Some(4));
+}
+
+#[test]
+fn revoke_locks_a_connected_worker_out_and_a_restore_that_undoes_it_is_an_incident() {
+    let mut cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let shop = add_worker(&cluster, "ulm", "");
+    let mut shared = cluster.worker("shared", "worker.secret", "");
+    shared.start(&[]);
+    for site in ["site=ulm", "site=bonn"] {
+        put(&cli, &["till/key", "--where", site], site);
+    }
+    deploy(&cluster, "till");
+    cli.text(&["flow", "start", "till", "--where", "site=ulm", "--wait"]);
+    let file = cluster.dir.path().join("backup.snap");
+    cli.text(&["snapshot", "save", file.to_str().unwrap()]);
+
+    wait_state(&cluster, "shared", "ready");
+    for (node, code) in [("shared", 4), ("control-1", 2)] {
+        assert_eq!(cli.run(&["node", "remove", node, "--revoke"]).status.code(), Some(code), "{node}");
+    }
+    let commands = cli.text(&["node", "remove", "ulm", "--revoke"]);
+    assert_eq!(commands.trim(), "longshore secret put till/key --where 'site=ulm' --revoke");
+    shop.wait_log(&["was revoked"]);
+    assert_eq!(cli.run(&["node", "show", "ulm"]).status.code(), Some(3));
+    put(&cli, &["till/key", "--where", "site=ulm", "--revoke"], "new");
+
+    let data = cluster.dir.path().join("control-1");
+    cluster.controls[0].kill();
+    fs::remove_dir_all(&data).unwrap();
+    cli.text(&["snapshot", "restore", file.to_str().unwrap(), "--data", data.to_str().unwrap()]);
+    cluster.controls[0].start(&[]);
+    wait_problems(&cli, "access_restored", 2);
+    wait_for("the dismissal", || cli.try_json(&["status", "ack", "access_restored", "secrets"]));
+    wait_problems(&cli, "access_restored", 1);
+    assert_eq!(problems(&cli, "access_restored")[0]["name"], "credentials");
+}
+
+#[test]
+fn revocation_lists_the_tokens_that_a_token_has_created_and_can_cascade() {
+    let cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let create = |maker: &str, name: &str| {
+        let mut command = Command::new(BINARY);
+        command.args(["token", "create", name, "--scope", "admin"]).env("LONGSHORE_TOKEN", maker);
+        let output = command.env("LONGSHORE_API", format!("http://{}:8138", cluster.subnet.host(1))).output().unwrap();
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    let ada = cli.text(&["token", "create", "ada", "--scope", "admin"]);
+    let deploy = create(&create(ada.trim(), "ci"), "deploy");
+    let tokens = cli.json(&["token", "list"]);
+    assert_eq!([0, 1, 2].map(|index| &tokens[index]["created_by"]), ["socket", "ada", "ci"]);
+
+    let text = cli.text(&["token", "revoke", "ada"]);
+    assert!(text.contains("token revoke ci --cascade") && text.contains("deploy"), "{text}");
+    assert!(!create(&deploy, "probe").is_empty());
+    assert_eq!(cli.json(&["token", "revoke", "ci", "--cascade"])["created_tokens"], json!(["deploy", "probe"]));
+    assert!(create(&deploy, "late").is_empty());
+    assert_eq!(cli.json(&["token", "list"]), json!([]));
+}
