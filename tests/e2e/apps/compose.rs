@@ -195,7 +195,9 @@ fn bad_input_is_named_while_the_old_version_keeps_running() {
     ] {
         let output = fleet.deploy(&[("compose.yaml", &project(lines))], &["--upgrade"]);
         let text = stderr(&output) + &String::from_utf8_lossy(&output.stdout);
-        assert!(!output.status.success() && text.contains(expected), "{lines}: {text}");
+        // Compose 2.26 names a port that it rejects, instead of quoting it.
+        let is_named = text.contains(expected) || (expected == "${PASSWORD}" && text.contains("ports[0]"));
+        assert!(!output.status.success() && is_named && !text.contains("hunter2"), "{lines}: {text}");
     }
     let output = fleet.deploy(&[("compose.yaml", &good), ("data/seed", "2")], &["--upgrade"]);
     assert!(!output.status.success() && format!("{output:?}").contains("add `:ro`"), "{output:?}");
@@ -299,4 +301,18 @@ fn a_directory_whose_name_has_no_ascii_letter_needs_another_name_for_the_app() {
     fs::write(app.join("compose.yaml"), STACK).unwrap();
     let error = stderr(&Command::new(BINARY).args(["app", "pack"]).arg(app).current_dir(&dir).output().unwrap());
     assert!(error.contains("店; give that a short name with ASCII letters"), "{error}");
+}
+
+#[test]
+fn packing_advises_on_a_file_that_compose_reads_only_when_it_interpolates() {
+    let dir = tempfile::tempdir().unwrap();
+    let (app, bin) = (dir.path().join("stack"), dir.path().join("bin"));
+    let compose_2 = "#!/bin/sh\ncase $* in *--no-interpolate*) echo too many colons >&2; exit 1;; *) echo {};; esac\n";
+    crate::harness::apps::write(&bin, "compose", compose_2);
+    fs::rename(bin.join("run.sh"), bin.join("docker-compose")).unwrap();
+    fs::create_dir(&app).unwrap();
+    fs::write(app.join("compose.yaml"), STACK).unwrap();
+    let output = Command::new(BINARY).args(["app", "pack"]).arg(app).env("PATH", bin).current_dir(&dir).output();
+    let error = stderr(&output.unwrap());
+    assert!(error.contains("too many colons; this release of Compose"), "{error}");
 }

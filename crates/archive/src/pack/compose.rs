@@ -16,6 +16,9 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempPath;
 
+/// For a file such as one with the mount `${CONF:-./conf}:/etc/x:ro`, which Compose 2 splits at the variable's colon.
+const UNINTERPOLATED_ADVICE: &str = "this release of Compose reads the file only with its variables filled in, which workers do; pack with Compose 5, or use the long syntax, such as `source:` and `target:` for a mount";
+
 /// The temporary files of the images that were built, by archive path.
 #[derive(Default)]
 pub(super) struct BuiltImages(BTreeMap<String, TempPath>);
@@ -85,10 +88,11 @@ impl<'a> Project<'a> {
         let compose = Compose::find()?;
         let dir = settings.compose.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new("")).into();
         let mut project = Self { compose, selection, name: app.replace('.', "-"), settings, dir, model: Value::Null };
-        let options = ["--no-interpolate", "--no-path-resolution", "--no-normalize"];
-        // Compose 2.30 to 2.40 cannot normalize a mount such as `${CONF:-./conf}:/etc/x:ro`.
-        let config = project.config(&options[..2]).or_else(|error| project.config(&options).map_err(|_| error));
-        project.model = config?.model;
+        project.model = match project.config(&["--no-interpolate", "--no-path-resolution"]) {
+            Ok(config) => config.model,
+            Err(cause) if project.config(&[]).is_ok() => return Err(format!("{cause}; {UNINTERPOLATED_ADVICE}")),
+            Err(cause) => return Err(cause),
+        };
         if entries(&project.model["services"]).next().is_none() {
             return Err("the Compose file has no services".to_owned());
         }

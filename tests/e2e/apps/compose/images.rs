@@ -60,8 +60,8 @@ fn each_version_keeps_its_image_and_only_pulled_images_are_removed() {
     fleet.cli.text(&["flow", "rollback", "stack", "--detach"]);
     fleet.wait_log("v1 first 4");
 
-    let worker = r#"docker inspect -f '{{index .Config.Labels "longshore.worker"}}' $(docker ps -q)"#;
-    let worker = fleet.engine.shell(worker);
+    let read_label = r#"docker inspect -f '{{index .Config.Labels "longshore.worker"}}'"#;
+    let worker = fleet.engine.shell(&format!("{read_label} {}", fleet.container("web")));
     drop(registry);
     fleet.stop();
     fleet.cli.text(&["flow", "start", "stack", "--app-version", "1", "--wait"]);
