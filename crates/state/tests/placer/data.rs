@@ -116,6 +116,18 @@ fn pin_follows_task_adopted_after_restore() {
 }
 
 #[test]
+fn in_strict_mode_a_report_after_a_restore_obtains_no_flow_of_other_workers() {
+    for (policy, worker, expected) in [("pinned", 2, "db@w0"), ("keep", 2, "db@w0"), ("pinned", 1, "db@w1")] {
+        let mut fixture = Fixture::new(policy);
+        fixture.run(Command::SetStrict { strict: true });
+        fixture.run(start("db", "one", "rack=0 || rack=1"));
+        restore(&mut fixture.state);
+        report(&mut fixture.state, worker, &format!("db-{}", worker + 2), 500);
+        assert_eq!(fixture.tasks(), [expected], "{policy}");
+    }
+}
+
+#[test]
 fn after_restore_replicas_get_note_about_worker_with_newer_data() {
     let mut fixture = Fixture::new("keep");
     fixture.run(start("db", "2", ""));

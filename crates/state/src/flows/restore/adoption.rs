@@ -11,9 +11,10 @@ use crate::flows::groups::Group;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
+use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_util::sort::CollectMap as _;
-use longshore_wire::task::TaskStatus;
+use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
 
@@ -65,7 +66,7 @@ impl Flows {
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
         reported.iter().any(|status| {
             self.adopting_instance(worker, status).is_some()
-                || self.is_later_run(status)
+                || self.is_later_run(worker, status)
                 || self.has_unrecorded_secrets(worker, status)
         })
     }
@@ -83,7 +84,15 @@ impl Flows {
                 is_newer && self.nodes().node(worker).is_some_and(|node| instance.is_adopting(instance.group_of(node)))
             }
         };
-        is_adoptable.then_some(instance)
+        (is_adoptable && self.may_have_run(worker, &instance.name)).then_some(instance)
+    }
+
+    /// Whether to believe a worker that it ran an instance before a restore. In strict mode it needs a task or a matching
+    /// selector, or it could obtain any flow and its secrets by reporting it.
+    pub(super) fn may_have_run(&self, worker: NodeId, name: &str) -> bool {
+        let (Some(instance), Some(node)) = (self.instance(name), self.nodes().node(worker)) else { return true };
+        let matches = |text: &str| Selector::parse_for_flow(text).is_ok_and(|it| it.matches(node, NodeState::Ready));
+        !self.nodes().is_strict() || self.task_at(name, worker).is_some() || matches(&instance.selector)
     }
 
     /// After a restore, records the reported exclusive tasks without a lease as confirmed on this worker.

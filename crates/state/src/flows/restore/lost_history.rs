@@ -30,10 +30,11 @@ impl Flows {
 
     /// Whether the status is of a run that started between a snapshot and its restore, and is newer than any such run
     /// reported so far.
-    pub(super) fn is_later_run(&self, status: &TaskStatus) -> bool {
+    pub(super) fn is_later_run(&self, worker: NodeId, status: &TaskStatus) -> bool {
         let Some(lost) = self.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
         let name = instance_of(&status.task);
         lost.revisions.contains(&status.revision)
+            && self.may_have_run(worker, name)
             && self.instance(name).is_none_or(|instance| instance.on != Distribution::All)
             && lost
                 .newest
@@ -51,7 +52,7 @@ impl Flows {
     /// Records the reported runs that started after the restored snapshot, and that this worker has their newest data.
     pub(crate) fn record_lost_runs(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
-            if !self.is_later_run(status) {
+            if !self.is_later_run(worker, status) {
                 continue;
             }
             let name = instance_of(&status.task);
@@ -73,7 +74,9 @@ impl Flows {
     /// Called when an instance starts, to prefer the worker on which it ran between the restored snapshot and the
     /// restore.
     pub(crate) fn prefer_lost_run_worker(&mut self, name: &str) {
-        if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take()) {
+        if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take())
+            && self.may_have_run(worker, name)
+        {
             // The instance ran on that worker, so an operator must have released any other pin.
             let mut pinned_nodes = Vec::new();
             if let Some(instance) = self.instance(name).filter(|instance| instance.is_singleton()) {
