@@ -11,3 +11,4 @@ mod rejected_nodes;
 mod secret_key;
 mod secrets;
 mod site_tokens;
+mod stolen_site;

@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 /// The value of an instance argument, which no restricted token may see.
 const HIDDEN_ARGUMENT: &str = "hunter2";
 /// A sample request for every operation that accepts site tokens. `$NODE` is replaced by a worker's name.
-const CASES: &str = r#"
+pub(super) const CASES: &str = r#"
 get /v1/openapi.json
 put /v1/files
 post /v1/dashboard/links {}
