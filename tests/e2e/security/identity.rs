@@ -169,6 +169,24 @@ fn revoke_locks_a_connected_worker_out_and_a_restore_that_undoes_it_is_an_incide
 }
 
 #[test]
+fn revoke_also_locks_out_a_worker_that_was_removed_before() {
+    let cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let mut shop = add_worker(&cluster, "ulm", "");
+    put(&cli, &["till/key", "--where", "site=ulm"], "ulm");
+    deploy(&cluster, "till");
+    cli.text(&["flow", "start", "till", "--where", "site=ulm", "--wait"]);
+    shop.kill();
+    wait_state(&cluster, "ulm", "not_connected");
+    let valid = cli.json(&["node", "remove", "ulm", "--force"])["valid_credentials"].clone();
+    assert_eq!(cli.run(&["node", "remove", "ulm"]).status.code(), Some(3));
+    let removed = cli.json(&["node", "remove", "ulm", "--revoke"]);
+    assert!(removed["revoked_credentials"] == valid && removed["secrets"][0]["where"] == "site=ulm", "{removed}");
+    shop.start(&[]);
+    shop.wait_log(&["was revoked"]);
+}
+
+#[test]
 fn revocation_lists_the_tokens_that_a_token_has_created_and_can_cascade() {
     let cluster = start_cluster();
     let cli = cluster.cli(0);

@@ -16,25 +16,25 @@ use tokio::time::timeout;
 /// Time for the owner of a revoked worker to close its session, and to commit that.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Removes a node (both roles, if its machine has two), or a worker that is waiting for readmission.
+/// Removes a node (both roles, if its machine has two), or a worker that has no record but could return.
 pub(super) async fn remove(
     api: Api,
     Input { path: [name], query, .. }: Input<1, RemoveNodeQuery>,
 ) -> Result<RemovedNode, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
     let must_revoke = query.revoke || state.nodes().is_strict();
-    if state.nodes().find_node(&name).is_err_and(|failure| failure.code == Code::NotFound)
-        && let Some(worker) =
-            state.auth().find_admission(&name).ok().filter(|each| each.status != AdmissionStatus::Removed)
-    {
-        let mut response = removal_response(worker.node, &worker.ticket.name, &[]);
-        api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.node))).await?;
-        if must_revoke {
-            response.revoked_credentials = revoke_credentials(&api, &state, worker.node).await?;
-        } else {
-            response.valid_credentials = state.auth().valid_credentials_of(worker.node);
+    if state.nodes().find_node(&name).is_err_and(|failure| failure.code == Code::NotFound) {
+        match state.auth().absent_workers(&name).as_slice() {
+            [worker] if must_revoke || is_listed_for_admission(&state, worker) => {
+                return Ok(remove_absent(&api, &state, worker, &query).await?);
+            }
+            several @ [_, _, ..] if must_revoke => {
+                let ids = Vec::from_iter(several.iter().map(|worker| worker.id.to_string())).join(", ");
+                let message = format!("several removed workers were named '{name}'; give one of their ids: {ids}");
+                return Err(Failure::new(Code::Conflict, message).into());
+            }
+            _ => (),
         }
-        return Ok(response);
     }
     let machine = state.nodes().find_machine(&name)?;
     if query.revoke {
@@ -55,6 +55,35 @@ pub(super) async fn remove(
             response.valid_credentials.extend(state.auth().valid_credentials_of(node.id));
         }
         api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
+    }
+    Ok(response)
+}
+
+fn is_listed_for_admission(state: &State, worker: &Node) -> bool {
+    state.auth().admissions().any(|entry| entry.node == worker.id && entry.status != AdmissionStatus::Removed)
+}
+
+/// Keeps out a worker that has no record any more, because it has expired, or was removed, replaced or lost in a restore.
+async fn remove_absent(
+    api: &Context,
+    state: &State,
+    worker: &Node,
+    query: &RemoveNodeQuery,
+) -> Result<RemovedNode, Failure> {
+    let mut response = removal_response(worker.id, &worker.name, &[]);
+    if is_listed_for_admission(state, worker) {
+        api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.id))).await?;
+    }
+    if query.revoke || state.nodes().is_strict() {
+        response.revoked_credentials = revoke_credentials(api, state, worker.id).await?;
+    } else {
+        response.valid_credentials = state.auth().valid_credentials_of(worker.id);
+    }
+    if query.revoke {
+        // A replaced machine has passed its labels on, and with them the record of its secrets.
+        let successor = state.auth().replaced_worker(worker.id).and_then(|old| state.nodes().node(old.successor?));
+        response.secrets =
+            state.flows().exposed_secrets(successor.unwrap_or(worker)).iter().map(describe_secret).collect();
     }
     Ok(response)
 }

@@ -10,11 +10,12 @@
 //! | use a shared credential | | only if it is registered with that one |
 
 use crate::auth::Auth;
-use crate::auth::admission::{Admission, Ticket};
+use crate::auth::admission::{Admission, AdmissionStatus, Ticket};
 use crate::auth::credentials::Holder;
 use crate::nodes::record::{Identity, Node, WorkerNode};
 use longshore_wire::level::IDENTITY;
 use longshore_wire::{Code, Failure, Labels, NodeId, Role};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Auth {
@@ -173,6 +174,34 @@ impl Auth {
             }
         }
         Ok(())
+    }
+
+    /// The last known name and labels of the workers that have no record, but could return: they wait for admission, or
+    /// their own credential is still valid.
+    pub fn absent_workers(&self, name_or_id: &str) -> Vec<Node> {
+        let record = |id, name: &str, labels: &Labels| Node {
+            roles: Arc::new([Role::Worker].into()),
+            set_labels: Arc::new(labels.clone()),
+            ..Node::new(id, name.to_owned())
+        };
+        if let Ok(Admission { node, ticket, status, .. }) = self.find_admission(name_or_id)
+            && *status != AdmissionStatus::Removed
+        {
+            return vec![record(*node, &ticket.name, &ticket.labels.clone().unwrap_or_default())];
+        }
+        let id = name_or_id.parse::<NodeId>().ok();
+        let mut found = BTreeMap::new();
+        for credential in self.credentials().filter(|credential| credential.revoked_ms.is_none()) {
+            if let (Some(Holder::Node(node)), Some(name)) = (&credential.holder, &credential.worker_name)
+                && self.nodes.node(*node).is_none()
+            {
+                let name = self.registered_name(*node, name);
+                if name == name_or_id || id == Some(*node) {
+                    found.insert(*node, record(*node, &name, &credential.labels));
+                }
+            }
+        }
+        found.into_values().collect()
     }
 
     /// Stores the name and labels of a worker that has no record in its own credentials, so that it returns with them.
