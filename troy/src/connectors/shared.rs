@@ -5,6 +5,7 @@ pub(super) mod client;
 pub(super) mod dial;
 pub(super) mod disk;
 pub(super) mod http;
+mod journal;
 pub(super) mod messages;
 pub(super) mod net;
 pub(super) mod peers;

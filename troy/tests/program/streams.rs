@@ -82,6 +82,9 @@ fn events_for_a_service_are_resent_until_the_provider_has_closed_the_connection(
     dialing.peek(&mut [0]).unwrap();
     std::thread::sleep(CHECKPOINT_WAIT);
     drop((flow, dialing));
+    // The source must still have them, too.
+    let mut paths = fs::read_dir(data.path()).unwrap().map(|entry| entry.unwrap().path());
+    fs::remove_dir_all(paths.find(|path| path.extension() == Some("resend".as_ref())).unwrap()).unwrap();
 
     let mut flow = start_service_flow(data.path(), &worker);
     let (cut, _) = flow.wait(|_| worker.accept().ok());
@@ -90,6 +93,24 @@ fn events_for_a_service_are_resent_until_the_provider_has_closed_the_connection(
     drop(cut);
     assert_eq!(read_to_string(flow.wait(|_| worker.accept().ok()).0).unwrap(), expected);
     flow.wait_for_exit(0);
+}
+
+#[test]
+fn events_for_a_service_are_resent_once_after_a_kill_during_an_undetected_cut() {
+    let (data, worker) = (tempfile::tempdir().unwrap(), TcpListener::bind(unique_address()).unwrap());
+    let expected = lines(0..EVENT_COUNT as _);
+    let mut flow = start_service_flow(data.path(), &worker);
+    let (cut, _) = flow.wait(|_| worker.accept().ok());
+    assert_eq!(read_to_string(&cut).unwrap(), expected);
+    std::thread::sleep(CHECKPOINT_WAIT);
+    drop((flow, cut));
+
+    let mut flow = start_service_flow(data.path(), &worker);
+    let resent = read_to_string(flow.wait(|_| worker.accept().ok()).0).unwrap();
+    assert!(resent.starts_with(&expected), "{resent}");
+    flow.wait_for_exit(0);
+    // Nobody accepts a connection, so this run could not confirm another resend.
+    start_service_flow(data.path(), &worker).wait_for_exit(0);
 }
 
 #[test]

@@ -4,8 +4,9 @@
 //! most recent messages stay in a resend buffer, and are resent unless the connection closed cleanly.
 //!
 //! Through a service the peer is the worker, which cannot tell what has crossed the line. It resets the connection when
-//! it detects a cut, so only the provider's close confirms the last events.
+//! it detects a cut, so only the provider's close confirms the last events. The buffer is then also kept on disk.
 
+use super::journal::{Entry, Journal};
 use super::net::{CONNECT_TIMEOUT, GaugedStream, Stream};
 use super::read_size;
 use crate::connectors::ConnectorSettings;
@@ -57,7 +58,9 @@ struct ResendBuffer<'a> {
     chunks: VecDeque<Chunk>,
     /// The approximate total size of `chunks` on the wire.
     bytes: usize,
-    max_age: Duration,
+    /// Whether the latest connection leads to a service.
+    is_service: bool,
+    journal: Journal<'a>,
     /// Keeps the flow running while messages are waiting to be resent or confirmed.
     busy: Option<BusyGuard>,
 }
@@ -72,6 +75,8 @@ struct Chunk {
     written_at: Instant,
     /// For how long earlier connections kept accepting writes after this chunk.
     earlier_age: Duration,
+    /// The number of its entry in the journal, if it has one.
+    entry: Option<u64>,
 }
 
 impl StreamClient {
@@ -93,6 +98,7 @@ impl StreamClient {
         connect: impl AsyncFn() -> Result<(GaugedStream, Outlet<'a>)>,
     ) -> Result<()> {
         let busy = context.busy_guard();
+        let mut resend_buffer = ResendBuffer::load(context).await;
         let mut retry = context.retry();
         retry.mark_down();
         context.mark_ready();
@@ -104,8 +110,6 @@ impl StreamClient {
         let stay_connected = async {
             // The server may be a connector of this process.
             context.hub.wait_until(|| context.hub.is_ready()).await;
-            let mut resend_buffer =
-                ResendBuffer { context, chunks: VecDeque::new(), bytes: 0, max_age: RESEND_BUFFER_MAX_AGE, busy: None };
             let mut error = None;
             loop {
                 let attempt = async {
@@ -134,7 +138,7 @@ impl StreamClient {
                             retry.reset();
                         }
                         resend_buffer.age_chunks(start);
-                        resend_buffer.on_disconnect(result).context(format!("disconnected from {peer}"))
+                        resend_buffer.on_disconnect(result).await.context(format!("disconnected from {peer}"))
                     }
                 });
             }
@@ -151,7 +155,7 @@ impl StreamClient {
     ) -> Result<()> {
         let context = resend_buffer.context;
         let is_service = gauge.is_service();
-        resend_buffer.max_age = if is_service { SERVICE_RESEND_MAX_AGE } else { RESEND_BUFFER_MAX_AGE };
+        resend_buffer.is_service = is_service;
         let (mut reader, mut writer) = io::split(stream);
         // TCP has its own timeout. A local peer that does not read applies back-pressure to the sources.
         let unacked = UnackedEvents::new(context, Some(gauge), Duration::MAX);
@@ -200,13 +204,12 @@ impl StreamClient {
         let mut codec = self.codec.encoder()?;
         let mut framing = self.framing.encoder()?;
         let mut out = Vec::new();
-        for chunk in &mut resend_buffer.chunks {
-            let mut start = 0;
-            for end in &chunk.message_ends {
-                frame(&mut framing, &chunk.bytes[std::mem::replace(&mut start, *end)..*end], &mut out).await?;
+        for index in 0..resend_buffer.chunks.len() {
+            for message in resend_buffer.chunks[index].messages() {
+                frame(&mut framing, message, &mut out).await?;
             }
             framing.flush(&mut out)?;
-            chunk.write(writer, &mut out, unacked).await?;
+            resend_buffer.persist(index).await.write(writer, &mut out, unacked).await?;
         }
         unacked.wait_until_empty().await;
         if let Some(last) = resend_buffer.chunks.back() {
@@ -215,13 +218,7 @@ impl StreamClient {
         }
         resend_buffer.busy = None;
         while let Some(first) = context.input().next().await {
-            let mut chunk = Chunk {
-                bytes: Vec::new(),
-                message_ends: Vec::new(),
-                tickets: TicketBatch::default(),
-                written_at: Instant::now(),
-                earlier_age: Duration::ZERO,
-            };
+            let mut chunk = Chunk::new();
             let mut next = Some(first);
             while let Some(delivery) = next {
                 for element in delivery.unbatch() {
@@ -234,7 +231,8 @@ impl StreamClient {
                 };
             }
             framing.flush(&mut out)?;
-            resend_buffer.push(chunk).write(writer, &mut out, unacked).await?;
+            let index = resend_buffer.push(chunk);
+            resend_buffer.persist(index).await.write(writer, &mut out, unacked).await?;
         }
         unacked.wait_until_empty().await;
         let Some(last) = resend_buffer.chunks.back().map(|chunk| chunk.written_at) else {
@@ -255,6 +253,22 @@ async fn frame(framing: &mut Encoder, message: &[u8], out: &mut Vec<u8>) -> Resu
 }
 
 impl Chunk {
+    fn new() -> Self {
+        Self {
+            bytes: Vec::new(),
+            message_ends: Vec::new(),
+            tickets: TicketBatch::default(),
+            written_at: Instant::now(),
+            earlier_age: Duration::ZERO,
+            entry: None,
+        }
+    }
+
+    fn messages(&self) -> impl Iterator<Item = &[u8]> {
+        let mut start = 0;
+        self.message_ends.iter().map(move |end| &self.bytes[std::mem::replace(&mut start, *end)..*end])
+    }
+
     /// Encodes an event into the chunk, and appends its framed bytes to `out`. Rejects an event that cannot be encoded.
     async fn add(&mut self, delivery: Delivery, codec: &mut Encoder, framing: &mut Encoder, out: &mut Vec<u8>) {
         let start = self.bytes.len();
@@ -290,19 +304,53 @@ impl Chunk {
     }
 }
 
-impl ResendBuffer<'_> {
-    /// Appends a chunk, after evicting acknowledged chunks that exceed the size or age limit.
-    fn push(&mut self, chunk: Chunk) -> &mut Chunk {
+impl<'a> ResendBuffer<'a> {
+    /// Creates the buffer with the messages that an earlier run could not confirm.
+    async fn load(context: Context<'a>) -> Self {
+        let (journal, entries) = Journal::open(context).await;
+        let busy = (!entries.is_empty()).then(|| context.resend_guard());
+        let mut buffer = Self { context, chunks: VecDeque::new(), bytes: 0, is_service: false, journal, busy };
+        for Entry { number, messages } in entries {
+            let mut chunk = Chunk { entry: Some(number), ..Chunk::new() };
+            for message in messages {
+                chunk.bytes.extend(message);
+                chunk.message_ends.push(chunk.bytes.len());
+            }
+            buffer.push(chunk);
+        }
+        buffer
+    }
+
+    const fn max_age(&self) -> Duration {
+        if self.is_service { SERVICE_RESEND_MAX_AGE } else { RESEND_BUFFER_MAX_AGE }
+    }
+
+    /// Returns the chunk at `index`, once its events can be acknowledged without being lost to a kill.
+    async fn persist(&mut self, index: usize) -> &mut Chunk {
+        if self.is_service && self.chunks[index].entry.is_none() {
+            let oldest = self.oldest_entry();
+            self.chunks[index].entry = self.journal.append(self.chunks[index].messages(), oldest).await;
+        }
+        &mut self.chunks[index]
+    }
+
+    fn oldest_entry(&self) -> Option<u64> {
+        self.chunks.iter().find_map(|chunk| chunk.entry)
+    }
+
+    /// Appends a chunk, after evicting acknowledged chunks that exceed the size or age limit. Returns its index.
+    fn push(&mut self, chunk: Chunk) -> usize {
+        let max_age = self.max_age();
         while let Some(old) = self.chunks.pop_front_if(|old| {
             old.tickets.len() == 0
                 && (self.bytes - old.size() >= RESEND_BUFFER_BYTES
-                    || old.earlier_age + old.written_at.elapsed() > self.max_age)
+                    || old.earlier_age + old.written_at.elapsed() > max_age)
         }) {
             self.bytes -= old.size();
         }
         self.bytes += chunk.size();
         self.chunks.push_back(chunk);
-        self.chunks.back_mut().expect("a chunk was just pushed")
+        self.chunks.len() - 1
     }
 
     /// Ages the chunks that were written to a connection, and evicts the expired ones. Otherwise a slow link that often
@@ -312,7 +360,8 @@ impl ResendBuffer<'_> {
         for chunk in self.chunks.iter_mut().filter(|chunk| chunk.written_at >= connected_at) {
             chunk.earlier_age += last_write - chunk.written_at;
         }
-        while let Some(old) = self.chunks.pop_front_if(|old| old.tickets.len() == 0 && old.earlier_age > self.max_age) {
+        let max_age = self.max_age();
+        while let Some(old) = self.chunks.pop_front_if(|old| old.tickets.len() == 0 && old.earlier_age > max_age) {
             self.bytes -= old.size();
         }
     }
@@ -321,7 +370,7 @@ impl ResendBuffer<'_> {
     async fn wait_until_expired(&mut self) {
         let Some(written_at) = self.chunks.back().map(|chunk| chunk.written_at) else { return };
         self.busy = Some(self.context.resend_guard());
-        while written_at.elapsed() < self.max_age {
+        while written_at.elapsed() < self.max_age() {
             // A slow line is invisible from here, so this wait must not count as a stall.
             self.context.record_progress();
             sleep(PROGRESS_INTERVAL).await;
@@ -329,10 +378,11 @@ impl ResendBuffer<'_> {
     }
 
     /// Updates the buffer for the result of a connection, and returns the reason for the disconnect.
-    fn on_disconnect(&mut self, result: Result<()>) -> anyhow::Error {
+    async fn on_disconnect(&mut self, result: Result<()>) -> anyhow::Error {
         let Err(error) = result else {
             self.chunks = VecDeque::new();
             self.bytes = 0;
+            self.journal.clear().await;
             self.busy = None;
             return anyhow!("the server closed the connection");
         };
