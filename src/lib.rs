@@ -25,6 +25,9 @@ use std::time::Duration;
 
 /// How long to wait for blocking tasks on exit, so that a blocked read of standard input cannot hang the process.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
+/// Idle blocking threads take turns, so a poll each second keeps one alive for each second of this. Each holds about
+/// 300 KiB in its stack and the allocators' caches.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
 /// Runs the program.
 pub fn main() -> ExitCode {
@@ -33,7 +36,10 @@ pub fn main() -> ExitCode {
     }
     let args = Args::try_parse_checked(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let result = logging::init(args.command.default_log_level()).and_then(|()| {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
+            .enable_all()
+            .build()?;
         let result = runtime.block_on(dispatch(args));
         runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
         result
