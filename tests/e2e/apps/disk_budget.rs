@@ -1,13 +1,14 @@
 //! On a small disk, a worker's archives and logs make way for new versions and for apps' data.
 
 use crate::harness::apps::{wait_logs, write};
-use crate::harness::process::{Process, wait_for};
+use crate::harness::process::{Process, stderr, wait_for};
 use crate::harness::single::SingleNode;
 use crate::harness::small_disk::SmallDisk;
 use crate::harness::workers::{wait_responsive, worker};
 use longshore_testkit::or_skip;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The worker `w1` on a tmpfs, and the directory of the app `shop`.
 struct Site {
@@ -91,6 +92,41 @@ fn unused_archive_makes_way_for_an_export() {
     cli.text(&["data", "save", "shop", "w1", site.single.dir.path().join("shop.tar").to_str().unwrap()]);
     assert!(!first.exists());
     cli.text(&["flow", "stop", "shop", "--wait"]);
+}
+
+#[test]
+fn save_that_cannot_fit_spares_the_logs() {
+    let script = "#!/bin/sh\necho first\nyes $(printf %0999d 0) | head -n 11000\nhead -c 7340032 /dev/urandom >\"$LONGSHORE_DATA/db\"\necho stored\nexec sleep 600\n";
+    let Some(site) = Site::start("24m", script) else { return };
+    let cli = site.single.cli();
+    site.run_version();
+    wait_logs(&cli, &["shop", "--tail", "5"], "stored");
+    let free = site.disk.free_bytes();
+    let output = cli.run(&["data", "save", "shop", "w1", site.single.dir.path().join("shop.tar").to_str().unwrap()]);
+    assert!(stderr(&output).contains("no space"), "{}", stderr(&output));
+    wait_for("the export's removal", || {
+        if site.disk.free_bytes() + (1 << 20) > free { Ok(()) } else { Err(String::new()) }
+    });
+    assert!(site.disk.free_bytes() < free + (1 << 20), "a log file was evicted");
+    cli.text(&["flow", "stop", "shop", "--wait"]);
+}
+
+#[test]
+fn unused_archive_makes_way_for_the_inodes_of_a_load() {
+    let Some(site) = Site::start("64m,nr_inodes=470", "#!/bin/sh\nexec sleep 600\n") else { return };
+    let (cli, dir) = (site.single.cli(), site.single.dir.path());
+    let files = site.app.join("files");
+    fs::create_dir(&files).unwrap();
+    (0..250).for_each(|number| fs::write(files.join(number.to_string()), "x").unwrap());
+    let tar = dir.join("shop.tar");
+    assert!(Command::new("tar").arg("-cf").arg(&tar).arg("-C").arg(&files).arg(".").status().unwrap().success());
+    let first = site.run_version();
+    fs::remove_dir_all(files).unwrap();
+    site.run_version();
+    cli.text(&["flow", "stop", "shop", "--wait"]);
+    assert!(first.exists());
+    cli.text(&["data", "load", "shop", "w1", tar.to_str().unwrap()]);
+    assert!(!first.exists());
 }
 
 #[test]

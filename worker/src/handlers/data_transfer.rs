@@ -6,10 +6,11 @@ use super::progress::with_reports;
 use crate::budget::{Kind, SMALL_WRITE};
 use crate::download::{Downloader, disk_failure, run_blocking};
 use crate::tasks::{Supervisor, transfer_failure};
-use longshore_archive::space::Usage;
+use longshore_archive::space::{Space, Usage};
 use longshore_wire::data_transfer::{DataLoad, DataSave, DataTransfer, Export, Loaded, TransferProgress};
 use longshore_wire::file::FileContent;
 use longshore_wire::{Code, Failure, encode};
+use std::path::Path;
 use std::sync::Arc;
 
 pub(super) struct DataTransferHandler {
@@ -71,11 +72,28 @@ impl DataTransferHandler {
         }
         self.downloader.spool.budget.make_room_for(Usage::file(needed_bytes)).await?;
         self.downloader.download_and_verify(content, request.size, &partial.open()?).await?;
-        let result = self.tasks.load_data(request, partial.path().map_err(disk_failure)?.to_owned()).await;
+        let result = self.unpack(&request, partial.path().map_err(disk_failure)?).await;
         // After other failures the operator can remove the cause, and repeat the command without another download.
         if matches!(result, Ok(_) | Err(Failure { code: Code::Invalid, .. })) {
             partial.discard();
         }
         result
+    }
+
+    /// The number of files is not known in advance, so this makes room as [`Self::save`] does.
+    async fn unpack(&self, request: &DataLoad, tar: &Path) -> Result<Loaded, Failure> {
+        loop {
+            let result = self.tasks.load_data(request.clone(), tar.to_owned()).await;
+            let budget = Arc::clone(&self.downloader.spool.budget);
+            let double_room = move || {
+                let free = Space::of(&budget.disk()?)?.free;
+                budget.reclaim(free.saturating_add(free), Kind::Export)
+            };
+            if !matches!(result, Err(Failure { code: Code::NoSpace, .. }))
+                || !run_blocking(move || double_room().map_err(transfer_failure)).await?
+            {
+                return result;
+            }
+        }
     }
 }
