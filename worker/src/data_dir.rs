@@ -3,7 +3,8 @@
 //! ```text
 //! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>
 //! trash/  s/<short>/app.sock  s/<short>.guard
-//! tasks/<task>/task.json  run.json  guard.json  stopped.json  ports.json  log/<position>  config/  data/<app>/  data-<app>.json
+//! tasks/<task>/task.json  run.json  guard.json  stopped.json  ports.json  served-ports.json
+//! tasks/<task>/log/<position>  config/  data/<app>/  data-<app>.json
 //! aside/<instance>-<id>/data/<app>/  staging/<id>/data/<app>/  exports/<id>  reserve/  known-keys/  outbox/<app>/<topic>/
 //! ```
 //!

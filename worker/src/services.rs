@@ -16,6 +16,7 @@ mod fin_filter;
 mod ports;
 pub(crate) mod provider;
 mod routes;
+mod run_cgroup;
 pub(crate) mod site;
 mod socket_owner;
 mod table;
@@ -25,6 +26,7 @@ mod upstream;
 mod usage;
 
 pub(crate) use ports::reserve as reserve_port;
+pub(crate) use run_cgroup::RunCgroup;
 pub(crate) use table::{LocalProvider, LocalProviders};
 pub(crate) use task::{RunEndpoints, TaskServices};
 

@@ -13,8 +13,10 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::sleep;
 use ulid::Ulid;
 
-/// The file in a task's directory that holds its ports.
-const FILE_NAME: &str = "ports.json";
+/// The file in a task's directory that holds the ports of its upstreams.
+pub(super) const USED_FILE: &str = "ports.json";
+/// The same for the ports on which it serves.
+pub(super) const SERVED_FILE: &str = "served-ports.json";
 /// Ranges without well-known ports, in order of preference. One is above the default ephemeral range, and one below.
 const PORT_RANGES: [Range<u16>; 2] = [62_000..65_000, 13_000..15_000];
 const EPHEMERAL_RANGE_FILE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
@@ -25,18 +27,18 @@ const REBIND_ATTEMPTS: usize = 10;
 const REBIND_DELAY: Duration = Duration::from_millis(20);
 const LISTEN_BACKLOG: u32 = 1024;
 
-/// A task's ports, by the name in `uses`.
+/// A task's ports, by the name in `uses` or `serves`.
 pub(super) type Ports = BTreeMap<String, u16>;
 
 /// Reads a task's ports. A missing or corrupt file has none.
-pub(super) async fn load(task_dir: &Path) -> Ports {
-    serde_json::from_slice(&tokio::fs::read(task_dir.join(FILE_NAME)).await.unwrap_or_default()).unwrap_or_default()
+pub(super) async fn load(task_dir: &Path, file: &str) -> Ports {
+    serde_json::from_slice(&tokio::fs::read(task_dir.join(file)).await.unwrap_or_default()).unwrap_or_default()
 }
 
-pub(super) async fn store(task_dir: &Path, ports: &Ports) -> io::Result<()> {
+pub(super) async fn store(task_dir: &Path, file: &'static str, ports: &Ports) -> io::Result<()> {
     let content = serde_json::to_vec(ports)?;
     let dir = task_dir.to_owned();
-    let write = move || create_private_dir(&dir).and_then(|()| replace_file(&dir.join(FILE_NAME), &content));
+    let write = move || create_private_dir(&dir).and_then(|()| replace_file(&dir.join(file), &content));
     longshore_spawn::spawn_blocking(write).await.map_err(io::Error::other)?
 }
 

@@ -30,6 +30,16 @@ pub(super) fn of_client(client: SocketAddr, server: SocketAddr) -> Result<Option
     Ok(find(client, server)?.filter(|socket| socket.state != TCP_LISTEN).and_then(|socket| socket.uid))
 }
 
+/// Returns the id of the v2 cgroup in which the client's socket was created, if the kernel still knows it.
+pub(super) fn cgroup_of_client(client: SocketAddr, server: SocketAddr) -> Option<u64> {
+    find(client, server).ok()?.filter(|socket| socket.state != TCP_LISTEN)?.cgroup
+}
+
+/// Whether the client has written data that the server's kernel has not acknowledged. A FIN counts as one byte.
+pub(super) fn has_unsent_data(client: SocketAddr, server: SocketAddr) -> bool {
+    matches!(find(client, server), Ok(Some(socket)) if socket.state != TCP_LISTEN && socket.send_queue > 1)
+}
+
 /// Whether the client has finished sending, and the server's kernel has acknowledged everything but its FIN.
 pub(super) fn awaits_only_fin_ack(client: SocketAddr, server: SocketAddr) -> bool {
     matches!(find(client, server), Ok(Some(SocketInfo { state: TCP_FIN_WAIT1, send_queue: 1, .. })))

@@ -14,7 +14,7 @@ pub(crate) struct LocalProvider {
     pub(crate) instance: String,
     /// The service's full name, `APP/NAME`.
     pub(crate) service: String,
-    /// The rendered port; 0 while the task has no process, in which case `refusal` is set.
+    /// The rendered port; 0 if the task holds none, in which case `refusal` is set.
     pub(crate) port: u16,
     /// The apps that the running version allows.
     pub(crate) allow: BTreeSet<String>,

@@ -5,7 +5,7 @@ use super::ports::{self, Ports};
 use super::routes::{self, RouteState};
 use super::upstream::{self, Caller, CurrentCaller};
 use super::usage::lock;
-use super::{LocalProvider, Services, socket_owner};
+use super::{LocalProvider, RunCgroup, Services, socket_owner};
 use longshore_http::Routes;
 use longshore_util::sort::CollectMap as _;
 use longshore_wire::TaskId;
@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -46,6 +47,12 @@ pub(crate) struct TaskServices {
     listen_error: Option<String>,
     caller: CurrentCaller,
     run: Option<ActiveRun>,
+    /// The ports of the latest run, by the name in `serves`. They stay the task's between runs, and across a reboot.
+    served: Ports,
+    /// `served`, as last stored.
+    stored_served: Ports,
+    /// See [`Caller::discarded`].
+    discarded: Arc<AtomicU64>,
     /// Names a port of the task that was already in use when its latest run started.
     start_warning: Option<String>,
     /// Names a port of the task on which another user listens.
@@ -74,6 +81,9 @@ impl TaskServices {
             listen_error: None,
             caller: CurrentCaller::default(),
             run: None,
+            served: Ports::new(),
+            stored_served: Ports::new(),
+            discarded: Arc::default(),
             start_warning: None,
             port_warning: None,
         }
@@ -99,7 +109,7 @@ impl TaskServices {
             return;
         }
 
-        let stored = ports::load(&self.dir).await;
+        let stored = ports::load(&self.dir, ports::USED_FILE).await;
         for (name, upstream) in specs.iter().flat_map(|spec| &spec.settings.uses).collect::<Vec<_>>() {
             if self.listeners.contains_key(name) {
                 continue;
@@ -113,7 +123,7 @@ impl TaskServices {
         let current: Ports = self.listeners.iter().map(|(name, listener)| (name.clone(), listener.port)).collect_map();
         if current != stored
             && self.listen_error.is_none()
-            && let Err(error) = ports::store(&self.dir, &current).await
+            && let Err(error) = ports::store(&self.dir, ports::USED_FILE, &current).await
         {
             tracing::warn!(task = %self.task, %error, "cannot store the task's ports; they may change at a reboot");
         }
@@ -132,6 +142,31 @@ impl TaskServices {
         });
         self.listeners.insert(name.to_owned(), Listener { port: address.port(), _close_on_drop });
         Ok(())
+    }
+
+    /// Takes back the ports on which the task served under an earlier worker process.
+    pub(crate) async fn load_served_ports(&mut self) {
+        self.stored_served = ports::load(&self.dir, ports::SERVED_FILE).await;
+        self.served.clone_from(&self.stored_served);
+    }
+
+    /// Lets other tasks have the ports of the latest run.
+    pub(crate) fn release_served_ports(&mut self) {
+        self.served.clear();
+    }
+
+    pub(crate) async fn store_served_ports(&mut self) {
+        if self.served != self.stored_served {
+            self.stored_served.clone_from(&self.served);
+            if let Err(error) = ports::store(&self.dir, ports::SERVED_FILE, &self.served).await {
+                tracing::warn!(task = %self.task, %error, "cannot store the task's ports; after a reboot another task may take them");
+            }
+        }
+    }
+
+    /// Returns the number of connections whose data was discarded since the last call.
+    pub(crate) fn take_discarded(&self) -> u64 {
+        self.discarded.swap(0, Ordering::Relaxed)
     }
 
     /// Checks that the services allow a run to start. An error is a message for users.
@@ -160,6 +195,8 @@ impl TaskServices {
             let LocalProvider { port, service, .. } = &row;
             let table = self.services.table.borrow();
             if let Some(other) = table.iter().find(|other| other.port == *port && other.task != self.task) {
+                // Two tasks that exchange their ports would otherwise wait for each other.
+                self.served.clear();
                 return Err(other.describe_conflict(service));
             }
             row.check_port()?;
@@ -172,7 +209,14 @@ impl TaskServices {
     }
 
     /// Accepts connections from a run that is about to start or has been adopted, and explains their failures to `log`.
-    pub(crate) fn begin_run(&mut self, spec: &TaskSpec, uid: u32, endpoints: RunEndpoints, log: mpsc::Sender<String>) {
+    pub(crate) fn begin_run(
+        &mut self,
+        spec: &TaskSpec,
+        (uid, cgroup): (u32, RunCgroup),
+        endpoints: RunEndpoints,
+        log: mpsc::Sender<String>,
+    ) {
+        self.served.clone_from(&endpoints.serves);
         let exited = CancellationToken::new();
         self.run = Some(ActiveRun { uid, endpoints, _exit_on_drop: exited.clone().drop_guard() });
         let uses = spec.settings.uses.clone();
@@ -182,8 +226,17 @@ impl TaskServices {
                 meter.log().forget_last();
             }
         }
-        let caller = Caller { task: self.task.clone(), app: spec.app.clone(), uid, uses, log, exited };
+        let discarded = Arc::clone(&self.discarded);
+        let caller =
+            Caller { task: self.task.clone(), app: spec.app.clone(), uid, cgroup, discarded, uses, log, exited };
         *lock(&self.caller) = Some(Arc::new(caller));
+    }
+
+    /// Reads the id of the run's cgroup while that exists, for connections that are accepted after the run's exit.
+    pub(crate) fn identify_cgroup(&self) {
+        if let Some(caller) = lock(&self.caller).as_ref().filter(|caller| !caller.uses.is_empty()) {
+            caller.cgroup.id();
+        }
     }
 
     pub(crate) fn end_run(&mut self) {
@@ -206,7 +259,7 @@ impl TaskServices {
 
     fn rows(&self, spec: &TaskSpec, run: Option<(u32, &RunEndpoints)>, refusal: Option<&str>) -> Vec<LocalProvider> {
         let rows = spec.settings.serves.iter().map(|(name, served)| {
-            let port = run.and_then(|(_, endpoints)| endpoints.serves.get(name).copied());
+            let port = run.map_or(&self.served, |(_, endpoints)| &endpoints.serves).get(name).copied();
             LocalProvider {
                 task: self.task.clone(),
                 app: spec.app.clone(),
@@ -226,9 +279,12 @@ impl TaskServices {
         self.port_warning.as_ref().or(self.start_warning.as_ref()).cloned()
     }
 
-    /// Whether the updates must be repeated even if no event occurs: other processes bind ports without notice.
+    /// Whether the updates must be repeated even if no event occurs: other processes bind ports without notice, and
+    /// connections are discarded without one.
     pub(crate) fn needs_polling(&self) -> bool {
-        self.listen_error.is_some() || self.run.as_ref().is_some_and(|run| !run.endpoints.serves.is_empty())
+        self.listen_error.is_some()
+            || !self.listeners.is_empty()
+            || self.run.as_ref().is_some_and(|run| !run.endpoints.serves.is_empty())
     }
 }
 

@@ -57,12 +57,17 @@ impl Pair {
         allow(&services, "app");
         let (mut caller, address) = listen(&services, &calling_spec(reach), dir.path()).await;
         let (lines, log) = mpsc::channel(16);
-        caller.begin_run(&calling_spec(reach), caller_uid, RunEndpoints::default(), lines.clone());
+        caller.begin_run(
+            &calling_spec(reach),
+            (caller_uid, RunCgroup::default()),
+            RunEndpoints::default(),
+            lines.clone(),
+        );
 
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let spec = serving_spec("db-1");
         let mut provider = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
-        provider.begin_run(&spec, own_uid(), serving(port.local_addr().unwrap().port()), lines);
+        provider.begin_run(&spec, (own_uid(), RunCgroup::default()), serving(port.local_addr().unwrap().port()), lines);
         provider.update_providers(&spec, None);
         Self { services, address, log, provider, port, caller, _dir: dir }
     }
@@ -183,7 +188,7 @@ async fn an_address_is_stored_and_a_run_is_stale_if_its_port_was_taken() {
     let (services, dir, spec) =
         (services(&Background::default()), tempfile::tempdir().unwrap(), calling_spec(Reach::Cluster));
     let free_port = ports::listen(None).await.unwrap().local_addr().unwrap().port();
-    ports::store(dir.path(), &[("db".into(), free_port)].into()).await.unwrap();
+    ports::store(dir.path(), ports::USED_FILE, &[("db".into(), free_port)].into()).await.unwrap();
     // A child process of another test may hold a copy of the closed listener for a moment.
     eventually("the port is free", || socket_owner::of_listeners(free_port).next().is_none().then_some(())).await;
     let (task, address) = listen(&services, &spec, dir.path()).await;
@@ -194,10 +199,10 @@ async fn an_address_is_stored_and_a_run_is_stale_if_its_port_was_taken() {
     let taken = other_server.local_addr().unwrap().port();
     let mut task = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
     let endpoints = RunEndpoints { uses: [("db".into(), taken)].into(), ..RunEndpoints::default() };
-    task.begin_run(&spec, own_uid(), endpoints, mpsc::channel(1).0);
+    task.begin_run(&spec, (own_uid(), RunCgroup::default()), endpoints, mpsc::channel(1).0);
     task.update_listeners(&[&spec]).await;
     assert!(task.check_addresses().unwrap_err().contains(&format!("port {taken} of uses.db")));
-    assert_eq!(ports::load(dir.path()).await["db"], services.addresses(&spec).unwrap()["db"].port());
+    assert_eq!(ports::load(dir.path(), ports::USED_FILE).await["db"], services.addresses(&spec).unwrap()["db"].port());
 }
 
 #[tokio::test]
@@ -221,7 +226,12 @@ async fn a_port_in_use_is_named() {
     let mut second = TaskServices::new(&pair.services, spec.task.clone(), "/nonexistent".into());
     assert!(second.check_ports(&spec, own_uid(), &endpoints).unwrap_err().contains("in use by task db-1"));
 
-    pair.provider.begin_run(&serving_spec("db-1"), own_uid() + 1, endpoints.clone(), mpsc::channel(1).0);
+    pair.provider.begin_run(
+        &serving_spec("db-1"),
+        (own_uid() + 1, RunCgroup::default()),
+        endpoints.clone(),
+        mpsc::channel(1).0,
+    );
     pair.provider.update_providers(&serving_spec("db-1"), None);
     assert!(pair.provider.warning().unwrap().contains("another user"));
     assert!(pair.refusal().await.contains("another user"));
@@ -230,6 +240,30 @@ async fn a_port_in_use_is_named() {
     assert!(second.check_ports(&spec, own_uid() + 1, &endpoints).unwrap_err().contains("another user"));
     assert_eq!(second.check_ports(&spec, own_uid(), &endpoints), Ok(()));
     assert!(second.warning().unwrap().contains("already in use"));
+}
+
+#[tokio::test]
+async fn a_task_keeps_its_port_across_a_reboot_until_it_releases_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (spec, waiting_spec, endpoints) = (serving_spec("db-2"), serving_spec("db-1"), serving(1));
+    let boot = async || {
+        let services = services(&Background::default());
+        let mut task = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
+        task.load_served_ports().await;
+        task.update_providers(&spec, Some("it is not running"));
+        let mut waiting = TaskServices::new(&services, waiting_spec.task.clone(), "/nonexistent".into());
+        (task, waiting.check_ports(&waiting_spec, own_uid(), &endpoints))
+    };
+    let (mut task, _) = boot().await;
+    task.begin_run(&spec, (own_uid(), RunCgroup::default()), endpoints.clone(), mpsc::channel(1).0);
+    task.store_served_ports().await;
+
+    let (mut task, waiting) = boot().await;
+    assert!(waiting.unwrap_err().contains("in use by task db-2"));
+    assert_eq!(task.check_ports(&spec, own_uid(), &endpoints), Ok(()));
+    task.release_served_ports();
+    task.store_served_ports().await;
+    assert_eq!(boot().await.1, Ok(()));
 }
 
 #[tokio::test]
@@ -261,6 +295,43 @@ async fn a_connection_whose_user_is_unknown_is_reported_as_failed() {
     block_until(|| socket_owner::of_client(closed, pair.address) == Ok(None));
     assert!(pair.log.recv().await.unwrap().contains("closed before its user could be checked"));
     assert_eq!((pair.usage().connections, pair.usage().failures), (0, 1));
+    assert_eq!(pair.caller.take_discarded(), 0, "it had no data");
+}
+
+/// The directory of this process's v2 cgroup.
+fn own_cgroup() -> Result<std::path::PathBuf, &'static str> {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let (mounts, cgroups) = (read("/proc/self/mounts"), read("/proc/self/cgroup"));
+    let mount = mounts.lines().find(|line| line.contains(" cgroup2 ")).and_then(|line| line.split(' ').nth(1));
+    let path = cgroups.lines().find_map(|line| line.strip_prefix("0::/"));
+    mount.zip(path).map(|(mount, path)| Path::new(mount).join(path)).ok_or("cgroup v2 is not mounted")
+}
+
+/// On every kernel, the closed sockets of root look as those of all users do on older ones.
+#[tokio::test]
+async fn a_closed_client_of_unknown_user_is_served_if_it_is_from_the_cgroup_of_the_run_and_else_counted() {
+    if !longshore_testkit::has_root() {
+        return;
+    }
+    let Some(cgroup) = longshore_testkit::or_skip(own_cgroup()) else { return };
+    let mut pair = Pair::start(Reach::Machine, 0).await;
+    let (lines, mut log) = mpsc::channel(16);
+    let mut send = |dir: &Path, text: &str| {
+        let user = (0, RunCgroup::new(dir.to_owned()));
+        pair.caller.begin_run(&calling_spec(Reach::Machine), user, RunEndpoints::default(), lines.clone());
+        let mut client = std::net::TcpStream::connect(pair.address).unwrap();
+        std::io::Write::write_all(&mut client, text.as_bytes()).unwrap();
+        let address = client.local_addr().unwrap();
+        drop(client);
+        block_until(|| socket_owner::of_client(address, pair.address) == Ok(None));
+    };
+    send(&cgroup.join("cgroup.procs"), "foreign");
+    assert!(log.recv().await.unwrap().contains("closed before its user could be checked"));
+    send(&cgroup, "sale");
+
+    let mut received = String::new();
+    pair.port.accept().await.unwrap().0.read_to_string(&mut received).await.unwrap();
+    assert_eq!((received.as_str(), pair.caller.take_discarded()), ("sale", 1));
 }
 
 #[tokio::test]

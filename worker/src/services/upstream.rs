@@ -4,13 +4,15 @@ use super::copy::{Metered, close_cleanly, copy_both, either_closed, reset_on_clo
 use super::dial::Dialed;
 use super::provider::ProviderConnection;
 use super::usage::{Meter, OpenConnection, lock};
-use super::{Services, fin_filter, socket_owner};
+use super::{RunCgroup, Services, fin_filter, socket_owner};
 use crate::descriptors::ConnectionDescriptor;
 use longshore_transport::{ProbedTcp, set_tcp_options, splice_connection};
 use longshore_wire::service::{Connect, ServiceCaller, Upstream};
 use longshore_wire::{Code, Failure, TaskId};
+use rustix::net::{RecvFlags, recv};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -30,6 +32,9 @@ pub(super) struct Caller {
     pub(super) task: TaskId,
     pub(super) app: String,
     pub(super) uid: u32,
+    pub(super) cgroup: RunCgroup,
+    /// Counts the connections whose data was discarded because their user was unknown.
+    pub(super) discarded: Arc<AtomicU64>,
     pub(super) uses: BTreeMap<String, Upstream>,
     /// Carries lines to the task's log.
     pub(super) log: mpsc::Sender<String>,
@@ -66,7 +71,7 @@ pub(super) async fn accept(listener: TcpListener, name: String, current: Current
         };
         reset_on_close(&connection);
         let Ok(call) = Call::new(&services, &current, &name) else { continue };
-        match call.check_user(client) {
+        match call.check_user(&connection, client) {
             Ok(()) => {
                 fin_filter::detach(&connection, client, call.meter.address);
                 services.spawn(call.serve(connection));
@@ -96,16 +101,25 @@ impl Call {
     }
 
     /// Checks that the connecting socket belongs to the task's user.
-    fn check_user(&self, client: SocketAddr) -> Result<(), String> {
+    fn check_user(&self, connection: &TcpStream, client: SocketAddr) -> Result<(), String> {
         let reason = match socket_owner::of_client(client, self.meter.address) {
             Ok(Some(uid)) if uid == self.caller.uid => return Ok(()),
             Ok(Some(uid)) => return Err(format!("it is from uid {uid}, and the task runs as uid {}", self.caller.uid)),
+            Ok(None) if self.is_from_cgroup_of_run(client) => return Ok(()),
             Ok(None) => "it was closed before its user could be checked, or the kernel lacks tcp_diag".to_owned(),
             Err(error) => format!("cannot check its user with sock_diag(7): {error}"),
         };
         // This was probably the task, which sees no error if it has closed its socket.
         self.meter.record_failure(&Failure::new(Code::Unauthenticated, format!("refused a connection: {reason}")));
+        let has_received = matches!(recv(connection, &mut [0; 1], RecvFlags::DONTWAIT), Ok((1, _)));
+        if has_received || socket_owner::has_unsent_data(client, self.meter.address) {
+            self.caller.discarded.fetch_add(1, Ordering::Relaxed);
+        }
         Err(reason)
+    }
+
+    fn is_from_cgroup_of_run(&self, client: SocketAddr) -> bool {
+        self.caller.cgroup.id().is_some_and(|id| socket_owner::cgroup_of_client(client, self.meter.address) == Some(id))
     }
 
     /// Serves a connection from the listener. Unless both directions finish, it is reset.

@@ -70,6 +70,7 @@ impl Actor {
                 }
             };
             let mut task = Task::new(machine, &actor.context);
+            task.services.load_served_ports().await;
             task.adopt(&mut actor.runs).await;
             task.observe(None, boot_ms());
             task.update_providers(NodeState::Ready);
@@ -157,6 +158,7 @@ impl Actor {
                 None => {}
             }
             task.update_providers(node_state);
+            task.services.store_served_ports().await;
             task.data.poll(&task.machine, &self.context, now).await;
             task.propagate_state(now).await;
         }

@@ -3,7 +3,7 @@
 use rustix::io::{Errno, Result};
 
 /// The start of a reply that has all the fields below.
-pub(super) const REPLY_BYTES: usize = 128;
+pub(super) const REPLY_BYTES: usize = 192;
 /// The size of `nlmsghdr`.
 pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -12,6 +12,9 @@ const STATE_OFFSET: usize = HEADER_BYTES + 1;
 const SEND_QUEUE_OFFSET: usize = HEADER_BYTES + 60;
 const UID_OFFSET: usize = HEADER_BYTES + 64;
 const INODE_OFFSET: usize = HEADER_BYTES + 68;
+/// Where the attributes follow `inet_diag_msg`. Each has a length and a type of two bytes, and is padded to four.
+const ATTRIBUTES_OFFSET: usize = HEADER_BYTES + 72;
+const INET_DIAG_CGROUP_ID: u16 = 21;
 /// How root's uid reads in a user namespace that does not map it.
 const OVERFLOW_UID: u32 = 65_534;
 
@@ -24,6 +27,8 @@ pub(super) struct SocketInfo {
     pub(super) send_queue: u32,
     /// Whether a process has a descriptor for it.
     pub(super) has_inode: bool,
+    /// The id of the v2 cgroup in which it was created, from Linux 5.8 on. Known until its FIN is acknowledged.
+    pub(super) cgroup: Option<u64>,
 }
 
 /// Returns `None` if the socket does not exist.
@@ -40,5 +45,20 @@ pub(super) fn parse(reply: &[u8; REPLY_BYTES]) -> Result<Option<SocketInfo>> {
     let has_inode = read_u32(INODE_OFFSET) != 0;
     let is_known = has_inode || (uid != 0 && uid != OVERFLOW_UID);
     let send_queue = read_u32(SEND_QUEUE_OFFSET);
-    Ok(Some(SocketInfo { uid: is_known.then_some(uid), state: reply[STATE_OFFSET], send_queue, has_inode }))
+    let cgroup = find_attribute(&reply[ATTRIBUTES_OFFSET..], INET_DIAG_CGROUP_ID);
+    let cgroup = cgroup.and_then(|value| value.try_into().ok()).map(u64::from_ne_bytes);
+    Ok(Some(SocketInfo { uid: is_known.then_some(uid), state: reply[STATE_OFFSET], send_queue, has_inode, cgroup }))
+}
+
+/// Returns the value of an attribute. The zeros after the last one read as an invalid length.
+fn find_attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let [length, kind] = [0, 2].map(|at| Some(u16::from_ne_bytes(*attributes.get(at..)?.first_chunk()?)));
+        let length = usize::from(length?);
+        let value = attributes.get(4..length)?;
+        if kind? == wanted {
+            return Some(value);
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
 }

@@ -1,12 +1,16 @@
 //! Keeps a task's listeners and its rows in the table of providers in step with its state machine.
 
 use super::task::Task;
+use crate::services::RunCgroup;
+use crate::tasks::Cgroup;
 use crate::tasks::guard::RunPlan;
 use crate::tasks::machine::Run;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 
 /// How often a task's ports are checked while nothing else happens.
 const PORT_POLL_INTERVAL_MS: u64 = 10_000;
+const DISCARD_CAUSE: &str =
+    "a connection to a service was closed before its user could be checked, so its data was discarded";
 
 impl Task {
     /// Listens for the upstreams of every version that the task runs or may start. Call this before templates are
@@ -18,6 +22,8 @@ impl Task {
         if let Err(reason) = self.services.check_addresses() {
             self.machine.fail_run(reason, now);
         }
+        self.services.identify_cgroup();
+        self.machine.count_dropped(self.services.take_discarded(), DISCARD_CAUSE);
     }
 
     /// Publishes the services of the version that the task runs, and whether they take new connections.
@@ -33,13 +39,21 @@ impl Task {
             Some(_) => Some("it is not ready yet"),
         };
         let spec = self.machine.run().map_or(self.machine.spec(), Run::spec);
+        // Scheduled tasks may take turns at a port.
+        if self.machine.is_finished() || spec.settings.schedule.is_some() {
+            self.services.release_served_ports();
+        }
         self.services.update_providers(spec, refusal);
     }
 
     /// Accepts connections from the current run, which has this plan.
     pub(super) fn begin_services(&mut self, plan: &RunPlan) {
         if let Some((run, log)) = self.machine.run().zip(self.log_lines.clone()) {
-            self.services.begin_run(run.spec(), plan.uid(), plan.endpoints.clone(), log);
+            let cgroup = match &plan.cgroup {
+                Cgroup::V2(dir) => RunCgroup::new(dir.clone()),
+                Cgroup::V1 { .. } => RunCgroup::default(),
+            };
+            self.services.begin_run(run.spec(), (plan.uid(), cgroup), plan.endpoints.clone(), log);
         }
     }
 

@@ -43,6 +43,15 @@ impl TaskMachine {
         self.total_losses.recorded = recorded;
     }
 
+    /// Counts what the worker has dropped of the task's output.
+    pub(in crate::tasks) fn count_dropped(&mut self, dropped: u64, cause: &str) {
+        if dropped > 0 {
+            let total = &mut self.total_losses;
+            total.counts = total.counts.saturating_add(EventLosses { dropped, invalid: 0 });
+            total.drop_cause = Some(cause.to_owned().into());
+        }
+    }
+
     /// Whether a stopped task must stay in the reports, because the cluster lacks its last losses.
     pub(super) fn has_unrecorded_losses(&self) -> bool {
         self.stop_requested && self.total_losses.recorded.is_some_and(|recorded| recorded != self.total_losses.counts)
