@@ -3,7 +3,7 @@
 use crate::nodes::Nodes;
 use imbl::OrdMap;
 use longshore_wire::NodeId;
-use longshore_wire::outbox::{OutboxBacklog, OutboxBatch};
+use longshore_wire::outbox::{OutboxBacklog, OutboxBatch, RecordId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -54,6 +54,25 @@ impl Outboxes {
 
     pub(crate) fn set_backlogs(&mut self, node: NodeId, backlogs: Vec<OutboxBacklog>) {
         Arc::make_mut(self.by_node.entry(node).or_default()).backlogs = backlogs;
+    }
+
+    /// Stops expecting the oldest record of each of a worker's backlogs for which `has_arrived` holds.
+    pub(crate) fn mark_arrived(&mut self, node: NodeId, has_arrived: impl Fn(&str, RecordId) -> bool) {
+        let is_due = |backlog: &OutboxBacklog| backlog.oldest.is_some_and(|id| has_arrived(&backlog.topic, id));
+        if self.on(node).iter().any(is_due) {
+            let mut backlogs = self.on(node).to_vec();
+            for backlog in backlogs.iter_mut().filter(|backlog| is_due(backlog)) {
+                backlog.oldest = None;
+            }
+            self.set_backlogs(node, backlogs);
+        }
+    }
+
+    /// Called at a restore: the records that a snapshot expects may have been delivered since.
+    pub(crate) fn forget_expected_records(&mut self) {
+        for node in self.by_node.clone().keys() {
+            self.mark_arrived(*node, |_, _| true);
+        }
     }
 
     /// Clears the report of a worker that is no longer in `nodes`.

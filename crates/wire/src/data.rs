@@ -51,6 +51,9 @@ pub struct DataContents {
     /// 0 if none has. It only identifies that start, because the worker's clock may be wrong.
     #[serde(skip_serializing_if = "is_default")]
     pub empty_start_ms: u64,
+    /// The task's revision at that start, or 0 if the revision had already run on the directory.
+    #[serde(skip_serializing_if = "is_default")]
+    pub empty_start_revision: u64,
 }
 
 /// The removal of an app by an operator, as it affects the app's data on workers.

@@ -47,6 +47,17 @@ pub struct OutboxPosition {
     pub topic_history: TopicHistory,
     /// The topic needs no record of the batch's stream below this number.
     pub next: u64,
+    /// Whether any restore has lost the creation of the topic in the batch's history. Otherwise a topic with another id
+    /// shows that an operator has deleted that one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_topic_lost: bool,
+}
+
+/// Identifies a buffered record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RecordId {
+    pub stream: RequestId,
+    pub number: u64,
 }
 
 /// The records of one request. Also stored on the worker.
@@ -70,6 +81,9 @@ pub struct OutboxBacklog {
     /// When the oldest record was written, in Unix milliseconds by the worker's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_ms: Option<u64>,
+    /// The oldest record, which the cluster then expects to receive. Unset if an operator is deleting it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest: Option<RecordId>,
     /// Set while the cluster rejects the records, the worker cannot read them, or it has no room for more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Blockage>,

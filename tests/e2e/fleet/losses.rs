@@ -9,6 +9,8 @@ use crate::harness::single::SingleNode;
 use crate::harness::workers::{wait_responsive, worker};
 use serde_json::json;
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
 /// Deploys an app of one script, with further settings of its flow.
@@ -22,12 +24,17 @@ fn deploy(cli: &Cli, dir: &Path, (app, script): (&str, &str), settings: &str) {
 
 /// Waits until the worker has seen files in an app's only data directory, and returns that.
 fn wait_files(worker_dir: &Path, app: &str) -> PathBuf {
-    wait_for("the worker to notice the files", || {
+    wait_record(worker_dir, app, "has_files")
+}
+
+/// Waits until the record of an app's only data directory has a field, and returns that directory.
+fn wait_record(worker_dir: &Path, app: &str, field: &str) -> PathBuf {
+    wait_for(field, || {
         let tasks = fs::read_dir(worker_dir.join("tasks")).map_err(|error| error.to_string())?;
-        let has_files = |dir: &PathBuf| {
-            fs::read_to_string(dir.join(format!("data-{app}.json"))).is_ok_and(|record| record.contains("has_files"))
+        let has_field = |dir: &PathBuf| {
+            fs::read_to_string(dir.join(format!("data-{app}.json"))).is_ok_and(|record| record.contains(field))
         };
-        let task = tasks.flatten().map(|entry| entry.path()).find(has_files);
+        let task = tasks.flatten().map(|entry| entry.path()).find(has_field);
         task.map(|dir| dir.join("data").join(app)).ok_or_else(String::new)
     })
 }
@@ -40,7 +47,13 @@ fn wiped_data_and_a_run_that_a_power_cut_ends_are_losses() {
     shop.start(&[]);
     wait_responsive(&single, "shop");
     let writer = "echo sale >> sales; exec sleep 3600";
-    for app in [("removed", writer), ("emptied", writer), ("intact", writer), ("stateless", "exec sleep 3600")] {
+    for app in [
+        ("removed", writer),
+        ("emptied", writer),
+        ("intact", writer),
+        ("spool", writer),
+        ("stateless", "exec sleep 3600"),
+    ] {
         deploy(&cli, dir, app, "");
         cli.text(&["flow", "start", app.0, "--on", "all"]);
     }
@@ -49,11 +62,13 @@ fn wiped_data_and_a_run_that_a_power_cut_ends_are_losses() {
     cli.text(&["flow", "start", "tidy", "--on", "all"]);
     cli.text(&["flow", "start", "backup", "--on", "all", "--wait"]);
     let [removed, emptied, ..] = ["removed", "emptied", "intact", "tidy"].map(|app| wait_files(&dir.join("shop"), app));
+    fs::remove_file(wait_files(&dir.join("shop"), "spool").join("sales")).unwrap();
+    wait_record(&dir.join("shop"), "spool", "is_spool");
     let tidy = format!("tidy-{}", cli.json(&["node", "show", "shop"])["short_id"]);
     cli.text(&["task", "restart", &tidy]);
     cli.text(&["flow", "run", "backup"]);
     apps::wait_logs(&cli, &["backup"], "begun");
-    wait_status(&cli, |status| status["tasks"] == json!({"running": 6}));
+    wait_status(&cli, |status| status["tasks"] == json!({"running": 7}));
 
     shop.kill();
     drop(TaskReaper(dir.join("shop")));
@@ -97,6 +112,60 @@ fn replacement_without_its_data_is_a_loss_unless_that_is_intended() {
         let status = wait_status(&cli, |status| status["tasks"] == json!({"running": 1}));
         assert_eq!(problems(&status), expected);
     }
+}
+
+#[test]
+fn restore_does_not_report_an_empty_start_that_was_accepted_after_its_snapshot() {
+    let mut single = SingleNode::start();
+    let (cli, dir) = (single.cli(), single.dir.path().to_owned());
+    let mut shop = worker(&single, "shop", &single.wss_uri(), "");
+    shop.start(&[]);
+    wait_responsive(&single, "shop");
+    deploy(&cli, &dir, ("db", "echo sale >> sales; exec sleep 3600"), "data = 'pinned'");
+    cli.text(&["flow", "start", "db", "--on", "all", "--wait"]);
+    let data = wait_files(&dir.join("shop"), "db");
+    let [snapshot, restored] = ["backup", "restored"].map(|name| dir.join(name).display().to_string());
+    cli.text(&["snapshot", "save", &snapshot]);
+    cli.text(&["node", "drain", "shop"]);
+    wait_for("the drain", || {
+        let tasks = cli.json(&["task", "list"]);
+        if tasks == json!([]) { Ok(()) } else { Err(tasks.to_string()) }
+    });
+    fs::remove_dir_all(data).unwrap();
+    cli.text(&["node", "ready", "shop", "--empty"]);
+    assert!(problems(&wait_status(&cli, |status| status["tasks"] == json!({"running": 1}))).is_empty());
+
+    cli.text(&["snapshot", "restore", &snapshot, "--data", &restored]);
+    single.restart_on(Path::new(&restored));
+    let cli = single.cli();
+    wait_responsive(&single, "shop");
+    // Only a report to the restored cluster can show this.
+    cli.text(&["flow", "pause", "db", "--wait"]);
+    assert!(problems(&wait_status(&cli, |status| status["tasks"] == json!({"paused": 1}))).is_empty());
+}
+
+#[test]
+fn move_that_is_rolled_back_before_it_wrote_a_file_leaves_no_newer_data() {
+    let single = SingleNode::start();
+    let (cli, dir) = (single.cli(), single.dir.path());
+    let _workers = ["old", "new"].map(|name| {
+        let mut process = worker(&single, name, &single.wss_uri(), "");
+        process.start(&[]);
+        wait_responsive(&single, name);
+        process
+    });
+    deploy(&cli, dir, ("db", "echo sale >> sales; exec sleep 3600"), "");
+    cli.text(&["flow", "start", "db", "--on", "one", "--where", "name=old", "--wait"]);
+    fs::remove_dir_all(dir.join("db")).unwrap();
+    deploy(&cli, dir, ("db", "exit 1"), "");
+    let update = ["flow", "update", "db", "--where", "name=new", "--app-version", "2", "--auto-rollback", "--wait"];
+    assert!(!cli.run(&update).status.success());
+    assert!(dir.join("new/tasks").read_dir().unwrap().next().is_some(), "the task has moved");
+    let task = wait_for("the rollback", || {
+        let task = cli.json(&["task", "list"])[0].clone();
+        if task["state"] == "running" && task["version"] == 1 { Ok(task) } else { Err(task.to_string()) }
+    });
+    assert!(task["data_note"].is_null(), "{task}");
 }
 
 #[test]
@@ -169,4 +238,48 @@ fn app_that_is_removed_while_its_worker_is_off_starts_empty_without_a_loss() {
     deploy(&cli, dir, ("report", "exec sleep 3600"), "schedule = { cron = '* * * * * *' }");
     cli.text(&["flow", "start", "report", "--on", "all"]);
     wait_problems(&cli, &["task_impaired report"]);
+}
+
+#[test]
+fn data_of_a_connection_whose_user_is_unknown_is_a_loss() {
+    if !longshore_testkit::has_root() {
+        return;
+    }
+    let single = SingleNode::start();
+    let cli = single.cli();
+    let mut shop = worker(&single, "shop", &single.wss_uri(), "");
+    shop.start(&[]);
+    wait_responsive(&single, "shop");
+    let settings = "serves.db = { port = 1, allow = ['till'] }\nuses.db = { service = 'till/db', reach = 'machine' }";
+    deploy(&cli, single.dir.path(), ("till", "echo \"<$LONGSHORE_SERVICE_DB>\"; exec sleep 3600"), settings);
+    cli.text(&["flow", "start", "till", "--on", "all", "--wait"]);
+    let log = apps::wait_logs(&cli, &["till"], ">");
+    // No kernel names root as the user of a closed socket.
+    shop.suspend();
+    TcpStream::connect(log.split(['<', '>']).nth(1).unwrap()).unwrap().write_all(b"sale").unwrap();
+    shop.signal(rustix::process::Signal::CONT);
+    let status = wait_status(&cli, |status| problems(status).contains(&"events_dropped till".to_owned()));
+    assert!(problem(&status, "events_dropped")["detail"].to_string().contains("was discarded"), "{status}");
+}
+
+#[test]
+fn task_that_waits_for_a_port_does_not_take_it_at_a_reboot() {
+    let single = SingleNode::start();
+    let (cli, dir) = (single.cli(), single.dir.path());
+    let mut shop = worker(&single, "shop", &single.wss_uri(), "");
+    shop.start(&[]);
+    wait_responsive(&single, "shop");
+    deploy(&cli, dir, ("db", "echo start >> starts; exec sleep 3600"), "serves.db = { port = 1, allow = ['db'] }");
+    cli.text(&["flow", "start", "db", "--name", "working", "--on", "all", "--wait"]);
+    let starts = wait_files(&dir.join("shop"), "db").join("starts");
+    // A worker starts its tasks in the order of their names.
+    cli.text(&["flow", "start", "db", "--name", "waiting", "--on", "all"]);
+    wait_status(&cli, |status| status.to_string().contains("in use by task working"));
+    shop.kill();
+    drop(TaskReaper(dir.join("shop")));
+    shop.start(&[]);
+    wait_for("the second start", || {
+        let text = fs::read_to_string(&starts).unwrap();
+        if text.lines().count() == 2 { Ok(()) } else { Err(text) }
+    });
 }

@@ -9,6 +9,7 @@ use crate::harness::workers::{wait_responsive, worker};
 use longshore_testkit::or_skip;
 use serde_json::Value;
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 const BUFFER: &str = "/v1/topics/sales/records?buffer=true";
@@ -77,13 +78,14 @@ impl Shop {
 
     /// Saves a snapshot, and returns its path.
     fn snapshot(&self) -> String {
-        let path = self.single.dir.path().join("backup").display().to_string();
+        let dir = tempfile::tempdir_in(self.single.dir.path()).unwrap().keep();
+        let path = dir.join("backup").display().to_string();
         self.cli.text(&["snapshot", "save", &path]);
         path
     }
 
     fn restore(&mut self, snapshot: &str) {
-        let data = self.single.dir.path().join("restored");
+        let data = Path::new(snapshot).with_file_name("data");
         self.cli.text(&["snapshot", "restore", snapshot, "--data", data.to_str().unwrap()]);
         self.single.restart_on(&data);
         self.cli = self.single.cli();
@@ -238,6 +240,38 @@ fn records_of_a_deleted_topic_show_everywhere_until_a_command_removes_them() {
     assert_eq!(shop.sell(2, "milk"), 202);
     shop.cli.text(&["topic", "create", "sales"]);
     shop.wait_sales(&["milk"]);
+    shop.wait_output(&["events", "--kind", "outbox"], "is no longer blocked");
+    assert_eq!(shop.cli.text(&["events", "--kind", "outbox.gap", "-o", "json"]), "");
+}
+
+#[test]
+fn blocked_sales_whose_files_are_deleted_are_a_loss() {
+    let mut shop = Shop::start();
+    shop.cli.text(&["topic", "delete", "sales"]);
+    assert_eq!([shop.sell(1, "tea"), shop.sell(2, "milk")], [202, 202]);
+    shop.wait_output(&["task", "list"], "there is no topic 'sales'");
+    shop.worker.kill();
+    fs::remove_dir_all(shop.single.dir.path().join("w1/outbox")).unwrap();
+    shop.worker.start(&[]);
+    shop.wait_output(&["events", "--kind", "outbox.gap"], "lost undelivered records from the worker's disk");
+    assert!(String::from_utf8(shop.cli.run(&["status", "-o", "json"]).stdout).unwrap().contains("records_lost"));
+}
+
+#[test]
+fn two_restores_while_the_worker_is_off_get_the_sales_of_a_lost_topic_again() {
+    let mut shop = Shop::start();
+    shop.cli.text(&["topic", "delete", "sales"]);
+    let without_topic = shop.snapshot();
+    shop.cli.text(&["topic", "create", "sales"]);
+    assert_eq!(shop.sell(1, "tea"), 202);
+    shop.wait_sales(&["tea"]);
+    shop.wait_delivered();
+    shop.worker.kill();
+    shop.restore(&without_topic);
+    wait_for("the topic", || shop.cli.try_json(&["topic", "create", "sales"]));
+    shop.restore(&shop.snapshot());
+    shop.worker.start(&[]);
+    shop.wait_sales(&["tea"]);
 }
 
 #[test]

@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
-use tokio::sync::{OnceCell, Semaphore, watch};
+use tokio::sync::{Mutex, OnceCell, Semaphore, watch};
 
 /// Maximum number of topics in one app's outbox. Each takes a file descriptor.
 const MAX_TOPICS_PER_APP: usize = 256;
@@ -59,6 +59,8 @@ pub(crate) struct Outbox {
     /// Set once the queues of earlier runs are known.
     loaded: OnceCell<()>,
     batch_permits: Semaphore,
+    /// The backlogs that the owner has in this session, if that is known. Locked while a report is made and sent.
+    reported: Mutex<Option<Vec<OutboxBacklog>>>,
 }
 
 impl Outbox {
@@ -71,6 +73,7 @@ impl Outbox {
             queues: watch::Sender::default(),
             loaded: OnceCell::new(),
             batch_permits: Semaphore::new(MAX_BATCHES_IN_FLIGHT),
+            reported: Mutex::default(),
         });
         outbox.options.budget.register(Kind::DeliveredRecords, &outbox, Self::delivered_chunks);
         let this = Arc::clone(&outbox);
@@ -98,8 +101,12 @@ impl Outbox {
             return Ok(removed);
         }
         self.load().await?;
+        let is_selected = |queue_app: &str, name: &str| queue_app == app && topic.is_none_or(|topic| topic == name);
+        // Locked until the files are gone, so that no report names their records again.
+        let mut reported = self.reported.lock().await;
+        report::withdraw(self, &mut reported, |backlog| is_selected(&backlog.app, &backlog.topic)).await;
         let queues = self.queues.borrow().clone();
-        for queue in queues.values().filter(|queue| queue.app == app && topic.is_none_or(|name| name == queue.topic)) {
+        for queue in queues.values().filter(|queue| is_selected(&queue.app, &queue.topic)) {
             let failure = |error| Failure::unknown(Code::Internal, format!("cannot delete the outbox: {error}"));
             removed.extend(queue.delete().await.map_err(failure)?.map(|backlog| self.describe(backlog)));
         }

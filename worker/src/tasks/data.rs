@@ -83,6 +83,7 @@ impl DataStore {
             group: workload.data.group.clone(),
             ..Record::default()
         };
+        let new_revision = if target.read_record()?.revision == record.revision { 0 } else { workload.revision };
         target.remove_redirect()?;
         let entries = self.scan(Some(target.instance()))?;
         let (mut redirects, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(DataEntry::is_redirect);
@@ -91,6 +92,7 @@ impl DataStore {
             let earlier = source.read_record()?;
             record.lineage = earlier.lineage;
             record.contents = earlier.contents;
+            record.is_spool = earlier.is_spool;
             // The task may yet fail to start. See `DataUse::record`.
             if record.policy == DataPolicy::Scratch {
                 record.policy = earlier.policy;
@@ -106,7 +108,8 @@ impl DataStore {
             }
         }
         let user = self.users.create_task_data_dir(&workload.task, &workload.app, workload.user.as_deref())?;
-        record.contents = Some(contents::at_start(record.contents, target.has_files().unwrap_or(true), unix_ms()));
+        record.contents = Some(contents::at_start(&record, target.has_files().unwrap_or(true), new_revision));
+        record.is_spool = false;
         target.write_record(&record)?;
         for redirect in redirects.iter().filter(|redirect| redirect.app == target.app) {
             if let Err(error) = redirect.redirect_to(&target) {
@@ -289,6 +292,7 @@ impl DataStore {
             restored: false,
             load: None,
             contents: None,
+            is_spool: false,
             short_id: entry.numeric_suffix().unwrap_or(0),
             ..entry.read_record()?
         };

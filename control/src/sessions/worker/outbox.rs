@@ -30,11 +30,11 @@ async fn deliver(group: &Group, node: NodeId, mut batch: OutboxBatch) -> Result<
     let Some(history) = batch.topic_history.take() else {
         return commit(group, OutboxCommand::Deliver { node, batch }).await.map(|()| None);
     };
-    let mut position = group.state().outbox_position(&batch);
+    let mut position = group.state().outbox_position(&batch, &history);
     if position.topic_history != history {
         // This node may only be behind.
         group.read_index().await?;
-        position = group.state().outbox_position(&batch);
+        position = group.state().outbox_position(&batch, &history);
     }
     let has_news = !batch.appends.is_empty() || batch.corrupt > 0 || batch.first > position.next;
     if has_news && position.topic_history == history {

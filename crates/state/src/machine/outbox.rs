@@ -8,7 +8,7 @@ use crate::nodes::diff_key;
 use crate::outboxes::{OutboxCommand, Outboxes};
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::topics::Stamp;
-use longshore_wire::level::{PLANNED_ROLLOUTS, RIGHTS, SAFE_CHANGES};
+use longshore_wire::level::{INCIDENTS, PLANNED_ROLLOUTS, RIGHTS, SAFE_CHANGES};
 use longshore_wire::outbox::{MAX_REPORTED_BACKLOGS, OutboxBacklog, OutboxBatch, OutboxPosition, TopicHistory};
 use longshore_wire::rights::TopicRight;
 use longshore_wire::{Code, Failure, NodeId, app, topic};
@@ -26,12 +26,13 @@ impl State {
         current.chain(self.outboxes.grants(node).map(|(_, app, topic)| (app, topic)))
     }
 
-    /// How far a batch's topic has received the batch's stream.
-    pub fn outbox_position(&self, batch: &OutboxBatch) -> OutboxPosition {
+    /// How far a batch's topic has received the batch's stream. `known` is the topic's history as the worker knows it.
+    pub fn outbox_position(&self, batch: &OutboxBatch, known: &TopicHistory) -> OutboxPosition {
         let (topic_id, next) = self.topics.stream_position(&batch.topic, batch.stream);
         let lost = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
         let lost_revisions = lost.map_or(0..0, |lost| lost.revisions.clone());
-        OutboxPosition { topic_history: TopicHistory { topic_id, lost_revisions }, next }
+        let was_topic_lost = self.flows.is_lost_revision(known.topic_id);
+        OutboxPosition { topic_history: TopicHistory { topic_id, lost_revisions }, next, was_topic_lost }
     }
 
     /// Applies a command to a copy, so that the retries of a blocked worker stay out of the log.
@@ -103,6 +104,7 @@ impl State {
             let name = has_rights.then(|| self.nodes().node_name(node));
             self.topics.deliver(node, batch, Stamp::new(ctx.now_ms, name.as_deref()))?
         };
+        self.mark_arrived_records(node);
         let missing = delivered.missing;
         let is_repeat = delivered.appended == 0 && !batch.appends.is_empty();
         let text = if *corrupt > 0 && !is_repeat {
@@ -157,6 +159,12 @@ impl State {
             }
         }
         for backlog in &earlier {
+            if has_skipped_oldest(backlog, backlogs) {
+                let text = format!("lost undelivered records from the worker's disk; it last held {}", backlog.records);
+                let event = outbox_event(&self.flows, node, (&backlog.app, &backlog.topic), "outbox.gap", &text);
+                let event = event.with("missing", backlog.records).with("corrupt", 0);
+                self.record_outbox_loss(ctx, node, &backlog.topic, &event);
+            }
             if backlog.blocked.is_some() && !is_blocked_in(backlogs, backlog) {
                 let queue = (backlog.app.as_str(), backlog.topic.as_str());
                 let event = outbox_event(&self.flows, node, queue, "outbox.unblocked", "is no longer blocked");
@@ -164,7 +172,17 @@ impl State {
             }
         }
         self.outboxes.set_backlogs(node, backlogs.to_vec());
+        // A batch may have overtaken the report.
+        self.mark_arrived_records(node);
         Ok(Reply::Done)
+    }
+
+    /// Leaves in a worker's backlogs only the oldest records that their topics lack. Lower levels expect none.
+    fn mark_arrived_records(&mut self, node: NodeId) {
+        let expects_none = self.level() < INCIDENTS;
+        let topics = &self.topics;
+        self.outboxes
+            .mark_arrived(node, |topic, id| expects_none || id.number < topics.stream_position(topic, id.stream).1);
     }
 
     fn record_outbox_loss(&mut self, ctx: ApplyContext, node: NodeId, topic: &str, event: &NewEvent) {
@@ -177,6 +195,16 @@ impl State {
         let level = self.level();
         self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, event);
     }
+}
+
+/// Whether a report has moved past the record that the cluster still expects of an earlier backlog. A backlog may also
+/// begin earlier than before, after a restore or a power cut.
+fn has_skipped_oldest(earlier: &OutboxBacklog, report: &[OutboxBacklog]) -> bool {
+    let has_moved_on = match report.iter().find(|backlog| backlog.is_same_queue(earlier)) {
+        Some(current) => current.oldest_ms > earlier.oldest_ms,
+        None => report.len() < MAX_REPORTED_BACKLOGS,
+    };
+    earlier.oldest.is_some() && has_moved_on
 }
 
 /// The topics of all flows and versions of an app.

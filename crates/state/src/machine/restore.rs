@@ -78,6 +78,7 @@ impl State {
             }
         }
         self.flows.cancel_deletions();
+        self.outboxes.forget_expected_records();
         self.nodes_mut().ring.reset_owners(epoch);
         self.flows.hold_exclusive_tasks();
         let snapshot_revision = self.nodes().last_revision;

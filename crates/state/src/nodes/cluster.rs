@@ -72,6 +72,9 @@ pub(crate) enum Deletion {
 pub struct LostHistory {
     /// The range of revisions that may have been issued after the restored snapshot.
     pub(crate) revisions: Range<u64>,
+    /// The same for the restores that precede the snapshot, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) earlier_revisions: Vec<Range<u64>>,
     /// The newest reported run, by instance name or task id.
     pub(crate) newest: BTreeMap<String, LastRun>,
 }

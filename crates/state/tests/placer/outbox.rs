@@ -1,5 +1,6 @@
 //! Tests of the batches and reports of workers' outboxes.
 
+use super::data::restore;
 use super::topics::{mixed_cluster, run};
 use super::{commit, id, register, start};
 use longshore_state::{
@@ -7,7 +8,7 @@ use longshore_state::{
     State, TopicCommand, snapshot,
 };
 use longshore_wire::delivery::Blockage;
-use longshore_wire::outbox::{BufferedAppend, OutboxBacklog, OutboxBatch};
+use longshore_wire::outbox::{BufferedAppend, OutboxBacklog, OutboxBatch, RecordId};
 use longshore_wire::topic::NewRecord;
 use longshore_wire::{Code, RequestId};
 use std::ops::Range;
@@ -128,4 +129,42 @@ fn reports_become_events_and_end_with_their_worker() {
     assert_eq!(outbox_events(&state), ["outbox.blocked", "outbox.unblocked", "outbox.stranded"]);
     assert_eq!(state.outboxes().iter().count(), 0);
     assert!(state.incidents().get(&IncidentKey::new(IncidentKind::RecordsLost, "a", Some(id(0)))).is_some());
+}
+
+/// Reports a backlog that begins with this record of stream 1, or none.
+fn report(state: &mut State, oldest: Option<u64>) {
+    let backlog = |number| OutboxBacklog {
+        app: "app".into(),
+        topic: "a".into(),
+        oldest_ms: Some(number),
+        oldest: Some(RecordId { stream: RequestId::from_u128(1), number }),
+        ..OutboxBacklog::default()
+    };
+    run(state, Command::Outbox(OutboxCommand::Report { node: id(0), backlogs: Vec::from_iter(oldest.map(backlog)) }));
+}
+
+#[test]
+fn backlog_that_moves_past_an_undelivered_record_is_a_loss() {
+    for (next, expected) in [(None, 1), (Some(6), 1), (Some(5), 0), (Some(4), 0)] {
+        let mut state = shop();
+        report(&mut state, Some(5));
+        let mut state = reloaded(&state);
+        report(&mut state, next);
+        assert_eq!(outbox_events(&state).len(), expected, "{next:?}");
+    }
+}
+
+#[test]
+fn backlog_ends_without_a_loss_after_its_delivery_or_a_restore() {
+    let mut state = shop();
+    deliver(&mut state, 0, 1, 0..1).unwrap();
+    for overtaken in [Some(0), Some(1)] {
+        report(&mut state, overtaken);
+    }
+    deliver(&mut state, 0, 1, 1..2).unwrap();
+    run(&mut state, Command::Topic(TopicCommand::Delete { topic: "a".into() }));
+    report(&mut state, Some(2));
+    restore(&mut state);
+    report(&mut state, None);
+    assert!(outbox_events(&state).is_empty());
 }

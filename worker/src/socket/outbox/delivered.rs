@@ -2,7 +2,7 @@
 
 use crate::data_dir::replace_file;
 use longshore_wire::RequestId;
-use longshore_wire::outbox::TopicHistory;
+use longshore_wire::outbox::{OutboxPosition, TopicHistory};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -66,9 +66,10 @@ impl Delivered {
 
     /// Takes the topic's current history. Returns whether the topic may lack records that must be sent again.
     /// `acknowledged` is the index of the first undelivered append.
-    pub(super) fn follow(&mut self, new: &TopicHistory, acknowledged: u64) -> bool {
+    pub(super) fn follow(&mut self, position: &OutboxPosition, acknowledged: u64) -> bool {
+        let new = &position.topic_history;
         let Some(old) = self.topic_history.replace(new.clone()) else { return false };
-        let was_deleted = ![0, new.topic_id].contains(&old.topic_id) && !new.lost_revisions.contains(&old.topic_id);
+        let was_deleted = ![0, new.topic_id].contains(&old.topic_id) && !position.was_topic_lost;
         if was_deleted {
             push_bounded(&mut self.deleted_topics, (old.topic_id, acknowledged), MAX_DELETED_TOPICS);
             self.unreported.clear();

@@ -4,7 +4,7 @@ use super::delivered::{Delivered, StreamEnd, age};
 use super::recent::RecentIds;
 use longshore_wal::record::{HEADER_BYTES, Record};
 use longshore_wal::{Chunk, Options, Store, is_disk_full};
-use longshore_wire::outbox::{BufferedAppend, OutboxBatch, OutboxPosition, TopicHistory};
+use longshore_wire::outbox::{BufferedAppend, OutboxBatch, OutboxPosition, RecordId};
 use longshore_wire::{Code, Failure, RequestId, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -158,6 +158,11 @@ impl Log {
         Ok((Size { records, bytes }, Some(payload.append.written_ms)))
     }
 
+    /// The oldest undelivered record, as of the last call of [`Self::backlog`].
+    pub(super) fn oldest(&self) -> Option<RecordId> {
+        self.front.front().map(|Entry { payload, .. }| RecordId { stream: payload.stream, number: payload.number })
+    }
+
     /// Stores the appends with one sync, and returns the result of each. `reserve` may refuse an append by its size.
     pub(super) fn append(
         &mut self,
@@ -265,10 +270,10 @@ impl Log {
         if receipt.log != self.stream {
             return Ok(false);
         }
-        if let Some(OutboxPosition { topic_history, .. }) = &position
-            && *topic_history != self.delivered.topic_history.clone().unwrap_or_default()
+        if let Some(position) = &position
+            && position.topic_history != self.delivered.topic_history.clone().unwrap_or_default()
         {
-            self.follow(topic_history)?;
+            self.follow(position)?;
             return Ok(false);
         }
         if !self.delivered.unreported.is_empty() {
@@ -295,9 +300,9 @@ impl Log {
         Ok(true)
     }
 
-    fn follow(&mut self, history: &TopicHistory) -> io::Result<()> {
+    fn follow(&mut self, position: &OutboxPosition) -> io::Result<()> {
         let (backlog, _) = self.backlog()?;
-        if self.delivered.follow(history, self.store.acknowledged) {
+        if self.delivered.follow(position, self.store.acknowledged) {
             self.delivered.resent_bytes = self.end.bytes - self.new_bytes(backlog);
             self.front.clear();
             // The position is stored before the history, so that a crash in between only repeats this.

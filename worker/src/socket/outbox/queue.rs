@@ -9,7 +9,7 @@ use longshore_archive::space::{Space, Usage};
 use longshore_util::atomic_file::sync_parent;
 use longshore_wire::delivery::Blockage;
 use longshore_wire::info::DiskLevel;
-use longshore_wire::outbox::OutboxBacklog;
+use longshore_wire::outbox::{OutboxBacklog, RecordId};
 use longshore_wire::{Code, Failure};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -41,6 +41,7 @@ pub(super) struct Status {
     /// The part of `size` that counts against the quota.
     new_bytes: u64,
     oldest_ms: Option<u64>,
+    oldest: Option<RecordId>,
     pub(super) blocked: Option<Blockage>,
     /// From the first to the latest of a series of appends that found no room, in Unix milliseconds.
     refusals: Option<Range<u64>>,
@@ -103,6 +104,7 @@ impl Queue {
             records: status.size.records,
             bytes: status.size.bytes,
             oldest_ms: status.oldest_ms,
+            oldest: status.oldest,
             blocked: status.blockage(),
         })
     }
@@ -216,8 +218,16 @@ impl Queue {
         let result = work(&mut log)?;
         match log.backlog() {
             Ok((size, oldest_ms)) if !log.is_poisoned => {
-                let (is_pending, new_bytes) = (!log.is_empty(), log.new_bytes(size));
-                self.publish(Status { is_pending, is_stored: true, size, new_bytes, oldest_ms, ..Status::default() });
+                let (is_pending, new_bytes, oldest) = (!log.is_empty(), log.new_bytes(size), log.oldest());
+                self.publish(Status {
+                    is_pending,
+                    is_stored: true,
+                    size,
+                    new_bytes,
+                    oldest_ms,
+                    oldest,
+                    ..Status::default()
+                });
                 *slot = Some(log);
             }
             _ => wake_sender(),

@@ -60,7 +60,9 @@ impl FakeTopic {
             self.records.extend(batch.appends.iter().map(|append| append.written_ms));
             self.streams.insert(batch.stream, batch.first + batch.appends.len() as u64);
         }
-        log.acknowledge(receipt, Some(OutboxPosition { topic_history: self.history.clone(), next })).unwrap();
+        let was_topic_lost = self.history.lost_revisions.contains(&batch.topic_history.unwrap().topic_id);
+        log.acknowledge(receipt, Some(OutboxPosition { topic_history: self.history.clone(), next, was_topic_lost }))
+            .unwrap();
     }
 
     /// Appends records, and takes batches until the log is empty.

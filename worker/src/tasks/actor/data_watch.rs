@@ -7,7 +7,7 @@ use crate::tasks::{Context, blocking};
 use longshore_wire::data::{DataContents, DataPolicy};
 use std::sync::Arc;
 
-/// A directory is polled while it is empty. Most apps write at once, so the interval starts short, and then doubles.
+/// A directory is polled while a process runs. Most apps write at once, so the interval starts short, and then doubles.
 const INITIAL_POLL_INTERVAL_MS: u64 = 250;
 const MAX_POLL_INTERVAL_MS: u64 = 10_000;
 
@@ -17,6 +17,8 @@ pub(super) struct DataWatch {
     contents: Option<DataContents>,
     /// The app's last removal when `contents` was read.
     app_removed: u64,
+    /// Whether a poll has found files. A run that a power cut has ended gets one poll, too.
+    has_seen_files: bool,
     interval_ms: u64,
     next_poll: u64,
 }
@@ -29,16 +31,16 @@ impl DataWatch {
 
     /// When [`Self::poll`] must be called next.
     pub(super) fn deadline(&self, machine: &TaskMachine) -> Option<u64> {
-        let may_get_files = machine.run().is_some() && !self.contents.is_some_and(|contents| contents.has_files);
         let is_kept = machine.spec().data.policy != DataPolicy::Scratch && !machine.is_orphan();
-        (is_kept && (may_get_files || self.next_poll == 0)).then_some(self.next_poll)
+        (is_kept && (machine.run().is_some() || self.next_poll == 0)).then_some(self.next_poll)
     }
 
     pub(super) async fn poll(&mut self, machine: &TaskMachine, context: &Arc<Context>, now: u64) {
         if self.deadline(machine).is_some_and(|deadline| deadline <= now) {
             self.interval_ms = (self.interval_ms * 2).clamp(INITIAL_POLL_INTERVAL_MS, MAX_POLL_INTERVAL_MS);
             self.next_poll = now + self.interval_ms;
-            self.inspect(machine, context, Inspection::Poll).await;
+            let may_be_spool = self.has_seen_files && machine.spec().data.policy != DataPolicy::Pinned;
+            self.inspect(machine, context, if may_be_spool { Inspection::SpoolCheck } else { Inspection::Poll }).await;
         }
     }
 
@@ -47,7 +49,13 @@ impl DataWatch {
         if let RunOutcome::Exited { code, .. } = outcome {
             let is_clean = *code == Some(0) || machine.is_stopping_cleanly();
             let may_tidy_up = is_clean && machine.spec().data.policy != DataPolicy::Pinned;
-            self.inspect(machine, context, if may_tidy_up { Inspection::Exit } else { Inspection::Poll }).await;
+            let inspection = match code {
+                _ if may_tidy_up => Inspection::Exit,
+                Some(_) => Inspection::Crash,
+                // The run has ended with its machine.
+                None => Inspection::Poll,
+            };
+            self.inspect(machine, context, inspection).await;
         }
     }
 
@@ -56,7 +64,11 @@ impl DataWatch {
         let (context, task, app) = (Arc::clone(context), spec.task.clone(), spec.app.clone());
         let app_removed = spec.data.app_removed;
         match blocking(move || context.data.inspect(&task, &app, app_removed, inspection)).await {
-            Ok(contents) => (self.contents, self.app_removed) = (contents, app_removed),
+            Ok(inspected) => {
+                self.contents = inspected.map(|inspected| inspected.contents);
+                self.has_seen_files |= inspected.is_some_and(|inspected| !inspected.is_empty);
+                self.app_removed = app_removed;
+            }
             Err(error) => tracing::warn!(task = %spec.task, %error, "cannot inspect the task's data directory"),
         }
     }

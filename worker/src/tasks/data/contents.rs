@@ -1,7 +1,7 @@
 //! Tracks whether a data directory has files, from which the cluster learns that a task has started without its data.
 
-use super::DataStore;
 use super::entry::{DataEntry, Record};
+use super::{DataStore, unix_ms};
 use longshore_wire::TaskId;
 use longshore_wire::data::DataContents;
 use std::{fs, io};
@@ -11,8 +11,20 @@ use std::{fs, io};
 pub(in crate::tasks) enum Inspection {
     /// Only notices the first files.
     Poll,
+    /// The running process has had files. If the directory is empty, it serves as a spool.
+    SpoolCheck,
     /// The process has just exited cleanly. If the directory is empty, the app has left it so.
     Exit,
+    /// The process has failed, perhaps because its files were removed.
+    Crash,
+}
+
+/// The result of an inspection.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::tasks) struct Inspected {
+    pub(in crate::tasks) contents: DataContents,
+    /// Whether the directory is empty at this moment.
+    pub(in crate::tasks) is_empty: bool,
 }
 
 impl DataStore {
@@ -23,7 +35,7 @@ impl DataStore {
         app: &str,
         app_removed: u64,
         inspection: Inspection,
-    ) -> io::Result<Option<DataContents>> {
+    ) -> io::Result<Option<Inspected>> {
         let _lock = self.lock();
         let entry = DataEntry { parent: self.data_dir.task_dir(task), app: app.to_owned() };
         if !entry.record_path().try_exists()? || !entry.path().try_exists()? {
@@ -34,12 +46,18 @@ impl DataStore {
             return Ok(None);
         }
         let earlier = record.contents.unwrap_or_default();
-        let has_files = (earlier.has_files && inspection == Inspection::Poll) || entry.has_files()?;
+        let is_empty = !entry.has_files()?;
+        let has_files = !is_empty || (earlier.has_files && inspection != Inspection::Exit);
         let contents = DataContents { has_files, ..earlier };
-        if contents != earlier {
-            entry.write_record(&Record { contents: Some(contents), ..record })?;
+        let is_spool = match inspection {
+            Inspection::SpoolCheck => record.is_spool || is_empty,
+            Inspection::Poll | Inspection::Exit => record.is_spool,
+            Inspection::Crash => false,
+        };
+        if contents != earlier || is_spool != record.is_spool {
+            entry.write_record(&Record { contents: Some(contents), is_spool, ..record })?;
         }
-        Ok(Some(contents))
+        Ok(Some(Inspected { contents, is_empty }))
     }
 }
 
@@ -55,9 +73,13 @@ impl DataEntry {
     }
 }
 
-/// The contents when a process starts. `earlier` is `None` for a directory that had to be created.
-pub(super) fn at_start(earlier: Option<DataContents>, has_files: bool, now_ms: u64) -> DataContents {
-    let was_left_empty = earlier.is_some_and(|earlier| !earlier.has_files);
-    let empty_start_ms = if has_files || was_left_empty { earlier.unwrap_or_default().empty_start_ms } else { now_ms };
-    DataContents { has_files, empty_start_ms }
+/// The contents when a process starts. `earlier` is the record of the directory, or the default if that had to be
+/// created. `new_revision` is the task's revision, or 0 if that has run here before.
+pub(super) fn at_start(earlier: &Record, has_files: bool, new_revision: u64) -> DataContents {
+    let may_be_empty = earlier.is_spool || earlier.contents.is_some_and(|contents| !contents.has_files);
+    if has_files || may_be_empty {
+        DataContents { has_files, ..earlier.contents.unwrap_or_default() }
+    } else {
+        DataContents { has_files, empty_start_ms: unix_ms(), empty_start_revision: new_revision }
+    }
 }

@@ -7,7 +7,7 @@ use crate::data_dir::{create_traversable_dir, replace_file};
 use crate::reserve;
 use crate::tasks::clock::millis;
 use crate::tasks::lineage::Lineage;
-use longshore_wire::data::{DataContents, DataPolicy};
+use longshore_wire::data::{DataContents, DataPolicy, is_default};
 use longshore_wire::{Labels, RequestId};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -42,6 +42,9 @@ pub(super) struct Record {
     /// `None` until a task has started on the directory in its present place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) contents: Option<DataContents>,
+    /// Whether the last process has emptied the directory and kept running, so that a power cut may leave it empty.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) is_spool: bool,
 }
 
 impl Record {

@@ -57,6 +57,15 @@ impl Flows {
         self.known_data_on(node).next().is_some()
     }
 
+    /// Whether a task has failed without leaving a file, so that its worker has no data to prefer.
+    pub(super) fn has_failed_without_data(&self, task: &Task) -> bool {
+        let reports_files = self.nodes().node(task.node).is_some_and(|node| node.supported_level() >= INCIDENTS);
+        self.level() >= INCIDENTS
+            && reports_files
+            && task.status.as_ref().is_some_and(|status| status.has_failing_verdict())
+            && !task.data_contents().is_some_and(|contents| contents.has_files)
+    }
+
     /// Stores what a task reports of its data. Returns whether it has started without data that it should have found.
     pub(crate) fn update_known_data(&mut self, task: &Task, contents: DataContents) -> bool {
         // A worker that was offline still reports the data of an app that has been removed since.
@@ -69,7 +78,7 @@ impl Flows {
         if policy == DataPolicy::Scratch {
             return false;
         }
-        let DataContents { has_files, empty_start_ms } = contents;
+        let DataContents { has_files, empty_start_ms, empty_start_revision } = contents;
         // A pinned task may write its first files just before its machine dies.
         if has_files || policy == DataPolicy::Pinned {
             self.locations
@@ -80,6 +89,10 @@ impl Flows {
             let mut known = self.locations.known.clone().into_iter().collect::<Vec<_>>();
             known.retain(|((node, name, _), known)| known.is_missing || self.task_at(name, *node).is_some());
             self.locations.known = known.into_iter().collect();
+        }
+        // The cluster that a restore has replaced made that start, and its operator has accepted it or was told of it.
+        if self.is_lost_revision(empty_start_revision) {
+            return false;
         }
         // A relabelled worker sets its data aside.
         earlier.is_some_and(|earlier| {

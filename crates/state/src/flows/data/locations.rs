@@ -177,7 +177,7 @@ impl Flows {
         match self.task_data_policy(task) {
             // A pinned task needs no lease, so it may have run without ever being reported.
             DataPolicy::Pinned => self.record_location(key, true),
-            DataPolicy::Keep if has_run => self.record_location(key, false),
+            DataPolicy::Keep if has_run && !self.has_failed_without_data(task) => self.record_location(key, false),
             DataPolicy::Keep => {}
             DataPolicy::Scratch => self.locations.remove(&key),
         }

@@ -8,24 +8,46 @@ use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::cluster::{LastRun, LostHistory};
 use longshore_wire::NodeId;
+use longshore_wire::level::INCIDENTS;
 use longshore_wire::task::TaskStatus;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum number of instances for which runs from after a restored snapshot are tracked. The names come from workers,
 /// so the map must be bounded.
 const MAX_TRACKED_INSTANCES: usize = 4096;
+/// Maximum number of earlier restores whose lost revisions are kept apart. The oldest two are then merged.
+const MAX_EARLIER_RESTORES: usize = 64;
 
 impl Flows {
     /// Starts tracking the runs that happened between a snapshot and its restore. Must run after the revision counter
     /// has jumped from `snapshot_revision`.
     pub(crate) fn start_lost_history(&mut self, snapshot_revision: u64) {
         let revisions = snapshot_revision + 1..self.nodes().last_revision;
+        let mut earlier_revisions = Vec::new();
+        if self.level() >= INCIDENTS {
+            earlier_revisions.extend(self.lost_revisions().cloned());
+        }
+        if earlier_revisions.len() > MAX_EARLIER_RESTORES {
+            let oldest = earlier_revisions.remove(0);
+            earlier_revisions[0].start = oldest.start;
+        }
         if self.tracks_data()
             && let Some(cluster) = self.nodes_mut().cluster.as_mut().map(Arc::make_mut)
         {
-            cluster.lost_history = Some(LostHistory { revisions, newest: BTreeMap::new() });
+            cluster.lost_history = Some(LostHistory { revisions, earlier_revisions, newest: BTreeMap::new() });
         }
+    }
+
+    /// Whether a revision was issued after a snapshot that has been restored since.
+    pub fn is_lost_revision(&self, revision: u64) -> bool {
+        self.lost_revisions().any(|lost| lost.contains(&revision))
+    }
+
+    fn lost_revisions(&self) -> impl Iterator<Item = &Range<u64>> {
+        let history = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
+        history.into_iter().flat_map(|lost| lost.earlier_revisions.iter().chain([&lost.revisions]))
     }
 
     /// Whether the status is of a run that started between a snapshot and its restore, and is newer than any such run
