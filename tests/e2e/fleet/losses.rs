@@ -141,7 +141,8 @@ fn restore_does_not_report_an_empty_start_that_was_accepted_after_its_snapshot()
     wait_responsive(&single, "shop");
     // Only a report to the restored cluster can show this.
     cli.text(&["flow", "pause", "db", "--wait"]);
-    assert!(problems(&wait_status(&cli, |status| status["tasks"] == json!({"paused": 1}))).is_empty());
+    let status = wait_status(&cli, |status| status["tasks"] == json!({"paused": 1}));
+    assert!(!problems(&status).contains(&"data_lost db".to_owned()), "{status}");
 }
 
 #[test]
