@@ -95,9 +95,9 @@ fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
         "{tasks}"
     );
 
-    let mut stranger = cluster.worker("stranger", "worker.secret", "");
-    stranger.start(&[]);
-    stranger.wait_log(&["registers no new worker"]);
+    let mut newcomer = cluster.worker("newcomer", "worker.secret", "");
+    newcomer.start(&[]);
+    newcomer.wait_log(&["registers no new worker"]);
     let twin = join(&cluster, &format!("{} --set node.name=hq", create_token(&cluster, &["twin"])), "twin");
     assert!(twin.status.code() == Some(4) && stderr(&twin).contains("names are unique"), "{}", stderr(&twin));
 
