@@ -113,7 +113,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ("src", "main lib local commands run client running args logging output legacy error"),
     (
         "crates/state/src",
-        "lib proposals snapshot services reconcile plan deadlines rollouts placement machine events command queue webhooks responses dedup incidents outboxes topics kv flows secrets auth nodes outcome event history timers",
+        "lib proposals snapshot services reconcile plan deadlines rollouts placement machine events command queue webhooks responses dedup incidents outboxes topics kv flows secrets auth nodes outcome event history shares timers",
     ),
     (
         "transport/src",

@@ -27,12 +27,14 @@ pub(super) struct WriteOrigin {
     fence: Option<(TaskId, Fence)>,
     /// `None` below the feature level that records it.
     writer: Option<Writer>,
+    keys: KeyScope,
 }
 
 impl WriteOrigin {
     pub(super) fn wrap(&self, mut write: Command) -> Command {
-        // Writes of keys are the most frequent, and do not depend on their writer.
+        // Writes of keys are the most frequent, and depend on their writer only if its site has a share.
         let writer = match &write {
+            _ if self.keys == KeyScope::Site => self.writer.clone(),
             Command::Kv(_) => None,
             Command::Txn(txn) if txn.operations().all(|op| op.topic().is_none()) => None,
             _ => self.writer.clone(),
@@ -83,6 +85,7 @@ impl<'a> TaskCaller<'a> {
         WriteOrigin {
             fence: self.task.exclusive.then(|| (id.clone(), fence)),
             writer: (self.state.level() >= RIGHTS).then(writer),
+            keys: self.state.flows().key_scope(self.task),
         }
     }
 
@@ -174,5 +177,21 @@ impl<'a> TaskCaller<'a> {
             return Err(Failure::new(Code::Forbidden, message));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_wire::NodeId;
+
+    #[test]
+    fn write_of_a_key_names_its_task_only_if_that_is_confined_to_a_site() {
+        let writer = Writer { task: TaskId("till-1".into()), app: "till".into(), node: NodeId::default() };
+        let has_writer = |keys| {
+            let origin = WriteOrigin { fence: None, writer: Some(writer.clone()), keys };
+            matches!(origin.wrap(Command::Kv(KvRequest::put("k", [1]))), Command::ByTask { .. })
+        };
+        assert_eq!([KeyScope::App, KeyScope::Site].map(has_writer), [false, true]);
     }
 }

@@ -21,7 +21,8 @@ use longshore_wire::data::DataPolicy;
 use longshore_wire::rights::KeyScope;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
-use serde::Deserialize;
+use serde::de::{Error as _, IntoDeserializer as _};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -141,12 +142,20 @@ struct RawFlow {
     /// The topics that the flow's tasks may access.
     #[serde(default)]
     topics: Vec<Spanned<toml::Value>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "key_scope")]
     keys: KeyScope,
     #[serde(default)]
     serves: BTreeMap<Spanned<String>, services::RawServedPort>,
     #[serde(default)]
     uses: BTreeMap<Spanned<String>, services::RawUpstream>,
+}
+
+/// Parses a flow's `keys`. The derived error for a value of another type does not name the valid ones.
+fn key_scope<'de, D: Deserializer<'de>>(deserializer: D) -> Result<KeyScope, D::Error> {
+    match toml::Value::deserialize(deserializer)? {
+        toml::Value::String(name) => KeyScope::deserialize(name.into_deserializer()),
+        other => Err(D::Error::custom(format!("expected \"app\" or \"site\", found {}", other.type_str()))),
+    }
 }
 
 /// A flow's `required` table, which lists the arguments that have no default.

@@ -311,7 +311,7 @@ pub enum Command {
         /// The write to apply if the task's assignment is still current.
         write: Box<Command>,
     },
-    /// A task's append, commit, transaction or lease grant, which may be [`Command::Fenced`].
+    /// A task's write of keys, append, commit, transaction or lease grant, which may be [`Command::Fenced`].
     ByTask { writer: Writer, write: Box<Command> },
     /// Records the status of all tasks on a worker. Rejected with [`longshore_wire::Code::StaleEpoch`] unless the epoch
     /// is current.

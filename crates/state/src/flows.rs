@@ -16,7 +16,7 @@ pub(crate) mod record;
 pub(crate) mod reports;
 pub(crate) mod reservations;
 pub(crate) mod restore;
-mod rights;
+pub(crate) mod rights;
 pub(crate) mod rollout;
 mod schedules;
 pub(crate) mod secrets;

@@ -37,6 +37,7 @@ mod responses;
 mod rollouts;
 mod secrets;
 mod services;
+mod shares;
 pub mod snapshot;
 mod timers;
 mod topics;

@@ -44,6 +44,7 @@ use crate::responses::{Responses, StoredResponse};
 use crate::topics::Topics;
 use crate::webhooks::Webhooks;
 use longshore_wire::kv::MAX_TXN_BYTES;
+use longshore_wire::rights::KeyScope;
 use longshore_wire::{Code, Failure};
 use std::fmt;
 use std::sync::Arc;
@@ -201,7 +202,7 @@ impl State {
             Command::SetCapacity { node, capacity } => self.set_capacity(*node, *capacity),
             Command::SetSiteAddresses { node, addresses } => self.set_site_addresses(*node, addresses),
             Command::SetWorkerLevel { node, boot, level } => self.nodes_mut().set_worker_level(*node, *boot, *level),
-            Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
+            Command::Kv(request) => self.kv.apply(request, KeyScope::App).map(Reply::Kv),
             Command::Txn(txn) => self.txn(ctx, txn, None),
             Command::Append(append) => self.append(ctx, append, None),
             Command::Outbox(command) => self.apply_outbox_command(ctx, command),
@@ -209,7 +210,7 @@ impl State {
             Command::Topic(command) => self.apply_topic_command(ctx, command),
             Command::GrantLease { ttl_ms } => {
                 let id = self.flows.next_revision(ctx);
-                self.kv.grant(id, *ttl_ms, None)
+                self.kv.grant(id, *ttl_ms, None, KeyScope::App)
             }
             Command::RenewLease { lease } => self.kv.renew(*lease),
             Command::RevokeLease { lease, renewals } => self.kv.revoke(*lease, *renewals),

@@ -32,6 +32,7 @@ pub(crate) use quota::QuotaRule;
 pub(crate) use stored::TopicRecord;
 pub use topic::Topic;
 
+use crate::shares::reduced_quota;
 use imbl::OrdMap;
 use longshore_wire::kv::MAX_KEY_BYTES;
 use longshore_wire::topic::{
@@ -200,15 +201,17 @@ impl Topics {
         let topic = self.find(name)?;
         records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
         let (used, quota) = self.usage();
+        let above_share = stamp.node.filter(|node| rule == QuotaRule::WithShare && self.exceeds_share(node, added));
+        let quota = if above_share.is_some() { reduced_quota(quota) } else { quota };
         // Retention may free as much as the append adds, so try the append and roll it back if it exceeds the quota.
         let before = (used + added > quota).then(|| self.clone());
         let ranges = self.modify(name, |topic| topic.append(records, stamp))?;
         if let Some(before) = before
             && self.bytes > quota.max(used)
-            && (rule == QuotaRule::Strict || !before.may_exceed_quota(before.find(name)?, self.bytes))
+            && (rule == QuotaRule::Strict || !before.may_exceed_quota(before.find(name)?, self.bytes, quota))
         {
             *self = before;
-            return Err(self.quota_failure(name, added));
+            return Err(above_share.map_or_else(|| self.quota_failure(name, added), |node| self.share_failure(node)));
         }
         Ok(ranges)
     }

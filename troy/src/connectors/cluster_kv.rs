@@ -30,6 +30,8 @@ const MAX_WRITE_ATTEMPTS: usize = 100;
 const MAX_KEY_BYTES: usize = 1024;
 /// The store's limit on a value.
 const MAX_VALUE_BYTES: usize = 1 << 20;
+/// A key that every task may read, whatever its flow's `keys`. It need not exist.
+const PROBE_KEY: &str = "longshore-probe";
 
 /// The current value did not match the value that a `cas` expected.
 #[derive(Debug)]
@@ -199,11 +201,30 @@ impl Store<'_> {
         replier: &mut Replier<'_, '_>,
     ) -> Result<()> {
         let mut retry = self.context.retry();
+        let mut was_assigned = false;
         loop {
-            match self.execute(command, value, replier).await {
-                Err(error) if self.is_refusal(&error, command, value) => retry.back_off(error).await?,
+            let error = match self.execute(command, value, replier).await {
+                Err(error) if self.is_refusal(&error, command, value) => error,
                 result => return result,
+            };
+            // A missing right has the same code as a lost assignment, which may also end just before the probe. So
+            // only a refusal between two successful probes is the event's fault.
+            let is_assigned = error_code(&error) == Some(Code::Forbidden) && self.is_assigned(command).await;
+            match (was_assigned, is_assigned) {
+                // Without its code, the error does not count as an outage.
+                (true, true) => bail!("{error}"),
+                (false, true) => (),
+                (_, false) => retry.back_off(error).await?,
             }
+            was_assigned = is_assigned;
+        }
+    }
+
+    /// Whether the task may use any keys. An offline worker decides that alone for cached reads.
+    async fn is_assigned(&self, command: &Command<'_>) -> bool {
+        match self.socket.get(PROBE_KEY, Consistency::Local).await {
+            Ok(_) => true,
+            Err(error) => command.consistency == Consistency::Cached && is_offline(&error),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The `cluster_topic` source, against a mock of the worker's app socket.
+//! The `cluster_topic` source and `cluster_kv`, against a mock of the worker's app socket.
 
 use crate::harness::{FlowProcess, PASSTHROUGH, connector, main_flow, route_through};
 use longshore_api::socket::TaskIdentity;
@@ -28,6 +28,8 @@ struct MockState {
     deletes_group_on_read: bool,
     /// The last delivery report.
     report: Value,
+    /// How many calls for keys are refused before the task has its assignment. It can then write all keys but `other`.
+    unassigned_calls: u32,
 }
 
 impl MockWorker {
@@ -80,6 +82,15 @@ impl MockState {
                 let offsets = [json!({"partition": 0, "offset": offset, "lag": 0, "seek": seek})];
                 (200, json!({"name": "shop", "lag": 0, "offsets": offsets, "topic_id": 1}))
             }
+            _ if path.starts_with("/v1/kv/") && self.unassigned_calls > 0 => {
+                self.unassigned_calls -= 1;
+                problem(403, "forbidden")
+            }
+            ("GET", _) if path.starts_with("/v1/kv/") => {
+                (404, json!({"code": "not_found", "detail": "", "outcome": "not_done", "reason": "key_not_found"}))
+            }
+            ("PUT", "/v1/kv/other") => problem(403, "forbidden"),
+            ("PUT", _) if path.starts_with("/v1/kv/") => (200, json!({})),
             ("POST", "/v1/ready") => (200, json!({})),
             _ => problem(404, "not_found"),
         }
@@ -153,4 +164,20 @@ fn commits_resume_after_a_group_that_an_operator_had_moved_is_deleted() {
     assert_eq!(flow.events(), [70]);
     // A stream that times out is also reopened, but a busy one never does.
     assert!(!flow.read_file("log").contains("cannot read topic"), "{}", flow.read_file("log"));
+}
+
+#[test]
+fn key_write_waits_for_an_assignment_but_not_for_a_right() {
+    let worker = MockWorker::start(MockState { unassigned_calls: 3, ..MockState::default() });
+    let put = r#"define script put script let $kv = {"put": event}; event end; create script put;
+        select event from in into put; select event from put into out;"#;
+    let statements = [
+        connector("keys", "cluster_kv", r#"config = {"prefix": ""}"#),
+        route_through("io", "commands", put, "keys"),
+        route_through("keys", "replies", PASSTHROUGH, "io"),
+    ];
+    let socket = worker.dir.path().join("socket");
+    let mut flow = FlowProcess::with_env(&[("LONGSHORE_SOCKET", socket.to_str().unwrap())], &statements);
+    flow.send("\"first\"\n\"other\"\n\"last\"");
+    assert_eq!(flow.wait_events(2), ["first", "last"]);
 }

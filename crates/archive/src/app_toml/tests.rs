@@ -40,6 +40,7 @@ fn errors_include_line_key_and_suggestion() {
         ("[flows.main]\nentry = ['x']\ntopics = [{ name = 'a' }]\n", 3, "missing field `can`"),
         ("[flows.main]\nentry = ['x']\ntopics = [{ name = 'a', can = ['read'] }, 'a']\n", 3, "listed twice"),
         ("[flows.main]\nentry = ['x']\nkeys = 'sites'\n", 3, "did you mean 'site'?"),
+        ("[flows.main]\nentry = ['x']\nkeys = ['site']\n", 3, r#"expected "app" or "site", found array"#),
         ("[flows.main]\nentry = ['x']\nreserve.cpu = -1\n", 3, "flows.main.reserve.cpu: "),
         ("[flows.main]\nentry = ['x']\nreserve.memory = '512'\n", 3, "expected a number and a unit"),
         ("\n[flows.main]\n", 2, "flows.main: entry is missing"),

@@ -10,7 +10,7 @@ use longshore_wire::app::Flow;
 use longshore_wire::rights::{KeyScope, TopicRight};
 use longshore_wire::service::{Reach, Upstream};
 use longshore_wire::topic::undeclared_topic_message;
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, TaskId};
 
 impl Flows {
     /// Checks that a task has a right on a topic.
@@ -37,7 +37,17 @@ impl Flows {
 
     /// Whether a task has the topic as a plain entry, without a list of rights.
     pub fn has_plain_topic(&self, task: &Task, topic: &str) -> bool {
-        self.is_granted(task, &|flow| flow.topics.contains(topic) && !flow.settings.topic_rights.contains_key(topic))
+        self.is_granted(task, &|flow| is_plain_topic(flow, topic))
+    }
+
+    /// Whether a task's writes to a topic are held to a share. That is so unless it is known to have the plain topic.
+    pub(crate) fn has_narrow_topic(&self, task: &TaskId, topic: &str) -> bool {
+        self.task(task).is_none_or(|task| !self.has_plain_topic(task, topic))
+    }
+
+    /// Whether a task's instance confines its keys, or lists its rights on any topic.
+    pub(crate) fn has_narrow_rights(&self, task: &Task) -> bool {
+        !self.is_granted_now(task, &|flow| flow.settings.keys == KeyScope::App && flow.settings.topic_rights.is_empty())
     }
 
     /// Which of its app's keys a task may use.
@@ -51,14 +61,23 @@ impl Flows {
         self.is_granted_now(task, &|flow| flow.settings.uses.values().any(reaches))
     }
 
-    /// Whether a worker that has or had a task of this instance may deliver the app's buffered records to a topic.
-    /// Without the instance, any flow of the app's newest version counts. Returns `None` if the app is gone too.
-    pub(crate) fn may_deliver(&self, instance: Option<&str>, app: &str, topic: &str) -> Option<bool> {
-        let can_append = |flow: &Flow| flow.can(topic, TopicRight::Append);
+    /// Whether an instance's current specification has a flow that `grants` accepts. Without the instance, any flow of
+    /// the app's newest version counts. Returns `None` if the app is gone too.
+    pub(crate) fn instance_grants(
+        &self,
+        instance: Option<&str>,
+        app: &str,
+        grants: &dyn Fn(&Flow) -> bool,
+    ) -> Option<bool> {
         match instance.and_then(|name| self.instance_of_app(name, app)) {
-            Some(instance) => Some(self.current_flows(instance).any(can_append)),
-            None => Some(self.app(app)?.newest()?.manifest.flows.values().any(can_append)),
+            Some(instance) => Some(self.current_flows(instance).any(grants)),
+            None => Some(self.app(app)?.newest()?.manifest.flows.values().any(grants)),
         }
+    }
+
+    /// Whether a task's instance has a flow that `grants` accepts.
+    pub(crate) fn task_instance_grants(&self, task: &Task, grants: &dyn Fn(&Flow) -> bool) -> bool {
+        self.instance_of_app(&task.instance, &task.app).is_some_and(|instance| self.current_flows(instance).any(grants))
     }
 
     /// The topics to which a task's instance lets it append.
@@ -108,4 +127,9 @@ impl Flows {
             .filter(move |(name, _)| instance.is_none_or(|instance| instance.flow == **name))
             .map(|(_, flow)| flow)
     }
+}
+
+/// Whether a flow has the topic as a plain entry, without a list of rights.
+pub(crate) fn is_plain_topic(flow: &Flow, topic: &str) -> bool {
+    flow.topics.contains(topic) && !flow.settings.topic_rights.contains_key(topic)
 }

@@ -7,6 +7,7 @@
 use super::store::Store;
 use crate::outcome::{Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
+use longshore_wire::rights::KeyScope;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -16,9 +17,9 @@ pub const MIN_TTL_MS: u64 = 1_000;
 /// Maximum time to live of a lease.
 pub const MAX_TTL_MS: u64 = 24 * 60 * 60 * 1_000;
 const MAX_LEASES: usize = 65_536;
-/// The share of one worker's tasks.
+/// The share of one worker, which limits its tasks with [`KeyScope::Site`].
 const MAX_LEASES_PER_WORKER: usize = MAX_LEASES / 8;
-/// The leases that only operators can be granted.
+/// The leases that those tasks leave to all other callers.
 const RESERVED_LEASES: usize = 1024;
 /// Maximum number of keys per lease. Bounds the work of revoking a lease, which deletes all its keys in one command.
 const MAX_KEYS_PER_LEASE: usize = 10_000;
@@ -105,16 +106,16 @@ impl Store {
     }
 
     /// Creates a lease with this id and time to live.
-    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, worker: Option<NodeId>) -> Outcome {
+    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, worker: Option<NodeId>, scope: KeyScope) -> Outcome {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
             let message = format!("the lease TTL must be between 1 second and 24 hours, not {ttl_ms} ms");
             return Err(Failure::new(Code::Invalid, message));
         }
         let own = worker.and_then(|worker| self.leases.counts.get(&worker));
         let (count, limit, whose) = match own {
+            _ if scope == KeyScope::App => (self.leases.by_id.len(), MAX_LEASES, ""),
             Some(&own) if own >= MAX_LEASES_PER_WORKER => (own, MAX_LEASES_PER_WORKER, " for one worker"),
-            _ if worker.is_some() => (self.leases.by_id.len(), MAX_LEASES - RESERVED_LEASES, " for tasks"),
-            _ => (self.leases.by_id.len(), MAX_LEASES, ""),
+            _ => (self.leases.by_id.len(), MAX_LEASES - RESERVED_LEASES, " for sites"),
         };
         if count >= limit {
             let message = format!(

@@ -4,9 +4,10 @@ use super::history::KvGap;
 use super::lease::{Lease, Leases};
 use super::record::KvRecord;
 use crate::history::History;
+use crate::shares::{Usage, reduced_quota, share_of};
 use imbl::OrdSet;
 use longshore_wire::kv::{Condition, KvEntry, KvReply, KvRequest, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_VALUE_BYTES};
-use longshore_wire::rights::SiteKeys;
+use longshore_wire::rights::{KeyScope, SiteKeys};
 use longshore_wire::{Code, Failure};
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -27,6 +28,8 @@ pub(crate) struct Store {
     revision: u64,
     /// The total size of all keys and values.
     bytes: u64,
+    /// The part of `bytes` that is below the prefixes of each site, in all apps.
+    site_bytes: Usage,
     /// The limit on `bytes`.
     quota: u64,
     /// The newest changes, for watches.
@@ -38,7 +41,15 @@ impl Default for Store {
     fn default() -> Self {
         let history = History::new(0);
         let leases = Leases::default();
-        Self { entries: OrdSet::new(), revision: 0, bytes: 0, quota: DEFAULT_KV_QUOTA_BYTES, history, leases }
+        Self {
+            entries: OrdSet::new(),
+            revision: 0,
+            bytes: 0,
+            site_bytes: Usage::default(),
+            quota: DEFAULT_KV_QUOTA_BYTES,
+            history,
+            leases,
+        }
     }
 }
 
@@ -73,12 +84,12 @@ impl PartialEq for ByKey {
 impl Eq for ByKey {}
 
 impl Store {
-    /// Applies a put or a delete.
-    pub(crate) fn apply(&mut self, request: &KvRequest) -> Result<KvReply, Failure> {
+    /// Applies a put or a delete. A writer with [`KeyScope::Site`] is held to its site's share.
+    pub(crate) fn apply(&mut self, request: &KvRequest, scope: KeyScope) -> Result<KvReply, Failure> {
         match request {
             KvRequest::Put { key, value, lease, expect } => {
                 self.check_expected(key, expect.as_ref())?;
-                self.put(key, value, *lease)
+                self.put(key, value, *lease, scope)
             }
             KvRequest::Delete { key, expect } => {
                 self.check_expected(key, expect.as_ref())?;
@@ -88,7 +99,13 @@ impl Store {
         }
     }
 
-    pub(super) fn put(&mut self, key: &str, value: &[u8], lease: Option<u64>) -> Result<KvReply, Failure> {
+    pub(super) fn put(
+        &mut self,
+        key: &str,
+        value: &[u8],
+        lease: Option<u64>,
+        scope: KeyScope,
+    ) -> Result<KvReply, Failure> {
         check_key(key)?;
         if value.len() > MAX_VALUE_BYTES {
             let message = format!("the value of '{key}' is {} bytes long; the limit is {MAX_VALUE_BYTES}", value.len());
@@ -98,7 +115,13 @@ impl Store {
             self.leases.check_attach(lease, key)?;
         }
         let old = self.record(key);
-        let bytes = self.bytes - old.map_or(0, |old| old.size() as u64) + entry_size(key, value);
+        let old_size = old.map_or(0, |old| old.size() as u64);
+        let size = entry_size(key, value);
+        let bytes = self.bytes - old_size + size;
+        let site = site_of(key);
+        if let Some(site) = site.filter(|_| scope == KeyScope::Site && size > old_size) {
+            self.check_share(site, size - old_size)?;
+        }
         if bytes > self.quota && bytes > self.bytes {
             let message = format!(
                 "the key-value store is full: it would hold {bytes} bytes, the quota is {}; delete keys, or raise the quota with `longshore cluster quota`",
@@ -109,6 +132,8 @@ impl Store {
         let created = old.map(KvRecord::created_revision);
         let old_lease = old.and_then(KvRecord::lease);
         self.bytes = bytes;
+        self.site_bytes.add(site, size);
+        self.site_bytes.subtract(site, old_size);
         self.revision += 1;
         self.reassign_lease(key, old_lease, lease);
         let revision = self.revision;
@@ -117,6 +142,18 @@ impl Store {
         self.history.push(record.clone());
         self.entries.insert(ByKey(record));
         Ok(KvReply::Written { revision, created: created.is_none() })
+    }
+
+    fn check_share(&self, site: &str, growth: u64) -> Result<(), Failure> {
+        let held = self.site_bytes.of(site) + growth;
+        let share = share_of(self.quota);
+        if held <= share || self.bytes + growth <= reduced_quota(self.quota) {
+            return Ok(());
+        }
+        let message = format!(
+            "site '{site}' has used its share of the key-value store: it would hold {held} bytes, and may hold {share} once half of the quota is used; delete keys, or raise the quota with `longshore cluster quota`"
+        );
+        Err(Failure::new(Code::TooLarge, message))
     }
 
     /// Detaches a key from its old lease and attaches it to the new one.
@@ -142,6 +179,7 @@ impl Store {
     pub(super) fn remove(&mut self, key: &str) -> bool {
         let Some(ByKey(old)) = self.entries.remove(key.as_bytes()) else { return false };
         self.bytes -= old.size() as u64;
+        self.site_bytes.subtract(site_of(key), old.size() as u64);
         self.revision += 1;
         self.reassign_lease(key, old.lease(), None);
         self.history.push(KvRecord::deleted(self.revision, old.lease().and_then(NonZeroU64::new), key));
@@ -236,7 +274,9 @@ impl Store {
 
     /// Restores an entry from a snapshot.
     pub(crate) fn restore(&mut self, entry: KvEntry) {
-        self.bytes += entry_size(&entry.key, &entry.value);
+        let size = entry_size(&entry.key, &entry.value);
+        self.bytes += size;
+        self.site_bytes.add(site_of(&entry.key), size);
         self.reassign_lease(&entry.key, None, entry.lease);
         let lease = entry.lease.and_then(NonZeroU64::new);
         let KvEntry { key, value, revision, created_revision, .. } = entry;
@@ -261,6 +301,12 @@ fn entry_size(key: &str, value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }
 
+/// The site of a key below `apps/APP/sites/SITE/`.
+fn site_of(key: &str) -> Option<&str> {
+    let (_app, key) = key.strip_prefix("apps/")?.split_once('/')?;
+    Some(key.strip_prefix("sites/")?.split_once('/')?.0)
+}
+
 /// Checks that a key is not empty and is within the length limit.
 pub(super) fn check_key(key: &str) -> Result<(), Failure> {
     match key.len() {
@@ -277,7 +323,7 @@ mod tests {
     use super::*;
 
     fn put(store: &mut Store, key: &str, value: &[u8]) -> Result<KvReply, Failure> {
-        store.apply(&KvRequest::put(key, value))
+        store.apply(&KvRequest::put(key, value), KeyScope::App)
     }
 
     #[test]
@@ -289,7 +335,7 @@ mod tests {
         assert!(error.message.contains("11 bytes") && error.message.contains("quota is 10"), "{error}");
         put(&mut store, "abc", b"123456").unwrap();
         put(&mut store, "b", b"").unwrap();
-        store.apply(&KvRequest::delete("abc")).unwrap();
+        store.apply(&KvRequest::delete("abc"), KeyScope::App).unwrap();
         assert_eq!(store.bytes, 1);
     }
 

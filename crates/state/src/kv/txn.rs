@@ -4,6 +4,7 @@
 
 use super::store::Store;
 use longshore_wire::kv::{Condition, KvReply, MAX_TXN_BYTES, MAX_TXN_OPS, Txn, TxnOp, TxnReply};
+use longshore_wire::rights::KeyScope;
 use longshore_wire::topic::MAX_BATCH_RECORDS;
 use longshore_wire::{Code, Failure};
 
@@ -13,6 +14,7 @@ impl Store {
     pub(crate) fn txn(
         &mut self,
         txn: &Txn,
+        scope: KeyScope,
         reply_budget: usize,
         mut topics: impl FnMut(&TxnOp) -> Result<KvReply, Failure>,
     ) -> Result<TxnReply, Failure> {
@@ -23,7 +25,7 @@ impl Store {
         let mut bytes = 0;
         for op in branch {
             let result = match op {
-                TxnOp::Put { key, value, lease } => staged.put(key, value, *lease)?,
+                TxnOp::Put { key, value, lease } => staged.put(key, value, *lease, scope)?,
                 TxnOp::Delete { key } => staged.delete(key)?,
                 TxnOp::Get { key } => KvReply::Entry(staged.get(key)),
                 TxnOp::Append(_) | TxnOp::Commit(_) => topics(op)?,

@@ -2,12 +2,14 @@
 
 use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
 use crate::flows::Flows;
+use crate::flows::rights::is_plain_topic;
 use crate::incidents::{IncidentKey, IncidentKind};
 use crate::machine::State;
 use crate::nodes::diff_key;
 use crate::outboxes::{OutboxCommand, Outboxes};
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use crate::topics::Stamp;
+use crate::topics::{QuotaRule, Stamp};
+use longshore_wire::app::Flow;
 use longshore_wire::level::{INCIDENTS, PLANNED_ROLLOUTS, RIGHTS, SAFE_CHANGES};
 use longshore_wire::outbox::{MAX_REPORTED_BACKLOGS, OutboxBacklog, OutboxBatch, OutboxPosition, TopicHistory};
 use longshore_wire::rights::TopicRight;
@@ -94,7 +96,7 @@ impl State {
             return Err(Failure::new(Code::Forbidden, message));
         }
         let has_rights = self.level() >= RIGHTS;
-        if has_rights && !self.may_deliver(node, app, topic) {
+        if has_rights && !self.may_deliver(node, app, topic, &|flow| flow.can(topic, TopicRight::Append)) {
             let subject = format!("the current specification of each instance of '{app}' on this worker");
             return Err(TopicRight::Append.missing(topic, &subject));
         }
@@ -102,7 +104,9 @@ impl State {
             self.topics.skip_stream(node, batch)?
         } else {
             let name = has_rights.then(|| self.nodes().node_name(node));
-            self.topics.deliver(node, batch, Stamp::new(ctx.now_ms, name.as_deref()))?
+            let is_narrow = has_rights && !self.may_deliver(node, app, topic, &|flow| is_plain_topic(flow, topic));
+            let rule = if is_narrow { QuotaRule::WithShare } else { QuotaRule::WithReserve };
+            self.topics.deliver(node, batch, Stamp::new(ctx.now_ms, name.as_deref()), rule)?
         };
         self.mark_arrived_records(node);
         let missing = delivered.missing;
@@ -123,15 +127,15 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Whether an instance that has or had a task on the worker may append to the topic now.
-    fn may_deliver(&self, node: NodeId, app: &str, topic: &str) -> bool {
+    /// Whether an instance that has or had a task on the worker now has the right on the topic that `grants` tests.
+    fn may_deliver(&self, node: NodeId, app: &str, topic: &str, grants: &dyn Fn(&Flow) -> bool) -> bool {
         let tasks = || self.flows.tasks_on(node).filter(|task| task.app == app);
         let is_valid = |instance: Option<&str>| {
-            // A grant without an instance covers every flow of the app, so it ends once the worker's flows are known.
-            (instance.is_some() || tasks().next().is_none())
-                && self.flows.may_deliver(instance, app, topic) != Some(false)
+            // A grant without an instance covers every flow of the app, so it ends once the worker has narrow rights.
+            (instance.is_some() || !tasks().any(|task| self.flows.has_narrow_rights(task)))
+                && self.flows.instance_grants(instance, app, grants) != Some(false)
         };
-        tasks().any(|task| self.flows.appendable_topics(task).any(|name| name == topic))
+        tasks().any(|task| self.flows.task_instance_grants(task, grants))
             || self.outboxes.grants(node).any(|grant| (grant.1, grant.2) == (app, topic) && is_valid(grant.0))
     }
 

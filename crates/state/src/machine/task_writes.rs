@@ -1,4 +1,4 @@
-//! Applies the writes of tasks under their identity: stamps records, counts groups and leases against a share, and
+//! Applies the writes of tasks under their identity: stamps records, holds them to their shares, and
 //! reports commits for the groups of others.
 
 use crate::command::{Command, Writer};
@@ -8,6 +8,7 @@ use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::topics::{Creator, TopicCommand};
 use longshore_wire::kv::TxnOp;
 use longshore_wire::level::RIGHTS;
+use longshore_wire::rights::KeyScope;
 use longshore_wire::topic::Commit;
 
 impl State {
@@ -17,14 +18,20 @@ impl State {
                 self.check_fenced(task, *fence, write)?;
                 self.execute_by_task(ctx, writer, write)
             }
+            Command::Kv(request) => {
+                let scope = self.key_scope(Some(writer));
+                self.kv.apply(request, scope).map(Reply::Kv)
+            }
             Command::Append(append) => self.append(ctx, append, Some(writer)),
             Command::GrantLease { ttl_ms } => {
                 let id = self.flows.next_revision(ctx);
-                self.kv.grant(id, *ttl_ms, Some(writer.node))
+                let scope = self.key_scope(Some(writer));
+                self.kv.grant(id, *ttl_ms, Some(writer.node), scope)
             }
             Command::Topic(TopicCommand::Commit(commit)) => {
                 let creator = self.creator(Some(writer));
-                self.topics.commit_as(commit, creator.as_ref())?;
+                let is_narrow = self.flows.has_narrow_topic(&writer.task, &commit.topic);
+                self.topics.commit_as(commit, creator.as_ref(), is_narrow)?;
                 self.report_foreign_commit(ctx, writer, commit);
                 Ok(Reply::Done)
             }
@@ -42,6 +49,12 @@ impl State {
         }
     }
 
+    /// The keys of a task, or of an operator if there is no `writer`. A task that has just ended counts as confined.
+    pub(super) fn key_scope(&self, writer: Option<&Writer>) -> KeyScope {
+        let Some(writer) = writer else { return KeyScope::App };
+        self.flows.task(&writer.task).map_or(KeyScope::Site, |task| self.flows.key_scope(task))
+    }
+
     /// What a new group records of a task, or of an operator if there is no `writer`. A worker without a site has a
     /// share of its own.
     pub(super) fn creator(&self, writer: Option<&Writer>) -> Option<Creator> {
@@ -56,14 +69,20 @@ impl State {
     fn report_foreign_commit(&mut self, ctx: ApplyContext, writer: &Writer, commit: &Commit) {
         let Writer { task, app, node } = writer;
         let Commit { topic, group, .. } = commit;
-        let is_named_after_task =
-            || *group == task.as_str() || self.flows.task(task).is_some_and(|it| it.instance == *group);
         let creator = match self.topics.creator(commit) {
             Some(Creator { app: Some(creator), .. }) if creator == app => return,
             Some(Creator { app: Some(creator), .. }) => format!("app {creator}"),
             Some(_) => "an operator".to_owned(),
-            None if is_named_after_task() => return,
-            None => "an unknown caller".to_owned(),
+            None => {
+                // The group is older than feature level 10, and most likely belongs to the first app that uses it.
+                let adopted = self.topics.set_creator(commit, Creator { app: Some(app.clone()), site: None });
+                let is_named_after_task =
+                    *group == task.as_str() || self.flows.task(task).is_some_and(|it| it.instance == *group);
+                if adopted.is_err() || is_named_after_task {
+                    return;
+                }
+                "an unknown caller".to_owned()
+            }
         };
         if !self.topics.note_foreign_commit(commit, (app.clone(), *node), ctx.now_ms) {
             return;

@@ -1,6 +1,7 @@
 //! Topic commands, and transactions, which span keys and topics.
 
 use crate::command::Writer;
+use crate::flows::Flows;
 use crate::kv::check_txn;
 use crate::machine::{MAX_ENTRY_REPLY_BYTES, State};
 use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
@@ -19,7 +20,8 @@ impl State {
     pub(super) fn append(&mut self, ctx: ApplyContext, append: &Append, writer: Option<&Writer>) -> Outcome {
         self.budget_after_append(ctx.reply_budget, append)?;
         let node = writer.map(|writer| self.nodes().node_name(writer.node));
-        self.topics.append(append, Stamp::new(ctx.now_ms, node.as_deref()), self.quota_rule()).map(Reply::Appended)
+        let rule = if is_narrow(&self.flows, writer, &append.topic) { QuotaRule::WithShare } else { self.quota_rule() };
+        self.topics.append(append, Stamp::new(ctx.now_ms, node.as_deref()), rule).map(Reply::Appended)
     }
 
     /// The size of all keys and records. A snapshot is at least this large.
@@ -46,9 +48,17 @@ impl State {
         let creator = self.creator(writer);
         // The first reply in an entry gets the full budget, so that a transaction within the limits can always succeed.
         let reply_budget = if ctx.reply_budget == MAX_ENTRY_REPLY_BYTES { MAX_ENTRY_REPLY_BYTES } else { reply_budget };
-        let reply = self.kv.txn(txn, reply_budget, |op| match op {
-            TxnOp::Append(append) => topics.append(append, stamp, quota_rule).map(KvReply::Appended),
-            TxnOp::Commit(commit) => topics.commit_as(commit, creator.as_ref()).map(|()| KvReply::Committed),
+        let scope = self.key_scope(writer);
+        let flows = &self.flows;
+        let reply = self.kv.txn(txn, scope, reply_budget, |op| match op {
+            TxnOp::Append(append) => {
+                let rule = if is_narrow(flows, writer, &append.topic) { QuotaRule::WithShare } else { quota_rule };
+                topics.append(append, stamp, rule).map(KvReply::Appended)
+            }
+            TxnOp::Commit(commit) => {
+                let is_narrow = is_narrow(flows, writer, &commit.topic);
+                topics.commit_as(commit, creator.as_ref(), is_narrow).map(|()| KvReply::Committed)
+            }
             _ => Err(Failure::new(Code::Internal, "expected a topic operation (append or commit) in the transaction")),
         })?;
         self.topics = topics;
@@ -79,7 +89,7 @@ impl State {
             }
             TopicCommand::Commit(commit) => {
                 let creator = self.creator(None);
-                self.topics.commit_as(commit, creator.as_ref())
+                self.topics.commit_as(commit, creator.as_ref(), false)
             }
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
             TopicCommand::Expire { topic } => self.topics.expire(topic, ctx.now_ms),
@@ -87,4 +97,8 @@ impl State {
         }?;
         Ok(Reply::Done)
     }
+}
+
+fn is_narrow(flows: &Flows, writer: Option<&Writer>, topic: &str) -> bool {
+    writer.is_some_and(|writer| flows.has_narrow_topic(&writer.task, topic))
 }

@@ -134,7 +134,7 @@ impl Topic {
         }
         for number in partitions {
             if let Some(offset) = self.groups.values().map(|group| group.get(&number).copied().unwrap_or(0)).min() {
-                self.modify_partition(number, |partition| partition.trim(offset));
+                self.trim(number, offset);
             }
         }
     }

@@ -2,8 +2,10 @@
 //!
 //! A strict quota would deadlock a flow that reads one topic and writes another: it frees its input only after its
 //! output is stored. So an append may exceed the quota in two bounded cases, the *reserve* and the *headroom*.
+//! For a worker above its share the quota is smaller, with the same two exceptions.
 
 use super::{Topic, Topics};
+use crate::shares::{reduced_quota, share_of};
 use longshore_wire::topic::{EVENTS, Retention};
 use longshore_wire::{Code, Failure};
 
@@ -12,19 +14,40 @@ const MAX_RESERVE_BYTES: u64 = 64 * 1024;
 /// The limit on the headroom, which is otherwise an eighth of the quota. It covers a batch from each of many tasks.
 const MAX_HEADROOM_BYTES: u64 = 16 * 1024 * 1024;
 
-/// How the quota is enforced, which depends on the cluster's feature level.
+/// How the quota is enforced, which depends on the cluster's feature level and on the writer's rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QuotaRule {
     /// No append may exceed the quota.
     Strict,
     /// Appends may use the reserve and the headroom.
     WithReserve,
+    /// Like `WithReserve`, but the worker that the records name is held to its share.
+    WithShare,
 }
 
 impl Topics {
-    /// Whether an append to `topic` may exceed the quota, given that the total size would grow to `total` bytes.
-    pub(super) fn may_exceed_quota(&self, topic: &Topic, total: u64) -> bool {
+    /// Whether `added` more bytes would take a worker above its share, and all topics above the reduced quota.
+    pub(super) fn exceeds_share(&self, worker: &str, added: u64) -> bool {
         let (used, quota) = self.usage();
+        used + added > reduced_quota(quota) && self.bytes_of(worker) + added > share_of(quota)
+    }
+
+    fn bytes_of(&self, worker: &str) -> u64 {
+        self.iter().map(|topic| topic.worker_bytes.of(worker)).sum()
+    }
+
+    /// The rejection of an append by a worker above its share.
+    pub(super) fn share_failure(&self, worker: &str) -> Failure {
+        let (held, share) = (self.bytes_of(worker), share_of(self.usage().1));
+        let message = format!(
+            "worker '{worker}' has used its share of the topic quota: its records hold {held} bytes, and may hold {share} once half of the quota is used; consume records, reduce a topic's retention, or raise the quota with `longshore topic quota`"
+        );
+        Failure::new(Code::NoSpace, message)
+    }
+
+    /// Whether an append to `topic` may exceed `quota`, given that the total size would grow to `total` bytes.
+    pub(super) fn may_exceed_quota(&self, topic: &Topic, total: u64, quota: u64) -> bool {
+        let used = self.bytes;
         let growth = total.saturating_sub(used);
         if topic.bytes() + growth > quota {
             return false;

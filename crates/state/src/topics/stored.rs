@@ -105,8 +105,7 @@ impl Topics {
             TopicRecord::Topic(stored) => self.insert(stored.into()),
             TopicRecord::Records { topic, partition, offset, data } => {
                 // The topic exists, because its record comes first and the snapshot's checksums cover the order.
-                let _ = self
-                    .modify(&topic, |topic| topic.modify_partition(partition, |p| p.push(Chunk::new(offset, data))));
+                let _ = self.modify(&topic, |topic| topic.restore_chunk(partition, Chunk::new(offset, data)));
             }
         }
     }

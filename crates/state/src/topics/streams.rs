@@ -58,6 +58,7 @@ impl Topics {
         node: NodeId,
         batch: &OutboxBatch,
         stamp: Stamp<'_>,
+        rule: QuotaRule,
     ) -> Result<Delivered, Failure> {
         let topic = self.find(&batch.topic)?;
         let expected = topic.streams.get(&batch.stream).map_or(0, |stream| stream.next);
@@ -70,7 +71,7 @@ impl Topics {
             if next >= expected {
                 let records = wrap_partitions(&append.records, topic.partitions());
                 let stamp = Stamp { written_ms: Some(append.written_ms), ..stamp };
-                changed.append_records(&batch.topic, &records, stamp, QuotaRule::WithReserve)?;
+                changed.append_records(&batch.topic, &records, stamp, rule)?;
                 appended += count;
             }
             next = next.saturating_add(count);

@@ -4,6 +4,7 @@ use super::chunk::{Chunk, RecordRef, Stamp};
 use super::creators::{Creator, ForeignCommits};
 use super::partition::Partition;
 use super::streams::Streams;
+use crate::shares::Usage;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::topic::{NewRecord, OffsetRange, Retention, Seek};
 use longshore_wire::{Code, Failure};
@@ -49,6 +50,8 @@ pub struct Topic {
     records: u64,
     /// The size of the stored records, as the quota counts it.
     bytes: u64,
+    /// The part of `bytes` that each worker has appended, by its name.
+    pub(super) worker_bytes: Usage,
 }
 
 impl Topic {
@@ -117,6 +120,7 @@ impl Topic {
             oldest: OrdSet::new(),
             records: 0,
             bytes: 0,
+            worker_bytes: Usage::default(),
         }
     }
 
@@ -158,6 +162,7 @@ impl Topic {
         let first = placed.first().map(|(number, ..)| *number);
         placed.sort_by_key(|(number, ..)| (Some(*number) != first, *number));
         let mut ranges = Vec::with_capacity(1);
+        let bytes_before = self.bytes;
         for run in placed.chunk_by(|a, b| a.0 == b.0) {
             self.modify_partition(run[0].0, |partition| {
                 let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
@@ -176,6 +181,7 @@ impl Topic {
                 }
             });
         }
+        self.worker_bytes.add(node, self.bytes - bytes_before);
         self.appended += records.len() as u64;
         self.trim_to_size();
         ranges
@@ -221,9 +227,30 @@ impl Topic {
         }
     }
 
+    /// Adds a chunk from a snapshot to a partition.
+    pub(super) fn restore_chunk(&mut self, number: u32, chunk: Chunk) {
+        for record in chunk.records() {
+            self.worker_bytes.add(record.node, record.size() as u64);
+        }
+        self.modify_partition(number, |partition| partition.push(chunk));
+    }
+
+    /// Removes a partition's records below `offset`.
+    pub(super) fn trim(&mut self, number: u32, offset: u64) {
+        if let Some(partition) = self.partitions.get(&number).filter(|_| !self.worker_bytes.is_empty()) {
+            for record in partition.scan(0).take_while(|record| record.offset < offset) {
+                self.worker_bytes.subtract(record.node, record.size() as u64);
+            }
+        }
+        self.modify_partition(number, |partition| partition.trim(offset));
+    }
+
     /// Removes the oldest record across all partitions.
     fn pop(&mut self) {
         if let Some(&(_, number)) = self.oldest.get_min() {
+            if let Some(record) = self.partitions.get(&number).and_then(|partition| partition.oldest()) {
+                self.worker_bytes.subtract(record.node, record.size() as u64);
+            }
             self.modify_partition(number, Partition::pop);
         }
     }

@@ -19,13 +19,18 @@ pub(super) struct Fixture {
 impl Fixture {
     /// Creates the cluster at the current feature level, and deploys `app` with this data policy.
     pub(super) fn new(policy: &str) -> Self {
+        Self::at_level(policy, LEVEL)
+    }
+
+    /// Like [`Fixture::new`], but raises the feature level only to `cluster_level`. All nodes support the current one.
+    pub(super) fn at_level(policy: &str, cluster_level: u32) -> Self {
         let mut fixture = Self { state: cluster(3), placer: Placer::default(), reported_state: TaskState::Running };
         let node = NodeId::from_u128(1);
         let boot = RequestId::default();
         let level = LEVEL;
         let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
         fixture.run(Command::RegisterControl(control));
-        fixture.run(Command::SetLevel { level });
+        fixture.run(Command::SetLevel { level: cluster_level });
         for worker in 0..3 {
             fixture.run(Command::SetWorkerLevel { node: id(worker), boot, level });
         }

@@ -15,6 +15,7 @@ mod reservations;
 mod rights;
 mod scale;
 mod schedules;
+mod shares;
 mod tokens;
 mod topics;
 
