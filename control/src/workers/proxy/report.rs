@@ -87,6 +87,8 @@ mod tests {
             state,
             reported_epoch: Epoch(1),
             labels: Default::default(),
+            ignored_labels: Default::default(),
+            ignored_name: None,
             set_labels: Default::default(),
             platform: Default::default(),
             capacity: Default::default(),
