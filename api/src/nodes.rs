@@ -163,11 +163,14 @@ responses! {
         pub id: String,
         /// The name of the removed node.
         pub name: String,
-        /// True, unless `pending` is set.
+        /// True, unless `pending` or `pinned` is set.
         pub removed: bool,
         /// Only with `revoke`: why the worker, which is locked out, cannot be removed yet. Repeat the request.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub pending: Option<String>,
+        /// Only with `revoke`, and without `force`: the instances whose pinned data keeps the worker listed.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub pinned: Vec<String>,
         /// Tasks that may keep running until the machine shuts down or reconnects.
         pub may_still_run: Vec<String>,
         /// A warning about undelivered records in the worker's outbox.

@@ -67,8 +67,7 @@ pub(crate) enum Node {
         /// Remove a worker even if tasks without a lease may still be running on it. Power off its machine first
         #[arg(long)]
         force: bool,
-        /// For a stolen worker: revoke its credential even if it is connected, and list the secrets to replace. Implies
-        /// --force
+        /// For a stolen worker: revoke its credential even if it is connected, and list the secrets to replace
         #[arg(long)]
         revoke: bool,
     },

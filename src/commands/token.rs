@@ -2,11 +2,13 @@
 
 use super::{Remote, fleet};
 use crate::args::token::{Create, Scope, Token};
+use crate::commands::fleet::abbreviate_names;
 use crate::output::{self, Format, Table, cell, sanitize};
 use longshore_api::nodes;
 use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
 use longshore_wire::ClusterUri;
 use serde::Serialize;
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -53,7 +55,9 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
             })
         }
         Token::Revoke { name, cascade } => {
+            let before = if cascade { remote.api.call(tokens::LIST, []).await? } else { Vec::new() };
             let response = remote.api.call(tokens::REVOKE, [&name]).query(&RevokeQuery { cascade }).await?;
+            warn_of_survivors(&before, &response);
             remote.print(&response, print_revocation)
         }
     }
@@ -61,17 +65,42 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
 
 fn print_revocation(response: &TokenRevoked) -> anyhow::Result<()> {
     output::line(&format!("revoked token '{}'", sanitize(&response.name)))?;
-    if !response.cascade && !response.created_tokens.is_empty() {
-        output::line("The tokens that it has created stay valid. To revoke one with those that it has created:")?;
+    if response.cascade {
+        let print = |name: &String| output::line(&format!("revoked token '{}'", sanitize(name)));
+        return response.created_tokens.iter().try_for_each(print);
     }
-    for name in response.created_tokens.iter().map(|name| sanitize(name)) {
-        if response.cascade {
-            output::line(&format!("revoked token '{name}'"))?;
-        } else {
-            output::line(&format!("  longshore token revoke {name} --cascade"))?;
+    if response.created_tokens.is_empty() {
+        return Ok(());
+    }
+    output::line(&format!(
+        "The tokens that it has created stay valid: {}",
+        sanitize(&response.created_tokens.join(", "))
+    ))?;
+    output::line(&format!("To revoke them too, run `longshore token revoke {} --cascade`", sanitize(&response.name)))
+}
+
+/// Names what a cascade cannot reach. `before` lists the tokens from before it.
+fn warn_of_survivors(before: &[tokens::Token], response: &TokenRevoked) {
+    let revoked: HashSet<&String> = response.created_tokens.iter().chain([&response.name]).collect();
+    let since = before.iter().find(|token| token.name == response.name).map_or(0, |token| token.created);
+    let (mut used, mut unknown) = (Vec::new(), Vec::new());
+    for token in before {
+        if revoked.contains(&token.name) && token.used.is_some_and(|count| count > 0) {
+            used.push(sanitize(&token.name));
+        } else if !revoked.contains(&token.name) && token.created_by.is_none() && token.created >= since {
+            unknown.push(sanitize(&token.name));
         }
     }
-    Ok(())
+    if !used.is_empty() {
+        output::message(&format!(
+            "warning: the machines that have joined with {} keep their credentials; see `longshore events --kind token.used`",
+            abbreviate_names(&used)
+        ));
+    }
+    if !unknown.is_empty() {
+        let names = abbreviate_names(&unknown);
+        output::message(&format!("warning: these tokens have no recorded maker, and stay valid: {names}"));
+    }
 }
 
 /// The JSON output of `longshore token create`.

@@ -91,6 +91,9 @@ pub(crate) async fn join(globals: &Globals, mut args: Join) -> anyhow::Result<()
         timeout(globals.timeout, configure(&args, &token, &file)).await.map_err(timed_out)??;
 
     settings::warn_of_unsaved_variables(&file);
+    if !args.labels.is_empty() {
+        output::message("note: a cluster in strict mode ignores --labels; there, set them with `longshore node label`");
+    }
     let cluster = sanitize(&token.cluster);
     let command = format!("{} run -c {}", output::binary_name(), file.display());
     let is_started = has_service(&args.dir);

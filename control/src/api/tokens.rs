@@ -26,6 +26,8 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>
 }
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
+    // A node that has just started may not have applied the cluster's feature level.
+    api.read(Consistency::Linearizable).await?;
     let maker = maker(&api, input.extension(), input.extension());
     let NewToken { name, scope, expires_in_ms, uses, labels, replaces, selector } = input.body;
     let selector = selector.map(|text| Selector::parse_trusted(&text)).transpose()?.map(|parsed| parsed.to_string());
@@ -85,8 +87,13 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
 
 /// Describes the caller as the maker of a token, if the cluster's feature level can record that.
 fn maker(api: &Context, CallerName(name): CallerName, token: CallerToken) -> Option<Maker> {
-    let parent = token.digest.is_some().then(|| name.clone());
-    (api.group.state().level() >= IDENTITY).then_some(Maker { name, parent })
+    let state = api.group.state();
+    let mut ancestors = Vec::new();
+    if let Some(digest) = token.digest {
+        ancestors.extend_from_slice(state.auth().token_by_digest(digest).map_or(&[], Token::ancestors));
+        ancestors.push(name.clone());
+    }
+    (state.level() >= IDENTITY).then_some(Maker { name, ancestors })
 }
 
 /// Derives the verifier of a join token. The secret is random, so the minimum number of iterations is enough; they take

@@ -53,6 +53,12 @@ async fn wait_for_removal(remote: &Remote, id: &str, query: &RemoveNodeQuery) ->
 }
 
 fn print_removal(node: &str, response: &RemovedNode) {
+    if !response.pinned.is_empty() {
+        let (node, instances) = (sanitize(node), sanitize(&response.pinned.join(", ")));
+        output::message(&format!(
+            "{node} is locked out, and stays listed because it has the pinned data of {instances}. Replace it with `longshore token create NAME --scope join --replaces {node}`, or remove it with --force"
+        ));
+    }
     if !response.removed {
         return;
     }

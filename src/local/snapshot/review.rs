@@ -39,6 +39,7 @@ pub(in crate::local) fn print_next_steps(group: &NewGroup, dir: &ControlDir, clu
         "\nInstances, rollouts and secrets are as they were when this state was saved. Repeat later upgrades and rollbacks, and put\n\
           every secret that has changed since again: until then, new tasks and workers before 0.5.0 get its old value.",
     )?;
+    line("\nStrict mode is as it was then, too. If you turned it on later, run `longshore cluster strict on` again.")?;
     line(
         "\nApps may connect to the services that this state allows them. Repeat every later deploy that withdrew a right.",
     )?;

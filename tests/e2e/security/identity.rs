@@ -187,6 +187,31 @@ fn revoke_also_locks_out_a_worker_that_was_removed_before() {
 }
 
 #[test]
+fn revoke_locks_out_a_machine_that_has_joined_and_never_connected() {
+    let cluster = start_cluster();
+    let joined = join(&cluster, &create_token(&cluster, &["ulm"]), "ulm");
+    assert!(cluster.cli(0).json(&["node", "remove", "ulm", "--revoke"])["revoked_credentials"][0].is_string());
+    start(&cluster, &joined, "ulm").wait_log(&["was revoked"]);
+}
+
+#[test]
+fn revoked_worker_with_pinned_data_stays_listed_until_a_spare_replaces_it() {
+    let cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let _shop = add_worker(&cluster, "ulm", "");
+    let dir = cluster.dir.path().join("app-db");
+    apps::write(&dir, "db", SCRIPT);
+    fs::write(dir.join("app.toml"), fs::read_to_string(dir.join("app.toml")).unwrap() + "data = 'pinned'\n").unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
+    cli.text(&["flow", "start", "db", "--on", "one", "--wait"]);
+    let revoked = cli.json(&["node", "remove", "ulm", "--revoke"]);
+    assert!(revoked["removed"] == false && revoked["pinned"] == json!(["db"]), "{revoked}");
+    wait_state(&cluster, "ulm", "not_connected");
+    create_token(&cluster, &["spare", "--replaces", "ulm"]);
+    assert_eq!(cli.json(&["node", "remove", "ulm", "--revoke", "--force"])["removed"], true);
+}
+
+#[test]
 fn revocation_lists_the_tokens_that_a_token_has_created_and_can_cascade() {
     let cluster = start_cluster();
     let cli = cluster.cli(0);
@@ -202,9 +227,9 @@ fn revocation_lists_the_tokens_that_a_token_has_created_and_can_cascade() {
     assert_eq!([0, 1, 2].map(|index| &tokens[index]["created_by"]), ["socket", "ada", "ci"]);
 
     let text = cli.text(&["token", "revoke", "ada"]);
-    assert!(text.contains("token revoke ci --cascade") && text.contains("deploy"), "{text}");
+    assert!(text.contains("token revoke ada --cascade") && text.contains("ci, deploy"), "{text}");
     assert!(!create(&deploy, "probe").is_empty());
-    assert_eq!(cli.json(&["token", "revoke", "ci", "--cascade"])["created_tokens"], json!(["deploy", "probe"]));
+    assert_eq!(cli.json(&["token", "revoke", "ada", "--cascade"])["created_tokens"], json!(["ci", "deploy", "probe"]));
     assert!(create(&deploy, "late").is_empty());
     assert_eq!(cli.json(&["token", "list"]), json!([]));
 }

@@ -102,7 +102,7 @@ fn addressed_roles(state: &State, node: &Node, name: &str, change: &NodeUpdate) 
         && state.auth().has_chosen_name(node)
     {
         let message = format!(
-            "'{name}' names a control node (short id {}) and a worker (short id {}) that chose this name when it joined, and may be another machine; label each by its short id",
+            "'{name}' names a control node (short id {}) and a worker (short id {}) with a credential of its own, which may be another machine; label each by its short id",
             control.short_id, node.short_id
         );
         return Err(Failure::new(Code::Conflict, message));

@@ -35,10 +35,17 @@ pub(super) async fn remove(
             }
             _ => (),
         }
+        let unused = state.auth().unused_credentials(&name);
+        if must_revoke && !unused.is_empty() {
+            for credential in &unused {
+                api.group.propose_one(Command::RevokeCredential { credential: credential.clone() }).await?;
+            }
+            return Ok(RemovedNode { name, removed: true, revoked_credentials: unused, ..RemovedNode::default() });
+        }
     }
     let machine = state.nodes().find_machine(&name)?;
     if query.revoke {
-        return Ok(lock_out(&api, &state, check_revocable(&state, &machine)?).await?);
+        return Ok(lock_out(&api, &state, check_revocable(&state, &machine)?, &query).await?);
     }
     let mut response = RemovedNode::default();
     // Check both roles first, so that neither is removed unless both can be. The response describes the last one, which
@@ -88,20 +95,33 @@ async fn remove_absent(
     Ok(response)
 }
 
-/// Revokes a worker's credentials at once, and removes it unless it may still hold a lease.
-async fn lock_out(api: &Context, before: &State, worker: &Node) -> Result<RemovedNode, Failure> {
+/// Revokes a worker's credentials at once, and removes it unless it may still hold a lease. Without `force`, a worker with
+/// pinned data keeps its record, so that a spare can take its place and no instance starts empty.
+async fn lock_out(
+    api: &Context,
+    before: &State,
+    worker: &Node,
+    query: &RemoveNodeQuery,
+) -> Result<RemovedNode, Failure> {
     let revoked_credentials = revoke_credentials(api, before, worker.id).await?;
     let is_gone = |state: &State| state.nodes().node(worker.id).is_none_or(Node::is_disconnected);
     let _ = timeout(DISCONNECT_TIMEOUT, api.group.changed().wait_for(|()| is_gone(&api.group.state()))).await;
-    let pending = if is_gone(&api.group.state()) {
+    let mut pinned = Vec::from_iter(before.flows().instances_pinned_to(worker.id).iter().map(ToString::to_string));
+    if query.force {
+        pinned.clear();
+    }
+    let pending = if !pinned.is_empty() {
+        None
+    } else if is_gone(&api.group.state()) {
         api.group.propose_one(Command::RemoveNode { node: worker.id }).await.err().map(|failure| failure.message)
     } else {
         Some(format!("the session of '{}' has not been closed yet", worker.name))
     };
     let unfinished = before.flows().tasks_on(worker.id).filter(|task| !task.state().is_final());
     Ok(RemovedNode {
-        removed: pending.is_none(),
+        removed: pending.is_none() && pinned.is_empty(),
         pending,
+        pinned,
         outbox_warning: outbox::node_warning(before, worker),
         revoked_credentials,
         secrets: before.flows().exposed_secrets(worker).iter().map(describe_secret).collect(),

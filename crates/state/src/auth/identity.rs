@@ -204,6 +204,13 @@ impl Auth {
         found.into_values().collect()
     }
 
+    /// The valid credentials of the machines that have joined under this name, and have never connected.
+    pub fn unused_credentials(&self, name: &str) -> Vec<String> {
+        let valid = self.credentials().filter(|entry| entry.role == Role::Worker && entry.revoked_ms.is_none());
+        let unused = valid.filter(|entry| matches!(&entry.holder, Some(Holder::Awaited(awaited)) if awaited == name));
+        unused.map(|entry| entry.name.clone()).collect()
+    }
+
     /// Stores the name and labels of a worker that has no record in its own credentials, so that it returns with them.
     pub(crate) fn retain_identity(&mut self, node: NodeId, name: &str, labels: &Labels) {
         // What a replaced worker had belongs to its successor.

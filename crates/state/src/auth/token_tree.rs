@@ -1,7 +1,7 @@
 //! Removes tokens, and tracks which token has created which.
 //!
-//! A token's parent always exists: a removal hands its children to the grandparent. So the holder of a leaked token
-//! cannot hide a token behind one that expires or is revoked, and a reused name inherits nothing.
+//! A token records the names of all its ancestors. So the holder of a leaked token cannot hide another one by revoking
+//! those in between, or the leaked one itself.
 
 use crate::auth::Auth;
 use crate::auth::tokens::Token;
@@ -9,25 +9,28 @@ use crate::outcome::{Outcome, Reply};
 use longshore_util::sort::DynSort as _;
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 /// How many expired or used-up tokens are retained, so that their holders learn why they are rejected, and an
 /// interrupted join can resume.
 const MAX_SPENT_TOKENS: usize = 100;
+
+/// How many generations of tokens may descend from one: five years of a token that replaces itself every month.
+pub(super) const MAX_ANCESTORS: usize = 64;
 
 /// The origin of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Maker {
     /// The caller's name, as in the audit event.
     pub name: String,
-    /// The token that made it. When that one is removed, its own parent takes its place.
-    pub parent: Option<String>,
+    /// The names of the tokens that it descends from, ending with the one that made it. They may no longer exist.
+    pub ancestors: Vec<String>,
 }
 
 impl Token {
-    pub(super) fn parent(&self) -> Option<&str> {
-        self.maker.as_ref()?.parent.as_deref()
+    /// See [`Maker::ancestors`].
+    pub fn ancestors(&self) -> &[String] {
+        self.maker.as_ref().map_or(&[], |maker| &maker.ancestors)
     }
 
     /// When the token was used up or expired; `None` while it is valid.
@@ -40,22 +43,10 @@ impl Token {
 }
 
 impl Auth {
-    /// The names of the tokens that this one has created, directly or through others. Makers come first.
+    /// The names of the tokens that one of this name has created, directly or through others.
     pub fn tokens_created_by(&self, name: &str) -> Vec<String> {
-        let mut children = BTreeMap::<&str, Vec<String>>::new();
-        for token in self.tokens() {
-            if let Some(parent) = token.parent() {
-                children.entry(parent).or_default().push(token.name.clone());
-            }
-        }
-        let mut created = children.remove(name).unwrap_or_default();
-        let mut visited = 0;
-        while let Some(maker) = created.get(visited) {
-            let next = children.remove(maker.as_str());
-            created.extend(next.unwrap_or_default());
-            visited += 1;
-        }
-        created
+        let descendants = self.tokens().filter(|token| token.ancestors().iter().any(|ancestor| ancestor == name));
+        descendants.filter(|token| token.name != name).map(|token| token.name.clone()).collect()
     }
 
     pub(crate) fn revoke_token(&mut self, name: &str) -> Outcome {
@@ -69,9 +60,11 @@ impl Auth {
         Ok(Reply::Done)
     }
 
+    /// Revokes a token's descendants, and the token if it still exists.
     pub(crate) fn revoke_token_tree(&mut self, name: &str) -> Outcome {
-        self.remove_tokens(&self.tokens_created_by(name));
-        self.revoke_token(name)
+        let created = self.tokens_created_by(name);
+        self.remove_tokens(&created);
+        if created.is_empty() || self.tokens.contains_key(name) { self.revoke_token(name) } else { Ok(Reply::Done) }
     }
 
     /// Removes all but the most recently spent tokens, except those named in `in_use`.
@@ -88,22 +81,9 @@ impl Auth {
     }
 
     fn remove_tokens(&mut self, names: &[String]) {
-        let before = self.tokens.clone();
         for name in names {
             if let Some(token) = self.tokens.remove(name) {
                 self.token_digests.remove(&(token.digest, name.clone()));
-            }
-        }
-        let removed = BTreeSet::from_iter(names.iter().map(String::as_str));
-        for token in before.values().filter(|token| !removed.contains(token.name.as_str())) {
-            let mut parent = token.parent();
-            while let Some(gone) = parent.filter(|name| removed.contains(name)) {
-                parent = before.get(gone).and_then(|token| token.parent());
-            }
-            if parent != token.parent()
-                && let Some(maker) = self.tokens.get_mut(&token.name).and_then(|it| Arc::make_mut(it).maker.as_mut())
-            {
-                maker.parent = parent.map(str::to_owned);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, is_valid_name};
-use crate::auth::token_tree::Maker;
+use crate::auth::token_tree::{MAX_ANCESTORS, Maker};
 use crate::nodes::selector::Selector;
 use crate::nodes::settings::check_set_labels;
 use crate::outcome::{ApplyContext, Outcome, Reply};
@@ -154,8 +154,14 @@ impl Auth {
             let message = format!("token '{}' already exists; revoke it first, or choose another name", token.name);
             return Err(Failure::new(Code::Conflict, message));
         }
-        if token.parent().is_some_and(|parent| !self.tokens.contains_key(parent)) {
+        if token.ancestors().last().is_some_and(|parent| !self.tokens.contains_key(parent)) {
             return Err(Failure::new(Code::Unauthenticated, "the token was revoked"));
+        }
+        if token.ancestors().len() > MAX_ANCESTORS {
+            let message = format!(
+                "the caller's token descends from {MAX_ANCESTORS} others, which is the limit; use an older token, or a control node's socket"
+            );
+            return Err(Failure::new(Code::TooLarge, message));
         }
         let limit = if self.nodes.level() >= IDENTITY { MAX_TOKENS } else { LEGACY_MAX_TOKENS };
         if self.tokens.len() >= limit {

@@ -28,8 +28,10 @@ pub(super) fn join_token(name: &str, labels: &str, replaces: Option<NodeId>) -> 
     Token { scope: Scope::Join, join: Some(grant), ..token(name) }
 }
 
-fn made_by(parent: &str, name: &str) -> Token {
-    Token { maker: Some(Maker { name: parent.into(), parent: Some(parent.into()) }), ..token(name) }
+/// `ancestors` has their names, separated by spaces.
+fn made_by(ancestors: &str, name: &str) -> Token {
+    let ancestors = Vec::from_iter(ancestors.split(' ').map(str::to_owned));
+    Token { maker: Some(Maker { name: ancestors.last().unwrap().clone(), ancestors }), ..token(name) }
 }
 
 fn create(state: &mut State, token: Token) -> Result<(), Code> {
@@ -37,24 +39,27 @@ fn create(state: &mut State, token: Token) -> Result<(), Code> {
 }
 
 #[test]
-fn cascade_reaches_past_removed_makers_and_not_through_a_reused_name() {
+fn cascade_reaches_past_revoked_and_pruned_makers() {
     let mut fixture = Fixture::new("keep");
     let expired = |token| Token { expires_ms: Some(0), ..token };
-    let chain = [token("leak"), made_by("leak", "a"), made_by("a", "b"), made_by("b", "c"), made_by("c", "d")];
+    let chain = [token("leak"), made_by("leak", "a"), made_by("leak a", "b"), made_by("leak a b", "c")];
     for token in chain {
         create(&mut fixture.state, if token.name == "b" { expired(token) } else { token }).unwrap();
     }
     fixture.run(Command::RevokeToken { name: "a".into() });
-    assert_eq!(create(&mut fixture.state, made_by("a", "late")), Err(Code::Unauthenticated));
+    assert_eq!(create(&mut fixture.state, made_by("leak a", "late")), Err(Code::Unauthenticated));
     for token in (0..100).map(|number| expired(token(&format!("x{number}")))).chain([token("a")]) {
         create(&mut fixture.state, token).unwrap();
     }
     fixture.reload();
-    assert_eq!(fixture.state.auth().tokens_created_by("leak"), ["c", "d"], "`b` was pruned");
-    assert!(fixture.state.auth().tokens_created_by("a").is_empty());
+    assert_eq!(fixture.state.auth().tokens_created_by("leak"), ["c"], "`b` was pruned");
+    fixture.run(Command::RevokeToken { name: "leak".into() });
     fixture.run(Command::RevokeTokenTree { name: "leak".into() });
     let is_valid = |name| fixture.state.auth().token_by_digest(token(name).digest).is_some();
-    assert_eq!(["leak", "c", "d", "a"].map(is_valid), [false, false, false, true]);
+    assert_eq!(["leak", "c", "a"].map(is_valid), [false, false, true]);
+    let again = commit(&mut fixture.state, Command::RevokeTokenTree { name: "leak".into() });
+    assert_eq!(again.unwrap_err().code, Code::NotFound);
+    assert_eq!(create(&mut fixture.state, made_by(&["a"; 65].join(" "), "deep")), Err(Code::TooLarge));
 }
 
 #[test]
