@@ -150,6 +150,9 @@ responses! {
         /// The flow's Compose files. Absent if Compose finds them by their usual names.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub compose: Vec<String>,
+        /// The instance of the app, or its flow, whose data the tasks read.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub data_from: Option<String>,
     }
 
     /// A health check. Exactly one of `http`, `tcp` and `command` is set.
@@ -178,6 +181,9 @@ responses! {
         pub time_zone: String,
         /// The time after which a run is stopped, in milliseconds.
         pub timeout_ms: Option<u64>,
+        /// The time without a successful run that counts as a problem, in milliseconds.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub overdue_ms: Option<u64>,
     }
 
     /// The memory and CPU that placement sets aside for one task.

@@ -246,5 +246,7 @@ enums! {
         DuplicateName,
         /// A restore may have undone revocations of credentials, tokens or secrets. Listed until it is dismissed.
         AccessRestored,
+        /// A scheduled flow has had no successful run for longer than its `schedule.overdue`.
+        RunOverdue,
     }
 }

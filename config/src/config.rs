@@ -260,6 +260,8 @@ pub struct Worker {
     pub outbox: u64,
     /// Whether the link is metered. If so, an idle worker sends less traffic, and its loss is detected later.
     pub metered: bool,
+    /// Whether tasks' output is also written to systemd's journal.
+    pub journal: bool,
 }
 
 impl Worker {
@@ -282,6 +284,7 @@ impl Default for Worker {
             download_rate: None,
             outbox: 1024 * 1024 * 1024,
             metered: false,
+            journal: false,
         }
     }
 }

@@ -244,3 +244,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: longshore, service: shop/sql, flow_instance: till }
             exp_annotations: { summary: "Tasks of till cannot connect; `longshore service show shop/sql` says why." }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_scheduled_runs_overdue{job="longshore",instance="c1",flow_instance="backup"}', values: 0x9 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreRunOverdue, eval_time: 14m }
+      - alertname: LongshoreRunOverdue
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: longshore, flow_instance: backup }
+            exp_annotations: { summary: "Tasks of backup have had no successful run for too long." }

@@ -81,6 +81,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The backlog of {{ $labels.flow_instance }} has been growing for an hour."
+      - alert: LongshoreRunOverdue
+        expr: max without (instance) (longshore_scheduled_runs_overdue) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Tasks of {{ $labels.flow_instance }} have had no successful run for too long."
       - alert: LongshoreRolloutFailed
         expr: max without (instance) (longshore_rollout_failed) > 0
         for: 5m

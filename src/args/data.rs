@@ -1,7 +1,7 @@
 //! Arguments of `longshore data`.
 
 use super::fleet::WorkerSelection;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use std::path::PathBuf;
 
 /// The subcommands of `longshore data`.
@@ -17,7 +17,7 @@ pub(crate) enum Data {
     Remove(DataTarget),
     /// Restore an instance's data that `app remove` set aside
     Restore(DataTarget),
-    /// Download an instance's data from a worker as a tar
+    /// Download an instance's data as a tar, from one worker or from many
     Save(SaveData),
     /// Replace an instance's data on a worker with the content of a tar, and set the existing data aside
     Load(LoadData),
@@ -41,13 +41,9 @@ pub(crate) struct DataTarget {
     pub(crate) copy: Option<u64>,
 }
 
-/// The arguments that `longshore data save` and `longshore data load` share.
+/// The options that `longshore data save` and `longshore data load` share.
 #[derive(Debug, Args)]
-pub(crate) struct TransferTarget {
-    /// Name of the instance, as shown by `longshore data list`
-    pub(crate) instance: String,
-    /// Name, node id or short id of the worker
-    pub(crate) node: String,
+pub(crate) struct TransferOptions {
     /// App of an instance that is not started, if it cannot be inferred
     #[arg(long, value_name = "APP[/FLOW]")]
     pub(crate) app: Option<String>,
@@ -58,21 +54,39 @@ pub(crate) struct TransferTarget {
 
 /// The command-line arguments of `longshore data save`.
 #[derive(Debug, Args)]
+#[command(override_usage = "longshore data save [OPTIONS] <INSTANCE> <NODE> <FILE>\n       \
+longshore data save [OPTIONS] <INSTANCE> <--where SELECTOR|--all> --dir <DIR>")]
+#[command(group = ArgGroup::new("many").args(["selector", "all"]).requires("dir"))]
 pub(crate) struct SaveData {
-    #[command(flatten)]
-    pub(crate) target: TransferTarget,
+    /// Name of the instance, as shown by `longshore data list`
+    pub(crate) instance: String,
+    /// Name, node id or short id of the worker
+    #[arg(required_unless_present_any = ["many", "dir"], conflicts_with_all = ["many", "dir", "batch"])]
+    pub(crate) node: Option<String>,
     /// Uncompressed tar to write, or `-` for standard output
-    pub(crate) file: PathBuf,
+    #[arg(required_unless_present_any = ["many", "dir"])]
+    pub(crate) file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) selection: WorkerSelection,
+    /// Directory that gets a file INSTANCE-NODE.tar from each selected worker, by default 4 at a time
+    #[arg(long, requires = "many")]
+    pub(crate) dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) options: TransferOptions,
     /// Save the set-aside copy with this id instead of the current data
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", conflicts_with = "many")]
     pub(crate) copy: Option<u64>,
 }
 
 /// The command-line arguments of `longshore data load`.
 #[derive(Debug, Args)]
 pub(crate) struct LoadData {
-    #[command(flatten)]
-    pub(crate) target: TransferTarget,
+    /// Name of the instance, as shown by `longshore data list`
+    pub(crate) instance: String,
+    /// Name, node id or short id of the worker
+    pub(crate) node: String,
     /// Tar to read, plain or compressed with gzip, xz or zstd; `-` for standard input
     pub(crate) file: PathBuf,
+    #[command(flatten)]
+    pub(crate) options: TransferOptions,
 }

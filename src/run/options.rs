@@ -251,6 +251,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         download_rate: config.worker.download_rate,
         outbox_bytes: config.worker.outbox,
         metered: config.worker.metered,
+        journal: config.worker.journal,
         forward: config.worker.forward.clone(),
         shell: config.worker.shell,
         max_connections: config.worker.max_connections,

@@ -1,5 +1,6 @@
 //! Changes to running instances must not take a site down: preparation, local rollback, canaries, windows and secrets.
 
+mod backups;
 mod canaries;
 mod catching_up;
 mod data;

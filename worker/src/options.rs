@@ -53,6 +53,8 @@ pub struct Options {
     pub outbox_bytes: u64,
     /// Whether the network link is metered. If so, an idle worker sends less traffic.
     pub metered: bool,
+    /// Whether tasks' output is copied to systemd's journal.
+    pub journal: bool,
     /// Keepalive settings and limits for sessions.
     pub session: SessionOptions,
     /// Backoff between attempts to connect to the cluster.

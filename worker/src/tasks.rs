@@ -21,6 +21,7 @@ mod foreign_binary;
 mod guard;
 mod health;
 mod janitor;
+mod journal;
 mod lineage;
 mod log;
 mod log_filter;
@@ -70,11 +71,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
 
 /// Capacity of the actor's mailbox. It equals the maximum number of in-flight requests in a session.
 const MAILBOX_CAPACITY: usize = 1024;
 /// Default time between SIGTERM and SIGKILL.
 pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How often a request that waits for a line looks at the log. The guard that writes it is another process.
+const LOG_WAIT_INTERVAL: Duration = Duration::from_millis(100);
 /// Limits concurrent log reads, so that readers leave blocking threads free for writing task files.
 static LOG_READ_PERMITS: Semaphore = Semaphore::const_new(4);
 
@@ -100,6 +104,8 @@ pub(crate) struct Context {
     pub(crate) runtimes: Runtimes,
     /// Whether the link to the cluster is metered.
     pub(crate) metered: bool,
+    /// Whether tasks' output is copied to the journal.
+    pub(crate) journal: bool,
     pub(crate) cluster_clock: clock::ClusterClock,
 }
 
@@ -211,21 +217,32 @@ impl Supervisor {
         self.statuses.clone()
     }
 
-    /// Reads a page of a task's log. The log remains readable after the task has exited.
+    /// Reads a page of a task's log, or waits for one as long as the request allows. The log remains readable after the task has exited.
     ///
     /// # Errors
     /// [`Code::NotFound`] if the task has no log on this worker.
-    pub(crate) async fn read_log(&self, request: LogRequest) -> Result<LogPage, Failure> {
+    pub(crate) async fn read_log(&self, mut request: LogRequest) -> Result<LogPage, Failure> {
         let not_found =
             Failure::new(Code::NotFound, format!("no log found for task '{}' on this worker", request.task));
         if !is_valid_task_id(&request.task) {
             return Err(not_found);
         }
         let dir = self.context.data_dir.task_dir(&request.task).join(log::DIR_NAME);
-        let _permit = LOG_READ_PERMITS.acquire().await;
-        let page = blocking(move || log_page::read(&dir, &request)).await;
-        page.map_err(|error| Failure::new(Code::Internal, format!("cannot read the task log: {error}")))?
-            .ok_or(not_found)
+        let started_at = Instant::now();
+        loop {
+            let permit = LOG_READ_PERMITS.acquire().await;
+            let (dir, attempt) = (dir.clone(), request.clone());
+            let page = blocking(move || log_page::read(&dir, &attempt)).await;
+            drop(permit);
+            let page =
+                page.map_err(|error| Failure::new(Code::Internal, format!("cannot read the task log: {error}")))?;
+            let has_news = page.as_ref().is_some_and(|page| !page.lines.is_empty() || page.missed > 0);
+            if has_news || started_at.elapsed() >= Duration::from_millis(request.wait_ms) {
+                return page.ok_or(not_found);
+            }
+            request.from = page.map(|page| page.next).or(request.from);
+            sleep(LOG_WAIT_INTERVAL).await;
+        }
     }
 
     /// Queues a command from the owner, and returns a future for its result. Commands execute in the order of these

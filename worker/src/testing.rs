@@ -128,6 +128,7 @@ pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -
         name: "w1".into(),
         allowed_users: Vec::new(),
         metered: false,
+        journal: false,
         runtimes: Runtimes::detect(&["exec".into()], longshore_upgrade::Upgrader::disabled("this is a test")),
         cluster_clock: Default::default(),
     };

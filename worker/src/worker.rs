@@ -94,6 +94,7 @@ impl Worker {
             name: options.name.clone(),
             runtimes,
             metered: options.metered,
+            journal: options.journal,
         };
         let started = Supervisor::start(context, &background).await;
         let supervisor = started.map_err(|source| StartError::DataDir { path: data_dir.tasks_dir(), source })?;

@@ -33,6 +33,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("worker.download_rate", r#""512KiB""#),
     ("worker.outbox", r#""1GiB""#),
     ("worker.metered", "true"),
+    ("worker.journal", "true"),
     ("snapshots.folder", r#""/var/backups/longshore""#),
 ];
 

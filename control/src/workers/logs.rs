@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The logs stay on the workers. A reader holds a position and about one page per worker, so it resumes exactly where
-//! it was when a worker reconnects. The state does not retain finished tasks, so every worker is queried at least once.
+//! it was when a worker reconnects. Once a followed task is silent, its worker holds the request until there is a line.
+//! The state does not retain finished tasks, so every worker is queried at least once.
 
 mod source;
 
@@ -24,6 +25,7 @@ use source::LogSource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 /// The memory budget of all log readers on this node. One caller can use half of it.
@@ -34,7 +36,12 @@ const PAGE_BYTES_PER_READER: usize = 4 * 1024 * 1024;
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 /// Time for a worker to return one page of log lines.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a followed task is polled for new lines.
+/// How long a worker holds the request for a silent task's next line.
+const WAIT_TIME_MS: u64 = 120_000;
+/// The number of such requests of all readers, which is half of what a session between control nodes allows. Beyond
+/// that, silent tasks are polled.
+const MAX_WAITING_REQUESTS: usize = 8192;
+/// How often a followed task that is not silent is asked for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// With many tasks the interval grows, so that an idle reader costs at most 1,000 requests per second.
 const POLL_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
@@ -105,6 +112,7 @@ pub(crate) struct Logs {
     group: Group,
     requests: WorkerRequests,
     memory: Budget,
+    wait_permits: Arc<Semaphore>,
 }
 
 /// A worker's id, and its response to a request for one page of log lines.
@@ -121,6 +129,9 @@ pub(crate) struct LogReader {
     sources: BTreeMap<NodeId, LogSource>,
     /// Requests to workers that were unreachable. They run in the background, so they never delay a step.
     retries: JoinSet<PageReply>,
+    /// Requests for the next line of silent tasks, each with the number that its source gave it.
+    waits: JoinSet<(u64, PageReply)>,
+    wait_permits: Arc<Semaphore>,
     next_poll: Instant,
     /// Whether more output may arrive.
     is_following: bool,
@@ -128,7 +139,8 @@ pub(crate) struct LogReader {
 
 impl Logs {
     pub(crate) fn new(group: Group, requests: WorkerRequests) -> Self {
-        Self { group, requests, memory: Budget::new("log readers", MEMORY_BUDGET_BYTES) }
+        let wait_permits = Arc::new(Semaphore::new(MAX_WAITING_REQUESTS));
+        Self { group, requests, memory: Budget::new("log readers", MEMORY_BUDGET_BYTES), wait_permits }
     }
 
     /// Creates a reader at the start of the selected output.
@@ -151,6 +163,8 @@ impl Logs {
             memory,
             sources: selection.workers(&state).into_iter().filter(should_query).map(source).collect_map(),
             retries: JoinSet::new(),
+            waits: JoinSet::new(),
+            wait_permits: Arc::clone(&self.wait_permits),
             next_poll: Instant::now(),
             is_following: selection.follow != Follow::No,
             selection,
@@ -246,9 +260,6 @@ impl LogReader {
         for node in tasks.keys().filter_map(|worker| state.nodes().node(*worker)) {
             self.sources.entry(node.id).or_insert_with(|| LogSource::new(&selection.instance, node, None));
         }
-        for (worker, source) in &mut self.sources {
-            source.update_task(tasks.get(worker).map(|task| (task.revision, has_finished(task))));
-        }
         let should_run = state
             .flows()
             .instance(&selection.instance)
@@ -258,6 +269,25 @@ impl LogReader {
         let may_write = |task: &&Task| !has_finished(task) && (should_run || !is_disconnected(task));
         let expects_output = selection.follow == Follow::Forever || awaits_task || tasks.values().any(may_write);
         self.is_following = expects_output && !selection.has_ended();
+        for (worker, source) in &mut self.sources {
+            let task = tasks.get(worker).map(|task| (task.revision, has_finished(task)));
+            let may_wait = self.is_following && source.is_silent(task);
+            if may_wait && source.is_waiting() {
+                continue;
+            }
+            if may_wait && let Ok(permit) = Arc::clone(&self.wait_permits).try_acquire_owned() {
+                let number = source.start_wait();
+                // The first line is enough, since the task is then polled again.
+                let request = LogRequest { wait_ms: WAIT_TIME_MS, ..source.page_request(selection, 1) };
+                let reply = request_page(self.requests.clone(), *worker, request);
+                self.waits.spawn(async move {
+                    let _permit = permit;
+                    (number, reply.await)
+                });
+            } else {
+                source.update_task(task);
+            }
+        }
         self.next_poll =
             Instant::now() + POLL_INTERVAL.max(POLL_INTERVAL_PER_TASK * u32::try_from(tasks.len()).unwrap_or(u32::MAX));
     }
@@ -272,6 +302,12 @@ impl LogReader {
         while let Some(retried) = self.retries.try_join_next() {
             let reply = retried.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
             self.handle_reply(reply, &mut status_items);
+        }
+        while let Some(waited) = self.waits.try_join_next() {
+            let (number, reply) = waited.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
+            if self.sources.get(&reply.0).is_some_and(|source| source.is_waiting_for(number)) {
+                self.handle_reply(reply, &mut status_items);
+            }
         }
         let mut due = Vec::new();
         for (worker, source) in &mut self.sources {
@@ -324,7 +360,7 @@ async fn request_page(requests: WorkerRequests, worker: NodeId, request: LogRequ
         class: class::LOGS.to_owned(),
         body: encode(&request).into(),
         hop: Hop::Allowed,
-        deadline: Instant::now() + PAGE_TIMEOUT,
+        deadline: Instant::now() + PAGE_TIMEOUT + Duration::from_millis(request.wait_ms),
     };
     let decode_failure = |error| Failure::new(Code::Corrupt, format!("cannot decode the worker's response: {error}"));
     (worker, requests.send(&request).await.and_then(|body| decode(&body).map_err(decode_failure)))

@@ -1,6 +1,7 @@
 //! Parses and validates `app.toml`, the user-written description of an app.
 
 mod compose;
+mod data_from;
 pub(crate) mod diagnostics;
 mod pitfalls;
 mod reserve;
@@ -139,6 +140,8 @@ struct RawFlow {
     /// The policy for the task's data directory.
     #[serde(default)]
     data: DataPolicy,
+    /// The instance or flow whose data the tasks may read.
+    data_from: Option<String>,
     /// The topics that the flow's tasks may access.
     #[serde(default)]
     topics: Vec<Spanned<toml::Value>>,
@@ -224,7 +227,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         let reason = "no flow is defined; add a [flows.main] table with an entry".to_owned();
         return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, reason });
     }
-    Ok(AppToml {
+    let app = AppToml {
         name: raw.name.map(Spanned::into_inner),
         runtime,
         build: raw.build,
@@ -233,7 +236,9 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         requests,
         watch,
         file: SourceFile { path: path.to_owned(), text: text.to_owned() },
-    })
+    };
+    app.check_data_from()?;
+    Ok(app)
 }
 
 /// The file being parsed. Its methods convert raw values and attach the line and key to each error.
@@ -398,6 +403,7 @@ impl Source<'_> {
             compose: self.compose_files(raw.compose)?,
             topic_rights: topics.rights,
             keys: raw.keys,
+            data_from: raw.data_from,
         };
         let runtime = (is_compose || runtime != app_runtime).then(|| runtime.to_owned());
         let reserve = self.reserve(raw.reserve)?;

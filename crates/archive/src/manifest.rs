@@ -94,6 +94,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         template::check_names(&flow.settings.env, &flow.settings.files)
             .and_then(|()| check_secrets(&flow.secrets))
             .and_then(|()| service::check(&flow.settings))
+            .and_then(|()| flow.settings.data_from.iter().try_for_each(|source| check_name("instance", source)))
             .or_else(|reason| invalid(&format!("is invalid: {reason}")))?;
         if let Some(path) = flow.settings.files.values().find(|path| find_file(&files, path).is_none()) {
             return invalid(&format!("uses the template '{path}', which is not in the archive; add it to `include`"));

@@ -3,6 +3,7 @@
 pub(crate) mod apps;
 pub(crate) mod assign;
 pub(crate) mod data;
+pub(crate) mod data_from;
 pub(crate) mod delivery;
 pub(crate) mod deployments;
 pub(crate) mod exclusive;
@@ -12,6 +13,7 @@ pub(crate) mod instances;
 pub(crate) mod legacy;
 pub(crate) mod numbered_specs;
 pub(crate) mod options;
+pub(crate) mod overdue;
 pub(crate) mod record;
 pub(crate) mod reports;
 pub(crate) mod reservations;

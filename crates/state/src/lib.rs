@@ -64,6 +64,7 @@ pub use flows::options::{
     Batch, Canary, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults, RolloutGates,
     UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
 };
+pub use flows::overdue::OverdueRun;
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 pub use flows::rollout::{Rollout, RolloutPlan, RolloutState, Update, VersionWarning};
 pub use flows::secrets::{ExposedSecret, OutdatedSecret, SecretResolver, SecretRollout, SecretRolloutKind};

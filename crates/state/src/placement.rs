@@ -74,6 +74,8 @@ struct Requirements {
     /// The feature level that a worker needs. Under `--on all`, a worker below it gets a task that stays pending.
     /// Otherwise the worker is skipped.
     level: u32,
+    /// Under `data_from`, the app and the instance of which the worker must have a task.
+    source: Option<(String, String)>,
     /// What a new task reserves.
     reserve: Resources,
     /// The ports that no other task on the worker may serve.
@@ -92,6 +94,7 @@ impl Requirements {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime_of(flow).clone(),
             level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
+            source: state.flows.data_source(instance, instance.version).map(|it| (instance.app.clone(), it.to_owned())),
             reserve: state.flows.new_task_reservation(instance),
             ports: state.flows.new_task_ports(instance),
             other_selectors: instance
@@ -105,9 +108,16 @@ impl Requirements {
         })
     }
 
-    /// Whether a worker offers the runtime, matches the selector, and is not draining.
-    fn are_met_by(&self, node: &Node) -> bool {
-        node.runtimes.contains(&self.runtime) && !node.is_draining() && self.selector.matches(node, node.state)
+    /// Whether a worker offers the runtime, matches the selector, has the source, and is not draining.
+    fn are_met_by(&self, state: &State, node: &Node) -> bool {
+        node.runtimes.contains(&self.runtime)
+            && !node.is_draining()
+            && self.selector.matches(node, node.state)
+            && self.has_source_on(state, node)
+    }
+
+    fn has_source_on(&self, state: &State, node: &Node) -> bool {
+        self.source.as_ref().is_none_or(|(app, source)| state.flows.has_source_task(app, source, node))
     }
 
     /// Whether a task stays until a rollout wave (a batch of task updates) removes it, even though its worker does not
@@ -162,6 +172,15 @@ impl Placer {
         commands
     }
 
+    /// Each instance with `data_from`, and the source that it was last planned with.
+    fn readers<'a>(&self, state: &'a State) -> Vec<(&'a Instance, String)> {
+        let reader = |(name, tracker): (&String, &InstanceTracker)| {
+            let (_, source) = tracker.requirements.as_ref()?.source.as_ref()?;
+            Some((state.flows.instance(name)?, source.clone()))
+        };
+        self.instances.iter().filter_map(reader).collect()
+    }
+
     /// Compares the state with that of the last plan, and updates the workers' loads and the workers to re-examine.
     fn track_changes(&mut self, state: &State) {
         let is_legacy = state.flows.has_legacy_rollouts();
@@ -170,8 +189,15 @@ impl Placer {
                 Self { only_instance: self.only_instance.take(), now_ms: self.now_ms, is_legacy, ..Self::default() };
         }
         let last_state = std::mem::replace(&mut self.last_state, state.for_placer());
-        let changed_instances: Vec<&String> =
+        let mut changed_instances: Vec<&String> =
             last_state.flows.instances.diff(&state.flows.instances).map(|item| diff_key(&item)).collect();
+        let readers = self.readers(state);
+        for (reader, source) in &readers {
+            let current = state.flows.data_source(reader, reader.for_placement().version);
+            if current != Some(source) && !changed_instances.contains(&&reader.name) {
+                changed_instances.push(&reader.name);
+            }
+        }
         for name in &changed_instances {
             self.instances.remove(*name);
             self.load.update_instance(&last_state, state, name);
@@ -195,8 +221,11 @@ impl Placer {
             if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item {
                 self.load.add_task(state, new);
             }
-            if let Some(tracker) = self.instances.get_mut(&**instance) {
-                tracker.changed.push(*node);
+            let its_readers = readers.iter().filter(|(_, source)| **source == **instance);
+            for name in its_readers.map(|(reader, _)| reader.name.as_str()).chain([&**instance]) {
+                if let Some(tracker) = self.instances.get_mut(name) {
+                    tracker.changed.push(*node);
+                }
             }
         }
         for item in last_state.flows.locations.all.diff(&state.flows.locations.all) {
@@ -245,7 +274,7 @@ impl InstanceTracker {
             let Some(requirements) = &self.requirements else { continue };
             let group = placing.group_of(node);
             let is_in_group = placing.per.is_none() || (group.is_some() && bound_group.or(group) == group);
-            let fits = is_in_group && requirements.are_met_by(node);
+            let fits = is_in_group && requirements.are_met_by(state, node);
             let is_free = task.is_none() && fits && node.accepts_tasks();
             let can_run = requirements.level <= node.supported_level();
             *entry_mut(&mut self.free, node.short_id) = is_free && can_run;

@@ -37,6 +37,8 @@ pub const INCIDENTS: u32 = PLANNED_ROLLOUTS;
 pub const COMPOSE: u32 = PLANNED_ROLLOUTS;
 /// The feature level that adds narrow rights, the node of a record, and the shares of sites.
 pub const RIGHTS: u32 = PLANNED_ROLLOUTS;
+/// The feature level that adds `data_from` and `schedule.overdue`.
+pub const BACKUPS: u32 = PLANNED_ROLLOUTS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = PLANNED_ROLLOUTS;
 

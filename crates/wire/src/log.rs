@@ -27,6 +27,9 @@ pub struct LogRequest {
     /// Applies before `tail`. Workers before 0.5 ignore it; see [`LogPage::filtered`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<LogFilter>,
+    /// How long the worker may wait for a line before it replies without one. Workers before 0.6 reply at once.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wait_ms: u64,
 }
 
 /// Selects lines by time and content. Times have the format of [`LogLine::time`], which sorts as text.

@@ -20,6 +20,9 @@ pub struct Schedule {
     /// Milliseconds after which a run is stopped and counts as failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
+    /// Milliseconds without a successful run after which the cluster reports a problem.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overdue_ms: Option<u64>,
 }
 
 /// The run history of a scheduled task on its worker, across all revisions.

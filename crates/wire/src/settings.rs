@@ -57,6 +57,8 @@ pub struct TaskSettings {
     /// The rights on those of [`Flow::topics`] that list them. The flow has every right on the others.
     pub topic_rights: BTreeMap<String, BTreeSet<TopicRight>>,
     pub keys: KeyScope,
+    /// The instance of the same app whose data the task may read. A flow may also name that instance's flow.
+    pub data_from: Option<String>,
 }
 
 impl TaskSettings {
@@ -90,6 +92,7 @@ impl TaskSettings {
             compose,
             topic_rights,
             keys,
+            data_from,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -103,6 +106,8 @@ impl TaskSettings {
             (true, *syntax_level),
             (!compose.is_empty(), level::COMPOSE),
             (!topic_rights.is_empty() || !is_default(keys), level::RIGHTS),
+            (data_from.is_some(), level::BACKUPS),
+            (schedule.as_ref().is_some_and(|schedule| schedule.overdue_ms.is_some()), level::BACKUPS),
             (!serves.is_empty() || !uses.is_empty(), level::SAFE_CHANGES),
         ])
     }
@@ -222,6 +227,8 @@ impl_flat_serde! {
             topic_rights: BTreeMap<String, BTreeSet<TopicRight>>,
             #[serde(default, skip_serializing_if = "is_default")]
             keys: KeyScope,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            data_from: Option<String>,
         }
     }
 }
@@ -310,6 +317,8 @@ impl_flat_serde! {
             topic_rights: BTreeMap<String, BTreeSet<TopicRight>>,
             #[serde(default, skip_serializing_if = "is_default")]
             keys: KeyScope,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            data_from: Option<String>,
         }
     }
 }

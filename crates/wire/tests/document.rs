@@ -217,7 +217,12 @@ fn worker_message_fields_are_documented() {
         limits: Default::default(),
         ready: Default::default(),
         health: Some(HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 1, start_timeout_ms: Some(1) }),
-        schedule: Some(Schedule { cron: String::new(), time_zone: String::new(), timeout_ms: Some(1) }),
+        schedule: Some(Schedule {
+            cron: String::new(),
+            time_zone: String::new(),
+            timeout_ms: Some(1),
+            overdue_ms: Some(1),
+        }),
         image: Some(String::new()),
         registry_login: Some("db".to_owned()),
         stop_timeout_ms: Some(0),
@@ -230,6 +235,7 @@ fn worker_message_fields_are_documented() {
         compose: vec![String::new()],
         topic_rights: [(String::new(), Default::default())].into(),
         keys: longshore_wire::rights::KeyScope::Site,
+        data_from: Some(String::new()),
         serves: [(String::new(), services::served_port())].into(),
         uses: [(String::new(), services::upstream())].into(),
     };
@@ -330,6 +336,7 @@ fn command_and_stream_fields_are_documented() {
             run: None,
             bytes: 1,
             filter: Some(LogFilter::default()),
+            wait_ms: 1,
         },
     );
     assert_fields_documented("### Task usage", &UsageRequest { tasks: Vec::new(), pid_only: false });

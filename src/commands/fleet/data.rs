@@ -4,6 +4,7 @@ mod job;
 mod load;
 mod partial;
 mod save;
+mod save_many;
 
 use super::{ResponseStream, Targets, node_label};
 use crate::args::data::{Data, DataTarget};
@@ -22,7 +23,10 @@ use serde::Serialize;
 pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     match args {
         Data::List { selector } => list(remote, selector).await,
-        Data::Save(args) => save::save(remote, &args).await,
+        Data::Save(args) => match &args.dir {
+            Some(dir) => save_many::save(remote, &args, dir).await,
+            None => save::save(remote, &args).await,
+        },
         Data::Load(args) => load::load(remote, &args).await,
         Data::Remove(args) => remove_or_restore(remote, &args, data::REMOVE, ["remove", "deleted"]).await,
         Data::Restore(args) => remove_or_restore(remote, &args, data::RESTORE, ["restore", "restored"]).await,

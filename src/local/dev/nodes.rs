@@ -257,6 +257,7 @@ impl DevConfig {
             download_rate: None,
             outbox_bytes: longshore_config::Worker::default().outbox,
             metered: false,
+            journal: false,
             files: vec![files],
             session: SessionOptions::default(),
             backoff: Backoff::default(),

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// How long `status` may take to name a fault, and to clear after it has ended.
 pub(super) const NOTICE_TIME: Duration = Duration::from_secs(60);
+/// How long a task may take to write its first line on a busy machine, once nothing holds it up.
+const START_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The problems of a worker that explain why its tasks write nothing.
 const WORKER_FAULTS: [&str; 3] = ["worker_offline", "disk_full", "unchecked"];
@@ -132,7 +134,7 @@ impl Watcher {
             return;
         }
         // The fault may have just ended, before the task's next line.
-        thread::sleep(2 * POLL_INTERVAL);
+        thread::sleep(START_TIME);
         if self.is_down(work) && flow["wanted"] == "running" {
             let outage = format!("{work:?}: {:#}\n{flow:#}", Value::from(problems));
             findings.lock().unwrap().hidden_outages.push(outage);

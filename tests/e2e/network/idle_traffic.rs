@@ -6,6 +6,7 @@ use crate::harness::netns_cluster::{ClusterPlan, NetnsCluster};
 use crate::harness::process::{TaskReaper, wait_for};
 use crate::harness::scale::is_full_run;
 use longshore_wire::heartbeat::{HEARTBEAT_INTERVAL, METERED_HEARTBEAT_INTERVAL};
+use std::io::{BufRead as _, BufReader};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -64,4 +65,26 @@ fn an_idle_worker_with_leases_uses_at_most_8_mb_a_day() {
 fn an_idle_metered_worker_uses_at_most_1_5_mb_a_day() {
     let Some(daily) = daily_mb("[worker]\nmetered = true\n", "all", METERED_HEARTBEAT_INTERVAL, 50) else { return };
     assert!(daily > 0.0 && daily <= 1.5, "{daily}");
+}
+
+#[test]
+fn following_a_silent_task_costs_next_to_nothing() {
+    let Some(net) = Net::new(2) else { return };
+    let cluster = NetnsCluster::start_in(net, ClusterPlan::pair("wss"));
+    let _tasks = TaskReaper(cluster.dir.path().to_owned());
+    start_idle_instances(&cluster, 1, "all");
+    let cli = cluster.cli(0);
+    let mut follower = cli.spawn(&["task", "logs", "idle-0", "-f"]);
+    let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.next().unwrap().contains("started"));
+    // Polling took 650 bytes a second.
+    wait_for("five seconds with only heartbeats", || {
+        let before = traffic_bytes(&cluster);
+        thread::sleep(Duration::from_secs(5));
+        let bytes = traffic_bytes(&cluster) - before;
+        if bytes < 1000 { Ok(()) } else { Err(format!("{bytes} bytes")) }
+    });
+    cli.text(&["flow", "stop", "idle-0"]);
+    assert!(lines.last().unwrap().contains("stopped"));
+    assert!(follower.wait().unwrap().success());
 }

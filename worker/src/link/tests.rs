@@ -64,7 +64,8 @@ async fn stop(worker: &Worker) {
 
 /// Polls the task's log until it contains `expected`, and returns it.
 async fn wait_for_log(control: &FakeControlNode, spec: &TaskSpec, tail: Option<u64>, expected: &str) -> String {
-    let request = LogRequest { task: spec.task.clone(), from: None, tail, run: None, bytes: 4096, filter: None };
+    let request =
+        LogRequest { task: spec.task.clone(), from: None, tail, run: None, bytes: 4096, filter: None, wait_ms: 0 };
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let page = control.session().request(class::LOGS, encode(&request), TEST_TIMEOUT).await;

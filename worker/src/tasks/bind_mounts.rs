@@ -5,7 +5,9 @@
 //! the required paths. The rest of the machine is unaffected, and the mounts disappear with the app's last process.
 
 use rustix::fs::Mode;
-use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, mount, mount_bind, mount_bind_recursive, mount_change, mount_remount,
+};
 use rustix::process::{geteuid, umask};
 use rustix::thread::UnshareFlags;
 use serde::{Deserialize, Serialize};
@@ -77,6 +79,13 @@ impl BindMounts {
         umask(mask);
         Ok(())
     }
+}
+
+/// Moves the calling thread to a new mount namespace, in which a directory is read-only.
+pub(super) fn mount_read_only(dir: &Path) -> io::Result<()> {
+    unshare_mounts()?;
+    mount_bind(dir, dir)?;
+    Ok(mount_remount(dir, MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV, "")?)
 }
 
 /// Moves the calling thread to a new mount namespace.

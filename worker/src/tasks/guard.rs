@@ -26,12 +26,13 @@ mod tar_job;
 pub(crate) use cgroup::Cgroup;
 pub(super) use cleaner::is_cleaner;
 pub(crate) use exec::{ExecGuard, ExecPlan};
-pub(super) use launch::{LaunchSpec, RenderedEnv};
+pub(super) use launch::{DATA_FROM_VAR, LaunchSpec, RenderedEnv};
 pub(super) use renderer::RenderJob;
 pub(crate) use systemd::TasksUnit;
 pub(super) use tar_job::TarJob;
 
 use super::docker::{Container, Project, remove_container, remove_project};
+use super::journal::JournalFields;
 use super::process::Process;
 use crate::services::RunEndpoints;
 use crate::users::UnixIdentity;
@@ -112,6 +113,9 @@ pub(super) struct RunPlan {
     /// The ports of the services that the run serves and uses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) endpoints: RunEndpoints,
+    /// If set, the task's output is copied to the journal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) journal: Option<JournalFields>,
     /// The initial desired state. It lets the guard enforce the lease even if the worker never sends an update.
     #[serde(rename = "wish")]
     pub(super) desired: DesiredState,

@@ -3,6 +3,7 @@
 //! There is one writer at a time: the guard, or the worker if there is no guard. Writing never returns an error. Lines
 //! that cannot be written are counted, and a later line reports the loss. All functions block.
 
+use super::journal::Journal;
 use crate::data_dir::create_private_dir;
 use longshore_archive::space::Space;
 use std::fs::{self, File, OpenOptions};
@@ -38,12 +39,14 @@ pub(super) struct LogWriter {
     file: Option<(File, u64)>,
     /// The number of lines that could not be written, and the last error.
     lost: Option<(usize, io::Error)>,
+    /// Gets a copy of each line, under `worker.journal`.
+    pub(super) journal: Option<Journal>,
 }
 
 impl LogWriter {
     /// Creates a writer for the given run of a task.
     pub(super) fn new(task_dir: &Path, run: u32) -> Self {
-        Self { dir: task_dir.join(DIR_NAME), run, file: None, lost: None }
+        Self { dir: task_dir.join(DIR_NAME), run, file: None, lost: None, journal: None }
     }
 
     /// Writes a lifecycle event of the run, such as its start or exit.
@@ -52,10 +55,31 @@ impl LogWriter {
     }
 
     /// Writes lines, the last of which may be unterminated. Returns their encoded size in bytes.
-    pub(super) fn write(&mut self, stream: &str, text: &[u8]) -> u64 {
+    pub(super) fn write(&mut self, stream: &'static str, text: &[u8]) -> u64 {
         if text.is_empty() {
             return 0;
         }
+        let size = self.write_to_file(stream, text);
+        if let Some(journal) = &mut self.journal {
+            journal.write(stream, text);
+            // An event must not split an unterminated line.
+            if text.ends_with(b"\n")
+                && let Some(report) = journal.take_report()
+            {
+                self.event(&report);
+            }
+        }
+        size
+    }
+
+    /// Ends the copy to the journal, and reports the lines that it lacks.
+    pub(super) fn finish(&mut self) {
+        if let Some(report) = self.journal.take().and_then(Journal::finish) {
+            self.event(&report);
+        }
+    }
+
+    fn write_to_file(&mut self, stream: &str, text: &[u8]) -> u64 {
         let prefix = format!("{} {}", humantime::format_rfc3339_millis(SystemTime::now()), self.run);
         let mut lines = Vec::new();
         let mut count = 0;

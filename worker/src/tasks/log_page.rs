@@ -168,7 +168,15 @@ mod tests {
     }
 
     fn filtered(filter: LogFilter, tail: Option<u64>) -> LogRequest {
-        LogRequest { task: TaskId(String::new()), from: None, tail, run: None, bytes: 1, filter: Some(filter) }
+        LogRequest {
+            task: TaskId(String::new()),
+            from: None,
+            tail,
+            run: None,
+            bytes: 1,
+            filter: Some(filter),
+            wait_ms: 0,
+        }
     }
 
     #[test]
@@ -211,8 +219,15 @@ mod tests {
         for (start, text) in [(100, older), (100 + older.len(), newer)] {
             std::fs::write(dir.path().join(format!("{start:020}")), text).unwrap();
         }
-        let request =
-            |from, tail, run| LogRequest { task: TaskId(String::new()), from, tail, run, bytes: 1, filter: None };
+        let request = |from, tail, run| LogRequest {
+            task: TaskId(String::new()),
+            from,
+            tail,
+            run,
+            bytes: 1,
+            filter: None,
+            wait_ms: 0,
+        };
         for (tail, run, expected) in [
             (None, None, "abc!d"),
             (Some(9), None, "abc!d"),

@@ -6,7 +6,8 @@
 use super::account::Account;
 use super::bind_mounts::BindMounts;
 use super::docker::{Container, RegistryLogin};
-use super::guard::{Cgroup, DesiredState, LaunchSpec, PauseMode, RenderedEnv, RunPlan};
+use super::guard::{Cgroup, DATA_FROM_VAR, DesiredState, LaunchSpec, PauseMode, RenderedEnv, RunPlan};
+use super::journal::JournalFields;
 use super::render::{self, FileOwner};
 use super::workload::Workload;
 use super::{Context, secrets};
@@ -14,10 +15,10 @@ use crate::services::{RunEndpoints, address_variable};
 use crate::users::{AppUser, UnixIdentity};
 use longshore_archive::template::Rendered;
 use longshore_util::sort::CollectMap as _;
-use longshore_wire::Digest;
-use longshore_wire::app::is_installed;
+use longshore_wire::app::{check_name, is_installed};
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
+use longshore_wire::{Digest, TaskId};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -128,11 +129,21 @@ pub(super) fn task_launch_spec(
     if !spec.settings.files.is_empty() {
         launch.env.push(("LONGSHORE_CONFIG".to_owned(), render::files_dir(spec, context).into()));
     }
+    if let Some(source) = &spec.settings.data_from {
+        launch.env.push((DATA_FROM_VAR.to_owned(), source_dir(spec, source, context)?.into()));
+    }
     for (name, address) in service_addresses(spec, context)? {
         launch.env.push((address_variable(&name), address.to_string().into()));
     }
     launch.variables = RenderedEnv(rendered.env.clone());
     Ok(launch)
+}
+
+/// Returns the data directory of the app's instance `source` on this worker. It may not exist yet.
+fn source_dir(spec: &TaskSpec, source: &str, context: &Context) -> Result<PathBuf, SpawnError> {
+    check_name("instance", source).map_err(io::Error::other)?;
+    let short_id = spec.task.as_str().rsplit('-').next().unwrap_or_default();
+    Ok(context.data_dir.task_data_dir(&TaskId(format!("{source}-{short_id}")), &spec.app))
 }
 
 /// Returns the address at which a task's processes reach each service that it uses. Blocks.
@@ -197,6 +208,11 @@ pub(super) fn draft_plan(
         stop_signal: spec.settings.stop_signal,
         rendered: render::fingerprint(rendered),
         endpoints: RunEndpoints { serves: rendered.ports.clone(), uses },
+        journal: context.journal.then(|| JournalFields {
+            app: spec.app.clone(),
+            instance: spec.instance.clone(),
+            task: spec.task.to_string(),
+        }),
         desired,
     };
     let mut spec = spec.clone();

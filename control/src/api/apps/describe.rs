@@ -95,6 +95,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         compose,
         topic_rights,
         keys,
+        data_from,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
@@ -110,6 +111,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
     api::Flow {
         runtime,
         compose,
+        data_from,
         entry,
         args,
         restart,
@@ -117,10 +119,11 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         reserve: reservation(reserve),
         ready,
         health: health.map(health_check),
-        schedule: schedule.map(|Schedule { cron, time_zone, timeout_ms }| api::Schedule {
+        schedule: schedule.map(|Schedule { cron, time_zone, timeout_ms, overdue_ms }| api::Schedule {
             cron,
             time_zone,
             timeout_ms,
+            overdue_ms,
         }),
         image,
         user,

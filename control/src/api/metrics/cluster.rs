@@ -37,7 +37,7 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
     write_workers(encoder, state)?;
     write_tasks(encoder, state, now_ms)?;
     write_health(encoder, state, now_ms)?;
-    write_schedules(encoder, state)?;
+    write_schedules(encoder, state, now_ms)?;
     write_changes(encoder, state)?;
     write_queue(encoder, state.queue(), now_ms)?;
     write_delivery(encoder, state, now_ms)?;
@@ -133,8 +133,13 @@ fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
     write_family(encoder, ("longshore_task_health_failures", help), [INSTANCE_LABEL], failures.into_iter())
 }
 
-/// Writes the counts of finished and failed runs of scheduled tasks.
-fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+/// Writes the counts of overdue, finished and failed runs of scheduled tasks.
+fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
+    let flows = state.flows();
+    let watched = flows.instances().filter(|instance| flows.overdue_limit_ms(instance).is_some());
+    let overdue = watched.map(|instance| ([instance.name.clone()], flows.overdue_runs(instance, now_ms).len() as u64));
+    let help = "Number of tasks without a successful run within their `schedule.overdue`.";
+    write_family(encoder, ("longshore_scheduled_runs_overdue", help), [INSTANCE_LABEL], overdue)?;
     let sums = |count: fn(&ScheduleStatus) -> u64| {
         state.flows().instances().filter_map(move |instance| {
             let counts =

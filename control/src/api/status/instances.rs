@@ -1,16 +1,20 @@
-//! Checks the placement, the rollouts and the lost events of instances that are not stopped.
+//! Checks the placement, the rollouts, the overdue runs and the lost events of instances that are not stopped.
 
 use super::finding::{Finding, Headline, Scope};
 use super::scan::Inputs;
 use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
 use longshore_state::placement::UnplacedCause;
 use longshore_state::{
-    DesiredInstanceState, Distribution, IncidentKey, IncidentKind, Instance, LossHistory, Node, Rollout, RolloutState,
-    SecretRollout, SecretRolloutKind, Selector, SkipReason, State, Task,
+    DesiredInstanceState, Distribution, IncidentKey, IncidentKind, Instance, LossHistory, Node, OverdueRun, Rollout,
+    RolloutState, SecretRollout, SecretRolloutKind, Selector, SkipReason, State, Task,
 };
 use longshore_wire::NodeId;
 use longshore_wire::level::INCIDENTS;
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+/// How long a new instance may wait for the placer.
+const START_GRACE_MS: u64 = 5000;
 
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     let state = &*inputs.state;
@@ -23,6 +27,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         if let Some(secrets) = &instance.secret_rollout {
             found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secrets(secrets)));
         }
+        found.extend(state.flows().overdue_runs(instance, inputs.now_ms).iter().map(|run| overdue(instance, run)));
         for task in state.flows().tasks_of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
             found.extend(check_losses(instance, Some(task.node), &task.losses()).map(|finding| finding.on_task(task)));
         }
@@ -62,16 +67,24 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
     }
     let candidates =
         state.nodes().workers().filter(|node| holders.contains(&node.id) || selector.matches(node, node.state));
-    let describe = |value, workers: Vec<_>, count: usize, cause, reason: &str| {
+    let describe = |value, workers: Vec<NodeId>, count: usize, cause, reason: &str| {
         let present = || tasks.get(&value).into_iter().flatten();
-        // A handover between connected workers ends by itself.
-        let is_handover =
-            cause == UnplacedCause::PreviousTask && present().all(|task| inputs.is_worker_connected(task.node));
-        if count == 0 || cause == UnplacedCause::Placing || is_handover {
+        let is_down = instance.desired_state == DesiredInstanceState::Running && !present().any(|task| task.assigned);
+        // A start, and a handover between connected workers, end by themselves. A failover may wait for the worker
+        // that has the data.
+        let is_transient = match cause {
+            UnplacedCause::PreviousTask => present().all(|task| inputs.is_worker_connected(task.node)),
+            UnplacedCause::Placing => {
+                !is_down
+                    || inputs.age_ms(instance.started_ms) < START_GRACE_MS
+                    || workers.iter().all(|worker| inputs.is_worker_connected(*worker))
+            }
+            _ => false,
+        };
+        if count == 0 || is_transient {
             return None;
         }
         let noun = if matches!(instance.on, Distribution::Partitions(_)) { "partition" } else { "task" };
-        let is_down = instance.desired_state == DesiredInstanceState::Running && !present().any(|task| task.assigned);
         let prefix = match &instance.per {
             _ if !is_down => name.clone(),
             Some(label) if !unplaced.groups.is_empty() => format!("{name} does not run for every {label}"),
@@ -140,6 +153,21 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
     let task = rollout.failed_task.clone().or_else(|| rollout.undoes.as_ref()?.failed_task.clone());
     let workers = state.flows().tasks_of_instance(name).map(|task| task.node).collect();
     Some(Finding { task, scope: Scope::Placed(workers), ..finding })
+}
+
+fn overdue(instance: &Instance, run: &OverdueRun) -> Finding {
+    let name = &instance.name;
+    let limit = humantime::format_duration(Duration::from_millis(run.limit_ms));
+    let predicate = format!("overdue: no successful run for more than {limit}");
+    let advice = format!("See the last results in `longshore flow show {name}`, and then `longshore flow run {name}`");
+    let finding = match run.task {
+        Some(task) => Finding::for_task(Kind::RunOverdue, task, &predicate, advice),
+        None => {
+            Finding::fixed(Kind::RunOverdue, format!("{name} is {predicate}"), advice).scope(Scope::Placed(Vec::new()))
+        }
+    };
+    let is_paused = instance.desired_state == DesiredInstanceState::Paused;
+    finding.critical().detail(is_paused.then(|| "the instance is paused".to_owned())).since(run.since_ms)
 }
 
 fn describe_secrets(rollout: &SecretRollout) -> String {

@@ -21,6 +21,8 @@ enum Progress {
     Behind(Option<u64>),
     /// All output that existed at the last request has been read.
     AtEnd,
+    /// The worker holds a request until there is a line.
+    Waiting,
     /// A request to the worker failed at this time.
     Failed(Instant),
     /// A request after a failure is in flight.
@@ -37,6 +39,10 @@ pub(super) struct LogSource {
     /// The position in the task's log at which the next page starts. `None` until the first page has arrived.
     position: Option<u64>,
     progress: Progress,
+    /// Whether the last reply had no line.
+    was_empty: bool,
+    /// The number of the latest waiting request. The replies to earlier ones are stale.
+    wait_number: u64,
     /// The task's revision in the state, and whether it has finished.
     task: Option<(u64, bool)>,
     /// Lines that are buffered until they can be merged with those of other tasks.
@@ -55,6 +61,8 @@ impl LogSource {
             tail,
             position: None,
             progress: Progress::Behind(None),
+            was_empty: false,
+            wait_number: 0,
             task: None,
             lines: VecDeque::new(),
             buffered_bytes: 0,
@@ -96,11 +104,32 @@ impl LogSource {
         size_of::<(Self, Origin)>() + self.buffered_bytes + self.lines.len() * size_of::<(SystemTime, LogItem)>()
     }
 
+    /// Whether the task is unfinished and unchanged, and had no output at the last request.
+    pub(super) fn is_silent(&self, task: Option<(u64, bool)>) -> bool {
+        let is_idle = self.was_empty && matches!(self.progress, Progress::AtEnd | Progress::Waiting);
+        is_idle && task == self.task && matches!(task, Some((_, false)))
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.progress == Progress::Waiting
+    }
+
+    pub(super) fn is_waiting_for(&self, number: u64) -> bool {
+        self.is_waiting() && self.wait_number == number
+    }
+
+    /// Returns the number of the new waiting request.
+    pub(super) const fn start_wait(&mut self) -> u64 {
+        self.progress = Progress::Waiting;
+        self.wait_number += 1;
+        self.wait_number
+    }
+
     /// Stores the task's revision and whether it has finished. There may be new lines while the task runs, and once
     /// more after each change.
     pub(super) fn update_task(&mut self, task: Option<(u64, bool)>) {
         let may_have_written = task != self.task || matches!(task, Some((_, false)));
-        if may_have_written && matches!(self.progress, Progress::AtEnd | Progress::Behind(_)) {
+        if may_have_written && matches!(self.progress, Progress::AtEnd | Progress::Waiting | Progress::Behind(_)) {
             self.progress = Progress::Behind(None);
         }
         self.task = task;
@@ -115,6 +144,7 @@ impl LogSource {
             run: selection.run,
             bytes,
             filter: selection.filter.clone(),
+            wait_ms: 0,
         }
     }
 
@@ -131,6 +161,7 @@ impl LogSource {
     /// Buffers a page or records the failure, and appends any change of reachability or loss to `status_items`.
     pub(super) fn handle_reply(&mut self, page: Result<LogPage, Failure>, status_items: &mut Vec<LogItem>) {
         let was_unreachable = self.progress == Progress::Retrying;
+        self.was_empty = page.as_ref().map_or(true, |page| page.lines.is_empty());
         match page {
             Ok(page) => {
                 if was_unreachable {

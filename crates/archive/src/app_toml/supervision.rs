@@ -36,6 +36,7 @@ pub(super) struct RawSchedule {
     cron: Option<Spanned<String>>,
     time_zone: Option<Spanned<String>>,
     timeout: Option<Spanned<String>>,
+    overdue: Option<Spanned<String>>,
 }
 
 impl Source<'_> {
@@ -90,6 +91,7 @@ impl Source<'_> {
             cron: cron.ok_or_else(missing)?,
             time_zone: zone.unwrap_or_else(|| "UTC".to_owned()),
             timeout_ms: self.parse_value(raw.timeout, "a duration", parse_positive_duration_ms)?,
+            overdue_ms: self.parse_value(raw.overdue, "a duration", parse_positive_duration_ms)?,
         })
     }
 }
@@ -120,7 +122,7 @@ mod tests {
         assert_eq!(parsed.settings.health, Some(health));
         assert_eq!(
             parsed.settings.schedule,
-            Some(Schedule { cron: "@daily".into(), time_zone: "UTC".into(), timeout_ms: None })
+            Some(Schedule { cron: "@daily".into(), time_zone: "UTC".into(), timeout_ms: None, overdue_ms: None })
         );
     }
 
@@ -140,6 +142,7 @@ mod tests {
             ("health = { tcp = 'a:1', failures = 0 }", "health.failures"),
             ("health = { tcp = 'a:1', timout = '1s' }", "did you mean 'timeout'"),
             ("schedule = {}", "cron is missing"),
+            ("schedule = { cron = '@daily', overdue = '0h' }", "schedule.overdue"),
             ("schedule.cron = '0 3 * *'", "schedule.cron"),
             ("schedule.cron = '0 25 * * *'", "schedule.cron"),
             ("schedule.cron = '@reboot'", "schedule.cron"),

@@ -74,6 +74,7 @@ impl Flows {
                         task.set_spec(&instance, self.spec_for_new_task(&instance, node.id));
                     }
                     self.initialize_task(&instance, &mut task);
+                    self.start_success_clock(&mut task, ctx.now_ms);
                 }
                 Move::Drop if !task.is_done() => task.assigned = false,
                 Move::CatchUp if self.has_legacy_rollouts() => {

@@ -13,6 +13,7 @@ use longshore_wire::app::{Flow, check_name};
 use longshore_wire::data::{DataPolicy, DataSpec};
 use longshore_wire::deployment::Window;
 use longshore_wire::level::{DURABLE_WORKERS, TASK_CONFIG};
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
@@ -44,10 +45,9 @@ impl Flows {
         let lease = super::exclusive::lease_length(spec, when_lost)?;
         check_settings(spec.window.as_ref(), &spec.rollout_defaults, when_lost)?;
         let version = app.version;
-        let revision = self.next_revision(ctx);
         let mut instance = Instance {
             name: name.clone(),
-            revision,
+            revision: 0,
             app: spec.app.clone(),
             version,
             previous: None,
@@ -66,6 +66,7 @@ impl Flows {
             desired_state: if spec.paused { DesiredInstanceState::Paused } else { DesiredInstanceState::Running },
             started_ms: ctx.now_ms,
             claims: Default::default(),
+            vacant_success_ms: BTreeMap::new(),
             adopt_after: None,
             adopted_groups: BTreeSet::new(),
             specs: BTreeMap::new(),
@@ -80,6 +81,9 @@ impl Flows {
             plan_revision: 0,
             delivery: Default::default(),
         };
+        self.check_data_from(&instance, version)?;
+        let revision = self.next_revision(ctx);
+        instance.revision = revision;
         if self.level() >= TASK_CONFIG {
             let chosen_revision = if self.has_legacy_rollouts() { 0 } else { revision };
             let first =
@@ -195,6 +199,7 @@ impl Flows {
         let spec = instance.specification(task.spec());
         // A version that may still be rolled back must not make the data disposable.
         let policy = if flow.data == DataPolicy::Scratch { self.data_policy(instance) } else { flow.data };
+        let data_from = self.data_source(instance, task.version).map(str::to_owned);
         Some(TaskSpec {
             task: task.id.clone(),
             revision: task.revision,
@@ -205,7 +210,7 @@ impl Flows {
             digest: app.digest,
             flow: instance.flow.clone(),
             runtime: app.manifest.runtime_of(flow).clone(),
-            settings: flow.settings.clone(),
+            settings: TaskSettings { data_from, ..flow.settings.clone() },
             args: fill_args(&spec.args, flow),
             run_request: task.run_request,
             secrets: self.resolver().task_secrets(task),

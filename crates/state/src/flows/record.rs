@@ -115,6 +115,9 @@ pub struct Instance {
     /// The newest scheduled run that has been claimed, and the workers that have claimed it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) claims: TickClaims,
+    /// The last success of removed tasks whose successors are not placed yet, by their label under `per`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) vacant_success_ms: BTreeMap<String, u64>,
     /// The last revision in the restored snapshot. Set after a restore, while the instance's tasks may be running on
     /// workers that have not reported yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -100,6 +100,7 @@ impl Flows {
     fn store_status(&mut self, name: &str, worker: NodeId, status: Option<TaskStatus>, now_ms: u64) {
         let Some(mut task) = self.task_at(name, worker).cloned() else { return };
         task.assigned |= status.as_ref().is_some_and(|status| self.must_reinstate(&task, status));
+        self.track_success(&mut task, status.as_ref(), now_ms);
         let failure = if self.has_legacy_rollouts() {
             task.apply_status(status);
             task.status.as_ref().filter(|_| task.is_failing()).map(failure_message)

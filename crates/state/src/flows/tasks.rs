@@ -55,6 +55,13 @@ pub struct Task {
     /// The last tick that the task was granted, in Unix milliseconds; 0 if none.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub(crate) claimed_tick_ms: u64,
+    /// When a scheduled run last succeeded, or else when the first one was expected. In Unix
+    /// milliseconds by the cluster's clock.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) success_ms: u64,
+    /// The start of that run by the worker's clock, which only identifies it.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) successful_run_ms: u64,
     /// Whether the task belongs on this worker. An unassigned task's record remains until its process has exited.
     pub assigned: bool,
     /// Whether the task's work must never run on another worker at the same time.
@@ -144,6 +151,8 @@ impl Task {
             update: 0,
             run_request: 0,
             claimed_tick_ms: 0,
+            success_ms: 0,
+            successful_run_ms: 0,
             assigned: true,
             exclusive: instance.on != Distribution::All,
             leased: instance.when_lost == WhenLost::Replace,
@@ -387,6 +396,7 @@ impl Flows {
         self.record_started_spec(instance, node);
         self.record_task_data(instance, node);
         self.retain_losses(instance, node);
+        self.retain_success(instance, node);
         self.tasks.remove(&(instance.into(), node));
         self.tasks_by_node.remove(&(node, instance.into()));
     }

@@ -134,7 +134,7 @@ impl Affinity<'_> {
         let tasks = group.tasks.iter().filter(|task| task.app == instance.app);
         let exited = tasks.filter(|task| task.exclusive && !task.assigned && task.state().is_final());
         let nodes = exited.filter_map(|task| state.nodes().node(task.node));
-        nodes.filter(|node| is_pinned || (node.accepts_tasks() && requirements.are_met_by(node))).count()
+        nodes.filter(|node| is_pinned || (node.accepts_tasks() && requirements.are_met_by(state, node))).count()
     }
 
     /// Whether a worker is eligible for a task of the instance, and has none yet.
@@ -155,7 +155,7 @@ impl Affinity<'_> {
     fn grace_ms(&self, group: &Group, node: &Node) -> u64 {
         match node.desired_state {
             _ if self.instance.group_of(node) != group.value => 0,
-            DesiredNodeState::Ready if self.requirements.are_met_by(node) => RECONNECT_GRACE_MS,
+            DesiredNodeState::Ready if self.requirements.are_met_by(self.state, node) => RECONNECT_GRACE_MS,
             DesiredNodeState::Ready => 0,
             DesiredNodeState::Standby | DesiredNodeState::Drained => READY_GRACE_MS,
         }

@@ -31,8 +31,8 @@ pub(super) fn plan(
     let tasks = active.len() + new.len();
     if tasks == 0 {
         // A lost worker has left work behind and all other tasks have completed, so restart one of them with that work.
-        let complete =
-            on_ready_workers().find(|(task, node)| free.len() > 0 && task.is_done() && requirements.are_met_by(node));
+        let complete = on_ready_workers()
+            .find(|(task, node)| free.len() > 0 && task.is_done() && requirements.are_met_by(state, node));
         return Vec::from_iter(complete.map(|(_, node)| (node.id, Move::AssignPartitions(free.collect()))));
     }
     let mut shares = (0..tasks).map(|rank| partition_count / tasks + usize::from(rank < partition_count % tasks));

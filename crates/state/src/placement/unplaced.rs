@@ -153,7 +153,7 @@ impl State {
     /// Whether a worker could take a task, apart from its feature level and its room.
     fn is_free(&self, instance: &Instance, requirements: &Requirements, node: &Node) -> bool {
         node.accepts_tasks()
-            && requirements.are_met_by(node)
+            && requirements.are_met_by(self, node)
             && !self.has_task(instance, node)
             && !self.flows.is_pinned_to_other_group(instance, node)
     }
@@ -180,9 +180,11 @@ impl State {
 
     /// Explains why no worker is eligible, by counting the workers under the first reason that excludes each.
     fn no_worker_reason(&self, group: &Group, requirements: &Requirements) -> String {
+        let source = requirements.source.as_ref().map_or("", |(_, source)| source);
         let mut reasons = [
             (0, format!("not matching `{}`", requirements.selector)),
             (0, format!("without the runtime '{}'", requirements.runtime)),
+            (0, format!("without a task of '{source}', whose data it reads")),
             (0, "not connected".to_owned()),
             (0, "on standby or drained".to_owned()),
             (0, "already assigned a task of this instance".to_owned()),
@@ -194,6 +196,7 @@ impl State {
             let exclusions = [
                 !matches,
                 !has_runtime,
+                !requirements.has_source_on(self, node),
                 node.is_disconnected(),
                 !node.accepts_tasks(),
                 self.has_task(group.instance, node),

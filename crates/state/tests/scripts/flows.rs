@@ -33,7 +33,12 @@ fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
 
 /// Parses the `cron` option of `install`.
 pub(super) fn schedule(line: &Line) -> Option<Schedule> {
-    line.options.get("cron").map(|cron| Schedule { cron: cron.clone(), time_zone: "UTC".into(), timeout_ms: None })
+    line.options.get("cron").map(|cron| Schedule {
+        cron: cron.clone(),
+        time_zone: "UTC".into(),
+        timeout_ms: None,
+        overdue_ms: None,
+    })
 }
 
 /// Parses the script options that control what a rollout waits for: `canary=SELECTOR|N` picks the tasks that change

@@ -37,15 +37,15 @@ pub(super) async fn load(remote: &Remote, args: &LoadData) -> anyhow::Result<()>
     let tar = open(&args.file).with_context(|| format!("cannot read {name}"))?;
     let checked = data_tar::check(&tar).map_err(|error| CliError::from(Failure::from(error)));
     let size = checked.with_context(|| format!("cannot load {name}"))?;
-    let instance = &args.target.instance;
+    let instance = &args.instance;
     let request = data_transfer::LoadData {
         instance: instance.clone(),
-        node: args.target.node.clone(),
-        app: args.target.app.clone(),
+        node: args.node.clone(),
+        app: args.options.app.clone(),
         file: None,
         unpacked_size: Some(size),
         id: Some(Ulid::generate().to_string()),
-        rate: args.target.limit_rate,
+        rate: args.options.limit_rate,
         timeout: Some(remote.api.timeout().into()),
     };
     let mut transfer = Transfer { remote, request, tar, name, received: None, may_have_loaded: false };

@@ -15,7 +15,7 @@ use longshore_archive::{Hashing, data_tar};
 use longshore_wire::Digest;
 use serde::Serialize;
 use std::io::{self, IsTerminal as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How long to try to delete the export. The worker eventually deletes it by itself.
@@ -23,44 +23,57 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The JSON output of `longshore data save`.
 #[derive(Serialize)]
-struct Saved<'a> {
+pub(super) struct Saved {
     #[serde(flatten)]
-    node: &'a NodeResult,
-    instance: &'a str,
-    app: &'a str,
-    path: &'a Path,
+    node: NodeResult,
+    instance: String,
+    app: String,
+    path: PathBuf,
     size: u64,
     sha256: Digest,
     in_use: bool,
     warnings: Vec<String>,
 }
 
+impl Saved {
+    pub(super) fn print_line(&self) -> anyhow::Result<()> {
+        let Self { node, instance, path, size, .. } = self;
+        output::line(&format!("{}: saved {instance} to {} ({})", node_label(node), path.display(), format_size(*size)))
+    }
+}
+
+/// Saves the data of one worker.
 pub(super) async fn save(remote: &Remote, args: &SaveData) -> anyhow::Result<()> {
-    let out = OutputFile::create(if args.file == Path::new("-") { Path::new("/dev/stdout") } else { &args.file })?;
+    let (node, file) = args.node.as_ref().zip(args.file.as_ref()).context("expected a worker and a file")?;
+    let out = OutputFile::create(if file == Path::new("-") { Path::new("/dev/stdout") } else { file })?;
     let is_stdout = out.is_stdout();
     if is_stdout && io::stdout().is_terminal() {
         return Err(CliError::usage("a tar cannot be written to a terminal; redirect it, or name a file").into());
     }
-    let TransferLine { result: node, export, .. } = until_interrupted(pack(remote, args)).await?;
+    let saved = save_to(remote, args, node, (out, file)).await?;
+    if is_stdout { Ok(()) } else { remote.print(&saved, Saved::print_line) }
+}
+
+/// Writes a worker's data to the output that was opened for `path`.
+pub(super) async fn save_to(
+    remote: &Remote,
+    args: &SaveData,
+    worker: &str,
+    (out, path): (OutputFile, &Path),
+) -> anyhow::Result<Saved> {
+    let TransferLine { result: node, export, .. } = until_interrupted(pack(remote, args, worker)).await?;
     let export = export.context("the worker did not report an export")?;
-    let instance = &args.target.instance;
-    let mut warnings = warnings(&export, instance, &node_label(&node));
-    warnings.extend(extension_warning(&args.file));
+    let mut warnings = warnings(&export, &args.instance, &node_label(&node));
+    warnings.extend(extension_warning(path));
     for warning in &warnings {
         super::warn(Some(warning));
     }
-    let download = Download { remote, node: &node.node, export: &export, rate: args.target.limit_rate };
+    let download = Download { remote, node: &node.node, export: &export, rate: args.options.limit_rate };
     let written = until_interrupted(download.write_to(out)).await;
     let _ = remote.api.call(data_transfer::DELETE_EXPORT, [&node.node, &export.id]).timeout(CLEANUP_TIMEOUT).await;
     let (sha256, size) = written?;
-    if is_stdout {
-        return Ok(());
-    }
-    let path = &args.file;
-    let saved = Saved { node: &node, instance, app: &export.app, path, size, sha256, in_use: export.in_use, warnings };
-    remote.print(&saved, |_| {
-        output::line(&format!("{}: saved {instance} to {} ({})", node_label(&node), path.display(), format_size(size)))
-    })
+    let (instance, path) = (args.instance.clone(), path.to_owned());
+    Ok(Saved { node, instance, app: export.app, path, size, sha256, in_use: export.in_use, warnings })
 }
 
 /// Warns of a name that promises compression, which other tools would fail to undo when the backup is needed.
@@ -78,11 +91,11 @@ fn extension_warning(file: &Path) -> Option<String> {
 }
 
 /// Has the worker create an export. Starts again if the job is lost.
-async fn pack(remote: &Remote, args: &SaveData) -> anyhow::Result<TransferLine> {
+async fn pack(remote: &Remote, args: &SaveData, worker: &str) -> anyhow::Result<TransferLine> {
     let request = data_transfer::SaveData {
-        instance: args.target.instance.clone(),
-        node: args.target.node.clone(),
-        app: args.target.app.clone(),
+        instance: args.instance.clone(),
+        node: worker.to_owned(),
+        app: args.options.app.clone(),
         copy: args.copy,
         timeout: Some(remote.api.timeout().into()),
     };

@@ -227,6 +227,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
         download_rate: None,
         outbox_bytes: 0,
         metered: false,
+        journal: false,
         files: Vec::new(),
         session: SessionOptions::default(),
         backoff: Backoff::new(Duration::from_millis(10), Duration::from_millis(100)),

@@ -4,7 +4,9 @@ use super::output::OutputDecoder;
 use super::security::Security;
 use super::{Engine, Error, RUN_LABEL, RegistryLogin, WORKER_LABEL, account, block_on, elements, image, worker_id};
 use crate::tasks::account::Account;
-use crate::tasks::guard::{LaunchSpec, PauseMode, REMOVE_CONTAINER_SUBCOMMAND, RUN_ID_VAR, RunOutcome, RunPlan};
+use crate::tasks::guard::{
+    DATA_FROM_VAR, LaunchSpec, PauseMode, REMOVE_CONTAINER_SUBCOMMAND, RUN_ID_VAR, RunOutcome, RunPlan,
+};
 use crate::users::{MAX_PROCESSES, UnixIdentity};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
@@ -27,6 +29,8 @@ pub(super) const APP_DIR: &str = "/longshore/app";
 const CONFIG_DIR: &str = "/longshore/config";
 /// The mount point of the task's data directory in the container.
 const DATA_DIR: &str = "/longshore/data";
+/// The mount point of the data directory of `data_from` in the container.
+const DATA_FROM_DIR: &str = "/longshore/data-from";
 /// The mount point of the directory with the app socket in the container.
 const SOCKET_DIR: &str = "/longshore/socket";
 /// The CFS period to which the CPU quota applies, in microseconds.
@@ -206,6 +210,7 @@ impl Container {
         let env = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
             _ if launch.variables.0.contains_key(name) => None,
             "LONGSHORE_CONFIG" => Some(format!("{name}={CONFIG_DIR}")),
+            DATA_FROM_VAR => Some(format!("{name}={DATA_FROM_DIR}")),
             "HOME" | "LONGSHORE_DATA" => Some(format!("{name}={DATA_DIR}")),
             "LONGSHORE_SOCKET" => Some(format!("{name}={SOCKET_DIR}/{}", Path::new(value).file_name()?.display())),
             // The image has its own executables and locales.
@@ -233,7 +238,8 @@ impl Container {
         let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
         let mounts = [(Some(launch.dir.as_path()), APP_DIR), (path("LONGSHORE_DATA"), DATA_DIR), (sockets, SOCKET_DIR)];
         let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG_DIR));
-        let mounts = mounts.into_iter().chain(config).map(|(source, target)| {
+        let data_from = path(DATA_FROM_VAR).map(|source| (Some(source), DATA_FROM_DIR));
+        let mounts = mounts.into_iter().chain(config).chain(data_from).map(|(source, target)| {
             let source = source.map(|source| source.display().to_string());
             json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": target != DATA_DIR})
         });

@@ -7,7 +7,7 @@
 use super::cgroup::EnforcedLimits;
 use super::{PLAN_FILE, RUN_ID_VAR, RunOutcome, RunPlan, read_json, send_json};
 use crate::tasks::account::Account;
-use crate::tasks::bind_mounts::BindMounts;
+use crate::tasks::bind_mounts::{BindMounts, mount_read_only};
 use crate::tasks::foreign_binary;
 use crate::tasks::process::Process;
 use crate::users::UnixIdentity;
@@ -23,6 +23,9 @@ use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+/// The variable with the data directory of the flow's `data_from`.
+pub(crate) const DATA_FROM_VAR: &str = "LONGSHORE_DATA_FROM";
 
 /// An app's executable, and the environment in which it is started.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -99,6 +102,18 @@ impl LaunchSpec {
             let _ = account.mount(&self.dir);
         }
         self.bind_mounts.as_ref().map_or(Ok(()), BindMounts::apply)
+    }
+
+    /// Makes the directory of `data_from` read-only for this process.
+    fn protect_source(&self) -> io::Result<()> {
+        let Some(dir) = self.path_in(DATA_FROM_VAR) else { return Ok(()) };
+        if !dir.is_dir() {
+            return Err(io::Error::other("the instance of `data_from` has no data on this worker yet"));
+        }
+        if let Err(error) = mount_read_only(dir) {
+            let _ = writeln!(io::stderr(), "data_from is not read-only on this worker, which cannot mount it: {error}");
+        }
+        Ok(())
     }
 
     /// Returns the path in one of the variables that the worker sets, such as `LONGSHORE_DATA`.
@@ -182,6 +197,7 @@ fn confine(plan: &RunPlan) -> io::Result<()> {
         let _ = writeln!(io::stderr(), "limits.cpu is not enforced on this worker: the task cannot join its cgroup");
     }
     launch.mount()?;
+    launch.protect_source()?;
     apply_limits(plan, enforced)?;
     launch.switch_user()?;
     // This must come after the user switch, which clears the setting.

@@ -14,7 +14,7 @@ const PARTIAL_LINE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_00
 const THROTTLE_NANOS_PER_BYTE: u64 = 30;
 
 /// Copies one output stream to the log until all processes have closed it.
-pub(super) fn copy(mut pipe: PipeReader, stream: &str, log: &Mutex<LogWriter>) {
+pub(super) fn copy(mut pipe: PipeReader, stream: &'static str, log: &Mutex<LogWriter>) {
     let write = |text: &[u8]| {
         let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
         std::thread::sleep(Duration::from_nanos(log.write(stream, text) * THROTTLE_NANOS_PER_BYTE));

@@ -12,6 +12,7 @@ use crate::data_dir::replace_file;
 use crate::services::reserve_port;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::{BootTimer, boot_ms, millis};
+use crate::tasks::journal::{self, Journal};
 use crate::tasks::log::LogWriter;
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
 use longshore_spawn::JoinSet;
@@ -52,6 +53,9 @@ pub(super) fn run(dir: &Path) -> io::Result<()> {
     let plan: RunPlan = read_json(&dir.join(PLAN_FILE))?;
     let guard = Process::find(getpid().as_raw_pid())?;
     let DesiredState { lease, lease_length, .. } = plan.desired;
+    let mut log = LogWriter::new(dir, plan.run);
+    log.journal =
+        plan.journal.clone().map(|fields| Journal::start(fields, journal::SOCKET_PATH.as_ref())).transpose()?;
     let guard = Guard {
         dir,
         status: GuardStatus {
@@ -66,7 +70,7 @@ pub(super) fn run(dir: &Path) -> io::Result<()> {
             end: None,
         },
         desired: plan.desired,
-        log: Arc::new(Mutex::new(LogWriter::new(dir, plan.run))),
+        log: Arc::new(Mutex::new(log)),
         plan,
         outputs: JoinSet::new(),
         worker: None,
@@ -140,6 +144,7 @@ impl Guard<'_> {
         }
         let _ = timeout(OUTPUT_DRAIN_TIMEOUT, async { while self.outputs.join_next().await.is_some() {} }).await;
         self.log_event(outcome.message());
+        self.log.lock().unwrap_or_else(PoisonError::into_inner).finish();
         self.status.end = Some(outcome);
         self.send_status();
         // A full disk has no space for a temporary file, so fall back to overwriting in place.

@@ -125,7 +125,8 @@ impl App {
         let server = Flow { settings, args, secrets, data, ..Flow::default() };
         let mut job = server.clone();
         job.settings.health = None;
-        job.settings.schedule = Some(Schedule { cron: "* * * * *".into(), time_zone: "UTC".into(), timeout_ms: None });
+        job.settings.schedule =
+            Some(Schedule { cron: "* * * * *".into(), time_zone: "UTC".into(), timeout_ms: None, overdue_ms: None });
         let flows = [(TILL, server.clone()), (LEDGER, server), (REPORT, job)];
         let manifest = Manifest {
             format: MANIFEST_FORMAT,

@@ -70,6 +70,9 @@ impl Flows {
         let version = target.version;
         let flow = self.find_flow(instance, version)?;
         self.check_policy_change(instance, target.on, flow)?;
+        if self.data_source(instance, version) != self.data_source(instance, instance.version) {
+            self.check_data_from(instance, version)?;
+        }
         crate::flows::topics::check_declared(instance.topic.as_deref(), flow, version)?;
         let missing = missing_args(&target.args, flow).join(", ");
         if !missing.is_empty() {

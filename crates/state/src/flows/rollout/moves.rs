@@ -26,6 +26,8 @@ pub(crate) struct TargetPlacement<'a> {
     pub(crate) runtime: &'a String,
     /// The feature level that a worker must support.
     level: u32,
+    /// Under `data_from`, the instance of which a worker must have a task.
+    source: Option<&'a str>,
     /// The number of tasks or partitions.
     on: Distribution,
     when_lost: WhenLost,
@@ -48,6 +50,7 @@ impl<'a> TargetPlacement<'a> {
             selector,
             runtime: manifest.runtime_of(flow),
             level: manifest.level().max(instance.lease_level(spec.when_lost)),
+            source: flows.data_source(instance, spec.version),
             on: spec.on,
             when_lost: spec.when_lost,
             room: flows.room_check(&target, flows.declared_reservation(instance, spec.version)),
@@ -86,6 +89,7 @@ impl<'a> TargetPlacement<'a> {
         node.accepts_tasks()
             && self.is_supported_by(node)
             && self.matches(node)
+            && self.source.is_none_or(|source| flows.has_source_task(&self.target.app, source, node))
             && flows.task_at(&self.target.name, node.id).is_none()
             && !flows.is_pinned_to_other_group(&self.target, node)
             && self.room.fits(node)

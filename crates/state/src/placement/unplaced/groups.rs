@@ -81,7 +81,7 @@ impl State {
     fn offline_candidate_count(&self, group: &Group, requirements: &Requirements) -> usize {
         let is_candidate = |node: &Node| {
             node.desired_state == DesiredNodeState::Ready
-                && requirements.are_met_by(node)
+                && requirements.are_met_by(self, node)
                 && !self.has_task(group.instance, node)
                 && !self.flows.is_pinned_to_other_group(group.instance, node)
         };

@@ -54,7 +54,7 @@ fn in_window(deployment: Deployment) -> Deployment {
 /// Gives the deployment's task a cron schedule that runs it every minute.
 fn every_minute(mut deployment: Deployment) -> Deployment {
     deployment.spec.settings.schedule =
-        Some(Schedule { cron: "* * * * *".into(), time_zone: "UTC".into(), timeout_ms: None });
+        Some(Schedule { cron: "* * * * *".into(), time_zone: "UTC".into(), timeout_ms: None, overdue_ms: None });
     deployment
 }
 

@@ -13,7 +13,8 @@ const START_MS: u64 = 20_000 * DAY_MS;
 /// Returns the specification of a task that runs on this cron schedule.
 fn with_cron(cron: &str) -> TaskSpec {
     with_settings(&spec(), |settings| {
-        settings.schedule = Some(Schedule { cron: cron.into(), time_zone: "UTC".into(), timeout_ms: None })
+        settings.schedule =
+            Some(Schedule { cron: cron.into(), time_zone: "UTC".into(), timeout_ms: None, overdue_ms: None })
     })
 }
 

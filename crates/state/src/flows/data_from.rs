@@ -1,0 +1,63 @@
+//! `data_from`: a flow reads the data of another instance of its app, its *source*, and runs only beside it.
+
+use crate::flows::Flows;
+use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::nodes::record::Node;
+use longshore_util::sort::DynSort as _;
+use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::{Code, Failure};
+
+impl Flows {
+    /// The name of the source that a version of an instance reads. That instance may not exist yet.
+    pub(crate) fn data_source(&self, instance: &Instance, version: u32) -> Option<&str> {
+        let name = self.flow_of(instance, version)?.1.settings.data_from.as_deref()?;
+        Some(self.sources(&instance.app, name).first().map_or(name, |source| &source.name))
+    }
+
+    /// Whether a worker has a task of this app's source.
+    pub(crate) fn has_source_task(&self, app: &str, source: &str, worker: &Node) -> bool {
+        self.task_at(source, worker.id).is_some_and(|task| task.assigned && task.app == app)
+    }
+
+    /// Checks the `data_from` of a version, before an instance starts with it or changes to it.
+    pub(crate) fn check_data_from(&self, instance: &Instance, version: u32) -> Result<(), Failure> {
+        let Some((app, flow)) = self.flow_of(instance, version) else { return Ok(()) };
+        let Some(name) = flow.settings.data_from.as_deref() else { return Ok(()) };
+        let refuse = |code, reason: String| Err(Failure::new(code, format!("data_from = \"{name}\": {reason}")));
+        let next = |source: &&str| self.instance(source).and_then(|it| self.data_source(it, it.version));
+        let mut chain = std::iter::successors(self.data_source(instance, version), next).take(self.instances.len() + 1);
+        if chain.any(|source| source == instance.name) {
+            return refuse(Code::Invalid, format!("this leads back to '{}' itself", instance.name));
+        }
+        let source_runtime = match self.sources(&instance.app, name)[..] {
+            [source] => self.flow_of(source, source.version).map(|(app, flow)| app.manifest.runtime_of(flow)),
+            // `apply` may start the source next.
+            [] if instance.managed_by.is_none() && !app.manifest.flows.contains_key(name) => {
+                let reason = format!("the app '{}' has no such flow or instance; start it first", instance.app);
+                return refuse(Code::NotFound, reason);
+            }
+            [] => app.manifest.flows.get(name).map(|flow| app.manifest.runtime_of(flow)),
+            [first, second, ..] => {
+                let reason = format!("both '{}' and '{}' run this flow; name one of them", first.name, second.name);
+                return refuse(Code::Conflict, reason);
+            }
+        };
+        if source_runtime.is_some_and(|runtime| runtime == COMPOSE_RUNTIME)
+            && flow.settings.user.as_deref() != Some("root")
+        {
+            return refuse(Code::Invalid, "the data of a Compose project needs user = \"root\"".to_owned());
+        }
+        Ok(())
+    }
+
+    /// The app's instance with this name, or else its instances of the flow with this name, oldest first.
+    fn sources(&self, app: &str, name: &str) -> Vec<&Instance> {
+        let is_active = |it: &&Instance| it.app == app && it.desired_state != DesiredInstanceState::Stopped;
+        if let Some(named) = self.instance(name).filter(is_active) {
+            return vec![named];
+        }
+        let mut of_flow: Vec<&Instance> = self.instances().filter(is_active).filter(|it| it.flow == name).collect();
+        of_flow.dyn_sort_by_key(|it| it.revision);
+        of_flow
+    }
+}
