@@ -7,19 +7,20 @@
 //!    - A held rollout of the till is promoted, because an upgrade would inherit its placement.
 //!    - The till is upgraded to each version that is the newest to work on some site, oldest first, and then to the
 //!      newest version of all. Each upgrade uses `--auto-rollback --now --no-canary`, and tolerates every failure.
+//!    - If a failed move has left an instance with a selector that matches no worker, the upgrade also clears it.
 //!    - The ledger, which has no local rollback, is upgraded to the newest version that works on its site.
 //!    - A rollout of the ledger that was already held at that version is promoted.
 //!
 //! The operator never restarts a task, and changes no label.
 
 use super::SITES;
-use super::app::{Behavior, LEDGER, REPORT, SECRETS, SITE_LABEL, TILL};
+use super::app::{Behavior, LEDGER, PRINTER_LABEL, REPORT, SECRETS, SITE_LABEL, TILL};
 use super::operator::{DEADLINE_MS, Earlier, Operator, Value, secret_name};
 use super::site::{Host, Site};
 use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
-    Batch, Canary, Command, Instance, Rollout, RolloutGates, RolloutState, Task, UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, Instance, Rollout, RolloutGates, RolloutState, Task, Update, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
@@ -253,12 +254,19 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
         operator.promote(instance, true);
     }
     let batch = Batch::Count(SITES);
-    assert!(operator.roll_out(Command::Upgrade {
-        instance: instance.to_owned(),
-        to: UpgradeTarget::Version(version),
-        options: UpgradeOptions { batch, max_failures: usize::MAX, deadline_ms: DEADLINE_MS, auto_rollback: true },
-        gates: RolloutGates { canary: Some(Canary::Off), now: true },
-    }));
+    let options = UpgradeOptions { batch, max_failures: usize::MAX, deadline_ms: DEADLINE_MS, auto_rollback: true };
+    let gates = RolloutGates { canary: Some(Canary::Off), now: true };
+    let (instance, to) = (instance.to_owned(), UpgradeTarget::Version(version));
+    if operator.roll_out(Command::Upgrade { instance: instance.clone(), to, options, gates: gates.clone() }) {
+        return;
+    }
+    let world = &*operator.world;
+    let has_printer = world.sites.iter().any(|site| site.host.labels.get(PRINTER_LABEL).is_some());
+    let needs_printer = world.state().flows().instance(&instance).unwrap().selector == PRINTER_LABEL;
+    assert!(needs_printer && !has_printer, "an upgrade is refused");
+    let (version, selector) = (Some(version), Some(String::new()));
+    let update = Update { instance, version, selector, options, gates, ..Update::default() };
+    assert!(operator.roll_out(Command::Update(Box::new(update))));
 }
 
 /// Runs until no rollout, download, preparation or trial is in progress.

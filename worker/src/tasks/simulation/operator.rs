@@ -6,8 +6,8 @@ use super::cluster::Cluster;
 use super::site::{Host, Site};
 use super::world::{RESTART_MS, World};
 use longshore_state::{
-    Batch, Canary, Command, Distribution, InstanceSpec, Reply, RolloutDefaults, RolloutGates, Sealed, SecretCommand,
-    SecretName, State, UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, Distribution, InstanceSpec, Reply, Rollout, RolloutDefaults, RolloutGates, Sealed,
+    SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::Labels;
 use longshore_wire::data::DataPolicy;
@@ -92,7 +92,10 @@ impl<'a> Operator<'a> {
         if gates.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) && !self.world.memory.had_legacy_rules {
             let plan = before.plan_change(&command, 0).unwrap().1.remove(0);
             let rollout = self.world.state().flows().instance(name).unwrap().rollout.as_ref();
-            let has_canary = rollout.is_some_and(|rollout| rollout.canary == gates.canary);
+            let earlier = before.flows().instance(name).unwrap().rollout.as_ref().map(|last| last.revision);
+            // A canary that already runs the target, and fails with it, starts the automatic rollback at once.
+            let has_failed = |rollout: &Rollout| rollout.is_rollback() && Some(rollout.revision) != earlier;
+            let has_canary = rollout.is_some_and(|rollout| rollout.canary == gates.canary || has_failed(rollout));
             let changes_tasks = !plan.end.is_empty() || (!plan.restart.is_empty() && plan.secrets.is_empty());
             assert!(has_canary || !changes_tasks, "a canary is ignored: {plan:?}");
         }
