@@ -188,12 +188,16 @@ fn after_wave(input: &Input, tally: Tally) -> Next {
         Next::Fail
     } else if policy.canaries.is_none() {
         Next::Complete
-    } else if tally.passed == 0 && (input.members.is_empty() || input.members.iter().any(|it| it.can_be_canary)) {
-        // A canary's worker has yet to connect.
+    } else if tally.passed == 0 && expects_canary(input) {
         Next::Wait
     } else {
         Next::Hold
     }
+}
+
+/// Whether a canary has yet to connect or to be placed. Workers that join get their tasks only after the promotion.
+fn expects_canary(input: &Input) -> bool {
+    input.members.iter().any(|member| member.can_be_canary) || (input.members.is_empty() && input.joining.is_empty())
 }
 
 /// Chooses the next wave. A catch-up consists of this alone: it has no batch size, and nothing stops it.

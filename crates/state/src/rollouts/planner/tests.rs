@@ -83,3 +83,12 @@ fn tolerated_failure_stops_only_canaries_or_a_rollout_without_success() {
     input.members.pop();
     assert_eq!(plan(&input).next, Next::Fail);
 }
+
+#[test]
+fn move_that_has_lost_its_only_canary_is_held() {
+    let mut input = waiting(&[], 1);
+    input.policy.canaries = Some(1);
+    assert_eq!(plan(&input).next, Next::Wait);
+    input.joining.push(NodeId::from_u128(1));
+    assert_eq!(plan(&input).next, Next::Hold);
+}
