@@ -40,8 +40,7 @@ impl State {
 
     /// Records that a restore may have undone revocations. It cannot know which, so it counts all that is valid.
     pub(super) fn track_restored_access(&mut self, ctx: ApplyContext) {
-        // Without a hold, the restored node raises the level at its first start, before another can join.
-        if self.level() < INCIDENTS && self.is_level_held() {
+        if self.level() < INCIDENTS {
             return;
         }
         let credentials = self.auth().credentials().filter(|credential| credential.revoked_ms.is_none()).count();
@@ -63,6 +62,10 @@ impl State {
     pub(super) fn track_incidents(&mut self, ctx: ApplyContext, before: &Flows, command: &Command) {
         if self.level() < INCIDENTS {
             return;
+        }
+        // A restored snapshot of an earlier release reaches this level within seconds, during its wait for leases.
+        if before.level() < INCIDENTS && self.cluster().is_some_and(|cluster| cluster.lease_wait) {
+            self.track_restored_access(ctx);
         }
         self.track_rollbacks(ctx, before);
         if let Command::SetDesiredState { nodes, desired: DesiredNodeState::Ready, .. } = command {

@@ -4,11 +4,13 @@ use super::fixture::Fixture;
 use super::tokens::join_token;
 use super::{commit, connected, id, start};
 use longshore_state::{
-    AdmissionCommand, Command, IncidentKey, IncidentKind, Node, Sealed, SecretCommand, SecretName, WorkerNode,
+    AdmissionCommand, Command, ControlNode, IncidentKey, IncidentKind, Node, Sealed, SecretCommand, SecretName,
+    WorkerNode,
 };
 use longshore_wire::credential::Verifier;
+use longshore_wire::level::{CURRENT, SAFE_CHANGES};
 use longshore_wire::task::{DesiredNodeState, NodeState};
-use longshore_wire::{Code, Digest, NodeId, Role};
+use longshore_wire::{Code, Digest, NodeId, RequestId, Role};
 use serde_json::json;
 
 /// The worker that joins in these tests. The fixture's workers 0 to 2 have a shared credential.
@@ -268,4 +270,19 @@ fn restore_records_revived_access_that_never_expires() {
         |name| fixture.state.incidents().get(&IncidentKey::new(IncidentKind::AccessRestored, name, None)).is_some();
     assert_eq!(["credentials", "secrets", "tokens"].map(is_recorded), [true, true, false], "the token is used up");
     assert!(!IncidentKind::AccessRestored.has_expired(u64::MAX));
+}
+
+#[test]
+fn restore_of_an_older_snapshot_records_revived_access_when_the_level_rises() {
+    let mut fixture = Fixture::at_level("keep", SAFE_CHANGES);
+    fixture.declare_secrets();
+    fixture.put_secret("db", "");
+    fixture.state.restore(fixture.state.applied() + 1, None, NodeId::from_u128(99), 1);
+    fixture.reload();
+    assert_eq!(fixture.state.incidents().iter().count(), 0);
+    let (node, boot) = (NodeId::from_u128(99), RequestId::default());
+    let control = ControlNode { node, name: "d".into(), boot, addresses: vec![], release: "2".into(), level: CURRENT };
+    fixture.run(Command::RegisterControl(control));
+    fixture.run(Command::SetLevel { level: CURRENT });
+    assert!(fixture.state.incidents().get(&IncidentKey::new(IncidentKind::AccessRestored, "secrets", None)).is_some());
 }
