@@ -71,14 +71,15 @@ impl<'a> Survey<'a> {
 
     pub(super) fn input(&self, timers: &mut Timers) -> Input<'a> {
         let Self { state, instance, .. } = *self;
+        let mut tasks: Vec<_> = state.flows.placed_tasks(instance).collect();
         let (joining, removed) = match self.moving_placement() {
-            Some(placement) if self.canary().is_none() => (
+            // Canaries come before any move, but the planner must know if none can come.
+            Some(placement) if self.canary().is_none() || tasks.is_empty() => (
                 state.flows.moves().workers_to_add(instance, placement),
                 state.flows.moves().workers_to_remove(instance, self.to, placement),
             ),
             _ => (Vec::new(), Vec::new()),
         };
-        let mut tasks: Vec<_> = state.flows.placed_tasks(instance).collect();
         let policy = self.policy(tasks.len() + joining.len());
         let downloads = tasks.iter().filter_map(|(task, _)| task.change()?.download);
         let downloaded_bytes = downloads.fold(0, |sum: u64, download| sum.wrapping_add(download.bytes));
