@@ -73,7 +73,7 @@ impl Drop for Link {
 impl Link {
     /// Runs until the future is dropped, which closes the session.
     pub(crate) async fn run(mut self) {
-        self.background.spawn("secret", Arc::clone(&self.connector.secrets).watch_configured_file());
+        self.background.spawn("secret", Arc::clone(&self.connector.secrets).maintain_files());
         let mut secret_changes = self.connector.secrets.subscribe();
         let mut inbound = None;
         let mut redirect = None;

@@ -154,13 +154,19 @@ impl Secrets {
         self.changes.send_replace(());
     }
 
-    /// Switches to the configured secret whenever its file changes.
-    pub(super) async fn watch_configured_file(self: Arc<Self>) {
+    /// Switches to the configured secret whenever its file changes. Also repeats a failed write of the tickets: without
+    /// them, a restart followed by a restore would lock this worker out.
+    pub(super) async fn maintain_files(self: Arc<Self>) {
         let mut file_changes = self.configured.subscribe();
         loop {
             tokio::select! {
                 Ok(()) = file_changes.changed() => self.switch_to(CONFIGURED_SECRET_NUMBER),
                 () = sleep(FILE_POLL_INTERVAL) => self.configured.refresh().await,
+            }
+            if self.tickets.is_unsaved() {
+                let this = Arc::clone(&self);
+                // The first failure has been logged.
+                let _ = longshore_spawn::spawn_blocking(move || this.tickets.save()).await;
             }
         }
     }

@@ -13,6 +13,7 @@ use longshore_wire::handshake::MAX_TICKET_BYTES;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The maximum number of stored admission tickets: enough for the configured secret and the generated ones.
@@ -27,6 +28,8 @@ pub struct Tickets {
     entries: Mutex<Vec<(Digest, Vec<u8>)>>,
     /// Held while the file is written. It is a separate lock so that handshakes do not wait for the disk.
     write_lock: Mutex<()>,
+    /// Whether the last write has failed, for example on a full disk.
+    is_unsaved: AtomicBool,
 }
 
 impl Tickets {
@@ -38,7 +41,7 @@ impl Tickets {
             Some((fingerprint.parse().ok()?, BASE64_STANDARD.decode(ticket).ok()?))
         };
         let entries = String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).lines().filter_map(parse).collect();
-        Self { file, entries: Mutex::new(entries), write_lock: Mutex::default() }
+        Self { file, entries: Mutex::new(entries), write_lock: Mutex::default(), is_unsaved: AtomicBool::new(false) }
     }
 
     /// Returns the admission ticket for the secret with this fingerprint.
@@ -53,15 +56,27 @@ impl Tickets {
     /// # Errors
     /// Fails if the file cannot be written. The ticket is retained in memory regardless.
     pub fn put(&self, fingerprint: Digest, ticket: &[u8]) -> io::Result<()> {
-        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let lines: Vec<String> = {
+        {
             let mut entries = self.entries();
             entries.retain(|(key, _)| *key != fingerprint);
             entries.insert(0, (fingerprint, ticket.to_vec()));
             entries.truncate(MAX_TICKETS);
-            entries.iter().map(|(key, ticket)| format!("{key} {}\n", BASE64_STANDARD.encode(ticket))).collect()
-        };
-        replace_file(&self.file, lines.concat().as_bytes())
+        }
+        self.save()
+    }
+
+    pub(super) fn is_unsaved(&self) -> bool {
+        self.is_unsaved.load(Ordering::Relaxed)
+    }
+
+    /// Writes all tickets to the file. Blocking.
+    pub(super) fn save(&self) -> io::Result<()> {
+        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines: Vec<String> =
+            self.entries().iter().map(|(key, ticket)| format!("{key} {}\n", BASE64_STANDARD.encode(ticket))).collect();
+        let result = replace_file(&self.file, lines.concat().as_bytes());
+        self.is_unsaved.store(result.is_err(), Ordering::Relaxed);
+        result
     }
 
     /// Locks the list of secret fingerprints and their admission tickets.
@@ -86,5 +101,17 @@ mod tests {
         fs::write(&tickets.file, bytes).unwrap();
         let tickets = Tickets::open(dir.path());
         assert_eq!((0..5).filter_map(|number| tickets.get(Digest([number; 32]))).collect::<Vec<_>>(), [[1], [2], [3]]);
+    }
+
+    #[test]
+    fn ticket_that_could_not_be_written_is_saved_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let tickets = Tickets::open(dir.path());
+        fs::create_dir(&tickets.file).unwrap();
+        assert!(tickets.put(Digest([1; 32]), b"ticket").is_err() && tickets.is_unsaved());
+        fs::remove_dir(&tickets.file).unwrap();
+        tickets.save().unwrap();
+        assert!(!tickets.is_unsaved());
+        assert_eq!(Tickets::open(dir.path()).get(Digest([1; 32])).unwrap(), b"ticket");
     }
 }
