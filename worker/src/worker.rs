@@ -102,8 +102,7 @@ impl Worker {
         let reporter = Reporter::new(status.subscribe(), supervisor.statuses(), &archives, log_index.clone());
 
         let boot_id = RequestId::from(Ulid::generate());
-        let on_stop = options.on_stop;
-        let backoff = options.backoff.clone();
+        let (on_stop, backoff) = (options.on_stop, options.backoff.clone());
         let handler_options = HandlerOptions {
             options: &options,
             data_dir: &data_dir,

@@ -208,15 +208,13 @@ impl SessionHandler for WorkerHandler {
                 Err(failure) => request.reply(Err(failure)),
             },
             class::KV | class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached_failure())),
-            class::KV => match decode_body::<TaskKv>(&request.body) {
-                Ok(operation) => {
-                    let worker = Arc::clone(this);
-                    request.spawn(async move {
-                        Ok(encode(&worker.context.kv.execute_for_task(&worker.peer, operation).await?).into())
-                    });
-                }
-                Err(failure) => request.reply(Err(failure)),
-            },
+            class::KV => {
+                let worker = Arc::clone(this);
+                let operation = decode_body::<TaskKv>(&request.body);
+                request.spawn(async move {
+                    Ok(encode(&worker.context.kv.execute_for_task(&worker.peer, operation?).await?).into())
+                });
+            }
             class::OUTBOX | class::OUTBOX_REPORT => outbox::handle_request(this, request),
             class::TOPIC => {
                 let worker = Arc::clone(this);
