@@ -282,7 +282,7 @@ fn restore_of_an_older_snapshot_records_revived_access_when_the_level_rises() {
     assert_eq!(fixture.state.incidents().iter().count(), 0);
     let (node, boot) = (NodeId::from_u128(99), RequestId::default());
     let control = ControlNode { node, name: "d".into(), boot, addresses: vec![], release: "2".into(), level: CURRENT };
-    fixture.run(Command::RegisterControl(control));
-    fixture.run(Command::SetLevel { level: CURRENT });
+    commit(&mut fixture.state, Command::RegisterControl(control)).unwrap();
+    commit(&mut fixture.state, Command::SetLevel { level: CURRENT }).unwrap();
     assert!(fixture.state.incidents().get(&IncidentKey::new(IncidentKind::AccessRestored, "secrets", None)).is_some());
 }
