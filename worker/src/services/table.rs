@@ -38,7 +38,10 @@ impl LocalProvider {
             return Ok(());
         };
         match socket_owner::of_client(provider, worker) {
-            Ok(Some(owner)) if owner != uid => Err(describe_foreign_port(self.port, &self.service, owner)),
+            // Root may listen or accept for another user, as nginx's master does for its workers.
+            Ok(Some(owner)) if owner != uid && owner != 0 && uid != 0 => {
+                Err(describe_foreign_port(self.port, &self.service, owner))
+            }
             _ => Ok(()),
         }
     }
