@@ -39,7 +39,7 @@ pub(super) struct LogSource {
     /// The position in the task's log at which the next page starts. `None` until the first page has arrived.
     position: Option<u64>,
     progress: Progress,
-    /// Whether the last reply had no line.
+    /// Whether the last reply contained no output.
     was_empty: bool,
     /// The number of the latest waiting request. The replies to earlier ones are stale.
     wait_number: u64,

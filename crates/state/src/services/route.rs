@@ -58,7 +58,7 @@ impl ServiceRequest {
         }
         if upstream.reach == Reach::Cluster && !state.flows.has_cluster_reach(task, &upstream.service) {
             let message = format!(
-                "no right: the current specification of instance '{}' does not use {} with reach = \"cluster\"",
+                "permission denied: the current specification of instance '{}' does not use {} with reach = \"cluster\"",
                 task.instance, upstream.service
             );
             return Err(Failure::new(Code::Forbidden, message));
