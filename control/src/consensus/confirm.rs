@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::sync::futures::OwnedNotified;
 use tokio::time::timeout;
 
 /// The voters that responded last time are queried first. After this delay, all voters are queried.
@@ -41,7 +42,7 @@ struct AdvertisedState {
     /// The highest commit index that was sent to a follower.
     index: AtomicU64,
     /// Notified when the commit index must be sent without delay.
-    flush: Notify,
+    flush: Arc<Notify>,
 }
 
 impl AdvertisedCommit {
@@ -55,9 +56,9 @@ impl AdvertisedCommit {
         self.0.flush.notify_waiters();
     }
 
-    /// Resolves on the next call of [`Self::request_flush`].
-    pub(super) async fn flush_requested(&self) {
-        self.0.flush.notified().await;
+    /// Resolves on the next call of [`Self::request_flush`], even if that precedes the first poll.
+    pub(super) fn flush_requested(&self) -> OwnedNotified {
+        Arc::clone(&self.0.flush).notified_owned()
     }
 
     /// Returns the last commit index that was sent to followers.

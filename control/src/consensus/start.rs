@@ -153,6 +153,7 @@ impl Group {
         let advertised = AdvertisedCommit::default();
         let network = Network {
             peers: options.peers.clone(),
+            log: log.clone(),
             retained_snapshot: retained_snapshot.clone(),
             snapshots: snapshots.clone(),
             advertised: advertised.clone(),

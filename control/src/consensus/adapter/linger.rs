@@ -1,22 +1,51 @@
-//! Reduces messages to followers by piggybacking a new commit index on the next entries, if any arrive within
-//! [`COMMIT_LINGER`].
+//! Reduces messages to followers by delaying those that no writer waits for.
 //!
-//! Under load this adds no latency, because entries arrive continuously. Otherwise followers apply an entry up to
-//! [`COMMIT_LINGER`] later than the leader. Writers do not wait for that, and a read on a follower makes the leader
-//! send immediately.
+//! A new commit index is piggybacked on the next entries, and a follower that the majority does not need gets its
+//! entries in larger batches. So a follower may apply an entry a few milliseconds later than the leader. A read on a
+//! follower makes the leader send immediately.
 
 use super::types::Types;
 use crate::consensus::confirm::AdvertisedCommit;
 use futures_util::stream::{self, Fuse, Stream, StreamExt as _};
-use openraft::raft::AppendEntriesRequest;
+use openraft::errors::RPCError;
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// How long an append request without entries is delayed in case one with entries follows.
 pub(in crate::consensus) const COMMIT_LINGER: Duration = Duration::from_millis(1);
+/// The pause for a follower whose last entries were committed without it. If a faster follower fails, one write waits
+/// this much longer.
+pub(in crate::consensus) const SPARE_LINGER: Duration = Duration::from_millis(4);
 
 /// openraft's `AppendEntries` request.
 type Request = AppendEntriesRequest<Types>;
+/// The outcome of an append request. On success it has the follower's last entry.
+type Response = Result<StreamAppendResult<Types>, RPCError<Types>>;
+
+/// Pauses after each response that acknowledges new entries which are already `committed`. Polling `responses` sends
+/// the next request, so that one then has all the entries that were added meanwhile.
+///
+/// The followers that formed the latest majority never pause, because the commit waited for them.
+pub(in crate::consensus) fn pace_spare_follower<'a>(
+    responses: impl Stream<Item = Response> + Unpin + Send + 'a,
+    committed: impl Fn() -> Option<u64> + Send + 'a,
+    advertised: AdvertisedCommit,
+    linger: Duration,
+) -> impl Stream<Item = Response> + Send + 'a {
+    let start = (responses, committed, advertised, None, None);
+    stream::unfold(start, move |(mut responses, committed, advertised, before, pause)| async move {
+        if let Some(flush_requested) = pause {
+            let _ = timeout(linger, flush_requested).await;
+        }
+        // Subscribe before sending, so that a read during the request cancels the pause after it.
+        let flush_requested = advertised.flush_requested();
+        let response = responses.next().await?;
+        let matched = if let Ok(Ok(Some(last))) = &response { Some(last.index) } else { None };
+        let is_spare = before.is_some() && before < matched && matched <= committed();
+        Some((response, (responses, committed, advertised, matched, is_spare.then_some(flush_requested))))
+    })
+}
 
 /// Drops empty append requests that the next request supersedes. The next one has a later commit index, and its
 /// response covers both.
@@ -71,6 +100,7 @@ async fn wait_for_entries(
 mod tests {
     use super::*;
     use crate::consensus::adapter::convert;
+    use futures_util::FutureExt as _;
     use longshore_storage::{Entry, Payload, Position, Vote};
     use longshore_wire::NodeId;
     use tokio::sync::mpsc;
@@ -105,6 +135,38 @@ mod tests {
 
     /// Long enough that it never elapses in these tests.
     const LONG_LINGER: Duration = Duration::from_secs(3600);
+
+    /// Paces a follower that acknowledges these indexes, while the commit index is 5.
+    fn paced(matched: &[u64], advertised: &AdvertisedCommit, linger: Duration) -> impl Stream<Item = Response> + Unpin {
+        let response = |index: &u64| Ok(Ok(Some(convert::to_log_id(position(*index)))));
+        let responses = stream::iter(matched.iter().map(response));
+        Box::pin(pace_spare_follower(responses, || Some(5), advertised.clone(), linger))
+    }
+
+    /// Counts the responses that arrive without a pause.
+    fn count_ready(responses: &mut (impl Stream<Item = Response> + Unpin)) -> usize {
+        std::iter::from_fn(|| responses.next().now_or_never().flatten()).count()
+    }
+
+    #[tokio::test]
+    async fn follower_pauses_only_after_new_entries_that_were_committed_without_it() {
+        let advertised = AdvertisedCommit::default();
+        let ready = |matched| count_ready(&mut paced(matched, &advertised, LONG_LINGER));
+        assert_eq!(ready(&[5, 6, 7, 8]), 4, "the commit waits for this follower");
+        assert_eq!(ready(&[5, 5, 5, 6]), 4, "these requests had only a commit index");
+        assert_eq!(ready(&[3, 5, 6, 7]), 2);
+    }
+
+    #[tokio::test]
+    async fn pause_ends_after_the_linger_or_for_a_follower_read() {
+        let advertised = AdvertisedCommit::default();
+        assert_eq!(paced(&[3, 4, 5, 6], &advertised, SPARE_LINGER).count().await, 4);
+
+        let mut responses = paced(&[3, 5, 6, 7], &advertised, LONG_LINGER);
+        assert!(responses.next().await.is_some() && responses.next().await.is_some());
+        advertised.request_flush();
+        assert_eq!(count_ready(&mut responses), 2);
+    }
 
     #[tokio::test]
     async fn commit_index_is_piggybacked_on_the_next_entries() {

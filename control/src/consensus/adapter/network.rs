@@ -1,7 +1,7 @@
 //! Implements openraft's network traits: Raft messages are sent as requests on the sessions between control nodes.
 
 use super::convert;
-use super::linger::{self, COMMIT_LINGER};
+use super::linger::{self, COMMIT_LINGER, SPARE_LINGER};
 use super::machine_store::Snapshot;
 use super::types::{RaftVote, Types};
 use crate::consensus::confirm::AdvertisedCommit;
@@ -11,8 +11,8 @@ use crate::consensus::messages::{
 use crate::consensus::snapshot_transfer;
 use crate::consensus::snapshot_transfer::RetainedSnapshot;
 use crate::peers::Peers;
-use futures_util::stream::Stream;
-use longshore_storage::{SnapshotFile, Snapshots};
+use futures_util::stream::{Stream, StreamExt as _};
+use longshore_storage::{Log, SnapshotFile, Snapshots};
 use longshore_wire::peer::SnapshotStream;
 use longshore_wire::{Code, Failure, NodeId, class, encode};
 use openraft::base::{BoxFuture, BoxStream};
@@ -35,6 +35,7 @@ const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone)]
 pub(in crate::consensus) struct Network {
     pub(in crate::consensus) peers: Peers,
+    pub(in crate::consensus) log: Log,
     /// The snapshot that is retained while it is being sent to a follower, so that a retry can resume it.
     pub(in crate::consensus) retained_snapshot: RetainedSnapshot,
     pub(in crate::consensus) snapshots: Snapshots,
@@ -46,6 +47,7 @@ pub(in crate::consensus) struct Network {
 #[derive(Debug)]
 pub(in crate::consensus) struct RaftClient {
     peers: Peers,
+    log: Log,
     /// The snapshot that is retained while it is being sent to a follower, so that a retry can resume it.
     retained_snapshot: RetainedSnapshot,
     snapshots: Snapshots,
@@ -67,8 +69,8 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: NodeId, _node: &EmptyNode) -> RaftClient {
-        let Self { peers, retained_snapshot, snapshots, advertised } = self.clone();
-        RaftClient { peers, retained_snapshot, snapshots, advertised, target }
+        let Self { peers, log, retained_snapshot, snapshots, advertised } = self.clone();
+        RaftClient { peers, log, retained_snapshot, snapshots, advertised, target }
     }
 }
 
@@ -153,8 +155,13 @@ impl RaftNetworkV2<Types> for RaftClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let advertised = self.advertised.clone();
-        stream_append_sequential(self, linger::merge_commits(input, advertised, COMMIT_LINGER), option)
+        let (log, advertised) = (self.log.clone(), self.advertised.clone());
+        let requests = linger::merge_commits(input, advertised.clone(), COMMIT_LINGER);
+        Box::pin(async move {
+            let responses = stream_append_sequential(self, requests, option).await?;
+            let committed = move || log.committed().map(|position| position.index);
+            Ok(linger::pace_spare_follower(responses, committed, advertised, SPARE_LINGER).boxed())
+        })
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
