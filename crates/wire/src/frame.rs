@@ -123,6 +123,7 @@ impl Header {
     ///
     /// # Errors
     /// Fails if the kind is unknown or the length exceeds the kind's limit.
+    #[inline]
     pub fn decode(bytes: [u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let [number, i0, i1, i2, i3, l0, l1, l2, l3] = bytes;
         let kind = Kind::ALL.get(usize::from(number).wrapping_sub(1)).copied();
@@ -170,9 +171,11 @@ impl<'a> Head<'a> {
     pub fn encode(&self, bytes: &mut Vec<u8>) {
         let class = self.class.as_bytes();
         let length = u8::try_from(class.len()).unwrap_or(u8::MAX);
-        bytes.extend_from_slice(&self.id.as_u128().to_be_bytes());
-        bytes.extend_from_slice(&self.worker.unwrap_or_default().as_u128().to_be_bytes());
-        bytes.push(length);
+        let mut fixed = [0; Head::FIXED_BYTES];
+        fixed[..16].copy_from_slice(&self.id.as_u128().to_be_bytes());
+        fixed[16..32].copy_from_slice(&self.worker.unwrap_or_default().as_u128().to_be_bytes());
+        fixed[32] = length;
+        bytes.extend_from_slice(&fixed);
         bytes.extend_from_slice(&class[..length.into()]);
     }
 

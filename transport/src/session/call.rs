@@ -2,9 +2,9 @@
 //!
 //! A failed call has the outcome `not_done` only if the request was certainly never sent, or the peer reports that.
 
-use super::Head;
 use super::shared::Shared;
 use super::state::State;
+use super::{Head, Request};
 use bytes::Bytes;
 use longshore_wire::frame::{Kind, MAX_MESSAGE_BYTES};
 use longshore_wire::{Code, Failure, Outcome};
@@ -17,7 +17,31 @@ use tokio::time::{Instant, timeout_at};
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_millis(u32::MAX as u64);
 
 /// Receives the result of a call.
-type ReplyCallback = Box<dyn FnOnce(Result<Bytes, Failure>) + Send>;
+pub(super) enum Caller {
+    /// A task of this node, which waits in [`Shared::request`].
+    Local(oneshot::Sender<Result<Bytes, Failure>>),
+    /// The peer of another session.
+    Forwarded(Box<dyn ForwardedRequest>),
+}
+
+impl Caller {
+    /// Delivers the result. It may lock any session, so none must be locked.
+    pub(super) fn complete(self, reply: Result<Bytes, Failure>) {
+        match self {
+            Self::Local(sender) => drop(sender.send(reply)),
+            Self::Forwarded(request) => request.complete(reply),
+        }
+    }
+}
+
+/// A request together with the handler of its failure. Unlike a closure it lends the request, so that the frame is
+/// encoded without a copy of the class and the body.
+pub(super) trait ForwardedRequest: Send {
+    fn request(&self) -> &Request;
+
+    /// Relays a reply, or passes a failure to the handler.
+    fn complete(self: Box<Self>, reply: Result<Bytes, Failure>);
+}
 
 /// An outbound request that is waiting for its reply.
 pub(super) struct Call {
@@ -25,7 +49,7 @@ pub(super) struct Call {
     /// The number of the write batch that contains the request's frame, which shows whether the request may have been
     /// sent.
     pub(super) batch: u64,
-    pub(super) callback: ReplyCallback,
+    pub(super) caller: Caller,
 }
 
 impl Shared {
@@ -37,71 +61,78 @@ impl Shared {
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
         check_size(&head, &body)?;
-        let deadline = Instant::now() + timeout.min(MAX_REQUEST_TIMEOUT);
+        let now = Instant::now();
+        let deadline = now + timeout.min(MAX_REQUEST_TIMEOUT);
         let (sender, receiver) = oneshot::channel();
-        let callback: ReplyCallback = Box::new(|reply| drop(sender.send(reply)));
-        let enqueue =
-            self.with_queue_capacity(body.len(), |state| Ok(self.add_call(state, &head, &body, deadline, callback)));
-        let call = timeout_at(deadline, enqueue).await.map_err(|_| self.timeout_failure(Outcome::NotDone))??;
+        let enqueue = |state: &mut State, now| {
+            let id = state.push_request(&head, &body, deadline.saturating_duration_since(now));
+            self.add_call(state, id, deadline, Caller::Local(sender));
+            id
+        };
+        // The queue usually has capacity, and then the request needs no timer.
+        let queued = self.with_state(|state| {
+            let can_send = state.close_info.is_none() && state.has_capacity(body.len());
+            if can_send { Ok(enqueue(state, now)) } else { Err(enqueue) }
+        });
+        let call = match queued {
+            Ok(call) => call,
+            Err(enqueue) => {
+                let wait = self.with_queue_capacity(body.len(), |state| Ok(enqueue(state, Instant::now())));
+                // Boxed to keep the future of every request small.
+                Box::pin(timeout_at(deadline, wait)).await.map_err(|_| self.timeout_failure(Outcome::NotDone))??
+            }
+        };
         let mut guard = CancelOnDrop { shared: self, call: Some(call) };
         let reply = receiver.await;
         guard.call = None;
         reply.unwrap_or_else(|_| Err(self.with_state(|state| self.closed_failure(state, Outcome::Unknown))))
     }
 
-    /// Sends a request without waiting. The callback is called exactly once, either immediately or from another task.
+    /// Sends another session's request without waiting. It is completed either immediately or from another task.
     /// Returns the id of the call if it was queued.
-    pub(super) fn call(&self, head: Head<'_>, body: &Bytes, deadline: Instant, callback: ReplyCallback) -> Option<u32> {
-        if let Err(failure) = check_size(&head, body) {
-            callback(Err(failure));
-            return None;
-        }
+    pub(super) fn forward(&self, forwarded: Box<dyn ForwardedRequest>) -> Option<u32> {
         let now = Instant::now();
-        if deadline <= now {
-            callback(Err(self.timeout_failure(Outcome::NotDone)));
-            return None;
-        }
-        let deadline = deadline.min(now + MAX_REQUEST_TIMEOUT);
         let result = self.with_state(|state| {
-            if state.close_info.is_some() {
-                return Err((self.closed_failure(state, Outcome::NotDone), callback));
+            let request = forwarded.request();
+            if let Err(failure) = self.check_forward(state, request, now) {
+                return Err((forwarded, failure));
             }
-            if state.is_busy() {
-                let message = format!("the send queue to {self} is full; try again later");
-                return Err((Failure::new(Code::Busy, message), callback));
-            }
-            Ok(self.add_call(state, &head, body, deadline, callback))
+            let deadline = request.deadline.min(now + MAX_REQUEST_TIMEOUT);
+            let id = state.push_request(&request.head(), &request.body, deadline - now);
+            self.add_call(state, id, deadline, Caller::Forwarded(forwarded));
+            Ok(id)
         });
         match result {
             Ok(id) => Some(id),
-            Err((failure, callback)) => {
-                callback(Err(failure));
+            Err((forwarded, failure)) => {
+                forwarded.complete(Err(failure));
                 None
             }
         }
     }
 
-    /// Queues the request's frame, registers the call, and returns its id.
-    fn add_call(
-        &self,
-        state: &mut State,
-        head: &Head<'_>,
-        body: &[u8],
-        deadline: Instant,
-        callback: ReplyCallback,
-    ) -> u32 {
-        let id = state.new_id();
-        // Round up, so that the peer does not time out before the caller does.
-        let timeout = deadline.saturating_duration_since(Instant::now()).as_nanos().div_ceil(1_000_000);
-        let timeout = u32::try_from(timeout).unwrap_or(u32::MAX);
-        let batch = state.write_batch_number;
-        state.push_message(Kind::Request, id, Some(timeout), head, body);
-        state.calls.insert(id, Call { deadline, batch, callback });
+    /// Checks that a request can be queued without waiting.
+    fn check_forward(&self, state: &State, request: &Request, now: Instant) -> Result<(), Failure> {
+        check_size(&request.head(), &request.body)?;
+        if request.deadline <= now {
+            return Err(self.timeout_failure(Outcome::NotDone));
+        }
+        if state.close_info.is_some() {
+            return Err(self.closed_failure(state, Outcome::NotDone));
+        }
+        if state.is_busy() {
+            return Err(Failure::new(Code::Busy, format!("the send queue to {self} is full; try again later")));
+        }
+        Ok(())
+    }
+
+    /// Registers the call whose frame has just been queued.
+    fn add_call(&self, state: &mut State, id: u32, deadline: Instant, caller: Caller) {
+        state.calls.insert(id, Call { deadline, batch: state.write_batch_number, caller });
         if deadline < state.driver_wakes_at {
             state.driver_wakes_at = deadline;
             self.driver_notify.notify_one();
         }
-        id
     }
 
     /// Removes an outbound request from the table and sends the peer a cancellation for it.
@@ -113,7 +144,7 @@ impl Shared {
             }
             cancelled
         });
-        // Drop the call outside the lock, because its callback may hold a request of another session.
+        // Drop the call outside the lock, because it may hold a request of another session.
         drop(cancelled);
     }
 
@@ -127,7 +158,7 @@ impl Shared {
             overdue
         });
         for (_, call) in overdue {
-            (call.callback)(Err(self.timeout_failure(Outcome::Unknown)));
+            call.caller.complete(Err(self.timeout_failure(Outcome::Unknown)));
         }
     }
 
@@ -155,9 +186,20 @@ impl Shared {
             call => Ok(call),
         })?;
         if let Some(call) = call {
-            (call.callback)(reply);
+            call.caller.complete(reply);
         }
         Ok(())
+    }
+}
+
+impl State {
+    /// Queues the frame of a request, and returns its id.
+    fn push_request(&mut self, head: &Head<'_>, body: &[u8], timeout: Duration) -> u32 {
+        let id = self.new_id();
+        // Round up, so that the peer does not time out before the caller does.
+        let timeout = u32::try_from(timeout.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);
+        self.push_message(Kind::Request, id, Some(timeout), head, body);
+        id
     }
 }
 

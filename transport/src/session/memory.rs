@@ -23,12 +23,19 @@ pub(super) struct MemoryCharge {
 
 impl State {
     /// Charges the budget for the bytes held plus `additional` bytes about to arrive. Returns whether they fit.
+    #[inline]
     pub(super) fn update_memory_charge(&mut self, budget: &Budget, peer: NodeId, additional: usize) -> bool {
         let total = self.inbound_body_bytes + self.queued_bytes() + self.writing_bytes + self.unread_bytes + additional;
-        let memory = &mut self.memory;
-        if !memory.is_full && total.abs_diff(memory.charged_bytes as usize) < ACCOUNTING_STEP_BYTES {
+        if !self.memory.is_full && total.abs_diff(self.memory.charged_bytes as usize) < ACCOUNTING_STEP_BYTES {
             return true;
         }
+        self.resize_memory_charge(budget, peer, total)
+    }
+
+    /// Charges the budget for `total` bytes. Returns whether they fit.
+    #[cold]
+    fn resize_memory_charge(&mut self, budget: &Budget, peer: NodeId, total: usize) -> bool {
+        let memory = &mut self.memory;
         if total < ACCOUNTING_STEP_BYTES {
             *memory = MemoryCharge::default();
             return true;

@@ -4,6 +4,7 @@
 
 use super::driver::TaskExit;
 use super::negotiation::Negotiation;
+use super::request::Responder;
 use super::shared::{CloseMode, Shared};
 use super::{Head, Request, Session, SessionHandler};
 use crate::link::Io;
@@ -243,8 +244,9 @@ fn dispatch_frame(
             let class = head.class.to_owned();
             let Head { worker, id: request_id, .. } = head;
             payload.advance(head_length);
-            if let Some(responder) = shared.on_request(id, payload.len())? {
+            if let Some(sequence) = shared.on_request(id, payload.len())? {
                 let deadline = now + Duration::from_millis(timeout.into());
+                let responder = Responder::new(shared, id, sequence);
                 let request = Request { class, worker, id: request_id, body: payload, deadline, responder };
                 handler.request(&Session::new(shared), request);
             }

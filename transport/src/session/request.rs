@@ -5,6 +5,7 @@
 //!        ◀═ reply ◀───────────── callback ───────────────────── ◀═ reply
 //! ```
 
+use super::call::ForwardedRequest;
 use super::close_info::truncate_failure;
 use super::shared::{Shared, TASKS};
 use super::state::State;
@@ -65,11 +66,12 @@ impl InboundRequest {
 }
 
 impl Shared {
-    /// Registers an inbound request. Returns `None` if it was rejected as `busy` or the session is closing.
+    /// Registers an inbound request and returns its sequence number, for which the caller must create a [`Responder`].
+    /// Returns `None` if it was rejected as `busy` or the session is closing.
     ///
     /// # Errors
     /// Fails if the peer used an invalid id.
-    pub(super) fn on_request(self: &Arc<Self>, id: u32, body_len: usize) -> Result<Option<Responder>, String> {
+    pub(super) fn on_request(&self, id: u32, body_len: usize) -> Result<Option<u64>, String> {
         let limit = self.options.max_requests as usize;
         self.with_state(|state| {
             if state.close_info.is_some() {
@@ -94,7 +96,7 @@ impl Shared {
                 state
                     .inbound_requests
                     .insert(id, InboundRequest { sequence, body_len, execution: Execution::Held, attempt: 0 });
-                return Ok(Some(Responder { shared: Arc::clone(self), id, sequence, attempt: 0, is_pending: true }));
+                return Ok(Some(sequence));
             };
             state.push(Kind::Failed, id, &encode(&Failure::new(Code::Busy, reason)));
             Ok(None)
@@ -161,6 +163,10 @@ pub(super) struct Responder {
 }
 
 impl Responder {
+    pub(super) fn new(shared: &Arc<Shared>, id: u32, sequence: u64) -> Self {
+        Self { shared: Arc::clone(shared), id, sequence, attempt: 0, is_pending: true }
+    }
+
     fn respond(&mut self, reply: Result<Bytes, Failure>) {
         self.is_pending = false;
         let done_failure = |code, message: String| Failure { code, message, outcome: Outcome::Done };
@@ -271,17 +277,24 @@ impl Request {
     /// timer. On any failure, of that session or its peer, `on_failure` gets the request back. It must not block.
     pub fn forward(mut self, target: &Session, on_failure: impl FnOnce(Self, Failure) + Send + 'static) {
         let attempt = self.responder.next_attempt();
-        let class = self.class.clone();
-        let worker = self.worker;
-        let id = self.id;
-        let body = self.body.clone();
-        let deadline = self.deadline;
-        let callback = move |reply: Result<Bytes, Failure>| match reply {
-            Ok(reply) => self.reply(Ok(reply)),
-            Err(failure) => on_failure(self, failure),
-        };
-        if let Some(call) = target.0.call(Head { class: &class, worker, id }, &body, deadline, Box::new(callback)) {
+        if let Some(call) = target.0.forward(Box::new((self, on_failure))) {
             attempt.set_execution(Execution::Forwarded(Arc::clone(&target.0), call));
+        }
+    }
+}
+
+impl<F: FnOnce(Request, Failure) + Send> ForwardedRequest for (Request, F) {
+    fn request(&self) -> &Request {
+        &self.0
+    }
+
+    fn complete(mut self: Box<Self>, reply: Result<Bytes, Failure>) {
+        match reply {
+            Ok(_) => self.0.responder.respond(reply),
+            Err(failure) => {
+                let (request, on_failure) = *self;
+                on_failure(request, failure);
+            }
         }
     }
 }

@@ -11,7 +11,8 @@ use longshore_wire::{Code, Failure, Outcome};
 use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
@@ -89,22 +90,29 @@ impl Shared {
     pub(super) fn with_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
+        self.unlock(state);
+        result
+    }
+
+    /// The part of [`with_state`](Self::with_state) that is not generic, so that it is compiled once.
+    #[inline(never)]
+    fn unlock(&self, mut state: MutexGuard<'_, State>) {
         state.update_memory_charge(&self.options.memory, self.peer.node, 0);
         let wake_writer = state.wake_writer();
-        let wakers = std::mem::take(&mut state.wakers);
+        // Only streams have wakers, and dropping even an empty vector shows in the profile of requests.
+        let wakers = if state.wakers.is_empty() { None } else { Some(std::mem::take(&mut state.wakers)) };
         let overflowed = state.is_overflowed();
         drop(state);
         if wake_writer {
             self.writer_notify.notify_one();
         }
-        for waker in wakers {
-            waker.wake();
+        if let Some(wakers) = wakers {
+            wakers.into_iter().for_each(Waker::wake);
         }
         if overflowed {
             let message = format!("the send queue overflowed because {self} does not read from the connection");
             self.close(Failure::new(Code::Unavailable, message).into(), CloseMode::Abort);
         }
-        result
     }
 
     /// Waits until `check` returns a value. It is retried when the control queue has capacity or the session closes.
@@ -195,7 +203,7 @@ impl Shared {
         }
         for (outcome, call) in calls {
             let failure = self.with_state(|state| self.closed_failure(state, outcome));
-            (call.callback)(Err(failure));
+            call.caller.complete(Err(failure));
         }
     }
 

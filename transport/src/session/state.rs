@@ -30,6 +30,8 @@ const BUSY_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
 const ABORT_THRESHOLD_BYTES: usize = 36 * 1024 * 1024;
 /// Initial capacity of the control queue, in bytes. Most messages fit, so it rarely has to grow.
 const INITIAL_CONTROL_CAPACITY: usize = 512;
+/// A control queue that outgrows its initial capacity holds a burst. It grows by at least this many bytes.
+const CONTROL_GROWTH_BYTES: usize = 4 * 1024;
 /// Data frames are copied into one write until it has this size, which is that of a TLS record.
 const COALESCED_WRITE_BYTES: usize = 16 * 1024;
 
@@ -298,7 +300,10 @@ impl State {
         if self.close_info.is_some() {
             return;
         }
-        self.control.reserve(INITIAL_CONTROL_CAPACITY.max(HEADER_BYTES + length));
+        if self.control.capacity() - self.control.len() < HEADER_BYTES + length {
+            let step = if self.control.is_empty() { INITIAL_CONTROL_CAPACITY } else { CONTROL_GROWTH_BYTES };
+            self.control.reserve(step.max(HEADER_BYTES + length));
+        }
         let length = u32::try_from(length).expect("frame size limits fit in a u32");
         self.control.extend_from_slice(&Header { kind, id, length }.encode());
         write(&mut self.control);

@@ -208,6 +208,24 @@ async fn a_request_that_was_never_sent_is_not_done() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_request_that_waited_for_capacity_is_sent_with_its_remaining_timeout() {
+    let (mut raw, session, _inbox) = raw_session();
+    // The first notification blocks the writer, and the second fills the queue.
+    for _ in 0..2 {
+        session.notify("any", vec![0; 1_500_000]).await.unwrap();
+    }
+    let serve = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!((raw.next().await.0, raw.next().await.0), (Kind::Notify, Kind::Notify));
+        let (kind, id, payload) = raw.next().await;
+        assert_eq!((kind, &payload[..4]), (Kind::Request, &2000_u32.to_be_bytes()[..]));
+        raw.send(&frame(Kind::Reply, id, b"done")).await;
+    };
+    let (reply, ()) = tokio::join!(session.request("any", vec![0; 5000], Duration::from_secs(3)), serve);
+    assert_eq!(reply.unwrap(), "done");
+}
+
 #[tokio::test]
 async fn a_request_after_the_last_one_accepted_is_not_done() {
     let (mut raw, session, _inbox) = raw_session();
