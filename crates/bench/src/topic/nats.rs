@@ -11,8 +11,16 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
 
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long new servers have to form a cluster, which usually takes 2 s.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// In about one start out of 15, the leader of JetStream's metadata group in NATS 2.10 adds only one of the other two
+/// servers. A stream with three replicas then fails for good with "no suitable peers for placement".
+const MAX_START_ATTEMPTS: u32 = 3;
+/// The timeout for creating the stream. A request that arrives before there is a leader gets no response.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// When the NATS servers sync their files to disk.
 #[derive(Clone, Copy, PartialEq)]
@@ -41,7 +49,20 @@ pub(super) struct Nats {
 }
 
 impl Nats {
+    /// Starts the servers and creates the stream. Servers that do not form a cluster are replaced by new ones.
     pub(super) async fn start(data: Option<&Path>, sync: Durability) -> anyhow::Result<Self> {
+        let mut attempt = 1;
+        loop {
+            let mut nats = Self::spawn(data, sync)?;
+            match nats.wait_for_stream().await {
+                Ok(()) => return Ok(nats),
+                Err(error) if attempt == MAX_START_ATTEMPTS => return Err(error),
+                Err(_) => attempt += 1,
+            }
+        }
+    }
+
+    fn spawn(data: Option<&Path>, sync: Durability) -> anyhow::Result<Self> {
         let directory = temporary_dir(data)?;
         let peers = (0..NODES).map(|_| free_address()).collect::<anyhow::Result<Vec<_>>>()?;
         let routes: Vec<String> = peers.iter().map(|peer| format!("nats://{peer}")).collect();
@@ -62,19 +83,25 @@ impl Nats {
             node.start().context("cannot start nats-server; check that it is installed")?;
             nodes.push(node);
         }
+        Ok(Self { nodes, _directory: directory })
+    }
+
+    /// Creates the stream as soon as the cluster has formed, and moves the stream's leader to the front.
+    async fn wait_for_stream(&mut self) -> anyhow::Result<()> {
         let start = Instant::now();
         let leader = loop {
-            nodes
+            self.nodes
                 .iter_mut()
                 .try_for_each(Node::ensure_running)
                 .context("nats-server exited; version 2.10 or later is required")?;
-            match create_stream(&nodes[0]).await {
-                Err(_) if start.elapsed() < START_TIMEOUT => tokio::time::sleep(Duration::from_millis(200)).await,
-                leader => break leader?,
+            let response = timeout(CREATE_TIMEOUT, create_stream(&self.nodes[0])).await;
+            match response.context("no response").flatten() {
+                Err(_) if start.elapsed() < START_TIMEOUT => sleep(RETRY_DELAY).await,
+                leader => break leader.context("cannot create the NATS JetStream stream")?,
             }
         };
-        nodes.rotate_left(leader);
-        Ok(Self { nodes, _directory: directory })
+        self.nodes.rotate_left(leader);
+        Ok(())
     }
 
     /// Connects `count` JetStream clients to the cluster.
