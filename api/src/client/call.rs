@@ -6,7 +6,7 @@ use crate::route::Spec;
 use crate::{Error, Json, Raw, Upload, header};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderName, Method};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Frame;
@@ -28,6 +28,10 @@ const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
 const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 /// The characters that are percent-encoded in a multi-segment path parameter, where `/` is preserved.
 const PATH_ENCODE_SET: &AsciiSet = &SEGMENT_ENCODE_SET.remove(b'/');
+/// The number of headers that sending adds to a request: `Host`, `User-Agent`, `Authorization` and `Content-Length`.
+const ADDED_HEADERS: usize = 4;
+const REQUEST_ID: HeaderName = HeaderName::from_static(header::REQUEST_ID);
+const SINCE: HeaderName = HeaderName::from_static(header::SINCE);
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 type SendFuture = BoxFuture<'static, Result<Box<Incoming>, Error>>;
@@ -221,13 +225,15 @@ impl Request {
 
     /// Sets the headers that carry the request id and its log index.
     pub(super) fn set_id(&mut self, id: &RequestId) -> Result<(), Error> {
-        self.set_header(header::REQUEST_ID, &id.id)?;
-        self.set_header(header::SINCE, &id.since.to_string())
+        let value = HeaderValue::from_str(&id.id).map_err(|_| invalid_header(header::REQUEST_ID))?;
+        self.headers.insert(REQUEST_ID, value);
+        self.headers.insert(SINCE, id.since.into());
+        Ok(())
     }
 
     fn set_header(&mut self, name: &str, value: &str) -> Result<(), Error> {
         let header = HeaderName::try_from(name).ok().zip(value.try_into().ok());
-        let (name, value) = header.ok_or_else(|| Error::usage(format!("header {name} contains invalid characters")))?;
+        let (name, value) = header.ok_or_else(|| invalid_header(name))?;
         self.headers.insert(name, value);
         Ok(())
     }
@@ -239,20 +245,32 @@ impl Request {
         let uri = if self.query.is_empty() { self.path.clone() } else { format!("{}?{}", self.path, self.query) };
         *request.uri_mut() = uri.try_into().map_err(Error::usage)?;
         *request.method_mut() = self.method.clone();
-        *request.headers_mut() = self.headers.clone();
+        let headers = request.headers_mut();
+        headers.reserve(self.headers.len() + ADDED_HEADERS);
+        for (name, value) in &self.headers {
+            headers.append(name, value.clone());
+        }
         Ok(request)
     }
 }
 
+fn invalid_header(name: &str) -> Error {
+    Error::usage(format!("header {name} contains invalid characters"))
+}
+
 /// Substitutes percent-encoded parameters for the `{name}` segments of a route's path.
 fn expand_path(pattern: &str, parameters: &[&str]) -> String {
-    let (mut path, mut parameters) = (String::new(), parameters.iter());
-    for segment in pattern.split('/').skip(1) {
-        let value = if segment.starts_with('{') { parameters.next() } else { None };
-        let encode_set = if segment.starts_with("{*") { PATH_ENCODE_SET } else { SEGMENT_ENCODE_SET };
-        path.push('/');
-        path.extend(utf8_percent_encode(value.unwrap_or(&segment), encode_set));
+    let mut path = String::with_capacity(pattern.len() + parameters.iter().map(|value| value.len()).sum::<usize>());
+    let mut rest = pattern;
+    for value in parameters {
+        let Some((literal, after)) = rest.split_once('{') else { break };
+        let Some((name, after)) = after.split_once('}') else { break };
+        let encode_set = if name.starts_with('*') { PATH_ENCODE_SET } else { SEGMENT_ENCODE_SET };
+        path.push_str(literal);
+        path.extend(utf8_percent_encode(value, encode_set));
+        rest = after;
     }
+    path.push_str(rest);
     path
 }
 
@@ -286,6 +304,8 @@ mod tests {
     fn path_parameters_are_escaped() {
         assert_eq!(expand_path("/v1/kv/{*key}", &["a/ü?b c"]), "/v1/kv/a/%C3%BC%3Fb%20c");
         assert_eq!(expand_path("/v1/apps/{app}/flows/{flow}", &["x/y", "z"]), "/v1/apps/x%2Fy/flows/z");
+        assert_eq!(expand_path("/v1/topics/{topic}/records", &["{a}"]), "/v1/topics/%7Ba%7D/records");
+        assert_eq!(expand_path("/v1/topics", &[]), "/v1/topics");
     }
 
     #[test]

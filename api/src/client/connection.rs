@@ -39,6 +39,8 @@ pub(super) struct Connection {
     pub(super) sender: SendRequest<Body>,
     /// The index of the peer in `Pool::addresses`.
     pub(super) index: usize,
+    /// The value of the `Host` header.
+    pub(super) host: HeaderValue,
     /// Whether the connection came from the pool, in which case the server may already have closed it.
     is_reused: bool,
     /// The background task that performs the connection's I/O. Dropping it closes the connection.
@@ -78,13 +80,15 @@ impl Pool {
     /// Connects to one address.
     pub(super) async fn open(&self, index: usize) -> Result<Connection, ConnectError> {
         let address = &self.addresses[index];
+        let host =
+            HeaderValue::try_from(address.authority()).map_err(|error| ConnectError::from_http(address, &error))?;
         let stream = address.connect(&self.tls).await.map_err(|error| ConnectError::from_io(address, &error))?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| ConnectError::from_http(address, &error))?;
         let mut driver = JoinSet::new();
         // Connection errors are also reported to the pending request.
         driver.spawn(async move { drop(connection.with_upgrades().await) });
-        Ok(Connection { sender, index, is_reused: false, _driver: driver })
+        Ok(Connection { sender, index, host, is_reused: false, _driver: driver })
     }
 
     /// Drops the idle connections to this address, and makes the next request try it last.
@@ -111,8 +115,7 @@ pub(super) async fn send_once(client: &Client, request: &mut Request, start: Ins
         let mut connection =
             timeout(time_left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
         let index = connection.index;
-        let host = client.pool.addresses[index].authority().try_into().map_err(Error::usage)?;
-        request.headers_mut().insert(HOST, host);
+        request.headers_mut().insert(HOST, connection.host.clone());
         let response = match timeout(time_left(), connection.sender.try_send_request(request)).await {
             Ok(Ok(response)) => {
                 Incoming::new(response, connection, client.clone(), outcome_if_lost).error_for_status().await

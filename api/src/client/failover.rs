@@ -68,7 +68,7 @@ async fn probe(pool: &Pool, index: usize) -> Result<(Connection, bool), ConnectE
     let mut connection = pool.open(index).await?;
     let check_ready = async {
         let mut request = Request::new(http::Method::GET, crate::health::READY.spec().path.to_owned()).build()?;
-        request.headers_mut().insert(HOST, address.authority().try_into()?);
+        request.headers_mut().insert(HOST, connection.host.clone());
         let (head, body) = connection.sender.send_request(request).await?.into_parts();
         Limited::new(body, MAX_PROBE_RESPONSE_BYTES).collect().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>(head.status.is_success())

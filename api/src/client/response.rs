@@ -53,7 +53,7 @@ impl<R> Response<R> {
     /// Makes reads from a stream fail if nothing, not even a keep-alive, arrives for this long.
     #[must_use]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
-        self.0.idle_timeout = timeout;
+        self.0.idle_timeout = Some(timeout);
         self
     }
 
@@ -121,7 +121,7 @@ impl<T: DeserializeOwned> Response<Events<T>> {
 pub(super) struct Incoming {
     response: http::Response<hyper::body::Incoming>,
     buffer: Buffer,
-    idle_timeout: Duration,
+    idle_timeout: Option<Duration>,
     /// The response's connection, which is returned to the pool at the end of the body.
     connection: Option<Connection>,
     client: Client,
@@ -139,7 +139,7 @@ impl Incoming {
         Self {
             response,
             buffer: Buffer::default(),
-            idle_timeout: Duration::MAX,
+            idle_timeout: None,
             connection: Some(connection),
             client,
             outcome_if_lost,
@@ -178,6 +178,10 @@ impl Incoming {
 
     /// Reads the rest of the body into memory.
     pub(super) async fn buffer(&mut self) -> Result<(), Error> {
+        if self.connection.is_none() {
+            // The body has been read to its end.
+            return Ok(());
+        }
         self.read_all(MAX_BODY_BYTES).await
     }
 
@@ -219,10 +223,15 @@ impl Incoming {
 
     /// Reads the next body chunk from the connection. At the end, returns `None` and puts the connection back.
     async fn receive(&mut self) -> Result<Option<Bytes>, Error> {
-        let idle = self.idle_timeout;
-        let outcome_if_lost = self.outcome_if_lost;
-        let timed_out = |_| Error::timeout(idle).with_outcome(outcome_if_lost);
-        while let Some(frame) = tokio::time::timeout(idle, self.response.body_mut().frame()).await.map_err(timed_out)? {
+        loop {
+            let next = self.response.body_mut().frame();
+            let frame = match self.idle_timeout {
+                None => next.await,
+                Some(idle) => tokio::time::timeout(idle, next)
+                    .await
+                    .map_err(|_| Error::timeout(idle).with_outcome(self.outcome_if_lost))?,
+            };
+            let Some(frame) = frame else { break };
             if let Ok(data) = frame.map_err(|error| self.truncated_error(&error.to_string()))?.into_data() {
                 return Ok(Some(data));
             }
