@@ -33,17 +33,14 @@ impl Flows {
             since_ms: status.map(|status| status.since_ms),
             reason: self.status_reason(task, status),
         };
-        let name = self.nodes().node_name(task.node);
+        let name = || self.nodes().node_name(task.node);
         let never_started = task.status.is_none() && task.assigned;
-        let lease_note = match self.nodes().node(task.node).and_then(|node| node.closing) {
+        let lease_note = || match self.nodes().node(task.node).and_then(|node| node.closing) {
             Some(closing) if task.leased => {
                 format!("; its lease expires {}", closing.format_deadline(task.lease, now_ms))
             }
             _ => String::new(),
         };
-        let withdrawn_note = task.withdrawn_version().map_or_else(String::new, |version| {
-            format!("; unless it reconnects, the worker switches to the withdrawn version {version} in the window")
-        });
         let is_being_sent = never_started && task.should_run() && task.start_error.is_none();
         if task.should_run()
             && (status.is_none() || (last_state == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
@@ -64,11 +61,18 @@ impl Flows {
             }
             Some(NodeState::Ready | NodeState::Standby | NodeState::Stopping | NodeState::Stopped) => reported,
             _ if is_final => reported,
-            _ if never_started => {
-                TaskView { reason: Some(format!("its worker '{name}' is not connected{lease_note}")), ..reported }
-            }
+            _ if never_started => TaskView {
+                reason: Some(format!("its worker '{}' is not connected{}", name(), lease_note())),
+                ..reported
+            },
             Some(NodeState::NotConnected) => {
                 let since = self.nodes().node(task.node).map_or(0, |node| node.since_ms);
+                let (name, lease_note) = (name(), lease_note());
+                let withdrawn_note = task.withdrawn_version().map_or_else(String::new, |version| {
+                    format!(
+                        "; unless it reconnects, the worker switches to the withdrawn version {version} in the window"
+                    )
+                });
                 let is_lost = now_ms.saturating_sub(since) >= LOST_AFTER_MS;
                 TaskView {
                     state: if is_lost { TaskState::Lost } else { TaskState::Unknown },
@@ -81,7 +85,7 @@ impl Flows {
             Some(NodeState::Launching | NodeState::Connecting) | None => TaskView {
                 state: TaskState::Unknown,
                 since_ms: None,
-                reason: Some(format!("no status from its worker '{name}'; before that, the task was {last_state}")),
+                reason: Some(format!("no status from its worker '{}'; before that, the task was {last_state}", name())),
             },
         }
     }

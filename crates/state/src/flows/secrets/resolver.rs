@@ -43,8 +43,12 @@ impl<'a> SecretResolver<'a> {
     /// The reason why a task cannot start its desired version, if one of its secrets is missing or may not be
     /// sent.
     pub fn secret_error(self, task: &Task) -> Option<String> {
+        let secrets = self.resolve_secrets(task);
+        if secrets.is_empty() {
+            return None;
+        }
         let node = self.flows.nodes().node(task.node)?;
-        self.resolve_secrets(task).into_iter().find_map(|(declared, found)| match found {
+        secrets.into_iter().find_map(|(declared, found)| match found {
             Some(stored) => {
                 self.check_recipient(stored, node.id, &node.credential).err().map(|failure| failure.message)
             }
@@ -96,10 +100,7 @@ impl<'a> SecretResolver<'a> {
 
     /// The secrets of which a task's process, or else its next one, does not have the newest value.
     pub fn outdated_secrets(self, task: &Task) -> Vec<OutdatedSecret> {
-        let (Some(instance), Some(node)) = (self.flows.instance(&task.instance), self.flows.nodes().node(task.node))
-        else {
-            return Vec::new();
-        };
+        let Some(instance) = self.flows.instance(&task.instance) else { return Vec::new() };
         if !task.should_run() || task.is_done() {
             return Vec::new();
         }
@@ -108,6 +109,7 @@ impl<'a> SecretResolver<'a> {
         let is_in_transit = task.status.as_ref().zip(update).is_some_and(|(status, it)| status.revision < it.revision);
         let outdated = |declared: &String| {
             let (app, name) = split_declared(&task.app, declared);
+            let node = self.flows.nodes().node(task.node)?;
             let newest = self.flows.secrets.resolve_newest(app, name, node, &BTreeSet::new())?;
             let has_newest = match task.deployment_status().and_then(|reported| reported.secrets.get(declared)) {
                 _ if task.lost_secrets.contains_key(declared) => true,
