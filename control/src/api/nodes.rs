@@ -17,6 +17,7 @@ use longshore_http::{Input, Problem, Reply, convert, paginate};
 use longshore_state::{NewEvent, Node};
 use longshore_wire::ClusterUri;
 use longshore_wire::task::DesiredNodeState;
+use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -73,16 +74,16 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
     // `select` would also sort the nodes, which a count does not need.
     let nodes = state.nodes().iter().filter(|node| selector.matches(node, state.nodes().node_state(node)));
     let by = query.by.as_deref().unwrap_or("state");
-    let values: &dyn Fn(&Node) -> Vec<String> = match (by, by.strip_prefix("label:")) {
-        ("state", _) => &|node| vec![api.api_node_state(&state, node).to_string()],
-        ("role", _) => &|node| vec![describe::role(node).to_string()],
-        ("version", _) => &|node| vec![node.version().to_owned()],
+    let values: &dyn Fn(&Node) -> Vec<Cow<'_, str>> = match (by, by.strip_prefix("label:")) {
+        ("state", _) => &|node| vec![api.api_node_state(&state, node).to_string().into()],
+        ("role", _) => &|node| vec![describe::role(node).to_string().into()],
+        ("version", _) => &|node| vec![node.version().into()],
         ("labels", _) => &|node| {
             let configured = node.labels.items().filter(|name| node.set_labels.get(name).is_none());
-            configured.chain(node.set_labels.items()).map(str::to_owned).collect()
+            configured.chain(node.set_labels.items()).map(Cow::Borrowed).collect()
         },
         (_, Some(name)) if !name.is_empty() => {
-            &move |node| vec![node.label(name).map_or("", |value| value.unwrap_or("true")).to_owned()]
+            &move |node| vec![node.label(name).map_or("", |value| value.unwrap_or("true")).into()]
         }
         _ => {
             return Err(Problem::invalid(format!(
@@ -91,8 +92,8 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
         }
     };
     let items = nodes.flat_map(|node| {
-        let node_state = query.states.then(|| api.api_node_state(&state, node).to_string());
-        values(node).into_iter().map(move |value| (value, node_state.clone()))
+        let node_state = query.states.then(|| api.api_node_state(&state, node));
+        values(node).into_iter().map(move |value| (value, node_state))
     });
     super::summary::limit(super::summary::count(items), query.limit)
 }

@@ -3,20 +3,57 @@
 use longshore_api::Summary;
 use longshore_http::Problem;
 use longshore_util::sort::{CollectMap as _, DynSort as _};
+use std::borrow::Cow;
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
 
 /// States that need an operator's attention. With `limit`, the values with the most items in these states are kept.
 const UNHEALTHY_STATES: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
 
-/// Counts items, each given as its grouping value and, if the client requested states, its state.
-pub(super) fn count(items: impl Iterator<Item = (String, Option<String>)>) -> Summary {
-    let mut summary = Summary::default();
-    for (value, state) in items {
-        summary.total += 1;
-        if let Some(state) = state {
-            *summary.states.entry(value.clone()).or_default().entry(state).or_default() += 1;
+/// Counts how often each of a few distinct values occurs. Each is formatted only once, at the end.
+pub(super) struct Tally<T>(Vec<(T, u64)>);
+
+impl<T> Default for Tally<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T: PartialEq + Display> Tally<T> {
+    pub(super) fn add(&mut self, value: T, amount: u64) {
+        match self.0.iter_mut().find(|(known, _)| *known == value) {
+            Some((_, count)) => *count += amount,
+            None => self.0.push((value, amount)),
         }
-        *summary.counts.entry(value).or_default() += 1;
+    }
+
+    pub(super) fn total(&self) -> u64 {
+        self.0.iter().map(|(_, count)| count).sum()
+    }
+
+    pub(super) fn into_map(self) -> BTreeMap<String, u64> {
+        self.0.into_iter().map(|(value, count)| (value.to_string(), count)).collect_map()
+    }
+}
+
+/// Counts items, each given as its grouping value and, if the client requested states, its state.
+pub(super) fn count<'a, S: PartialEq + Display>(items: impl Iterator<Item = (Cow<'a, str>, Option<S>)>) -> Summary {
+    let mut groups = HashMap::<_, (u64, Tally<S>)>::new();
+    for (value, state) in items {
+        let (count, states) = groups.entry(value).or_default();
+        *count += 1;
+        if let Some(state) = state {
+            states.add(state, 1);
+        }
+    }
+    let mut summary = Summary::default();
+    for (value, (count, states)) in groups {
+        summary.total += count;
+        if states.total() > 0 {
+            summary.states.insert(value.to_string(), states.into_map());
+        }
+        summary.counts.insert(value.into_owned(), count);
     }
     summary
 }
@@ -55,7 +92,7 @@ mod tests {
     #[test]
     fn limit_keeps_unhealthy_values_first_then_the_largest() {
         let items = [("a", "ready"), ("b", "ready"), ("b", "stopped"), ("z", "not_connected")];
-        let summary = limit(count(items.into_iter().map(|(value, state)| (value.into(), Some(state.into())))), Some(2));
+        let summary = limit(count(items.into_iter().map(|(value, state)| (value.into(), Some(state)))), Some(2));
         let states = json!({"b": {"ready": 1, "stopped": 1}, "z": {"not_connected": 1}});
         let expected = json!({"total": 4, "counts": {"b": 2, "z": 1}, "states": states, "omitted": 1});
         assert_eq!(json!(summary.unwrap()), expected);

@@ -16,6 +16,7 @@ use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, TaskId};
+use std::borrow::Cow;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -73,21 +74,21 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
     let filter = StatusFilter { selector, states: state_filter, unhealthy, outdated, blocked, health };
     let tasks: Vec<&Task> =
         filter_by_status(&api, &state, filter_by_instance_and_node(&state, instance, node)?, filter)?.collect();
-    let state_name = |task: &Task| api_task_state(effective_state(&api, &state, task)).to_string();
-    let group_key: &dyn Fn(&Task) -> String = match by.as_deref() {
-        None | Some("state") => &state_name,
-        Some("instance") => &|task| task.instance.clone(),
-        Some("node") => &|task| state.nodes().node_name(task.node),
-        Some("version") => &|task| task.running_version().to_string(),
+    let state_of = |task: &Task| api_task_state(effective_state(&api, &state, task));
+    let group_key: &dyn Fn(&Task) -> Cow<'_, str> = match by.as_deref() {
+        None | Some("state") => &|task| state_of(task).to_string().into(),
+        Some("instance") => &|task| task.instance.as_str().into(),
+        Some("node") => &|task| state.nodes().node_name(task.node).into(),
+        Some("version") => &|task| task.running_version().to_string().into(),
         Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
     };
-    let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), states.then(|| state_name(task)))));
+    let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), states.then(|| state_of(task)))));
     if states {
         for task in tasks.iter().filter(|task| is_blocked(&api, &state, task)) {
-            *counted.blocked.entry(group_key(task)).or_default() += 1;
+            *counted.blocked.entry(group_key(task).into_owned()).or_default() += 1;
         }
         for task in tasks.into_iter().filter(|task| changes::is_left_behind(&state, task)) {
-            *counted.problems.entry(group_key(task)).or_default() += 1;
+            *counted.problems.entry(group_key(task).into_owned()).or_default() += 1;
         }
     }
     summary::limit(counted, limit)

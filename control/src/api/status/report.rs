@@ -3,12 +3,16 @@
 use super::finding::{Finding, Headline, Occurrence, Scope, format_count};
 use super::scan::Scan;
 use crate::api::site::Site;
+use crate::api::summary::Tally;
+use longshore_api::nodes::NodeState;
 use longshore_api::status::{Acknowledged, DashboardUrl, ProblemKind, Severity, Status, StatusGroup, StatusProblem};
+use longshore_http::convert;
 use longshore_state::{IncidentKey, Node, Selector, list_names};
 use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::{NodeId, shorten};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
 
 /// Up to this many workers with the same fault are listed one by one.
 const MAX_SEPARATE_WORKERS: usize = 5;
@@ -24,6 +28,21 @@ pub(super) struct Viewer<'a> {
     has_selector: bool,
 }
 
+/// The problems and the workers under one value of a label.
+#[derive(Default)]
+struct Group {
+    is_critical: bool,
+    problems: Tally<ProblemKind>,
+    workers: Tally<NodeState>,
+}
+
+impl Group {
+    fn describe(self) -> StatusGroup {
+        let severity = if self.is_critical { Severity::Critical } else { Severity::Warning };
+        StatusGroup { severity, problems: self.problems.into_map(), workers: self.workers.into_map() }
+    }
+}
+
 impl<'a> Viewer<'a> {
     pub(super) fn new(scan: &'a Scan, site: &'a Site, selector: Option<&Selector>) -> Self {
         let state = &scan.inputs.state;
@@ -31,7 +50,9 @@ impl<'a> Viewer<'a> {
             site.contains(state, node.id)
                 && selector.is_none_or(|selector| selector.matches(node, state.nodes().node_state(node)))
         });
-        Self { scan, site, workers: workers.map(|node| (node.id, node)).collect(), has_selector: selector.is_some() }
+        let mut by_id = HashMap::with_capacity(scan.inputs.worker_states.len());
+        by_id.extend(workers.map(|node| (node.id, node)));
+        Self { scan, site, workers: by_id, has_selector: selector.is_some() }
     }
 
     pub(super) fn report(&self, by: Option<&str>, limit: usize) -> Status {
@@ -49,12 +70,12 @@ impl<'a> Viewer<'a> {
         Status {
             quorum: inputs.quorum,
             control_nodes: if self.is_site() { BTreeMap::new() } else { tally(controls) },
-            workers: tally(self.workers.keys().map(|worker| self.state_name(*worker))),
+            workers: tally(self.workers.keys().map(|worker| self.worker_state(*worker))),
             tasks: tally(tasks.map(|(_, state)| state)),
             problems: merged.iter().take(limit).map(|cases| self.describe(cases)).collect(),
             critical,
             warnings: merged.len() - critical,
-            groups: groups.into_iter().collect_map(),
+            groups: groups.into_iter().map(|(value, group)| (value.to_owned(), group.describe())).collect_map(),
             more_groups,
             dashboards: self.dashboards(),
         }
@@ -103,8 +124,8 @@ impl<'a> Viewer<'a> {
         }
     }
 
-    fn state_name(&self, worker: NodeId) -> String {
-        self.scan.inputs.worker_state(worker).map_or_else(|| "unknown".to_owned(), |state| state.to_string())
+    fn worker_state(&self, worker: NodeId) -> NodeState {
+        self.scan.inputs.worker_state(worker).map_or(NodeState::Unknown, convert::node_state)
     }
 
     /// Describes like cases as one problem, with the first as its example.
@@ -170,35 +191,31 @@ impl<'a> Viewer<'a> {
     }
 
     /// Returns the label values that have problems, worst first. A finding that spans several values counts for none.
-    fn group_by(&self, label: &str, findings: &[&Finding]) -> Vec<(String, StatusGroup)> {
+    fn group_by(&self, label: &str, findings: &[&Finding]) -> Vec<(&'a str, Group)> {
+        let label_of = |node: &'a Node| node.label(label).map_or("", |value| value.unwrap_or("true"));
         let value_of = |worker: &NodeId| {
             let state = &self.scan.inputs.state;
             let unselected = || state.nodes().node(*worker).filter(|node| self.site.contains(state, node.id));
-            let node = self.workers.get(worker).copied().or_else(unselected)?;
-            Some(node.label(label).map_or("", |value| value.unwrap_or("true")))
+            self.workers.get(worker).copied().or_else(unselected).map(label_of)
         };
-        let mut groups = BTreeMap::<&str, StatusGroup>::new();
+        let mut groups = HashMap::<&str, Group>::new();
         for finding in findings {
             let mut values = finding.scope.workers().iter().map(value_of);
             if let Some(value) = values.next().flatten()
                 && values.all(|other| other == Some(value))
             {
                 let group = groups.entry(value).or_default();
-                if group.severity != Severity::Critical {
-                    group.severity = finding.severity;
-                }
-                *group.problems.entry(finding.kind.to_string()).or_default() += affected(finding) as u64;
+                group.is_critical |= is_critical(finding);
+                group.problems.add(finding.kind, affected(finding) as u64);
             }
         }
-        for worker in self.workers.keys() {
-            if let Some(group) = value_of(worker).and_then(|value| groups.get_mut(value)) {
-                *group.workers.entry(self.state_name(*worker)).or_default() += 1;
+        for (worker, node) in &self.workers {
+            if let Some(group) = groups.get_mut(label_of(node)) {
+                group.workers.add(self.worker_state(*worker), 1);
             }
         }
-        let mut groups: Vec<_> = groups.into_iter().map(|(value, group)| (value.to_owned(), group)).collect();
-        groups.dyn_sort_by_key(|(_, group)| {
-            Reverse((group.severity == Severity::Critical, group.problems.values().sum::<u64>()))
-        });
+        let mut groups = Vec::from_iter(groups);
+        groups.dyn_sort_by_key(|(value, group)| (Reverse((group.is_critical, group.problems.total())), *value));
         groups
     }
 
@@ -221,12 +238,13 @@ impl<'a> Viewer<'a> {
 fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
     let mut positions = HashMap::new();
     let mut lists: Vec<Vec<&Finding>> = Vec::new();
-    for finding in findings {
-        let position =
-            *positions.entry((&finding.name, &finding.headline, is_critical(finding))).or_insert(lists.len());
+    let key = |finding: &'a Finding| (&finding.name, &finding.headline, is_critical(finding));
+    // A fault of a whole fleet is a long run of like cases, and comparing is cheaper than hashing.
+    for run in findings.chunk_by(|one, next| key(one) == key(next)) {
+        let position = *positions.entry(key(run[0])).or_insert(lists.len());
         match lists.get_mut(position) {
-            Some(cases) => cases.push(finding),
-            None => lists.push(vec![finding]),
+            Some(cases) => cases.extend(run),
+            None => lists.push(run.to_vec()),
         }
     }
     let mut merged = Vec::new();
@@ -255,12 +273,12 @@ fn affected(finding: &Finding) -> usize {
     if finding.kind == ProblemKind::EventsDropped { 1 } else { finding.amount }
 }
 
-fn tally<T: Ord + ToString>(values: impl Iterator<Item = T>) -> BTreeMap<String, u64> {
-    let mut counts = BTreeMap::<T, u64>::new();
+fn tally<T: PartialEq + Display>(values: impl Iterator<Item = T>) -> BTreeMap<String, u64> {
+    let mut tally = Tally::default();
     for value in values {
-        *counts.entry(value).or_default() += 1;
+        tally.add(value, 1);
     }
-    counts.into_iter().map(|(value, count)| (value.to_string(), count)).collect_map()
+    tally.into_map()
 }
 
 #[cfg(test)]
