@@ -38,7 +38,8 @@ fn main() -> io::Result<()> {
     let mut bundle = Bundle { script: "export const modules = {};\n".to_owned(), ..Bundle::default() };
     bundle.add(ENTRY)?;
     compress(ENTRY, bundle.script.as_bytes())?;
-    Ok(())
+    let entries = FILES.iter().chain([&ENTRY]).map(|name| format!("(\"{name}\", include_bytes!(\"{name}.gz\")),"));
+    fs::write(dir.join("dashboard_files.rs"), format!("&[{}]", entries.collect::<String>()))
 }
 
 /// A script in which each module is a block that stores its exports in `modules`, under its path.
@@ -85,11 +86,20 @@ impl Bundle {
         let path = match (specifier.split_once('/'), importer.rsplit_once('/')) {
             (Some((".", name)), Some((dir, _))) => format!("{dir}/{name}"),
             (Some((".", name)), None) | (Some(("..", name)), Some(_)) => name.to_owned(),
-            // A library, which the page's import map resolves.
-            _ => return Ok(format!("await import(\"{specifier}\")")),
+            _ => return Ok(self.import_library(specifier)),
         };
         self.add(&path)?;
         Ok(format!("modules[\"{path}\"]"))
+    }
+
+    /// Imports a library that the page's import map resolves, and returns the variable that holds its exports.
+    fn import_library(&mut self, specifier: &str) -> String {
+        let variable = format!("library_{}", specifier.replace('/', "_"));
+        let statement = format!("import * as {variable} from \"{specifier}\";\n");
+        if !self.script.contains(&statement) {
+            self.script.insert_str(0, &statement);
+        }
+        variable
     }
 }
 

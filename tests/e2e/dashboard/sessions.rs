@@ -4,8 +4,10 @@ use super::{link, link_with_scope, link_with_token};
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::{Connection, HttpResponse};
 use crate::harness::process::wait_for;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::{Access, Client, events, routes};
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use std::path::Path;
 
 /// Sends a (method, path) request over TCP to the control node with the one-based number `node`.
@@ -156,6 +158,21 @@ fn every_dashboard_asset_is_embedded_in_the_binary() {
     }
     let compressed = get("app.js", "deflate, gzip, br");
     assert!(compressed.starts_with(b"\x1f\x8b") && compressed.len() < script.len() / 2);
+}
+
+#[test]
+fn unchanged_dashboard_asset_is_not_sent_again() {
+    let single = crate::harness::single::SingleNode::start();
+    let get = |path: &str, headers: &[&str]| {
+        Connection::tcp((single.subnet.host(1), 8138)).call("GET", path, headers, b"").unwrap()
+    };
+    let compressed = get("/ui/app.js", &["accept-encoding: gzip"]);
+    let tag = format!("W/\"{}\"", BASE64_STANDARD.encode(Sha256::digest(&compressed.body)));
+    assert!(compressed.headers.contains(&format!("etag: {}\n", tag.to_ascii_lowercase())), "{}", compressed.headers);
+    let condition = format!("if-none-match: \"other\", {tag}");
+    let unchanged = get("/ui/app.js", &[&condition]);
+    assert_eq!((unchanged.status, unchanged.body.len()), (304, 0));
+    assert_eq!(get("/ui/style.css", &[&condition]).status, 200);
 }
 
 #[test]

@@ -2,25 +2,17 @@
 //! them.
 
 use axum::Router;
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flate2::read::GzDecoder;
 use sha2::{Digest as _, Sha256};
 
-/// Embeds the named files in the binary, as pairs of path and the content that the build script has compressed.
-macro_rules! embed {
-    ($($path:literal)*) => { &[$(($path, include_bytes!(concat!(env!("OUT_DIR"), "/", $path, ".gz")))),*] };
-}
-
 /// The page that is served at `/ui/`.
 const INDEX: &str = "index.html";
 /// The path and gzip-compressed content of every file. `app.js` includes all of the dashboard's own modules.
-const FILES: &[(&str, &[u8])] = embed! {
-    "app.js" "icon.svg" "index.html" "style.css"
-    "vendor/hooks.mjs" "vendor/htm.mjs" "vendor/preact.mjs" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
-};
+const FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/dashboard_files.rs"));
 
 /// Builds the router that serves the dashboard's static files.
 pub(in crate::api) fn router() -> Router {
@@ -32,6 +24,8 @@ pub(in crate::api) fn router() -> Router {
         } else {
             (format!("/ui/{path}"), "default-src 'none'".to_owned())
         };
+        // The tag is weak, because both encodings share it.
+        let tag = format!("W/\"{}\"", BASE64_STANDARD.encode(Sha256::digest(compressed)));
         let headers = [
             (header::CONTENT_TYPE, media_type(path).to_owned()),
             (header::CONTENT_SECURITY_POLICY, policy),
@@ -39,26 +33,33 @@ pub(in crate::api) fn router() -> Router {
             (header::REFERRER_POLICY, "no-referrer".to_owned()),
             // Prevents the browser from mixing old and new files after an upgrade.
             (header::CACHE_CONTROL, "no-cache".to_owned()),
+            (header::ETAG, tag.clone()),
             (header::VARY, "accept-encoding".to_owned()),
         ];
-        let serve = move |request: HeaderMap| std::future::ready((headers.clone(), body(&request, compressed)));
+        let serve =
+            move |request: HeaderMap| std::future::ready((headers.clone(), respond(&request, &tag, compressed)));
         router = router.route(&route, get(serve));
     }
     router
 }
 
-/// Responds with a file in an encoding that the request accepts.
-fn body(request: &HeaderMap, compressed: &'static [u8]) -> Response {
-    if request.get_all(header::ACCEPT_ENCODING).iter().any(accepts_gzip) {
+/// Responds with a file in an encoding that the request accepts, unless the client already has it.
+fn respond(request: &HeaderMap, tag: &str, compressed: &'static [u8]) -> Response {
+    if lists(request, header::IF_NONE_MATCH, tag) {
+        return StatusCode::NOT_MODIFIED.into_response();
+    }
+    // Browsers list `gzip` without a weight. Any other client gets the plain file, which is always a valid response.
+    if lists(request, header::ACCEPT_ENCODING, "gzip") {
         ([(header::CONTENT_ENCODING, "gzip")], compressed).into_response()
     } else {
         decompress(compressed).into_response()
     }
 }
 
-/// Browsers list `gzip` without a weight. Any other client gets the plain file, which is always a valid response.
-fn accepts_gzip(codings: &HeaderValue) -> bool {
-    codings.to_str().is_ok_and(|codings| codings.split(',').any(|coding| coding.trim() == "gzip"))
+/// Whether a header that holds a comma-separated list has this item.
+fn lists(request: &HeaderMap, name: HeaderName, item: &str) -> bool {
+    let lines = request.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).any(|listed| listed.trim() == item)
 }
 
 fn decompress(compressed: &[u8]) -> String {
