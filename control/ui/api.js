@@ -89,6 +89,8 @@ async function send(path, { method = "GET", body, token: givenToken, signal }) {
  * @param {string} text
  */
 function parseJson(text) {
+  // A reviver makes parsing several times slower, and such integers have at least 16 digits.
+  if (!/\d{16}/.test(text)) return JSON.parse(text);
   /** @type {(key: string, value: unknown, context?: {source?: string}) => unknown} */
   const reviver = (_, value, context) =>
     Number.isInteger(value) && !Number.isSafeInteger(value) ? (context?.source ?? value) : value;

@@ -8,7 +8,7 @@ import { ConnectionBanner, loadContact } from "./connection.js";
 import { formatDateTime, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { useEvent, useLive } from "./live.js";
-import { Heading, Note } from "./parts.js";
+import { Heading, Note, lazyTitle } from "./parts.js";
 import { currentRoute, link } from "./route.js";
 import { State } from "./states.js";
 import { Control } from "./views/control.js";
@@ -89,7 +89,7 @@ function Shell({ session, replaced }) {
       </nav>
       <div class="session">
         <span id="contact"><${State} tone=${tone}>${status}<//></span>
-        <span id="who" title="Signed in until ${formatDateTime(session.expires)}">${session.who} · ${scopeLabel(session)}</span>
+        <span id="who" onPointerEnter=${lazyTitle(() => `Signed in until ${formatDateTime(session.expires)}`)}>${session.who} · ${scopeLabel(session)}</span>
         <button class="quiet theme" aria-label="Switch between light and dark" title="Light or dark" onClick=${switchTheme} />
         <button class="quiet" onClick=${() => signOut()}>Sign out</button>
       </div>

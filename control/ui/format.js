@@ -1,7 +1,10 @@
 // Formats numbers, sizes, times and messages for display.
 
-/** @param {number} value */
-export const formatNumber = (value) => value.toLocaleString("en");
+/**
+ * Separates thousands. Unlike `toLocaleString`, this loads no locale data, which would delay the first screen.
+ * @param {number} value With at most three decimals.
+ */
+export const formatNumber = (value) => String(value).replace(/\B(?=(\d{3})+\b)/g, ",");
 
 /**
  * @param {number} value

@@ -95,8 +95,16 @@ export function Pager({ next, names = ["First page", "Next page"] }) {
 export const definitionList = (pairs) => html`
   <dl>${pairs.filter(([, value]) => value || value === 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 
+/**
+ * Returns a handler that sets an element's tooltip when the pointer arrives. Formatting a date is too slow to do it
+ * for every element in advance.
+ * @param {() => string} text
+ */
+export const lazyTitle = (text) => (/** @type {{currentTarget: HTMLElement}} */ event) => void (event.currentTarget.title = text());
+
 /** @param {number | string | null | undefined} time */
-export const relativeTime = (time) => (time ? html`<span class="when" title=${formatDateTime(time)}>${formatAgo(time)}</span>` : null);
+export const relativeTime = (time) =>
+  time ? html`<span class="when" onPointerEnter=${lazyTitle(() => formatDateTime(time))}>${formatAgo(time)}</span>` : null;
 
 /** @param {string | null | undefined} text Secondary text, shown below a cell's main content. */
 export const detail = (text) => text && html`<div class="detail">${renderMessage(text)}</div>`;

@@ -32,7 +32,9 @@ const MAX_LOADED_INSTANCES = 100;
 const MAX_LISTED_INSTANCES = 8;
 /** The default labels to group by, in order of preference. If none exists, the most common label is used. */
 const DEFAULT_GROUP_LABELS = ["site", "dc", "datacenter", "region", "zone", "location"];
-const NATURAL_ORDER = new Intl.Collator("en", { numeric: true });
+
+/** The label that was last found to be the default. */
+let defaultLabel = DEFAULT_GROUP_LABELS[0];
 
 /**
  * Loads groups and problems together, so that no group looks healthy while its problems are unknown.
@@ -41,14 +43,17 @@ const NATURAL_ORDER = new Intl.Collator("en", { numeric: true });
  */
 async function loadFleet({ where, by: selectedLabel, problems }) {
   const workers = allOf(where, "role=worker");
-  /** @type {Summary} */
-  const { counts } = await get("summary/nodes", { where: workers, by: "labels", limit: 30 });
-  const labels = Object.keys(counts).sort((a, b) => counts[b] - counts[a]);
-  const by = selectedLabel || (DEFAULT_GROUP_LABELS.find((name) => labels.includes(name)) ?? labels.at(0) ?? DEFAULT_GROUP_LABELS[0]);
-  const [status, groups] = await Promise.all([
+  const loadBy = (/** @type {string} */ by) => Promise.all([
     loadStatus({ where, by, limit: problems ? MAX_EXPANDED_PROBLEMS : MAX_LISTED_PROBLEMS }),
     get("summary/nodes", { where: workers, by: `label:${by}`, states: true, limit: MAX_GROUPS }),
   ]);
+  // Guessing the label saves a round trip.
+  const guess = selectedLabel || defaultLabel;
+  const [guessed, { counts }] = await Promise.all([loadBy(guess), get("summary/nodes", { where: workers, by: "labels", limit: 30 })]);
+  const labels = Object.keys(counts).sort((a, b) => counts[b] - counts[a]);
+  defaultLabel = DEFAULT_GROUP_LABELS.find((name) => labels.includes(name)) ?? labels.at(0) ?? DEFAULT_GROUP_LABELS[0];
+  const by = selectedLabel || defaultLabel;
+  const [status, groups] = by === guess ? guessed : await loadBy(by);
   return { status, labels, by, groups };
 }
 
@@ -116,6 +121,12 @@ function Totals({ status, where }) {
 }
 
 /**
+ * Returns a key that sorts `site-9` before `Site-10`. An `Intl.Collator` would delay the first screen.
+ * @param {string} text
+ */
+const naturalKey = (text) => text.normalize("NFD").toLowerCase().replace(/\d+/g, (digits) => digits.padStart(20, "0"));
+
+/**
  * Returns the groups to show, those with the worst problems first.
  * @param {Fleet} fleet
  */
@@ -125,9 +136,9 @@ function sortedGroups({ status, groups }) {
   const all = [
     ...[...affected].map(([value, { workers, severity, problems }]) => ({ value, workers, problems, tone: severityTone(severity) })),
     ...others.map(([value, workers]) => ({ value, workers, problems: {}, tone: "" })),
-  ];
+  ].map((group) => ({ ...group, order: naturalKey(group.value) }));
   const rank = (/** @type {{tone: string}} */ { tone }) => ["bad", "warn", ""].indexOf(tone);
-  return all.sort((a, b) => rank(a) - rank(b) || NATURAL_ORDER.compare(a.value, b.value)).slice(0, MAX_GROUPS);
+  return all.sort((a, b) => rank(a) - rank(b) || Number(a.order > b.order) - Number(a.order < b.order)).slice(0, MAX_GROUPS);
 }
 
 /** @param {{group: ReturnType<typeof sortedGroups>[number], by: string, where?: string}} props */
