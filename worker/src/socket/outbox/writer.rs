@@ -16,6 +16,8 @@ const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;
 const MIN_LINGER: Duration = Duration::from_millis(1);
 /// The longest time that a sync is delayed for further appends.
 const MAX_LINGER: Duration = Duration::from_millis(5);
+/// Below this, a sync takes less time than the requests of a group.
+const FAST_SYNC: Duration = Duration::from_micros(500);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -29,7 +31,7 @@ pub(super) struct Writer {
 struct State {
     waiting: Vec<(NewAppend, oneshot::Sender<Result<(), Failure>>)>,
     waiting_bytes: usize,
-    /// The number of callers that were active during the last sync.
+    /// The number of appends that the next sync waits for.
     expected: usize,
     is_running: bool,
 }
@@ -75,8 +77,7 @@ fn write_groups(queue: &Queue) {
     let writer = &queue.writer;
     let mut linger = Duration::ZERO;
     loop {
-        // Callers that have just got their response are about to append again. Without this wait they would settle into
-        // two groups that take turns, at half the rate. A single caller never waits.
+        // Callers that have just got their response are about to append again. A single caller never waits.
         let is_incomplete = |state: &mut State| state.waiting.len() < state.expected;
         let waited = writer.group_complete.wait_timeout_while(writer.lock(), linger, is_incomplete);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -90,13 +91,32 @@ fn write_groups(queue: &Queue) {
 
         let started_at = Instant::now();
         let results = queue.write(appends, bytes as u64);
-        linger = started_at.elapsed().clamp(MIN_LINGER, MAX_LINGER);
+        let sync_time = started_at.elapsed();
+        linger = sync_time.clamp(MIN_LINGER, MAX_LINGER);
 
         let mut state = writer.lock();
-        state.expected = replies.len() + state.waiting.len();
+        state.expected = group_size(replies.len() + state.waiting.len(), sync_time);
         drop(state);
         for (reply, result) in replies.into_iter().zip(results) {
             let _ = reply.send(result);
         }
+    }
+}
+
+/// How many of the active callers the next sync waits for. On a slow disk, two groups that take turns would halve the
+/// rate. On a fast one, they overlap the sync of one with the requests of the other, and a late caller delays nobody.
+fn group_size(callers: usize, sync_time: Duration) -> usize {
+    if sync_time < FAST_SYNC { callers.div_ceil(2) } else { callers }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_disk_waits_for_all_callers_and_a_fast_one_for_half() {
+        let sizes = |sync_time| [1, 2, 15, 16].map(|callers| group_size(callers, sync_time));
+        assert_eq!(sizes(Duration::from_millis(2)), [1, 2, 15, 16]);
+        assert_eq!(sizes(Duration::from_micros(200)), [1, 1, 8, 8]);
     }
 }
