@@ -19,10 +19,10 @@ const MAX_FOLLOWERS: usize = 128;
 /// requests fail immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// One task's access to topics.
+/// One task's access to topics. Each request clones it.
 #[derive(Clone)]
 pub(super) struct TaskTopics {
-    store: TaskStore,
+    store: Arc<TaskStore>,
     outbox: Arc<TaskOutbox>,
     /// Limits the number of streams with which the task follows topics.
     followers: Arc<Semaphore>,
@@ -30,7 +30,19 @@ pub(super) struct TaskTopics {
 
 impl TaskTopics {
     pub(super) fn new(store: TaskStore, outbox: TaskOutbox) -> Self {
-        Self { store, outbox: Arc::new(outbox), followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)) }
+        Self { store: Arc::new(store), outbox: Arc::new(outbox), followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)) }
+    }
+
+    async fn call_owner(&self, id: Option<WriteId>, mut request: TopicRequest) -> Result<TopicReply, Failure> {
+        if let TopicRequest::Read(read) = &mut request {
+            read.packed = true;
+        }
+        let call = TaskTopic { task: self.store.task.clone(), fence: FENCE.try_get().ok(), write: None, request };
+        if matches!(&call.request, TopicRequest::Read(read) if read.wait) {
+            return self.follow(&call).await;
+        }
+        let (_permit, write) = self.store.admit(id).await?;
+        self.store.uplink.call_topic(&TaskTopic { write: Some(write), ..call }).await
     }
 
     /// Waits for a follower's next page, retrying through any outage until the task closes the stream.
@@ -51,16 +63,9 @@ impl TaskTopics {
 }
 
 impl Store for TaskTopics {
-    async fn request(&self, id: Option<WriteId>, mut request: TopicRequest) -> Result<TopicReply, Failure> {
-        if let TopicRequest::Read(read) = &mut request {
-            read.packed = true;
-        }
-        let call = TaskTopic { task: self.store.task.clone(), fence: FENCE.try_get().ok(), write: None, request };
-        if matches!(&call.request, TopicRequest::Read(read) if read.wait) {
-            return self.follow(&call).await;
-        }
-        let (_permit, write) = self.store.admit(id).await?;
-        self.store.uplink.call_topic(&TaskTopic { write: Some(write), ..call }).await
+    async fn request(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {
+        // This future is large, and a buffered append would allocate and copy it too.
+        Box::pin(self.call_owner(id, request)).await
     }
 
     async fn buffer(&self, id: Option<RequestId>, append: Append) -> Result<(), Failure> {
