@@ -30,33 +30,49 @@ pub(crate) async fn outbox(
     timing: Timing,
     builds: &[Build],
 ) -> anyhow::Result<Vec<Case>> {
-    let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let backlog = if timing.quick { QUICK_BACKLOG } else { backlog };
-    let case = |name, unit, baseline| Case::new(name, unit, PrimaryMetric::Rate, &[Comparison::Baseline(baseline)]);
+    let case = |name, unit, baseline| {
+        let peers = builds.iter().skip(1).map(|build| Comparison::Peer(build.name.clone()));
+        Case::new(name, unit, PrimaryMetric::Rate, &Vec::from_iter(peers.chain([Comparison::Baseline(baseline)])))
+    };
     let mut offline = case(format!("appends, {CLIENTS} clients, offline"), "records/s", "batched fdatasync");
     let mut online = case(format!("appends, {CLIENTS} clients, while delivering"), "records/s", "batched fdatasync");
     let mut time = case(format!("delivery of {} records", 10 * backlog), "ms", "a tenth of them");
     let mut memory = case("the worker's peak memory during it".to_owned(), "MiB", "a tenth of them");
-    let mut shop = Shop::start(build, data).await?;
+    let mut shops = Vec::new();
+    for build in builds {
+        shops.push(Shop::start(build, data).await?);
+    }
     for _ in 0..timing.rounds {
-        let mut deliveries = Vec::new();
-        for records in [backlog, 10 * backlog] {
-            shop.cluster.control[0].kill().await?;
-            let rate = shop.append(records, WAIT_TIMEOUT).await?;
-            if records > backlog {
-                offline.add_round(vec![rate, sync_batches(shop.cluster.dir(), timing.time)?]);
-            }
-            shop.cluster.control[0].start()?;
-            deliveries.push(shop.wait_delivered().await?);
+        shops[0].append_offline(backlog).await?;
+        let tenth = shops[0].reconnect().await?;
+
+        let mut rates = Vec::new();
+        for shop in &mut shops {
+            rates.push(shop.append_offline(10 * backlog).await?);
         }
-        let (times, peaks) = deliveries.into_iter().rev().unzip();
+        rates.push(sync_batches(shops[0].cluster.dir(), timing.time)?);
+        offline.add_round(rates);
+
+        let mut deliveries = Vec::new();
+        for shop in &mut shops {
+            deliveries.push(shop.reconnect().await?);
+        }
+        let (times, peaks) = deliveries.into_iter().chain([tenth]).unzip();
         time.add_round(times);
         memory.add_round(peaks);
-        let rate = shop.append(u64::MAX, timing.time).await?;
-        shop.wait_delivered().await?;
-        online.add_round(vec![rate, sync_batches(shop.cluster.dir(), timing.time)?]);
+
+        let mut rates = Vec::new();
+        for shop in &mut shops {
+            rates.push(shop.append(u64::MAX, timing.time).await?);
+            shop.wait_delivered().await?;
+        }
+        rates.push(sync_batches(shops[0].cluster.dir(), timing.time)?);
+        online.add_round(rates);
     }
-    shop.cluster.run(&["flow", "stop", "till", "--wait"]).await?;
+    for shop in &shops {
+        shop.cluster.run(&["flow", "stop", "till", "--wait"]).await?;
+    }
     Ok(vec![offline, online, time, memory])
 }
 
@@ -89,6 +105,18 @@ impl Shop {
         let latencies = try_join_all(clients).await?.concat();
         self.acknowledged += latencies.len() as u64;
         Ok(Sample::from_latencies(latencies, start.elapsed()))
+    }
+
+    /// Kills the control node, and appends `records`.
+    async fn append_offline(&mut self, records: u64) -> anyhow::Result<Sample> {
+        self.cluster.control[0].kill().await?;
+        self.append(records, WAIT_TIMEOUT).await
+    }
+
+    /// Starts the control node again, and measures the delivery of the backlog.
+    async fn reconnect(&mut self) -> anyhow::Result<(Sample, Sample)> {
+        self.cluster.control[0].start()?;
+        self.wait_delivered().await
     }
 
     /// Returns the milliseconds from the arrival of the first record to that of the last, and the worker's peak memory.
