@@ -77,9 +77,10 @@ impl BareConnection {
         let mut input = BytesMut::with_capacity(BUFFER_BYTES);
         let mut to_send = in_flight as usize;
         while to_send > 0 || !sent_at.is_empty() {
+            // A round trip includes its write, as that of a session's request does.
+            sent_at.extend(std::iter::repeat_n(Instant::now(), to_send));
             self.io.write_all(&vec![b'x'; to_send * MESSAGE_BYTES]).await?;
             self.io.flush().await?;
-            sent_at.extend(std::iter::repeat_n(Instant::now(), to_send));
             anyhow::ensure!(self.io.read_buf(&mut input).await? > 0, "the relay closed the connection");
             let arrived = input.len() / MESSAGE_BYTES;
             input.advance(arrived * MESSAGE_BYTES);

@@ -34,7 +34,8 @@ pub(crate) async fn run_round(
     let start = Instant::now();
     // A `FuturesUnordered` with one future yields after each poll, which wakes another thread for every request.
     let latencies = try_join_all((0..in_flight).map(|_| send_requests_until(session, worker, start + time))).await?;
-    Ok(Sample::from_latencies(latencies.concat(), start.elapsed()))
+    let elapsed = start.elapsed();
+    Ok(Sample::from_latencies(latencies.concat(), elapsed))
 }
 
 /// Sends `echo` requests to a worker, one at a time, until `end`. Returns the latency of each.
