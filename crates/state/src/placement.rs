@@ -11,6 +11,8 @@ pub(crate) mod coverage;
 mod group_index;
 mod load;
 mod partitions;
+mod requirements;
+mod tracker;
 mod unplaced;
 mod workers;
 
@@ -18,24 +20,19 @@ pub use unplaced::{Unplaced, UnplacedCause, UnplacedGroup};
 
 use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};
-use crate::flows::options::{Distribution, InstanceSpec};
-use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::tasks::Task;
+use crate::flows::options::InstanceSpec;
+use crate::flows::record::Instance;
 use crate::machine::State;
 use crate::nodes::diff_key;
-use crate::nodes::record::Node;
-use crate::nodes::selector::Selector;
 use crate::nodes::settings::MAX_NODES_PER_COMMAND;
 use crate::outcome::ApplyContext;
-use affinity::{Affinity, Deferred};
-use group_index::GroupIndex;
+use group_index::Grouping;
 use imbl::ordmap::DiffItem;
-use load::{LoadTracker, Loads};
-use longshore_util::sort::CollectMap as _;
-use longshore_wire::resources::Resources;
-use longshore_wire::{Failure, NodeId, ShortId};
-use std::cell::LazyCell;
+use load::LoadTracker;
+use longshore_wire::{Failure, ShortId};
+use requirements::Requirements;
 use std::collections::{BTreeMap, BTreeSet};
+use tracker::{InstanceTracker, PlanContext, match_worker};
 use workers::Workers;
 
 /// Plans task assignments. The first plan examines the whole state, and later ones only the changes.
@@ -44,6 +41,8 @@ pub struct Placer {
     /// The state for which the last plan was made.
     last_state: State,
     workers: Workers,
+    /// The groups of each label that an instance uses with `--per`.
+    groupings: BTreeMap<String, Grouping>,
     load: LoadTracker,
     /// In a dry run, the only instance to plan. The others still count toward the load.
     only_instance: Option<String>,
@@ -52,84 +51,6 @@ pub struct Placer {
     now_ms: Option<u64>,
     /// Whether the last plan was made below feature level 10, where ports do not count.
     is_legacy: bool,
-}
-
-/// The placer's cached state for one instance.
-#[derive(Debug, Default)]
-struct InstanceTracker {
-    /// `None` if the instance gets no tasks, for example because it is stopped.
-    requirements: Option<Requirements>,
-    /// Whether each worker is eligible for a task and has none yet, indexed by short id.
-    free: Vec<bool>,
-    /// The workers to examine in the next plan.
-    changed: Vec<NodeId>,
-    deferred: Deferred,
-    /// Empty without `--per`.
-    groups: GroupIndex,
-}
-
-/// The requirements that an instance places on a worker.
-#[derive(Debug)]
-struct Requirements {
-    selector: Selector,
-    /// The runtime that the worker must offer, such as `exec` or `docker`.
-    runtime: String,
-    /// The feature level that a worker needs. Under `--on all`, a worker below it gets a task that stays pending.
-    /// Otherwise the worker is skipped.
-    level: u32,
-    /// Under `data_from`, the app and the instance of which the worker must have a task.
-    source: Option<(String, String)>,
-    /// What a new task reserves.
-    reserve: Resources,
-    /// The ports that no other task on the worker may serve.
-    ports: Vec<u16>,
-    /// During a rollout, the selectors of other specifications that tasks may still have, by specification number.
-    other_selectors: BTreeMap<u32, Selector>,
-}
-
-impl Requirements {
-    fn for_instance(state: &State, instance: &Instance) -> Option<Self> {
-        if instance.desired_state == DesiredInstanceState::Stopped {
-            return None;
-        }
-        let (app, flow) = state.flows.flow_of(instance, instance.version)?;
-        Some(Self {
-            selector: Selector::parse_for_flow(&instance.selector).ok()?,
-            runtime: app.manifest.runtime_of(flow).clone(),
-            level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
-            source: state.flows.data_source(instance, instance.version).map(|it| (instance.app.clone(), it.to_owned())),
-            reserve: state.flows.new_task_reservation(instance),
-            ports: state.flows.new_task_ports(instance),
-            other_selectors: instance
-                .specifications()
-                .filter(|(_, spec)| {
-                    instance.unfinished_rollout().is_some()
-                        && (&spec.selector, &spec.per) != (&instance.selector, &instance.per)
-                })
-                .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))
-                .collect_map(),
-        })
-    }
-
-    /// Whether a worker offers the runtime, matches the selector, has the source, and is not draining.
-    fn are_met_by(&self, state: &State, node: &Node) -> bool {
-        node.runtimes.contains(&self.runtime)
-            && !node.is_draining()
-            && self.selector.matches(node, node.state)
-            && self.has_source_on(state, node)
-    }
-
-    fn has_source_on(&self, state: &State, node: &Node) -> bool {
-        self.source.as_ref().is_none_or(|(app, source)| state.flows.has_source_task(app, source, node))
-    }
-
-    /// Whether a task stays until a rollout wave (a batch of task updates) removes it, even though its worker does not
-    /// meet the requirements.
-    fn is_left_to_rollout(&self, task: &Task, node: &Node) -> bool {
-        let mut selectors =
-            [task.spec(), task.running_spec()].into_iter().filter_map(|it| self.other_selectors.get(&it));
-        !node.is_draining() && selectors.any(|selector| selector.matches(node, node.state))
-    }
 }
 
 impl Placer {
@@ -153,10 +74,16 @@ impl Placer {
         let mut to_close = BTreeSet::new();
         for (name, tracker) in &mut self.instances {
             let Some(instance) = state.flows.instance(name) else { continue };
-            let moves = tracker.plan(state, &self.workers, instance, &load, self.now_ms, &mut to_close);
+            let context = PlanContext { state, workers: &self.workers, loads: &load, now_ms: self.now_ms };
+            let grouping = tracker.per().and_then(|label| self.groupings.get_mut(label));
+            let moves = tracker.plan(context, instance, grouping, &mut to_close);
             if let Some(required) = &tracker.requirements {
-                for (node, _) in moves.iter().filter(|(_, change)| *change == Move::Add) {
-                    load.add(self.workers.get(*node), required.reserve, &required.ports);
+                for (node, change) in &moves {
+                    if matches!(change, Move::Add)
+                        && let Some(worker) = self.workers.get(*node)
+                    {
+                        load.add(worker.short_id, required.reserve, &required.ports);
+                    }
                 }
             }
             commands.extend(moves.chunks(MAX_NODES_PER_COMMAND).map(|moves| {
@@ -205,175 +132,92 @@ impl Placer {
             self.instances.remove(*name);
             self.load.update_instance(&last_state, state, name);
         }
-        for item in last_state.nodes().by_id.diff(&state.nodes().by_id) {
-            self.workers.update(&item);
-            if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item {
-                self.load.loads.set_capacity(new);
-            }
-            for tracker in self.instances.values_mut() {
-                tracker.changed.push(*diff_key(&item));
-                if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
-                    *entry_mut(&mut tracker.free, old.short_id) = false;
-                }
-            }
-        }
-        for item in last_state.flows.tasks.diff(&state.flows.tasks) {
-            let (instance, node) = diff_key(&item);
-            if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
-                self.load.remove_task(last_state.nodes().node(old.node), old);
-            }
-            if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item {
-                self.load.add_task(self.workers.get(new.node), new);
-            }
-            let its_readers = readers.iter().filter(|(_, source)| **source == **instance);
-            for name in its_readers.map(|(reader, _)| reader.name.as_str()).chain([&**instance]) {
-                if let Some(tracker) = self.instances.get_mut(name) {
-                    tracker.changed.push(*node);
-                }
-            }
-        }
+        self.track_workers(&last_state, state);
+        self.track_tasks(&last_state, state, &readers);
         for item in last_state.flows.locations.all.diff(&state.flows.locations.all) {
             let (instance, _, node) = diff_key(&item);
             if let Some(tracker) = self.instances.get_mut(instance) {
                 tracker.changed.push(*node);
             }
         }
-        let all_workers = LazyCell::new(|| Vec::from_iter(state.nodes().by_id.keys().copied()));
-        for instance in changed_instances.into_iter().filter_map(|name| state.flows.instance(name)) {
+        if !changed_instances.is_empty() {
+            self.add_trackers(state, &changed_instances);
+            self.update_groupings();
+        }
+    }
+
+    fn track_workers(&mut self, last_state: &State, state: &State) {
+        for item in last_state.nodes().by_id.diff(&state.nodes().by_id) {
+            self.workers.update(&item);
+            if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item {
+                self.load.loads.set_capacity(new);
+                match_worker(new, self.instances.values_mut());
+                for (label, grouping) in &mut self.groupings {
+                    grouping.update(label, new);
+                }
+            }
+            for tracker in self.instances.values_mut() {
+                tracker.changed.push(*diff_key(&item));
+                if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
+                    tracker.invalidate(old.short_id);
+                }
+            }
+        }
+    }
+
+    fn track_tasks(&mut self, last_state: &State, state: &State, readers: &[(&Instance, String)]) {
+        let mut changes = last_state.flows.tasks.diff(&state.flows.tasks).peekable();
+        // The changes are ordered by instance, so each instance is looked up once.
+        while let Some((instance, _)) = changes.peek().map(diff_key) {
+            let instance: &str = instance;
+            let mut load = self.load.of_instance(instance);
+            let mut changed = Vec::new();
+            while let Some(item) = changes.next_if(|item| *diff_key(item).0 == *instance) {
+                let id = diff_key(&item).1;
+                if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item
+                    && let Some(node) = last_state.nodes().node(id)
+                {
+                    load.remove_task(node.short_id, old);
+                }
+                if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = item
+                    && let Some(worker) = self.workers.get(id)
+                {
+                    load.add_task(worker.short_id, new);
+                }
+                changed.push(id);
+            }
+            let its_readers = readers.iter().filter(|(_, source)| source == instance);
+            for name in its_readers.map(|(reader, _)| reader.name.as_str()).chain([instance]) {
+                if let Some(tracker) = self.instances.get_mut(name) {
+                    tracker.changed.extend_from_slice(&changed);
+                }
+            }
+        }
+    }
+
+    /// Starts to track those of these instances that exist.
+    fn add_trackers(&mut self, state: &State, names: &[&String]) {
+        let mut trackers = Vec::new();
+        for instance in names.iter().filter_map(|name| state.flows.instance(name)) {
             if self.only_instance.as_ref().is_none_or(|name| *name == instance.name) {
-                let requirements = Requirements::for_instance(state, &instance.for_placement());
-                // Data locations outlive the registration of their workers.
-                let with_data = state.flows.vacant_locations(instance).into_iter().map(|location| location.node);
-                let changed = all_workers.iter().copied().chain(with_data).collect();
-                let tracker = InstanceTracker { requirements, changed, ..InstanceTracker::default() };
-                self.instances.insert(instance.name.clone(), tracker);
+                trackers.push((instance.name.clone(), InstanceTracker::new(state, instance)));
             }
         }
-    }
-}
-
-impl InstanceTracker {
-    /// Plans the moves for one instance. Adds the workers whose leases must expire to `to_close`.
-    fn plan(
-        &mut self,
-        state: &State,
-        workers: &Workers,
-        instance: &Instance,
-        loads: &Loads,
-        now_ms: Option<u64>,
-        to_close: &mut BTreeSet<NodeId>,
-    ) -> Vec<(NodeId, Move)> {
-        let changed = self.take_changed(state, loads);
-        let is_legacy = state.flows.has_legacy_rollouts();
-        let mut moves = Vec::new();
-        let placing = instance.for_placement();
-        // While a rollout moves tasks, its waves add them instead.
-        let adds_all = instance.on == Distribution::All && instance.moving_rollout().is_none();
-        for (id, task) in changed.iter().zip(workers::tasks_at(state, &instance.name, &changed)) {
-            let bound_group = self.track_holder(state, &placing, *id, task);
-            let Some(node) = workers.get(*id) else { continue };
-            if node.is_disconnected() && node.closing.is_none() && task.is_some_and(|task| task.has_lease()) {
-                to_close.insert(node.id);
-                self.changed.push(node.id);
-            }
-            let Some(requirements) = &self.requirements else { continue };
-            let group = placing.group_of(node);
-            let is_in_group = placing.per.is_none() || (group.is_some() && bound_group.or(group) == group);
-            let fits = is_in_group && requirements.are_met_by(state, node);
-            let is_free = task.is_none() && fits && node.accepts_tasks();
-            let can_run = requirements.level <= node.supported_level();
-            *entry_mut(&mut self.free, node.short_id) = is_free && can_run;
-            if is_free && let Some(value) = group {
-                self.groups.set_candidate(node.short_id, value);
-            }
-            match task {
-                None if is_free && adds_all && !loads.has_room(node.short_id, requirements) => {
-                    self.deferred.lacking_room.insert(node.short_id);
-                }
-                None if is_free && adds_all => moves.push((node.id, Move::Add)),
-                Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
-                Some(task) if !fits && !node.is_draining() && state.flows.is_ended_job(task) => (),
-                Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((node.id, Move::Drop)),
-                _ if !is_legacy => (),
-                Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
-                Some(task) if state.flows.must_catch_up_secrets(instance, task, node) => {
-                    moves.push((node.id, Move::CatchUp))
-                }
-                _ => (),
-            }
+        for worker in self.workers.iter() {
+            match_worker(&worker.node, trackers.iter_mut().map(|(_, tracker)| tracker));
         }
-        // Exclusive work is placed only in a plan without other moves, so that a task being dropped gets no partitions.
-        if !changed.is_empty() && moves.is_empty() && placing.on != Distribution::All {
-            moves = self.place_exclusive(state, &placing, loads, now_ms);
-        }
-        self.changed.extend(moves.iter().map(|(node, _)| *node));
-        moves
+        self.instances.extend(trackers);
     }
 
-    /// Takes the workers to examine: those that have changed, were delayed, or have gained room.
-    fn take_changed(&mut self, state: &State, loads: &Loads) -> Vec<NodeId> {
-        let mut changed = std::mem::take(&mut self.changed);
-        changed.append(&mut self.deferred.delayed);
-        if let Some(requirements) = &self.requirements {
-            let with_room = self.deferred.lacking_room.extract_if(.., |id| loads.has_room(*id, requirements));
-            changed.extend(with_room.filter_map(|id| state.nodes().short_ids.get(&id)));
-        }
-        changed.sort_unstable();
-        changed.dedup();
-        changed
-    }
-
-    /// Indexes a worker's task or data under `--per`. Returns the group to which a task or a pin binds the worker.
-    fn track_holder<'a>(
-        &mut self,
-        state: &'a State,
-        instance: &Instance,
-        worker: NodeId,
-        task: Option<&'a Task>,
-    ) -> Option<&'a str> {
-        instance.per.as_ref()?;
-        let (group, is_bound) = match task {
-            Some(task) => (state.flows.task_group(instance, task), true),
-            None => match state.flows.location_at(instance, worker) {
-                Some(location) => (state.flows.location_group(instance, location), location.pinned),
-                None => (None, false),
-            },
-        };
-        self.groups.set_holder(worker, group);
-        if is_bound { group } else { None }
-    }
-
-    /// Plans the missing exclusive tasks, and the distribution of partitions.
-    fn place_exclusive(
-        &mut self,
-        state: &State,
-        instance: &Instance,
-        loads: &Loads,
-        now_ms: Option<u64>,
-    ) -> Vec<(NodeId, Move)> {
-        let Self { requirements: Some(requirements), free, deferred, groups, .. } = self else { return Vec::new() };
-        let capacity = state.flows.moves().wave_capacity(instance);
-        let affinity = Affinity { state, instance, requirements, free, loads, now_ms };
-        let mut chosen = Vec::new();
-        if instance.per.is_some() {
-            while chosen.len() < capacity
-                && let Some(members) = groups.pop_changed()
-            {
-                let group = members.to_group(state, instance);
-                chosen.extend(affinity.choose(&group, group.remaining(), members.candidates.iter().copied(), deferred));
+    /// Leaves one grouping for each label that an instance uses with `--per`.
+    fn update_groupings(&mut self) {
+        let mut old = std::mem::take(&mut self.groupings);
+        for label in self.instances.values().filter_map(InstanceTracker::per) {
+            if !self.groupings.contains_key(label) {
+                let grouping = old.remove(label).unwrap_or_else(|| Grouping::new(label, &self.workers));
+                self.groupings.insert(label.to_owned(), grouping);
             }
-        } else if !instance.is_adopting(None) {
-            let mut whole = state.flows.groups(instance);
-            let group = whole.entry(None);
-            let candidates = (0..).take(affinity.free.len()).map(ShortId);
-            if matches!(instance.on, Distribution::Partitions(_)) {
-                return partitions::plan(state, instance, affinity.requirements, |count| {
-                    affinity.choose(group, count, candidates, deferred).into_iter().take(capacity).collect()
-                });
-            }
-            chosen = affinity.choose(group, group.remaining(), candidates, deferred);
         }
-        chosen.into_iter().take(capacity).map(|node| (node, Move::Add)).collect()
     }
 }
 
@@ -415,8 +259,10 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::flows::options::Distribution;
     use crate::nodes::registry::tests::worker;
     use crate::snapshot::tests::{instance, populated_state};
+    use longshore_wire::NodeId;
     use longshore_wire::task::NodeState;
     use std::sync::Arc;
 

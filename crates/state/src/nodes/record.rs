@@ -132,6 +132,11 @@ impl Node {
         self.set_labels.get(name).or_else(|| self.labels.get(name)).or_else(|| self.platform.get(name))
     }
 
+    /// Every name that [`Node::label`] finds, with its value. If a name occurs twice, the first one counts.
+    pub(crate) fn label_pairs(&self) -> Vec<(String, Option<&str>)> {
+        [&self.set_labels, &self.labels, &self.platform].into_iter().flat_map(|labels| labels.pairs()).collect()
+    }
+
     /// Lists the configured labels, overridden by those that the cluster has set.
     pub fn format_labels(&self) -> String {
         self.labels.merged(&self.set_labels, &[]).to_string()

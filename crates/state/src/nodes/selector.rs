@@ -40,6 +40,9 @@ use std::fmt;
 /// Length limit of a selector's text.
 pub const MAX_SELECTOR_BYTES: usize = 4096;
 
+/// Looks up a label of one node, as [`Node::label`] does.
+pub(crate) type LabelLookup<'a> = dyn Fn(&str) -> Option<Option<&'a str>> + 'a;
+
 /// A parsed node selector: a boolean expression over labels and fields, such as `dc=eu && !gpu`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selector {
@@ -153,7 +156,12 @@ impl Selector {
 
     /// Whether the selector matches this node, whose displayed state is `state`.
     pub fn matches(&self, node: &Node, state: NodeState) -> bool {
-        self.expr.as_ref().is_none_or(|expr| expr.matches(node, state) == Some(true))
+        self.matches_with(node, state, &|name| node.label(name))
+    }
+
+    /// Like [`Selector::matches`], for a caller that has a faster way to the node's labels.
+    pub(crate) fn matches_with(&self, node: &Node, state: NodeState, labels: &LabelLookup) -> bool {
+        self.expr.as_ref().is_none_or(|expr| expr.matches(node, state, labels) == Some(true))
     }
 
     /// The error for a command whose selector matches no node.
@@ -202,15 +210,15 @@ impl Expr {
     }
 
     /// Whether the expression matches a node; `None` if the result depends on a number that the node does not have.
-    fn matches(&self, node: &Node, state: NodeState) -> Option<bool> {
+    fn matches(&self, node: &Node, state: NodeState, labels: &LabelLookup) -> Option<bool> {
         match self {
-            Self::Any(_) | Self::All(_) | Self::Not(_) => self.evaluate(&|expr| expr.matches(node, state)),
-            Self::Has(label) => Some(node.label(label).is_some()),
+            Self::Any(_) | Self::All(_) | Self::Not(_) => self.evaluate(&|expr| expr.matches(node, state, labels)),
+            Self::Has(label) => Some(labels(label).is_some()),
             Self::Compare(Subject::Label(label), Pattern::Order(accepted, bound)) => {
-                Some(accepted.contains(&Number::parse(node.label(label)??)?.cmp(bound)))
+                Some(accepted.contains(&Number::parse(labels(label)??)?.cmp(bound)))
             }
             Self::Compare(Subject::Label(label), pattern) => {
-                Some(node.label(label).is_some_and(|value| pattern.matches(value.unwrap_or_default())))
+                Some(labels(label).is_some_and(|value| pattern.matches(value.unwrap_or_default())))
             }
             Self::Compare(Subject::Field(field), pattern) => Some(field.matches(node, state, pattern)),
         }

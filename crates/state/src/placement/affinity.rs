@@ -9,7 +9,7 @@ use crate::nodes::record::Node;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{NodeId, ShortId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, BinaryHeap};
 
 /// A worker must have been ready for this long before it replaces a disconnected worker that has the data. After a
 /// shared outage, workers reconnect within one connection timeout and one backoff of each other.
@@ -22,6 +22,7 @@ const READY_GRACE_MS: u64 = 3000;
 pub(super) struct Affinity<'a> {
     pub(super) state: &'a State,
     pub(super) instance: &'a Instance,
+    pub(super) data_policy: DataPolicy,
     /// The selector, runtime and feature level that the instance requires of a worker.
     pub(super) requirements: &'a Requirements,
     /// Whether each worker can accept a task of the instance, indexed by short id.
@@ -52,16 +53,25 @@ impl Affinity<'_> {
         if count == 0 || self.instance.is_adopting(group.value) {
             return Vec::new();
         }
-        let mut ranked = Vec::new();
+        // The `count` workers with the fewest tasks. Ties go to the smallest short id.
+        let mut best = BinaryHeap::new();
         let mut lacking_room = Vec::new();
-        for id in candidates.filter(|id| self.is_free(*id)) {
-            if self.loads.has_room(id, self.requirements) {
-                ranked.push((self.loads.task_count(id), id));
-            } else {
+        for id in candidates {
+            if !self.is_free(id) {
+                continue;
+            }
+            let rank = (self.loads.task_count(id), id);
+            if !self.loads.has_room(id, self.requirements) {
                 lacking_room.push(id);
+            } else if best.len() < count {
+                best.push(rank);
+            } else if best.peek().is_some_and(|worst| rank < *worst) {
+                best.pop();
+                best.push(rank);
             }
         }
-        let (chosen, delayed) = self.prefer_data(group, count, |limit| self.least_loaded(ranked, limit));
+        let ranked = best.into_sorted_vec();
+        let (chosen, delayed) = self.prefer_data(group, count, |limit| self.least_loaded(&ranked, limit));
         deferred.delayed.extend(delayed);
         if chosen.len() < count {
             deferred.lacking_room.extend(lacking_room);
@@ -69,14 +79,9 @@ impl Affinity<'_> {
         chosen
     }
 
-    /// The `count` workers with the fewest tasks. Ties go to the smallest short id.
-    fn least_loaded(&self, mut ranked: Vec<(u32, ShortId)>, count: usize) -> Vec<NodeId> {
-        if count < ranked.len() {
-            ranked.select_nth_unstable(count);
-            ranked.truncate(count);
-        }
-        ranked.sort_unstable();
-        ranked.into_iter().filter_map(|(_, id)| self.state.nodes().short_ids.get(&id).copied()).collect()
+    /// The first `count` of the ranked workers.
+    fn least_loaded(&self, ranked: &[(u32, ShortId)], count: usize) -> Vec<NodeId> {
+        ranked.iter().take(count).filter_map(|(_, id)| self.state.nodes().short_ids.get(id).copied()).collect()
     }
 
     /// Returns up to `count` chosen workers, and the workers that were delayed and must be examined again.
@@ -87,8 +92,8 @@ impl Affinity<'_> {
         count: usize,
         least_loaded: impl FnOnce(usize) -> Vec<NodeId>,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
-        let Self { state, instance, .. } = *self;
-        if !state.flows.tracks_data() || state.flows.data_policy(instance) == DataPolicy::Scratch {
+        let state = self.state;
+        if !state.flows.tracks_data() || self.data_policy == DataPolicy::Scratch {
             return (least_loaded(count), Vec::new());
         }
         let count = count.saturating_sub(self.exited_task_count(group));
@@ -130,7 +135,7 @@ impl Affinity<'_> {
     /// soon as the old record is removed.
     fn exited_task_count(&self, group: &Group) -> usize {
         let Self { state, instance, requirements, .. } = *self;
-        let is_pinned = state.flows.data_policy(instance) == DataPolicy::Pinned;
+        let is_pinned = self.data_policy == DataPolicy::Pinned;
         let tasks = group.tasks.iter().filter(|task| task.app == instance.app);
         let exited = tasks.filter(|task| task.exclusive && !task.assigned && task.state().is_final());
         let nodes = exited.filter_map(|task| state.nodes().node(task.node));

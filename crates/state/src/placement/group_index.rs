@@ -1,17 +1,60 @@
 //! Indexes workers by group for an instance with `--per`, so that a change at one site examines only that site.
 
 use super::entry_mut;
+use super::workers::Workers;
 use crate::flows::groups::Group;
 use crate::flows::record::Instance;
 use crate::machine::State;
+use crate::nodes::record::Node;
 use longshore_util::sort::DynSort as _;
 use longshore_wire::{NodeId, ShortId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Groups are numbered as they appear. The index is rebuilt whenever its instance changes.
+/// The values of one label, numbered as they appear. All instances that use the label with `--per` share it.
+#[derive(Debug, Default)]
+pub(super) struct Grouping {
+    numbers: HashMap<String, usize>,
+    values: Vec<String>,
+    /// The group of each worker, indexed by short id.
+    worker_groups: Vec<Option<usize>>,
+}
+
+impl Grouping {
+    pub(super) fn new(label: &str, workers: &Workers) -> Self {
+        let mut grouping = Self::default();
+        for worker in workers.iter() {
+            grouping.update(label, &worker.node);
+        }
+        grouping
+    }
+
+    pub(super) fn update(&mut self, label: &str, node: &Node) {
+        let group = node.group(label).map(|value| self.number(value));
+        *entry_mut(&mut self.worker_groups, node.short_id) = group;
+    }
+
+    pub(super) fn group_of(&self, worker: ShortId) -> Option<usize> {
+        *self.worker_groups.get(worker.0 as usize)?
+    }
+
+    pub(super) fn number(&mut self, value: &str) -> usize {
+        if let Some(number) = self.numbers.get(value) {
+            return *number;
+        }
+        let number = self.values.len();
+        self.numbers.insert(value.to_owned(), number);
+        self.values.push(value.to_owned());
+        number
+    }
+
+    pub(super) fn value(&self, number: usize) -> &str {
+        &self.values[number]
+    }
+}
+
+/// The groups of one instance, by their numbers in a [`Grouping`]. The index is rebuilt whenever its instance changes.
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
-    numbers: HashMap<String, usize>,
     groups: Vec<Members>,
     /// The group in which each worker was last free, indexed by short id.
     candidate_groups: Vec<Option<usize>>,
@@ -24,7 +67,6 @@ pub(super) struct GroupIndex {
 /// The workers of one group.
 #[derive(Debug, Default)]
 pub(super) struct Members {
-    value: String,
     /// The workers that may be free for a task.
     pub(super) candidates: Vec<ShortId>,
     /// The workers that have a task or data of the group, whatever their labels are now.
@@ -33,8 +75,8 @@ pub(super) struct Members {
 }
 
 impl Members {
-    pub(super) fn to_group<'a>(&'a self, state: &'a State, instance: &'a Instance) -> Group<'a> {
-        let mut group = Group::new(instance, Some(&self.value));
+    pub(super) fn to_group<'a>(&self, state: &'a State, instance: &'a Instance, value: &'a str) -> Group<'a> {
+        let mut group = Group::new(instance, Some(value));
         for node in &self.holders {
             match state.flows.task_at(&instance.name, *node) {
                 Some(task) => group.tasks.push(task),
@@ -48,8 +90,8 @@ impl Members {
 
 impl GroupIndex {
     /// Records that a worker is free for a task of this group.
-    pub(super) fn set_candidate(&mut self, worker: ShortId, value: &str) {
-        let new = self.touch(value);
+    pub(super) fn set_candidate(&mut self, worker: ShortId, new: usize) {
+        self.mark_changed(new);
         let old = entry_mut(&mut self.candidate_groups, worker).replace(new);
         if old != Some(new) {
             self.groups[new].candidates.push(worker);
@@ -60,37 +102,29 @@ impl GroupIndex {
     }
 
     /// Records the group of which a worker has a task or data, if any.
-    pub(super) fn set_holder(&mut self, worker: NodeId, value: Option<&str>) {
+    pub(super) fn set_holder(&mut self, worker: NodeId, group: Option<usize>) {
         if let Some(old) = self.holder_groups.remove(&worker) {
             self.groups[old].holders.remove(&worker);
             self.mark_changed(old);
         }
-        if let Some(value) = value {
-            let new = self.touch(value);
+        if let Some(new) = group {
+            self.mark_changed(new);
             self.groups[new].holders.insert(worker);
             self.holder_groups.insert(worker, new);
         }
     }
 
-    /// Takes the next group to examine.
-    pub(super) fn pop_changed(&mut self) -> Option<&Members> {
-        let members = &mut self.groups[self.changed.pop()?];
-        members.is_changed = false;
-        Some(members)
-    }
-
-    /// Marks a group as changed, and returns its number.
-    fn touch(&mut self, value: &str) -> usize {
-        let number = self.numbers.get(value).copied().unwrap_or(self.groups.len());
-        if number == self.groups.len() {
-            self.numbers.insert(value.to_owned(), number);
-            self.groups.push(Members { value: value.to_owned(), ..Members::default() });
-        }
-        self.mark_changed(number);
-        number
+    /// Takes the next group to examine, with its number.
+    pub(super) fn pop_changed(&mut self) -> Option<(usize, &Members)> {
+        let number = self.changed.pop()?;
+        self.groups[number].is_changed = false;
+        Some((number, &self.groups[number]))
     }
 
     fn mark_changed(&mut self, number: usize) {
+        if self.groups.len() <= number {
+            self.groups.resize_with(number + 1, Members::default);
+        }
         if !std::mem::replace(&mut self.groups[number].is_changed, true) {
             self.changed.push(number);
         }

@@ -37,24 +37,31 @@ impl Loads {
         entry_mut(&mut self.0, node.short_id).capacity = node.capacity;
     }
 
-    pub(super) fn add(&mut self, node: Option<&Node>, reserved: Resources, ports: &[u16]) {
-        if let Some(node) = node {
-            let load = entry_mut(&mut self.0, node.short_id);
-            load.tasks += 1;
-            load.reserved = load.reserved.saturating_add(reserved);
+    pub(super) fn add(&mut self, worker: ShortId, reserved: Resources, ports: &[u16]) {
+        let load = entry_mut(&mut self.0, worker);
+        load.tasks += 1;
+        load.reserved = load.reserved.saturating_add(reserved);
+        if !ports.is_empty() {
             load.ports.extend(ports);
         }
     }
+}
 
-    fn add_task(&mut self, node: Option<&Node>, task: &Task, reservations: Option<&Reservations>) {
-        let (reserved, ports) = reserved(reservations, task);
-        self.add(node, reserved, &ports);
+/// Counts the tasks of one instance toward the loads.
+pub(super) struct InstanceLoad<'a> {
+    loads: &'a mut Loads,
+    reservations: Option<&'a Reservations>,
+}
+
+impl InstanceLoad<'_> {
+    pub(super) fn add_task(&mut self, worker: ShortId, task: &Task) {
+        let (reserved, ports) = reserved(self.reservations, task);
+        self.loads.add(worker, reserved, &ports);
     }
 
-    fn remove_task(&mut self, node: Option<&Node>, task: &Task, reservations: Option<&Reservations>) {
-        let Some(node) = node else { return };
-        let (reserved, ports) = reserved(reservations, task);
-        let load = entry_mut(&mut self.0, node.short_id);
+    pub(super) fn remove_task(&mut self, worker: ShortId, task: &Task) {
+        let (reserved, ports) = reserved(self.reservations, task);
+        let load = entry_mut(&mut self.loads.0, worker);
         load.tasks = load.tasks.saturating_sub(1);
         load.reserved = load.reserved.saturating_sub(reserved);
         for port in ports {
@@ -74,12 +81,8 @@ pub(super) struct LoadTracker {
 }
 
 impl LoadTracker {
-    pub(super) fn add_task(&mut self, node: Option<&Node>, task: &Task) {
-        self.loads.add_task(node, task, self.reservations.get(&task.instance));
-    }
-
-    pub(super) fn remove_task(&mut self, node: Option<&Node>, task: &Task) {
-        self.loads.remove_task(node, task, self.reservations.get(&task.instance));
+    pub(super) fn of_instance(&mut self, name: &str) -> InstanceLoad<'_> {
+        InstanceLoad { loads: &mut self.loads, reservations: self.reservations.get(name) }
     }
 
     /// Recounts an instance's tasks in `last_state`, if what they reserve differs in `state`.
@@ -88,9 +91,9 @@ impl LoadTracker {
         let new = state.flows.instance(name).and_then(|instance| state.flows.reservations(instance));
         if old != new {
             for task in last_state.flows.tasks_of_instance(name) {
-                let node = last_state.nodes().node(task.node);
-                self.loads.remove_task(node, task, old.as_ref());
-                self.loads.add_task(node, task, new.as_ref());
+                let Some(node) = last_state.nodes().node(task.node) else { continue };
+                InstanceLoad { loads: &mut self.loads, reservations: old.as_ref() }.remove_task(node.short_id, task);
+                InstanceLoad { loads: &mut self.loads, reservations: new.as_ref() }.add_task(node.short_id, task);
             }
         }
         self.reservations.extend(new.map(|new| (name.to_owned(), new)));
