@@ -11,26 +11,25 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 
 const WORKER_COUNT: usize = if cfg!(debug_assertions) { 1_000 } else { 10_000 };
+/// How often each plan is timed. The best time counts, because other work shares the CPUs.
+const SAMPLE_COUNT: usize = 10;
 
 /// Builds the commands of a measured change. The argument selects the worker or instance.
 type Change = fn(usize) -> Vec<Command>;
 
-/// Plans and commits until nothing is left to do. Returns the time of the slowest plan.
-fn settle(placer: &mut Placer, state: &mut State) -> Duration {
-    let mut slowest = Duration::ZERO;
-    for _ in 0..10 {
-        let start = Instant::now();
-        let commands = placer.plan(state);
-        slowest = slowest.max(start.elapsed());
-        if commands.is_empty() {
-            return slowest;
-        }
-        for command in commands {
-            commit(state, command).unwrap();
-        }
-    }
-    panic!("the placer did not converge");
-}
+const CHANGES: [(&str, Change); 6] = [
+    ("a worker joins", |n| join(WORKER_COUNT + n)),
+    ("a worker is lost", |n| vec![connected(n, NodeState::NotConnected)]),
+    ("a worker is drained", |n| {
+        let drain = Command::SetDesiredState { nodes: vec![id(n)], desired: DesiredNodeState::Drained, grace_ms: None };
+        vec![drain, connected(n, NodeState::Stopping)]
+    }),
+    ("a flow starts on all", |n| vec![start(&format!("a{n}"), "all", "")]),
+    ("a flow stops on all", |n| {
+        vec![Command::SetInstance { instance: format!("a{n}"), desired: DesiredInstanceState::Stopped }]
+    }),
+    ("4,096 partitions start", |n| vec![start(&format!("p{n}"), "partitions:4096", "")]),
+];
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Workload {
@@ -39,6 +38,8 @@ enum Workload {
     PerSite,
     /// Every task reserves memory and CPU.
     Reserve,
+    /// The tasks are the same, but each instance has its own selector, which tests a label that no other one does.
+    Selectors,
 }
 
 /// The commands with which a worker joins. Each site has four workers.
@@ -53,74 +54,123 @@ fn join(worker: usize) -> Vec<Command> {
     ]
 }
 
-/// Returns the time of the full plan, followed by that of each change.
-fn measure(workload: Workload) -> Vec<(&'static str, Duration)> {
-    let mut fixture = Fixture::new("keep");
-    if workload == Workload::Reserve {
-        fixture.install(Digest([9; 32]), &json!({"args": {}, "reserve": {"memory": 16 << 20, "cpu": 10}}));
+/// A cluster in which 200 instances have been placed.
+struct Cluster {
+    state: State,
+    placer: Placer,
+    /// The states that the placer saw until it had placed them.
+    history: Vec<State>,
+}
+
+impl Cluster {
+    fn new(workload: Workload) -> Self {
+        let mut fixture = Fixture::new("keep");
+        if workload == Workload::Reserve {
+            fixture.install(Digest([9; 32]), &json!({"args": {}, "reserve": {"memory": 16 << 20, "cpu": 10}}));
+        }
+        let mut state = fixture.state;
+        for command in (0..WORKER_COUNT).flat_map(join) {
+            commit(&mut state, command).unwrap();
+        }
+        let kinds = [("all", ""), ("all", "rack=0"), ("one", ""), ("150", "rack=0"), ("partitions:64", "")];
+        for (number, (on, selector)) in kinds.into_iter().cycle().take(200).enumerate() {
+            let start = if workload == Workload::PerSite && on == "one" { start_per_site } else { start };
+            let selector = match (workload, selector) {
+                (Workload::Selectors, "") => format!("!skip{number}"),
+                (Workload::Selectors, _) => format!("{selector} && !skip{number}"),
+                _ => selector.to_owned(),
+            };
+            commit(&mut state, start(&format!("i{number}"), on, &selector)).unwrap();
+        }
+        let mut placer = Placer::default();
+        let mut history = Vec::new();
+        let full_plan = settle(&mut placer, &mut state, |state| history.push(state.clone()));
+        println!("{workload:?}: {WORKER_COUNT} workers, {} tasks; full plan: {full_plan:.1?}", state.counts().tasks);
+        let new_leader = settle(&mut Placer::default(), &mut state, |_| ());
+        println!("a new leader's first plan: {new_leader:.1?}");
+        Self { state, placer, history }
     }
-    let mut state = fixture.state;
-    for command in (0..WORKER_COUNT).flat_map(join) {
-        commit(&mut state, command).unwrap();
+
+    /// Repeats the plans that placed the instances, and returns the time of the slowest.
+    fn time_full_plan(&self) -> Duration {
+        let mut placer = Placer::default();
+        self.history.iter().map(|state| timed_plan(&mut placer, state).1).max().unwrap()
     }
-    let mut placer = Placer::default();
-    let kinds = [("all", ""), ("all", "rack=0"), ("one", ""), ("150", "rack=0"), ("partitions:64", "")];
-    for (number, (on, selector)) in kinds.into_iter().cycle().take(200).enumerate() {
-        let start = if workload == Workload::PerSite && on == "one" { start_per_site } else { start };
-        commit(&mut state, start(&format!("i{number}"), on, selector)).unwrap();
+
+    /// Commits a change, and returns the time of the slowest plan that follows.
+    fn time_change(&mut self, commands: Vec<Command>) -> Duration {
+        for command in commands {
+            commit(&mut self.state, command).unwrap();
+        }
+        settle(&mut self.placer, &mut self.state, |_| ())
     }
-    let full_plan = settle(&mut placer, &mut state);
-    println!("{WORKER_COUNT} workers, {} tasks; full plan: {full_plan:.1?}", state.counts().tasks);
-    let changes: [(&str, Change); 6] = [
-        ("a worker joins", |n| join(WORKER_COUNT + n)),
-        ("a worker is lost", |n| vec![connected(n, NodeState::NotConnected)]),
-        ("a worker is drained", |n| {
-            let drain =
-                Command::SetDesiredState { nodes: vec![id(n)], desired: DesiredNodeState::Drained, grace_ms: None };
-            vec![drain, connected(n, NodeState::Stopping)]
-        }),
-        ("a flow starts on all", |n| vec![start(&format!("a{n}"), "all", "")]),
-        ("a flow stops on all", |n| {
-            vec![Command::SetInstance { instance: format!("a{n}"), desired: DesiredInstanceState::Stopped }]
-        }),
-        ("4,096 partitions start", |n| vec![start(&format!("p{n}"), "partitions:4096", "")]),
-    ];
-    let new_leader = settle(&mut Placer::default(), &mut state);
-    println!("a new leader's first plan: {new_leader:.1?}");
-    let mut best_times = vec![("full plan", full_plan)];
-    for (description, change) in changes {
-        let mut times = [0, 100, 200, 300, 400].map(|number| {
-            for command in change(number) {
-                commit(&mut state, command).unwrap();
+}
+
+fn timed_plan(placer: &mut Placer, state: &State) -> (Vec<Command>, Duration) {
+    let start = Instant::now();
+    let commands = placer.plan(state);
+    (commands, start.elapsed())
+}
+
+/// Plans and commits until nothing is left to do, and shows `observe` each state. Returns the time of the slowest plan.
+fn settle(placer: &mut Placer, state: &mut State, mut observe: impl FnMut(&State)) -> Duration {
+    let mut slowest = Duration::ZERO;
+    for _ in 0..10 {
+        observe(state);
+        let (commands, time) = timed_plan(placer, state);
+        slowest = slowest.max(time);
+        if commands.is_empty() {
+            return slowest;
+        }
+        for command in commands {
+            commit(state, command).unwrap();
+        }
+    }
+    panic!("the placer did not converge");
+}
+
+/// Returns each workload's best time for the full plan, followed by those for each change. The workloads take turns, so
+/// that a period in which the machine is slow affects them all.
+fn measure<const N: usize>(workloads: [Workload; N]) -> Vec<(&'static str, [Duration; N])> {
+    let mut clusters = workloads.map(Cluster::new);
+    let mut best_times = |description, time: &dyn Fn(&mut Cluster, usize) -> Duration| {
+        let mut best = [Duration::MAX; N];
+        for sample in 0..SAMPLE_COUNT {
+            for (cluster, best) in clusters.iter_mut().zip(&mut best) {
+                *best = time(cluster, sample).min(*best);
             }
-            settle(&mut placer, &mut state)
-        });
-        times.sort();
-        println!("{description}: {times:.1?}");
-        // Take the best of five, because other work shares the CPUs.
-        best_times.push((description, times[0]));
+        }
+        println!("{description}, best of {SAMPLE_COUNT}: {best:.1?}");
+        (description, best)
+    };
+    let mut times = vec![best_times("full plan", &|cluster, _| cluster.time_full_plan())];
+    for (description, change) in CHANGES {
+        // Every 100th worker is in rack 0, and so has the most tasks.
+        times.push(best_times(description, &|cluster, sample| cluster.time_change(change(sample * 100))));
     }
-    best_times
+    times
 }
 
 #[test]
 #[ignore = "compares timings, which needs an idle machine"]
 fn incremental_plan_is_faster_than_full_plan() {
-    let times = measure(Workload::Plain);
-    let limit = if cfg!(debug_assertions) { times[0].1 / 3 } else { Duration::from_millis(50) };
-    for (description, time) in &times[1..] {
-        assert!(*time <= limit, "{description}: more than {limit:?}");
+    for workload in [Workload::Plain, Workload::Selectors] {
+        let times = measure([workload]);
+        let (_, [full_plan]) = times[0];
+        let limit = if cfg!(debug_assertions) { full_plan / 3 } else { Duration::from_millis(50) };
+        for (description, [time]) in &times[1..] {
+            assert!(*time <= limit, "{workload:?}, {description}: more than {limit:?}");
+        }
     }
 }
 
 #[test]
 #[ignore = "compares timings, which needs an idle machine"]
 fn per_and_reserve_at_most_double_the_time() {
-    let plain = measure(Workload::Plain);
     let mut worst = 0.0_f64;
-    for workload in [Workload::PerSite, Workload::Reserve] {
-        for ((description, time), (_, base)) in measure(workload).into_iter().zip(&plain) {
-            let ratio = time.div_duration_f64(*base);
+    for (description, [plain, per_site, reserve]) in measure([Workload::Plain, Workload::PerSite, Workload::Reserve]) {
+        for (workload, time) in [(Workload::PerSite, per_site), (Workload::Reserve, reserve)] {
+            let ratio = time.div_duration_f64(plain);
             println!("{workload:?}, {description}: {ratio:.2} times as long");
             worst = worst.max(ratio);
         }
