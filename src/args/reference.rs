@@ -52,7 +52,7 @@ fn render_page() -> String {
     page += &render_table(root.get_arguments().filter(|argument| argument.is_global_set()));
     page += "\n## Exit codes\n\n| code | meaning |\n|---|---|\n| 0 | success |\n";
     page.extend(EXIT_CODES.map(|(exit, meaning)| format!("| {} | {meaning} |\n", exit as u8)));
-    page += "\n[`exec`](../topics/remote-access.md#longshore-exec) exits with the highest exit code of its commands. A write that failed with 5 or 6 may have taken \
+    page += "\n[`exec`](../topics/remote-access.md#running-a-command-on-many-machines) exits with the highest exit code of its commands. A write that failed with 5 or 6 may have taken \
         effect; if so, the error message mentions it.\n";
     for command in GROUPS.iter().flat_map(|(_, names)| *names).map(find) {
         write_section(command, 2, &mut page);
