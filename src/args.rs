@@ -54,7 +54,15 @@ impl Args {
         words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
         let mut command = help::with_groups(Self::command());
-        let matches = command.try_get_matches_from_mut(words)?;
+        let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+        let matches = command.try_get_matches_from_mut(&words).map_err(|error| {
+            if error.kind() != clap::error::ErrorKind::MissingSubcommand {
+                return error;
+            }
+            // clap shows the help only if there is no argument, and it counts environment variables as arguments.
+            let without_env = help::with_groups(Self::command()).mut_args(|arg| arg.env(None));
+            without_env.try_get_matches_from(&words).err().unwrap_or(error)
+        })?;
         empty::check(&command, &matches)?;
         let mut args = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
         if matches.value_source("timeout") == Some(clap::parser::ValueSource::CommandLine) {

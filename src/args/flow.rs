@@ -149,6 +149,7 @@ pub(crate) struct Run {
 /// The command-line arguments of `longshore flow update`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").args(["window", "no_window"]).required(true).multiple(true))]
+#[command(override_usage = "longshore flow update [OPTIONS] <INSTANCE>")]
 pub(crate) struct Update {
     #[command(flatten)]
     pub(crate) instance: InstanceArg,

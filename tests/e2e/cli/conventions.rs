@@ -56,3 +56,13 @@ fn values_are_read_from_standard_input() {
     let output = list.wait_with_output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{}", stderr(&output));
 }
+
+#[test]
+fn a_missing_subcommand_shows_the_help_although_the_environment_sets_an_option() {
+    for (arguments, line) in [(&[][..], "Examples:"), (&["node"], "List nodes")] {
+        let mut command = Command::new(crate::harness::process::BINARY);
+        let output = command.args(arguments).env("LONGSHORE_API", "http://127.0.0.1:9").output().unwrap();
+        assert_eq!(output.status.code(), Some(2));
+        assert!(stderr(&output).contains(line), "{}", stderr(&output));
+    }
+}
