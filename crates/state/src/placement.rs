@@ -225,7 +225,8 @@ impl Placer {
 /// reused.
 fn entry_mut<T: Default + Clone>(table: &mut Vec<T>, id: ShortId) -> &mut T {
     if table.len() <= id.0 as usize {
-        table.resize(id.0 as usize + 1, T::default());
+        // In steps, because a full plan fills two tables for each instance.
+        table.resize((id.0 as usize + 1).next_multiple_of(64), T::default());
     }
     &mut table[id.0 as usize]
 }

@@ -2,13 +2,16 @@
 
 use super::entry_mut;
 use super::workers::Workers;
+use crate::flows::data::Location;
 use crate::flows::groups::Group;
 use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_util::sort::DynSort as _;
 use longshore_wire::{NodeId, ShortId};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 /// The values of one label, numbered as they appear. All instances that use the label with `--per` share it.
 #[derive(Debug, Default)]
@@ -64,27 +67,60 @@ pub(super) struct GroupIndex {
     changed: Vec<usize>,
 }
 
+/// A worker's task of an instance, or else its data.
+#[derive(Debug)]
+pub(super) enum Holding {
+    Task(Arc<Task>),
+    Data(Arc<Location>),
+}
+
+impl Holding {
+    pub(super) fn new(task: Option<&Arc<Task>>, location: Option<&Arc<Location>>) -> Option<Self> {
+        task.cloned().map(Self::Task).or_else(|| location.cloned().map(Self::Data))
+    }
+
+    pub(super) fn group<'a>(&'a self, state: &'a State, instance: &Instance) -> Option<&'a str> {
+        match self {
+            Self::Task(task) => state.flows.task_group(instance, task),
+            Self::Data(location) => state.flows.location_group(instance, location),
+        }
+    }
+
+    /// Whether the worker cannot serve another group.
+    pub(super) fn is_binding(&self) -> bool {
+        match self {
+            Self::Task(_) => true,
+            Self::Data(location) => location.pinned,
+        }
+    }
+}
+
 /// The workers of one group.
 #[derive(Debug, Default)]
 pub(super) struct Members {
     /// The workers that may be free for a task.
     pub(super) candidates: Vec<ShortId>,
-    /// The workers that have a task or data of the group, whatever their labels are now.
-    holders: BTreeSet<NodeId>,
+    /// The workers that have a task or data of the group, whatever their labels are now. Sorted by id.
+    holders: Vec<(NodeId, Holding)>,
     is_changed: bool,
 }
 
 impl Members {
-    pub(super) fn to_group<'a>(&self, state: &'a State, instance: &'a Instance, value: &'a str) -> Group<'a> {
+    pub(super) fn to_group<'a>(&'a self, instance: &'a Instance, value: &'a str) -> Group<'a> {
         let mut group = Group::new(instance, Some(value));
-        for node in &self.holders {
-            match state.flows.task_at(&instance.name, *node) {
-                Some(task) => group.tasks.push(task),
-                None => group.vacant.extend(state.flows.location_at(instance, *node)),
+        for (_, holding) in &self.holders {
+            match holding {
+                Holding::Task(task) => group.tasks.push(task),
+                Holding::Data(location) => group.vacant.push(location),
             }
         }
         group.vacant.dyn_sort_by_key(|location| location.preference());
         group
+    }
+
+    /// The index at which a worker is, or belongs, among the holders.
+    fn holder_index(&self, worker: NodeId) -> usize {
+        self.holders.partition_point(|(holder, _)| *holder < worker)
     }
 }
 
@@ -102,14 +138,16 @@ impl GroupIndex {
     }
 
     /// Records the group of which a worker has a task or data, if any.
-    pub(super) fn set_holder(&mut self, worker: NodeId, group: Option<usize>) {
+    pub(super) fn set_holder(&mut self, worker: NodeId, held: Option<(usize, Holding)>) {
         if let Some(old) = self.holder_groups.remove(&worker) {
-            self.groups[old].holders.remove(&worker);
+            let index = self.groups[old].holder_index(worker);
+            self.groups[old].holders.remove(index);
             self.mark_changed(old);
         }
-        if let Some(new) = group {
+        if let Some((new, holding)) = held {
             self.mark_changed(new);
-            self.groups[new].holders.insert(worker);
+            let index = self.groups[new].holder_index(worker);
+            self.groups[new].holders.insert(index, (worker, holding));
             self.holder_groups.insert(worker, new);
         }
     }

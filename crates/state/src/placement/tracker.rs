@@ -1,15 +1,13 @@
 //! Plans the moves of one instance, from the workers that have changed since its last plan.
 
 use super::affinity::{Affinity, Deferred};
-use super::group_index::{GroupIndex, Grouping};
+use super::group_index::{GroupIndex, Grouping, Holding};
 use super::load::Loads;
 use super::workers::{self, Workers};
 use super::{Requirements, entry_mut, partitions};
 use crate::flows::assign::Move;
-use crate::flows::data::Location;
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
-use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_wire::{NodeId, ShortId};
@@ -98,7 +96,9 @@ impl InstanceTracker {
         for (index, &id) in changed.iter().enumerate() {
             let task = tasks[index];
             let bound_group = match &mut grouping {
-                Some(grouping) => self.track_holder(grouping, id, held_group(state, &placing, task, locations[index])),
+                Some(grouping) => {
+                    self.track_holder(state, &placing, grouping, id, Holding::new(task, locations[index]))
+                }
                 None => None,
             };
             let Some(worker) = workers.get(id) else { continue };
@@ -162,10 +162,18 @@ impl InstanceTracker {
     }
 
     /// Indexes a worker's task or data under `--per`. Returns the group to which a task or a pin binds the worker.
-    fn track_holder(&mut self, grouping: &mut Grouping, worker: NodeId, held: Option<HeldGroup>) -> Option<usize> {
-        let group = held.map(|held| grouping.number(held.value));
-        self.groups.set_holder(worker, group);
-        if held?.is_binding { group } else { None }
+    fn track_holder(
+        &mut self,
+        state: &State,
+        instance: &Instance,
+        grouping: &mut Grouping,
+        worker: NodeId,
+        holding: Option<Holding>,
+    ) -> Option<usize> {
+        let held = holding.and_then(|holding| Some((grouping.number(holding.group(state, instance)?), holding)));
+        let bound_group = held.as_ref().filter(|(_, holding)| holding.is_binding()).map(|(group, _)| *group);
+        self.groups.set_holder(worker, held);
+        bound_group
     }
 
     /// Plans the missing exclusive tasks, and the distribution of partitions.
@@ -185,7 +193,7 @@ impl InstanceTracker {
             while chosen.len() < capacity
                 && let Some((number, members)) = groups.pop_changed()
             {
-                let group = members.to_group(state, instance, grouping.value(number));
+                let group = members.to_group(instance, grouping.value(number));
                 chosen.extend(affinity.choose(&group, group.remaining(), members.candidates.iter().copied(), deferred));
             }
         } else if !instance.is_adopting(None) {
@@ -201,25 +209,4 @@ impl InstanceTracker {
         }
         chosen.into_iter().take(capacity).map(|node| (node, Move::Add)).collect()
     }
-}
-
-/// The group of which a worker has a task or data.
-#[derive(Clone, Copy)]
-struct HeldGroup<'a> {
-    value: &'a str,
-    /// Whether the worker cannot serve another group: it has a task, or the data is pinned.
-    is_binding: bool,
-}
-
-fn held_group<'a>(
-    state: &'a State,
-    instance: &Instance,
-    task: Option<&'a Task>,
-    location: Option<&'a Location>,
-) -> Option<HeldGroup<'a>> {
-    if let Some(task) = task {
-        return Some(HeldGroup { value: state.flows.task_group(instance, task)?, is_binding: true });
-    }
-    let location = location?;
-    Some(HeldGroup { value: state.flows.location_group(instance, location)?, is_binding: location.pinned })
 }

@@ -90,20 +90,25 @@ pub(super) fn with_tasks(state: &State, instance: &Instance) -> Vec<NodeId> {
 }
 
 /// The instance's task on each of these workers, which must be sorted.
-pub(super) fn tasks_at<'a>(state: &'a State, instance: &Instance, workers: &[NodeId]) -> Vec<Option<&'a Task>> {
+pub(super) fn tasks_at<'a>(state: &'a State, instance: &Instance, workers: &[NodeId]) -> Vec<Option<&'a Arc<Task>>> {
     if are_few(state, workers) {
-        return workers.iter().map(|worker| state.flows.task_at(&instance.name, *worker)).collect();
+        return workers.iter().map(|worker| state.flows.tasks.get(&(instance.name.as_str().into(), *worker))).collect();
     }
     join(workers, scan_tasks(state, instance))
 }
 
 /// The instance's data location on each of these workers, which must be sorted.
-pub(super) fn locations_at<'a>(state: &'a State, instance: &Instance, workers: &[NodeId]) -> Vec<Option<&'a Location>> {
+pub(super) fn locations_at<'a>(
+    state: &'a State,
+    instance: &Instance,
+    workers: &[NodeId],
+) -> Vec<Option<&'a Arc<Location>>> {
+    let locations = &state.flows.locations.all;
+    let key = |worker| (instance.name.clone(), instance.app.clone(), worker);
     if are_few(state, workers) {
-        return workers.iter().map(|worker| state.flows.location_at(instance, *worker)).collect();
+        return workers.iter().map(|worker| locations.get(&key(*worker))).collect();
     }
-    let keys = all_keys(|worker| (instance.name.clone(), instance.app.clone(), worker));
-    join(workers, state.flows.locations.all.range(keys).map(|(key, location)| (key.2, &**location)))
+    join(workers, locations.range(all_keys(key)).map(|(key, location)| (key.2, location)))
 }
 
 /// Whether a lookup for each of these workers is cheaper than a scan.
@@ -112,9 +117,9 @@ fn are_few(state: &State, workers: &[NodeId]) -> bool {
 }
 
 /// Reads neither the tasks nor the names in their keys, each of which would be a cache miss.
-fn scan_tasks<'a>(state: &'a State, instance: &Instance) -> impl Iterator<Item = (NodeId, &'a Task)> {
+fn scan_tasks<'a>(state: &'a State, instance: &Instance) -> impl Iterator<Item = (NodeId, &'a Arc<Task>)> {
     let keys = all_keys(|worker| (Arc::from(instance.name.as_str()), worker));
-    state.flows.tasks.range(keys).map(|(key, task)| (key.1, &**task))
+    state.flows.tasks.range(keys).map(|(key, task)| (key.1, task))
 }
 
 /// The range of the keys that differ only in their worker.

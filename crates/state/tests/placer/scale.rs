@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 const WORKER_COUNT: usize = if cfg!(debug_assertions) { 1_000 } else { 10_000 };
 /// How often each plan is timed. The best time counts, because other work shares the CPUs.
-const SAMPLE_COUNT: usize = 10;
+const FULL_PLAN_SAMPLES: usize = 5;
+const CHANGE_SAMPLES: usize = 10;
 
 /// Builds the commands of a measured change. The argument selects the worker or instance.
 type Change = fn(usize) -> Vec<Command>;
@@ -133,20 +134,22 @@ fn settle(placer: &mut Placer, state: &mut State, mut observe: impl FnMut(&State
 /// that a period in which the machine is slow affects them all.
 fn measure<const N: usize>(workloads: [Workload; N]) -> Vec<(&'static str, [Duration; N])> {
     let mut clusters = workloads.map(Cluster::new);
-    let mut best_times = |description, time: &dyn Fn(&mut Cluster, usize) -> Duration| {
+    let mut best_times = |description, samples: usize, time: &dyn Fn(&mut Cluster, usize) -> Duration| {
         let mut best = [Duration::MAX; N];
-        for sample in 0..SAMPLE_COUNT {
+        for sample in 0..samples {
             for (cluster, best) in clusters.iter_mut().zip(&mut best) {
                 *best = time(cluster, sample).min(*best);
             }
         }
-        println!("{description}, best of {SAMPLE_COUNT}: {best:.1?}");
+        println!("{description}, best of {samples}: {best:.1?}");
         (description, best)
     };
-    let mut times = vec![best_times("full plan", &|cluster, _| cluster.time_full_plan())];
+    let mut times = vec![best_times("full plan", FULL_PLAN_SAMPLES, &|cluster, _| cluster.time_full_plan())];
     for (description, change) in CHANGES {
         // Every 100th worker is in rack 0, and so has the most tasks.
-        times.push(best_times(description, &|cluster, sample| cluster.time_change(change(sample * 100))));
+        times.push(best_times(description, CHANGE_SAMPLES, &|cluster, sample| {
+            cluster.time_change(change(sample * 100))
+        }));
     }
     times
 }
