@@ -35,8 +35,10 @@ pub(super) const LARGE_SUBMISSION_BYTES: usize = 16 * 1024;
 /// Maximum total size of queued large submissions. Further ones wait outside the queue, so that they do not delay small
 /// ones.
 pub(super) const MAX_QUEUED_LARGE_BYTES: usize = 4 * 1024 * 1024;
-/// How long a batch waits for the clients of the previous batch, most of which send their next write immediately.
-const BATCH_LINGER: Duration = Duration::from_millis(1);
+/// A batch waits for the clients of the previous batch, most of which send their next write immediately. It waits as
+/// long as that batch took to commit, within these limits.
+const MIN_LINGER: Duration = Duration::from_millis(1);
+const MAX_LINGER: Duration = Duration::from_millis(3);
 
 /// Encoded proposals from one caller, which are committed together in one log entry.
 pub(super) struct Submission {
@@ -73,17 +75,18 @@ pub(super) fn unpack(body: &[u8]) -> Result<(u32, Bytes), Failure> {
 /// Commits batches, one at a time, until the group stops.
 pub(super) async fn run(engine: Arc<Engine>, queue: mpsc::Receiver<Submission>) {
     let stop = engine.stop.clone();
-    let mut batches = Batcher { queue, overflow: None, expected: 0 };
+    let mut batches = Batcher { queue, overflow: None, expected: 0, linger: MIN_LINGER };
     while let Some(Some(mut batch)) = stop.run_until_cancelled(batches.next()).await {
         // Skip submissions whose senders have given up: they may have written a newer value since.
         batch.retain(|submission| !submission.reply.is_closed());
         if batch.is_empty() {
             continue;
         }
+        let started = Instant::now();
         let committed = stop.run_until_cancelled(commit(&engine, &mut batch)).await;
         // The outcome is unknown, because the leader may still commit the batch.
         let stopping = || Err(Failure::unknown(Code::Unavailable, "this control node is stopping"));
-        batches.predict_next(&batch);
+        batches.predict_next(&batch, started.elapsed());
         send_outcomes(batch, committed.unwrap_or_else(stopping));
     }
     batches.queue.close();
@@ -123,6 +126,8 @@ struct Batcher {
     overflow: Option<Submission>,
     /// Number of submissions that the next batch waits for.
     expected: usize,
+    /// How long it waits for them.
+    linger: Duration,
 }
 
 impl Batcher {
@@ -132,7 +137,7 @@ impl Batcher {
             Some(submission) => submission,
             None => self.queue.recv().await?,
         };
-        let deadline = Instant::now() + BATCH_LINGER;
+        let deadline = Instant::now() + self.linger;
         let mut count = first.count;
         let mut bytes = first.proposals.len();
         let mut batch = vec![first];
@@ -158,8 +163,9 @@ impl Batcher {
 
     /// Predicts the size of the next batch: the senders of `last` plus those already queued. Call this before replying
     /// to `last`.
-    fn predict_next(&mut self, last: &[Submission]) {
+    fn predict_next(&mut self, last: &[Submission], commit_time: Duration) {
         self.expected = last.len() + self.queue.len();
+        self.linger = commit_time.clamp(MIN_LINGER, MAX_LINGER);
     }
 }
 
@@ -191,7 +197,7 @@ mod tests {
 
     fn new_batcher() -> (mpsc::Sender<Submission>, Batcher) {
         let (sender, queue) = mpsc::channel(4096);
-        (sender, Batcher { queue, overflow: None, expected: 0 })
+        (sender, Batcher { queue, overflow: None, expected: 0, linger: MIN_LINGER })
     }
 
     /// Queues a submission of `count` proposals with a total size of `bytes`.
@@ -213,7 +219,7 @@ mod tests {
         for _ in 0..3 {
             send(&sender, 1, 10);
             let batch = batches.next().now_or_never().expect("a single client does not wait").unwrap();
-            batches.predict_next(&batch);
+            batches.predict_next(&batch, Duration::ZERO);
         }
         send(&sender, 1, 10);
         batches.expected = 3;

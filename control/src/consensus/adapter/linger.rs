@@ -10,10 +10,11 @@ use futures_util::stream::{self, Fuse, Stream, StreamExt as _};
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::sync::futures::OwnedNotified;
+use tokio::time::timeout;
 
 /// How long an append request without entries is delayed in case one with entries follows.
-pub(in crate::consensus) const COMMIT_LINGER: Duration = Duration::from_millis(1);
+pub(in crate::consensus) const COMMIT_LINGER: Duration = Duration::from_millis(3);
 /// The pause for a follower whose last entries were committed without it. If a faster follower fails, one write waits
 /// this much longer.
 pub(in crate::consensus) const SPARE_LINGER: Duration = Duration::from_millis(4);
@@ -57,31 +58,26 @@ pub(in crate::consensus) fn merge_commits<S>(
 where
     S: Stream<Item = Request> + Unpin + Send + 'static,
 {
-    let next = move |(mut input, advertised): (Fuse<S>, AdvertisedCommit)| async move {
+    let next = move |(mut input, advertised, flush): (Fuse<S>, AdvertisedCommit, OwnedNotified)| async move {
         let first = input.next().await?;
-        let request = if first.entries.is_empty() {
-            wait_for_entries(first, &mut input, &advertised, linger).await
-        } else {
-            first
-        };
-        Some((request, (input, advertised)))
+        let request =
+            if first.entries.is_empty() { wait_for_entries(first, &mut input, flush, linger).await } else { first };
+        // Subscribe before sending, so that a read during this request also flushes the next one.
+        let flush = advertised.flush_requested();
+        Some((request, (input, advertised, flush)))
     };
-    Box::pin(stream::unfold((input.fuse(), advertised), next))
+    let flush = advertised.flush_requested();
+    Box::pin(stream::unfold((input.fuse(), advertised, flush), next))
 }
 
 /// Returns the first request with entries, or the latest empty request if none arrives in time.
 async fn wait_for_entries(
     mut message: Request,
     input: &mut (impl Stream<Item = Request> + Unpin),
-    advertised: &AdvertisedCommit,
+    flush: OwnedNotified,
     linger: Duration,
 ) -> Request {
-    let linger_over = async {
-        tokio::select! {
-            () = sleep(linger) => (),
-            () = advertised.flush_requested() => (),
-        }
-    };
+    let linger_over = timeout(linger, flush);
     tokio::pin!(linger_over);
     while message.entries.is_empty() {
         tokio::select! {
@@ -90,7 +86,7 @@ async fn wait_for_entries(
                 Some(next) => message = next,
                 None => break,
             },
-            () = &mut linger_over => break,
+            _ = &mut linger_over => break,
         }
     }
     message
@@ -202,5 +198,10 @@ mod tests {
         };
         let (request, ()) = tokio::join!(merged.next(), follower_read);
         assert_eq!(entry_count_and_commit(request), (0, 1));
+
+        advertised.request_flush();
+        sender.send(message(&[], 2)).await.unwrap();
+        let request = merged.next().now_or_never().expect("a read during the previous request flushes too");
+        assert_eq!(entry_count_and_commit(request), (0, 2));
     }
 }
