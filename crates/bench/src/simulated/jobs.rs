@@ -8,6 +8,7 @@ use super::Shared;
 use bytes::Bytes;
 use longshore_transport::{Head, Request, Session, SessionHandler};
 use longshore_wire::job::{ExecOutput, JobRequest, PartRequest, ResponsePart, handler};
+use longshore_wire::worker::{OwnerCommand, WorkerCommand};
 use longshore_wire::{Code, Failure, NodeId, RequestId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
@@ -78,7 +79,11 @@ impl SessionHandler for Jobs {
             class::ASK => decode_body(&request.body).and_then(|body| self.execute(request.id, body)),
             class::MORE => decode_body(&request.body).map(|poll| self.find(poll)),
             class::FETCH => Err(Failure::new(Code::NotFound, "a simulated worker does not download archives")),
-            // Commands are acknowledged but not executed.
+            // A deployment that is acknowledged but never reported would be sent again every two seconds.
+            class::ORDER if is_deploy(&request.body) => {
+                Err(Failure::new(Code::NotFound, "a simulated worker does not run tasks"))
+            }
+            // Other commands are acknowledged but not executed.
             _ => return request.reply(Ok(Bytes::new())),
         };
         match response {
@@ -95,6 +100,10 @@ impl SessionHandler for Jobs {
             self.moved.notify_one();
         }
     }
+}
+
+fn is_deploy(body: &[u8]) -> bool {
+    matches!(decode(body), Ok(OwnerCommand { command: WorkerCommand::Deploy(_), .. }))
 }
 
 fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
