@@ -132,7 +132,13 @@ pub(super) async fn authorize_and_run<F: Future<Output = Response>>(
 ) -> Response {
     let started_at = Instant::now();
     let method = request.method().clone();
-    let authorization = authorize(context, auth_mode, rule, &request);
+    let mut authorization = authorize(context, auth_mode, rule, &request);
+    let is_unauthenticated = |rejection: &Rejection| rejection.failure.code == Code::Unauthenticated;
+    if authorization.as_ref().is_err_and(is_unauthenticated) && bearer_token(request.headers()).is_some() {
+        // Another node may have created the token a moment ago. Boxed to keep the future of other requests small.
+        Box::pin(context.read_best_effort()).await;
+        authorization = authorize(context, auth_mode, rule, &request);
+    }
     let response = run_or_reject(context, authorization, request, next).await;
     let mut response = convert_rejection(response).await;
     response.headers_mut().insert(longshore_http::INDEX, context.group.committed_index().into());
