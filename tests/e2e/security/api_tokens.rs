@@ -130,3 +130,18 @@ fn routes_need_exactly_their_scope() {
         }
     }
 }
+
+#[test]
+fn a_new_token_works_on_every_control_node_at_once() {
+    let cluster = Cluster::start(0, Reachability::All);
+    let mut local = Connection::open(cluster.socket(0)).unwrap();
+    for number in 0..30 {
+        let mut remote = Connection::tcp((cluster.subnet.host(number % 3 + 1), 8138));
+        let request = format!(r#"{{"name": "reader-{number}", "scope": "read"}}"#);
+        let created = local.call("POST", "/v1/tokens", &["content-type: application/json"], request.as_bytes());
+        let created = created.unwrap().success_json().unwrap();
+        let authorization = format!("authorization: Bearer {}", created["token"].as_str().unwrap());
+        let response = remote.call("GET", "/v1/cluster", &[&authorization], b"").unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+    }
+}
