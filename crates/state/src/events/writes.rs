@@ -61,9 +61,9 @@ impl DataWrite {
         let objects = self.changed_objects(reply);
         let event = NewEvent::new(Category::Data, kind, format!("{verb} {}", list_names(&objects)));
         Some(match (kind, objects.first()?.as_str()) {
-            ("kv.put", PIN_KEY) => NewEvent::action("cluster.level_held", "held the feature level".to_owned()),
+            ("kv.put", PIN_KEY) => NewEvent::action("cluster.level_held", "pinned the feature level".to_owned()),
             ("kv.delete", PIN_KEY) => {
-                NewEvent::action("cluster.level_released", "released the feature level".to_owned())
+                NewEvent::action("cluster.level_released", "unpinned the feature level".to_owned())
             }
             ("kv.txn", _) => event.with(field, &objects),
             (_, object) => event.with(field, object),

@@ -62,19 +62,19 @@ pub(super) struct GroupIndex {
     /// The group in which each worker was last free, indexed by short id.
     candidate_groups: Vec<Option<usize>>,
     /// The group of each worker's task or data.
-    holder_groups: BTreeMap<NodeId, usize>,
+    occupant_groups: BTreeMap<NodeId, usize>,
     /// The groups to examine in the next plan.
     changed: Vec<usize>,
 }
 
 /// A worker's task of an instance, or else its data.
 #[derive(Debug)]
-pub(super) enum Holding {
+pub(super) enum Occupancy {
     Task(Arc<Task>),
     Data(Arc<Location>),
 }
 
-impl Holding {
+impl Occupancy {
     pub(super) fn new(task: Option<&Arc<Task>>, location: Option<&Arc<Location>>) -> Option<Self> {
         task.cloned().map(Self::Task).or_else(|| location.cloned().map(Self::Data))
     }
@@ -101,26 +101,26 @@ pub(super) struct Members {
     /// The workers that may be free for a task.
     pub(super) candidates: Vec<ShortId>,
     /// The workers that have a task or data of the group, whatever their labels are now. Sorted by id.
-    holders: Vec<(NodeId, Holding)>,
+    occupants: Vec<(NodeId, Occupancy)>,
     is_changed: bool,
 }
 
 impl Members {
     pub(super) fn to_group<'a>(&'a self, instance: &'a Instance, value: &'a str) -> Group<'a> {
         let mut group = Group::new(instance, Some(value));
-        for (_, holding) in &self.holders {
-            match holding {
-                Holding::Task(task) => group.tasks.push(task),
-                Holding::Data(location) => group.vacant.push(location),
+        for (_, occupancy) in &self.occupants {
+            match occupancy {
+                Occupancy::Task(task) => group.tasks.push(task),
+                Occupancy::Data(location) => group.vacant.push(location),
             }
         }
         group.vacant.dyn_sort_by_key(|location| location.preference());
         group
     }
 
-    /// The index at which a worker is, or belongs, among the holders.
-    fn holder_index(&self, worker: NodeId) -> usize {
-        self.holders.partition_point(|(holder, _)| *holder < worker)
+    /// The index at which a worker is, or belongs, among the occupants.
+    fn occupant_index(&self, worker: NodeId) -> usize {
+        self.occupants.partition_point(|(occupant, _)| *occupant < worker)
     }
 }
 
@@ -138,17 +138,17 @@ impl GroupIndex {
     }
 
     /// Records the group of which a worker has a task or data, if any.
-    pub(super) fn set_holder(&mut self, worker: NodeId, held: Option<(usize, Holding)>) {
-        if let Some(old) = self.holder_groups.remove(&worker) {
-            let index = self.groups[old].holder_index(worker);
-            self.groups[old].holders.remove(index);
+    pub(super) fn set_occupant(&mut self, worker: NodeId, occupied: Option<(usize, Occupancy)>) {
+        if let Some(old) = self.occupant_groups.remove(&worker) {
+            let index = self.groups[old].occupant_index(worker);
+            self.groups[old].occupants.remove(index);
             self.mark_changed(old);
         }
-        if let Some((new, holding)) = held {
+        if let Some((new, occupancy)) = occupied {
             self.mark_changed(new);
-            let index = self.groups[new].holder_index(worker);
-            self.groups[new].holders.insert(index, (worker, holding));
-            self.holder_groups.insert(worker, new);
+            let index = self.groups[new].occupant_index(worker);
+            self.groups[new].occupants.insert(index, (worker, occupancy));
+            self.occupant_groups.insert(worker, new);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Plans the moves of one instance, from the workers that have changed since its last plan.
 
 use super::affinity::{Affinity, Deferred};
-use super::group_index::{GroupIndex, Grouping, Holding};
+use super::group_index::{GroupIndex, Grouping, Occupancy};
 use super::load::Loads;
 use super::workers::{self, Workers};
 use super::{Requirements, entry_mut, partitions};
@@ -97,7 +97,7 @@ impl InstanceTracker {
             let task = tasks[index];
             let bound_group = match &mut grouping {
                 Some(grouping) => {
-                    self.track_holder(state, &placing, grouping, id, Holding::new(task, locations[index]))
+                    self.track_occupant(state, &placing, grouping, id, Occupancy::new(task, locations[index]))
                 }
                 None => None,
             };
@@ -162,17 +162,18 @@ impl InstanceTracker {
     }
 
     /// Indexes a worker's task or data under `--per`. Returns the group to which a task or a pin binds the worker.
-    fn track_holder(
+    fn track_occupant(
         &mut self,
         state: &State,
         instance: &Instance,
         grouping: &mut Grouping,
         worker: NodeId,
-        holding: Option<Holding>,
+        occupancy: Option<Occupancy>,
     ) -> Option<usize> {
-        let held = holding.and_then(|holding| Some((grouping.number(holding.group(state, instance)?), holding)));
-        let bound_group = held.as_ref().filter(|(_, holding)| holding.is_binding()).map(|(group, _)| *group);
-        self.groups.set_holder(worker, held);
+        let occupied =
+            occupancy.and_then(|occupancy| Some((grouping.number(occupancy.group(state, instance)?), occupancy)));
+        let bound_group = occupied.as_ref().filter(|(_, occupancy)| occupancy.is_binding()).map(|(group, _)| *group);
+        self.groups.set_occupant(worker, occupied);
         bound_group
     }
 
