@@ -92,6 +92,7 @@ alias package-flow := package
 # Runs the soak tests, which the suite lists as ignored, and the randomized unit tests at full size. Requires root.
 soak:
     cargo test --workspace --locked --test e2e -- --ignored --skip flows::shop::outages:: --skip compose::benchmark:: --skip compose::postgres:: --skip guides::monitoring::
+    cargo test --workspace --locked --test quick -- --ignored
     LONGSHORE_FULL=slow cargo test --workspace --locked --lib --test placer -- schedules:: log::tests::crash::
 
 # Injects mixed faults on workers. The faults of disks require root and loop devices.
@@ -156,7 +157,7 @@ topic-faults:
 # Runs Troy's tests of vnode migration, outages and bad lines at full size. Requires root.
 test-troy:
     cargo build --locked -p longshore-flow
-    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- troy::vnodes:: troy::outage:: troy::bad_lines:: --nocapture --test-threads 1
+    LONGSHORE_FULL=slow cargo test --workspace --locked --test e2e -- troy::vnodes:: troy::outage:: troy::bad_lines:: --include-ignored --nocapture --test-threads 1
     cargo test --workspace --locked --test program brokers:: -- --ignored
 
 # Tests the `elastic` sink against a real server. PREFIX: micromamba create -p PREFIX -c conda-forge opensearch=2.19 openjdk=21

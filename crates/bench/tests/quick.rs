@@ -65,6 +65,7 @@ fn workers_lose_no_idle_sessions_and_reattach_after_a_restart() {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn control_nodes_are_measured_when_idle_and_after_kills() {
     let cases = cases(&["control"]);
     assert_eq!(cases.len(), 16);
@@ -107,6 +108,7 @@ fn apply_without_changes_is_compared_with_flow_list() {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn edge_reports_worker_memory_and_failover_time() {
     if !longshore_testkit::has_root() || !longshore_testkit::has_executables(&["ip"]) {
         return;
@@ -143,6 +145,7 @@ fn fanout_outcomes_are_correct_when_the_leader_is_killed() {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn dashboard_load_is_measured_in_a_browser() {
     if longshore_testkit::has_executables(&["chromium", "chromedriver"]) {
         let longshore = std::path::Path::new(env!("CARGO_BIN_EXE_longshore-bench")).with_file_name("longshore");

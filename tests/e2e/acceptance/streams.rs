@@ -72,6 +72,7 @@ async fn attach_and_disconnect(group: &ControlGroup, workers: usize) {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn a9_a_stalled_event_reader_does_not_delay_others() {
     let mut group = ControlGroup::start(3, "");
     let readers: Vec<UnixStream> =
@@ -215,6 +216,7 @@ fn apply(keys: &mut BTreeMap<String, Value>, changes: &[Change]) {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn a18_watchers_see_every_change_in_order() {
     let mut group = ControlGroup::start(3, "");
     let watchers: Vec<Watcher> = (0..3).map(|index| Watcher::start(&group, index)).collect();

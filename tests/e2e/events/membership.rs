@@ -144,6 +144,7 @@ fn fill_log(api: &Path, entries: usize) {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn a8_a_reused_short_id_does_not_remove_the_new_node() {
     let mut cluster = Cluster::prepare(1, Reachability::All);
     cluster.start_controls();

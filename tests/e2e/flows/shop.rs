@@ -168,6 +168,7 @@ fn wait_dump_event(cli: &Cli, time: &Range<u64>) {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn shops_are_updated_recover_from_faults_and_work_offline() {
     if !has_executables(&["psql", "pg_dump", "pg_isready"]) {
         return;

@@ -56,12 +56,14 @@ fn daily_mb(extra_config: &str, on: &str, heartbeat: Duration, window_s: u64) ->
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn an_idle_worker_with_leases_uses_at_most_8_mb_a_day() {
     let Some(daily) = daily_mb("", "one", HEARTBEAT_INTERVAL, 30) else { return };
     assert!(daily > 0.0 && daily <= 8.0, "{daily}");
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn an_idle_metered_worker_uses_at_most_1_5_mb_a_day() {
     let Some(daily) = daily_mb("[worker]\nmetered = true\n", "all", METERED_HEARTBEAT_INTERVAL, 50) else { return };
     assert!(daily > 0.0 && daily <= 1.5, "{daily}");

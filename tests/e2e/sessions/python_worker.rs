@@ -105,6 +105,7 @@ fn assert_reconnects(single: &mut SingleNode, name: &str) {
 }
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn the_python_worker_works_over_tcp() {
     let Some(python) = or_skip(python()) else { return };
     let mut single = SingleNode::start();

@@ -85,6 +85,7 @@ const ROWS: &[Row] = &[
 const OTHER_CONNECTORS: &[&str] = &["crononome", "exit", "metrics", "metronome", "udp_server"];
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn no_connector_loses_or_multiplies_events_on_a_bad_line() {
     if !is_built() || !has_root() || !has_executables(&["mosquitto", "mosquitto_pub", "mosquitto_sub", "nats-server"]) {
         return;

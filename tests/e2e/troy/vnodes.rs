@@ -23,6 +23,7 @@ const PROCESS_SCRIPT: &str = r#"
   merge event of {"partition": $cluster_topic.partition, "vnode": state, "node": cluster::node_id()} end"#;
 
 #[test]
+#[ignore = "a soak test; run `just soak`"]
 fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
     if !is_built() {
         return;
