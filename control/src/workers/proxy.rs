@@ -20,6 +20,7 @@ mod directory;
 mod lease;
 mod report;
 mod secrets;
+mod step;
 
 pub(crate) use connection::{AttachedSession, WorkerConnection};
 

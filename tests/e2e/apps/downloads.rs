@@ -2,7 +2,7 @@
 
 use crate::harness::apps::write;
 use crate::harness::capture::Capture;
-use crate::harness::process::{Cli, Process, wait_for};
+use crate::harness::process::{Cli, Process, stderr, wait_for};
 use crate::harness::single::{SingleNode, TCP_PORT};
 use crate::harness::small_disk::SmallDisk;
 use crate::harness::workers::{wait_responsive, worker};
@@ -145,6 +145,30 @@ fn a_download_waits_for_disk_space_and_needs_no_second_copy() {
     disk.fill_leaving(36 << 20);
     worker.signal(rustix::process::Signal::CONT);
     wait_task(&cli, "state", "running");
+    cli.text(&["flow", "stop", "big", "--wait"]);
+    worker.kill();
+}
+
+#[test]
+fn a_repeated_upgrade_is_judged_by_its_own_download() {
+    let (single, mut worker, data) = setup();
+    let Some(disk) = or_skip(SmallDisk::mount(&data, "96m")) else { return };
+    let cli = single.cli();
+    deploy(&single, 1);
+    worker.start(&[]);
+    wait_responsive(&single, "w1");
+    cli.text(&["flow", "start", "big", "--wait"]);
+    disk.fill_leaving(4 << 20);
+    fs::write(single.dir.path().join("big/model"), vec![7; 8 << 20]).unwrap();
+    deploy(&single, 0);
+    for _ in 0..2 {
+        let output = cli.run(&["flow", "upgrade", "big"]);
+        assert!(!output.status.success() && stderr(&output).contains("no space"), "{output:?}");
+    }
+
+    disk.remove_ballast();
+    cli.text(&["flow", "upgrade", "big"]);
+    assert_eq!(wait_task(&cli, "state", "running")["version"], 2);
     cli.text(&["flow", "stop", "big", "--wait"]);
     worker.kill();
 }

@@ -51,8 +51,8 @@ struct CacheState {
     claims: eviction::Claims,
     /// The downloads in progress.
     fetches: BTreeMap<Digest, fetch::Fetch>,
-    /// The downloads that have recently failed because of this worker, each with the time and the reason.
-    failed_fetches: BTreeMap<Digest, (Instant, String)>,
+    /// The downloads that have recently failed because of this worker, each with the boot-clock time and the reason.
+    failed_fetches: BTreeMap<Digest, (u64, String)>,
 }
 
 impl Archives {

@@ -12,19 +12,17 @@
 
 use super::connection::{ConnectionView, WorkerConnection};
 use super::directory::DirectorySync;
-use super::secrets::SealedSecrets;
+use super::step::StepRunner;
 use super::{Proxies, ProxyOptions};
 use super::{archive, report};
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use longshore_spawn::JoinSet;
-use longshore_state::reconcile::{Reconciliation, Step, StepKey};
+use longshore_state::reconcile::{Reconciliation, StepKey};
 use longshore_state::{Command, State, Task};
-use longshore_transport::Session;
 use longshore_wire::deployment::Phase;
 use longshore_wire::level::{IDENTITY, TOPICS};
 use longshore_wire::task::{NodeState, TaskSpec};
-use longshore_wire::worker::{OwnerCommand, WorkerCommand};
 use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, StatusMessage, TaskId, class, encode};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,8 +32,6 @@ use tokio::time::Instant;
 
 /// The actor reconciles at least this often.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for a worker to acknowledge a command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A command is sent again if its effect does not appear in the worker's reports within this time.
 const COMMAND_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial and maximum backoff after a failed job.
@@ -86,6 +82,8 @@ pub(crate) struct Actor {
     jobs: JoinSet<(Job, Result<(), Failure>)>,
     /// The retry state of each background job that is running or ran recently.
     attempts: HashMap<Job, Attempt>,
+    /// The highest revision that any of the worker's desired tasks has had.
+    newest_revision: u64,
     /// The id of the session at the last reconciliation.
     session_id: Option<u64>,
     /// Whether the last notification over this session said that this control node has lost contact with the Raft
@@ -107,6 +105,7 @@ impl Actor {
             connection,
             jobs: JoinSet::new(),
             attempts: HashMap::new(),
+            newest_revision: 0,
             session_id: None,
             notified_cut_off: false,
             pending_cut_off: None,
@@ -311,6 +310,7 @@ impl Actor {
     fn send_commands(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) {
         let (Some(attached), Some(report)) = (&view.attached, &view.report) else { return };
         let Some(reconciliation) = Reconciliation::new(state, self.worker(), attached.level, report) else { return };
+        self.retry_downloads(reconciliation.desired_tasks());
         self.report_start_error(state, reconciliation.desired_tasks());
         let is_stopping = |task: &TaskId| self.attempt(StepKey::Stop(task.clone())).is_some_and(|stop| stop.is_running);
         for step in reconciliation.steps(is_stopping) {
@@ -321,6 +321,15 @@ impl Actor {
                 epoch,
             };
             self.try_start_job(Job::Step(step.key()), runner.run(step));
+        }
+    }
+
+    /// Gives each new revision of a task a download of its own, because a worker disregards the earlier failures.
+    fn retry_downloads(&mut self, desired: &[TaskSpec]) {
+        let known_revision = self.newest_revision;
+        for spec in desired.iter().filter(|spec| spec.revision > known_revision) {
+            self.newest_revision = self.newest_revision.max(spec.revision);
+            self.reset_backoff(|job| *job == Job::Step(StepKey::Push(spec.digest)));
         }
     }
 
@@ -437,52 +446,6 @@ fn awaits_archive(task: &Task) -> bool {
 async fn propose(group: Group, command: Command) -> Result<(), Failure> {
     group.propose_one(command).await?;
     group.read_index().await
-}
-
-/// Executes one step over a worker's session.
-struct StepRunner {
-    proxies: Proxies,
-    connection: Arc<WorkerConnection>,
-    session: Session,
-    /// The epoch of this node's ownership of the worker, which is sent with each command.
-    epoch: Epoch,
-}
-
-impl StepRunner {
-    async fn run(self, step: Step) -> Result<(), Failure> {
-        match step {
-            Step::Push(digest) => self.proxies.transfer_archive(&self.connection, digest, self.epoch).await,
-            Step::Start(spec) => {
-                let secrets = self.proxies.seal_secrets(&spec, self.session.peer())?;
-                self.send_task(WorkerCommand::Start(spec), secrets).await
-            }
-            Step::Deploy(deployment) => {
-                let secrets = self.proxies.seal_deployment_secrets(&deployment, self.session.peer())?;
-                self.send_task(WorkerCommand::Deploy(deployment), secrets).await
-            }
-            Step::Stop(task, grace_ms, recorded_losses) => {
-                self.send_command(WorkerCommand::Stop { task, grace_ms, recorded_losses }).await
-            }
-            Step::SetState(desired) => self.send_command(WorkerCommand::SetState { desired }).await,
-            Step::DropArchives(digests) => self.send_command(WorkerCommand::DropArchives { digests }).await,
-        }
-    }
-
-    /// Sends a start or deploy command.
-    async fn send_task(&self, command: WorkerCommand, secrets: SealedSecrets) -> Result<(), Failure> {
-        let result = self.send_with_secrets(command, secrets.sealed.clone()).await;
-        self.connection.mark_report_outdated();
-        result.map_err(|failure| secrets.with_advice(failure))
-    }
-
-    async fn send_command(&self, command: WorkerCommand) -> Result<(), Failure> {
-        self.send_with_secrets(command, Vec::new()).await
-    }
-
-    async fn send_with_secrets(&self, command: WorkerCommand, secrets: Vec<u8>) -> Result<(), Failure> {
-        let body = encode(&OwnerCommand { epoch: self.epoch, command, secrets });
-        self.session.request(class::ORDER, body, COMMAND_TIMEOUT).await.map(drop)
-    }
 }
 
 #[cfg(test)]

@@ -68,8 +68,8 @@ impl DeploymentDriver {
             if let Some((bytes, size)) = archives.download_progress(digest) {
                 machine.record_download(bytes, size, now);
             }
-            if let Some(reason) = archives.recent_download_failure(digest) {
-                machine.record_download_failure(reason);
+            if let Some((failed_at, reason)) = archives.recent_download_failure(digest) {
+                machine.record_download_failure(failed_at, reason);
             }
         }
     }

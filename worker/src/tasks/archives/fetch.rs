@@ -3,6 +3,7 @@
 use super::Archives;
 use crate::data_dir::create_traversable_dir;
 use crate::download::{DownloadSource, PartialDownload, disk_failure, file_digest, run_blocking};
+use crate::tasks::clock::boot_ms;
 use longshore_archive::{ArchiveError, Limits, peek, repair, unpack, unpacked_size};
 
 use longshore_wire::{Code, Digest, Failure};
@@ -18,7 +19,7 @@ use tokio::time::sleep;
 /// A download is paused after it has had no waiter for this long. The owner polls more often than that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the failure of a download is remembered. The tasks that await the archive poll more often than that.
-const FAILURE_RETENTION: Duration = Duration::from_secs(3);
+const FAILURE_RETENTION_MS: u64 = 3000;
 
 /// Broadcasts the result of a download to all its waiters.
 type FetchResultSender = watch::Sender<Option<Result<(), Failure>>>;
@@ -59,10 +60,10 @@ impl Archives {
         Some((self.downloader.spool.received_bytes(digest), size))
     }
 
-    /// Returns the reason if a download has just failed because this worker cannot store or unpack the archive.
-    pub(in crate::tasks) fn recent_download_failure(&self, digest: Digest) -> Option<String> {
+    /// Returns when and why a download has just failed, if this worker cannot store or unpack the archive.
+    pub(in crate::tasks) fn recent_download_failure(&self, digest: Digest) -> Option<(u64, String)> {
         let (failed_at, reason) = self.state().failed_fetches.get(&digest)?.clone();
-        (failed_at.elapsed() < FAILURE_RETENTION).then_some(reason)
+        (boot_ms() < failed_at + FAILURE_RETENTION_MS).then_some((failed_at, reason))
     }
 
     /// Receives an archive pushed by an owner that runs release 0.1.0. If it is already cached, the stream is not read.
@@ -100,9 +101,10 @@ impl Archives {
         };
         let mut state = self.state();
         state.fetches.remove(&digest);
-        state.failed_fetches.retain(|_, (failed_at, _)| failed_at.elapsed() < FAILURE_RETENTION);
+        let now = boot_ms();
+        state.failed_fetches.retain(|_, (failed_at, _)| now < *failed_at + FAILURE_RETENTION_MS);
         if let Some(Err(Failure { code: Code::NoSpace | Code::Unsupported, message, .. })) = &result {
-            state.failed_fetches.insert(digest, (Instant::now(), message.to_string()));
+            state.failed_fetches.insert(digest, (now, message.to_string()));
         }
         outcome.send_replace(result);
     }

@@ -26,6 +26,9 @@ pub(super) struct DeploymentState {
     /// The revision at which the desired specification was last requested. One that was rolled back is tried again only
     /// when this increases.
     attempt: u64,
+    /// When `attempt` last increased, in boot-clock milliseconds.
+    #[serde(skip)]
+    pub(super) attempt_received_at: u64,
     /// Whether a prepared specification must wait for its rollout wave before it replaces the active one.
     #[serde(rename = "hold")]
     pub(super) wave_wait: WaveWait,
@@ -131,7 +134,7 @@ impl TaskMachine {
         let restart_revision = deployment.restart_revision.min(desired.revision);
         let previous_secrets = self.spec.secrets.clone();
         self.update_all_secrets(&deployment.secrets);
-        self.stage(deployment);
+        self.stage(deployment, now);
         if self.spec.secrets != previous_secrets {
             self.retry_with_new_secrets(now);
         }
@@ -173,6 +176,7 @@ impl TaskMachine {
         *self =
             Self { run: self.run.take(), calendar: self.calendar.take(), total_losses, ..Self::deployed(deployment) };
         if let Some(state) = &mut self.deployment {
+            state.attempt_received_at = now;
             state.last_job = last_job;
             state.last_good = last_good;
             if self.run.is_some() {
@@ -228,14 +232,16 @@ impl TaskMachine {
     }
 
     /// Records the desired specification and its conditions. A repeated request retains the progress made so far.
-    fn stage(&mut self, Deployment { spec, attempt, wave_wait, window, trial, .. }: Deployment) {
+    fn stage(&mut self, Deployment { spec, attempt, wave_wait, window, trial, .. }: Deployment, now: u64) {
         let Some(state) = &mut self.deployment else { return };
         let is_retry = attempt > state.attempt;
         state.attempt = attempt;
         state.wave_wait = wave_wait;
         state.window = window;
         if is_retry {
+            state.attempt_received_at = now;
             state.preparation = Preparation::default();
+            state.observed.download_failure = None;
         }
         let is_same_workload = spec.is_same_workload(&self.spec);
         let has_same_archive = spec.digest == self.spec.digest;

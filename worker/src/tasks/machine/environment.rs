@@ -136,9 +136,12 @@ impl TaskMachine {
         state.observed.progress = Some((Download { bytes, size, bytes_per_second }, now));
     }
 
-    /// Records that this worker cannot store or unpack the awaited archive.
-    pub(in crate::tasks) fn record_download_failure(&mut self, reason: String) {
-        if let Some(state) = &mut self.deployment {
+    /// Records that this worker cannot store or unpack the awaited archive, unless the failure is that of an earlier
+    /// attempt.
+    pub(in crate::tasks) fn record_download_failure(&mut self, failed_at: u64, reason: String) {
+        if let Some(state) = &mut self.deployment
+            && failed_at > state.attempt_received_at
+        {
             state.observed.download_failure = Some(reason);
         }
     }
