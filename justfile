@@ -89,9 +89,9 @@ package:
 
 alias package-flow := package
 
-# Runs the soak tests, which the suite lists as ignored, and the randomized unit tests at full size. Requires root.
+# Runs the soak tests, which the suite lists as ignored, and the randomized unit tests at full size. Requires root and two idle cores.
 soak:
-    cargo test --workspace --locked --test e2e -- --ignored --skip flows::shop::outages:: --skip compose::benchmark:: --skip compose::postgres:: --skip guides::monitoring::
+    cargo test --workspace --locked --test e2e -- --ignored --test-threads 2 --skip flows::shop::outages:: --skip compose::benchmark:: --skip compose::postgres:: --skip guides::monitoring::
     cargo test --workspace --locked --test quick -- --ignored
     LONGSHORE_FULL=slow cargo test --workspace --locked --lib --test placer -- schedules:: log::tests::crash::
 
