@@ -5,7 +5,6 @@
 //! code is unaffected.
 
 mod file;
-mod indent;
 mod lines;
 mod progress;
 mod prompt;
@@ -79,7 +78,7 @@ pub(crate) fn raw_stderr(bytes: &[u8]) {
 
 /// Prints a value as indented JSON.
 pub(crate) fn json(value: &impl Serialize) -> anyhow::Result<()> {
-    print_escaped_json(&indent::indent(&serde_json::to_string(value)?))
+    print_escaped_json(&serde_json::to_string_pretty(value)?)
 }
 
 /// Prints a value as JSON on a single line.

@@ -12,7 +12,6 @@
 //! all symlinks, and each node removes dangling ones when it starts.
 
 use longshore_control::{ApiListen, ControlNode};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use longshore_worker::Worker;
 use std::fs::{self, DirBuilder};
@@ -113,7 +112,7 @@ fn list_links(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink()));
     let mut links: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    links.dyn_sort();
+    links.sort();
     links
 }
 

@@ -25,8 +25,6 @@ pub mod events;
 pub mod files;
 pub mod health;
 pub mod instances;
-#[doc(hidden)]
-pub mod json;
 pub mod kv;
 pub mod leases;
 #[doc(hidden)]

@@ -6,7 +6,6 @@ mod unknown;
 use crate::check::complete_and_validate;
 use crate::{Config, ConfigError};
 use ::config::{Config as Layers, File, FileFormat};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Role;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -42,7 +41,7 @@ pub fn load_ignoring_unknown(
 fn read_known_keys(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     let mut files = read_files(path)?;
     for (file, text) in &mut files {
-        while let Err(error) = longshore_input::from_toml::<Config>(text)
+        while let Err(error) = toml::from_str::<Config>(text)
             && unknown::is_unknown_key(&error)
             && let Some(cleaned) = error.span().and_then(|span| unknown::remove_key(text, span.start))
         {
@@ -92,7 +91,7 @@ fn merge(
     let mut layers = Layers::builder();
     for (file, text) in files {
         // Parse each file separately first, because only then do errors have a line number.
-        longshore_input::from_toml::<Config>(&text).map_err(|error| file_error(&file, &text, &error))?;
+        toml::from_str::<Config>(&text).map_err(|error| file_error(&file, &text, &error))?;
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));
     }
     for (key, value) in overrides(&environment) {
@@ -101,7 +100,7 @@ fn merge(
     // The files are valid, so any error from here on comes from the environment.
     let merged = layers.build().and_then(Layers::try_deserialize);
     let mut config: Config = merged.map_err(ConfigError::Environment)?;
-    config.node.roles.dyn_sort();
+    config.node.roles.sort();
     config.node.roles.dedup();
     if config.node.roles == [Role::Worker] {
         apply_proxy_variables(&environment, &mut config)?;
@@ -124,7 +123,7 @@ fn list_drop_ins(dir: &Path) -> Result<Vec<PathBuf>, ConfigError> {
             paths.push(path);
         }
     }
-    paths.dyn_sort();
+    paths.sort();
     Ok(paths)
 }
 
@@ -141,9 +140,7 @@ fn file_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
 
 /// Maps each environment variable to its key, such as `LONGSHORE_NODE__NAME` to `node.name`.
 fn keys_by_variable() -> BTreeMap<String, String> {
-    // `to_value` would compile another serializer for every section.
-    let json = serde_json::to_string(&Config::default()).expect("the configuration is representable in JSON");
-    let defaults: serde_json::Value = serde_json::from_slice(json.as_bytes()).expect("the text is JSON");
+    let defaults = serde_json::to_value(Config::default()).expect("the configuration is representable in JSON");
     let mut variables = BTreeMap::new();
     for (section, value) in defaults.as_object().into_iter().flatten() {
         let keys: Vec<&str> = match value.as_object() {

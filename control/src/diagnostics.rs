@@ -8,7 +8,6 @@ use crate::secret_keys::SecretKeys;
 use crate::workers::Proxies;
 use futures_util::future::join_all;
 use longshore_transport::ServerTls;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::diagnostics::Diagnostics;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
 use std::collections::BTreeMap;
@@ -75,7 +74,7 @@ impl DiagnosticsCollector {
     /// The reports of this node and of all control nodes that are connected to it.
     pub(crate) async fn collect(&self) -> BTreeMap<NodeId, Result<Diagnostics, Failure>> {
         let requests = self.peers.connected().into_iter().map(|peer| async move { (peer, self.fetch(peer).await) });
-        join_all(requests).await.into_iter().chain([(self.me, Ok(self.local()))]).collect_map()
+        join_all(requests).await.into_iter().chain([(self.me, Ok(self.local()))]).collect()
     }
 
     async fn fetch(&self, peer: NodeId) -> Result<Diagnostics, Failure> {

@@ -14,7 +14,6 @@ use futures_util::stream::FuturesUnordered;
 use longshore_state::{Command, Sealed, SecretCommand};
 use longshore_storage::SecretKey;
 use longshore_transport::SessionKey;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -57,7 +56,7 @@ impl SecretKeys {
     pub(crate) fn open(node_id: NodeId, group: Group, peers: Peers, dir: PathBuf) -> Self {
         let keys = SecretKey::read_all(&dir)
             .inspect_err(|error| tracing::error!(%error, "cannot read secret.key in the data directory"));
-        let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect_map());
+        let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect());
         let write_lock = Arc::default();
         let candidate_key = RwLock::new(SecretKey(rand::random()));
         Self(Arc::new(Inner {

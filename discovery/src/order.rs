@@ -1,7 +1,6 @@
 //! Orders and filters DNS records. The functions are pure: the random number generator is passed in.
 
 use hickory_resolver::proto::rr::rdata::{NAPTR, SRV};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Transport;
 use rand::seq::SliceRandom as _;
 use rand::{Rng, RngExt as _};
@@ -21,7 +20,7 @@ pub(crate) enum NextLookup {
 /// Sorts NAPTR records by order, then preference (RFC 3403 §4.1). Ties are broken randomly.
 pub(crate) fn sort_naptr(records: &mut [NAPTR], rng: &mut impl Rng) {
     records.shuffle(rng);
-    records.dyn_sort_by_key(|record| (record.order, record.preference));
+    records.sort_by_key(|record| (record.order, record.preference));
 }
 
 /// Returns the next lookup for a NAPTR record, or the reason for skipping the record.
@@ -58,7 +57,7 @@ pub(crate) fn sort_srv(records: &mut [SRV], rng: &mut impl Rng) {
     // w1 / sum. The RFC requires a very small chance for weight 0.
     let mut wait = |weight: u16| -rng.random::<f64>().ln() / f64::from(weight).max(0.01);
     // The bit patterns of positive floats sort in numeric order.
-    records.dyn_sort_by_key(|record| (record.priority, wait(record.weight).to_bits()));
+    records.sort_by_cached_key(|record| (record.priority, wait(record.weight).to_bits()));
 }
 
 /// Returns the reason for skipping an SRV record, if there is one.
@@ -80,7 +79,7 @@ pub(crate) fn interleave_addresses(mut ips: Vec<IpAddr>, rng: &mut impl Rng) -> 
     let ipv6 = ipv6.into_iter().enumerate().map(|(rank, ip)| (rank, 0, ip));
     let ipv4 = ipv4.into_iter().enumerate().map(|(rank, ip)| (rank, 1, ip));
     let mut all: Vec<_> = ipv6.chain(ipv4).collect();
-    all.dyn_sort();
+    all.sort();
     all.into_iter().map(|(_, _, ip)| ip).collect()
 }
 

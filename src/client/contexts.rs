@@ -8,7 +8,6 @@ use crate::output::OutputFile;
 use crate::running;
 use anyhow::Context as _;
 use longshore_api::Client;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::app::check_name;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder};
@@ -71,7 +70,7 @@ pub(crate) fn names() -> anyhow::Result<Vec<String>> {
     let context_name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".toml")?.to_owned());
     let mut names: Vec<String> = entries.into_iter().flatten().flatten().filter_map(context_name).collect();
     names.retain(|name| check_name("context", name).is_ok());
-    names.dyn_sort();
+    names.sort();
     Ok(names)
 }
 
@@ -81,7 +80,7 @@ pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
     let text = ignore_not_found(longshore_input::read_text(&path))
         .with_context(|| format!("cannot read {}", path.display()))?;
     let text = text.ok_or_else(|| not_found_error(name))?;
-    longshore_input::from_toml(&text).map_err(|error| {
+    toml::from_str(&text).map_err(|error| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
         let path = path.display();
         let line = 1 + before.matches('\n').count();

@@ -5,7 +5,6 @@ use crate::output::sanitize;
 use crate::running;
 use futures_util::future::join_all;
 use longshore_api::{Client, cluster, health};
-use longshore_util::sort::CollectMap as _;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -61,7 +60,7 @@ async fn select_node(sockets: Vec<PathBuf>) -> anyhow::Result<Option<String>> {
         // A node that has not joined yet has no id.
         Some((status.cluster_id?, (status.cluster, target.clone())))
     });
-    let mut clusters: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect_map();
+    let mut clusters: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
     if clusters.len() < 2 {
         return Ok(clusters.pop_first().map(|(_, (_, target))| target).or_else(|| live.pop()));
     }

@@ -6,7 +6,6 @@ use crate::error::{CliError, Exit};
 use crate::output::{self, sanitize};
 use longshore_api::Code;
 use longshore_api::status::{self, Acknowledge, Status, StatusQuery};
-use longshore_util::sort::DynSort as _;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -78,7 +77,7 @@ fn print(status: &Status) -> anyhow::Result<()> {
 /// Formats counts by state, the most common first.
 fn format_states(counts: &BTreeMap<String, u64>) -> String {
     let mut counts = Vec::from_iter(counts);
-    counts.dyn_sort_by_key(|(_, count)| Reverse(**count));
+    counts.sort_by_key(|(_, count)| Reverse(**count));
     let parts: Vec<_> = counts.iter().map(|(state, count)| format!("{count} {}", state.replace('_', " "))).collect();
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }

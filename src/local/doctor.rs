@@ -19,7 +19,6 @@ use longshore_spawn::JoinSet;
 use longshore_transport::{
     DialError, DialOptions, HandshakeError, Identity, Keyring, Secret, Stage, client_handshake, dial_traced,
 };
-use longshore_util::sort::DynSort as _;
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
@@ -227,7 +226,7 @@ impl Probe {
             probes.spawn(async move { (number, probe.check_endpoint(endpoint).await) });
         }
         let mut reports = probes.join_all().await;
-        reports.dyn_sort_by_key(|(number, _)| *number);
+        reports.sort_by_key(|(number, _)| *number);
         reports.into_iter().map(|(_, report)| report).collect()
     }
 

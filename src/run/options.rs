@@ -12,7 +12,6 @@ use longshore_transport::{
     SessionOptions, StreamBudget, TlsError,
 };
 use longshore_upgrade::Upgrader;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Role;
 use longshore_wire::credential::Verifier;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -144,7 +143,7 @@ fn bootstrap_options(config: &Config, mode: args::local::BootstrapMode) -> anyho
     let path = config.auth.verifiers_file.as_ref().ok_or_else(|| CliError::usage(missing))?;
     let text = longshore_input::read_text(path)
         .with_context(|| format!("cannot read auth.verifiers_file {}", path.display()))?;
-    let verifiers: Vec<Verifier> = longshore_api::json::from_slice(text.as_bytes())
+    let verifiers: Vec<Verifier> = serde_json::from_str(&text)
         .with_context(|| format!("auth.verifiers_file {} is not a list of verifiers", path.display()))?;
     Ok(Bootstrap { verifiers, voters: config.control.voters, force: mode == args::local::BootstrapMode::Force })
 }
@@ -212,7 +211,7 @@ fn server_tls(config: &Config, data_dir: &Path) -> anyhow::Result<ServerTls> {
         names.extend(listen.advertise.as_ref().map(|uri| uri.host.clone()));
         names.push(listen.bind.ip().to_string());
     }
-    names.dyn_sort();
+    names.sort();
     names.dedup();
     Ok(ServerTls::self_signed(&names, Some(data_dir))?)
 }

@@ -216,7 +216,6 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("client", vec![challenge.clone(), [&challenge[..], &welcome].concat(), welcome, framed(&encode(&reject()))]),
         ("certificate", vec![vec![0x30, 2, 0x30, 0]]),
         ("docker_output", vec![b"\x01\0\0\0\0\0\0\x03out\x02\0\0\0\0\0\0\x03err".into()]),
-        ("json", vec![br#"{"a": [null, true, -1, 2.5e3, "\n"], "b": {}}"#.into()]),
         ("msgpack", vec![b"\x82\xa1a\x94\xc0\xff\xcd\x01\0\xca\0\0\0\0\xc4\x01b\xd9\x01c".into()]),
         ("data_tar", tars()),
         ("delta", pieces()),

@@ -53,7 +53,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-wire",
         ],
     ),
-    ("longshore-migrate", &["longshore-state", "longshore-storage", "longshore-util", "longshore-wire"]),
+    ("longshore-migrate", &["longshore-state", "longshore-storage", "longshore-wire"]),
     ("longshore-storage", &["longshore-state", "longshore-util", "longshore-wire"]),
     (
         "longshore-worker",
@@ -76,9 +76,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-archive", &["longshore-input", "longshore-util", "longshore-wire", "longshore-zones"]),
     // Not shipped: it drives the built binary as an external client.
     ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
-    ("longshore-config", &["longshore-input", "longshore-util", "longshore-wire"]),
+    ("longshore-config", &["longshore-input", "longshore-wire"]),
     ("longshore-delta", &[]),
-    ("longshore-discovery", &["longshore-spawn", "longshore-util", "longshore-wire"]),
+    ("longshore-discovery", &["longshore-spawn", "longshore-wire"]),
     // Contains no code.
     ("longshore-features", &["longshore-transport"]),
     // A separate binary that talks to the worker like any task. No crate imports it.
@@ -90,7 +90,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // A leaf, so that both binaries parse input identically.
     ("longshore-input", &[]),
     ("longshore-spawn", &[]),
-    ("longshore-state", &["longshore-util", "longshore-wire"]),
+    ("longshore-state", &["longshore-wire"]),
     // Only tests import it.
     ("longshore-testkit", &[]),
     ("longshore-transport", &["longshore-input", "longshore-spawn", "longshore-util", "longshore-wire"]),

@@ -9,7 +9,6 @@
 use crate::dial::{DialError, DialOptions, dial};
 use crate::link::Link;
 use longshore_spawn::JoinSet;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Endpoint;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -122,7 +121,7 @@ impl DialRace {
     /// Cancels all other dials and requeues their endpoints in order, in case the winner's handshake fails.
     fn cancel_others(&mut self) {
         self.dials = JoinSet::new();
-        self.running.dyn_sort_by_key(|candidate| candidate.index);
+        self.running.sort_by_key(|candidate| candidate.index);
         while let Some(cancelled) = self.running.pop() {
             self.waiting.push_front(cancelled);
         }

@@ -6,7 +6,6 @@
 //! Calls block unless they are `async`. They take the locks of those components, so the caller must hold none.
 
 use longshore_archive::space::{Space, Usage};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::{Code, Failure};
 use std::collections::btree_map::{BTreeMap, Range};
 use std::fs::{self, File};
@@ -225,7 +224,7 @@ fn select(sources: Range<Kind, Source>, device: u64, shortfall: Usage, scope: Sc
         let mut listed = list();
         listed.retain(|candidate| scope == Scope::All || candidate.idle_time() >= kind.min_idle());
         listed.retain(|candidate| scope >= Scope::Standby || !candidate.is_standby);
-        listed.dyn_sort_by_key(|candidate| (candidate.is_standby, candidate.last_used));
+        listed.sort_by_key(|candidate| (candidate.is_standby, candidate.last_used));
         listed
     });
     let mut victims = Vec::new();

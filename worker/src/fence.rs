@@ -186,7 +186,7 @@ impl Fence {
 }
 
 fn read_state(path: &Path) -> io::Result<FenceState> {
-    let FenceFile { state, checksum } = longshore_api::json::from_slice(&std::fs::read(path)?)?;
+    let FenceFile { state, checksum } = serde_json::from_slice(&std::fs::read(path)?)?;
     if state.format != FORMAT_VERSION {
         return Err(io::Error::other(format!("unknown format version {}", state.format)));
     }

@@ -35,7 +35,6 @@ use crate::fence::WorkerName;
 use crate::socket::CurrentSession;
 use directory::Directory;
 use longshore_transport::{Identity, SessionOptions};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::service::{Reach, full_name};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{NodeId, TaskId};
@@ -182,7 +181,7 @@ impl Services {
             }
             table.retain(|row| row.task != *task);
             table.extend(rows);
-            table.dyn_sort_by(|first, second| first.task.cmp(&second.task));
+            table.sort_by(|first, second| first.task.cmp(&second.task));
             true
         });
     }

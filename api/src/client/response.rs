@@ -264,7 +264,7 @@ impl Incoming {
     }
 
     fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, Error> {
-        crate::json::from_slice(json).map_err(|error| self.json_error(error))
+        serde_json::from_slice(json).map_err(|error| self.json_error(error))
     }
 
     fn json_error(&self, error: serde_json::Error) -> Error {

@@ -9,7 +9,6 @@ use longshore_http::{Input, Problem};
 use longshore_state::{
     self as stored, AdmissionCommand, AdmissionStatus, Command, MAX_NODES_PER_COMMAND, Naming, TicketKey,
 };
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Labels;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -45,7 +44,7 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
         selected.extend(known.filter(|admission| state.auth().replaced_worker(admission.node).is_none()));
     }
     // Secret rotations that the cluster has lost are replayed in their original order.
-    selected.dyn_sort_by_key(|admission| (admission.ticket.secret.created_ms, admission.node));
+    selected.sort_by_key(|admission| (admission.ticket.secret.created_ms, admission.node));
     selected.dedup_by_key(|admission| admission.node);
     let mut admitted = Vec::new();
     let mut refused = Vec::new();

@@ -6,7 +6,6 @@ use longshore_api::Consistency;
 use longshore_api::instances as api;
 use longshore_http::Problem;
 use longshore_state::{Command, InstancePlan, Reply, RolloutState, SecretName, State, Task};
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::{Code, Failure, NodeId};
 
 /// How often a command is planned. Each attempt fails only if another change of the same instance overtakes it.
@@ -61,7 +60,7 @@ pub(super) fn qualified_name(secret: &SecretName) -> String {
 /// Returns the names of the nodes, sorted.
 pub(super) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
     let mut names: Vec<String> = nodes.into_iter().map(|node| state.nodes().node_name(node)).collect();
-    names.dyn_sort();
+    names.sort();
     names
 }
 
@@ -79,7 +78,7 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         start: sorted_names(state, plan.start),
         warnings: plan.warnings,
         unchanged: plan.unchanged,
-        separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect_map(),
+        separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect(),
         secrets: secrets
             .map(|plan| api::SecretPlan { secret: plan.secret, tasks: plan.tasks, older: plan.is_older })
             .collect(),

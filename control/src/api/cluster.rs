@@ -9,7 +9,6 @@ use longshore_api::cluster::{
 };
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, NewEvent, Node, State};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use longshore_wire::peer::NodeHealth;
 use std::collections::BTreeMap;
@@ -149,7 +148,7 @@ fn describe_members(
     let max_index = health.values().filter_map(|health| health.last).max();
     let lag = |id: &NodeId| Some(max_index?.saturating_sub(health.get(id)?.last.unwrap_or(0)));
     let mut controls: Vec<&Node> = state.nodes().controls().collect();
-    controls.dyn_sort_by_key(|node| (&node.name, node.short_id));
+    controls.sort_by_key(|node| (&node.name, node.short_id));
     let registered = controls.into_iter().map(|node| Member {
         id: node.id.to_string(),
         name: Some(node.name.clone()),

@@ -9,7 +9,6 @@ use longshore_api::credentials::{
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
 use longshore_state::{self as stored, Command, Holder, State};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::credential::Verifier;
 use longshore_wire::{Code, Failure, NodeId, Role};
 
@@ -159,6 +158,6 @@ fn describe(state: &State, credential: &stored::Credential, report: &UsageReport
 
 fn sorted_node_names(state: &State, nodes: Vec<NodeId>) -> Vec<String> {
     let mut names: Vec<String> = nodes.into_iter().map(|node| state.nodes().node_name(node)).collect();
-    names.dyn_sort();
+    names.sort();
     names
 }

@@ -6,7 +6,6 @@ use longshore_api::nodes::NodeState;
 use longshore_api::search::{self, AppMatch, InstanceMatch, LabelMatch, NodeMatch, SearchQuery, SearchResults};
 use longshore_http::{Input, Problem, convert};
 use longshore_state::{Node, State};
-use longshore_util::sort::DynSort as _;
 use std::collections::BTreeMap;
 
 const DEFAULT_LIMIT: u32 = 50;
@@ -107,7 +106,7 @@ impl Search {
 
     /// Sorts matches and applies the limit. Exact matches come first, so that longer names cannot displace them.
     fn keep_best<T>(&mut self, mut matches: Vec<T>, name: impl Fn(&T) -> &String) -> Vec<T> {
-        matches.dyn_sort_by_key(|item| {
+        matches.sort_by_cached_key(|item| {
             let name = name(item).to_lowercase();
             (!self.words.contains(&name), name)
         });

@@ -2,7 +2,6 @@
 
 use longshore_api::Summary;
 use longshore_http::Problem;
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -33,7 +32,7 @@ impl<T: PartialEq + Display> Tally<T> {
     }
 
     pub(super) fn into_map(self) -> BTreeMap<String, u64> {
-        self.0.into_iter().map(|(value, count)| (value.to_string(), count)).collect_map()
+        self.0.into_iter().map(|(value, count)| (value.to_string(), count)).collect()
     }
 }
 
@@ -76,9 +75,9 @@ fn truncate(summary: &mut Summary, limit: usize) {
         unhealthy.chain(summary.problems.get(value)).chain(summary.blocked.get(value)).sum()
     };
     let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
-    values.dyn_sort_by_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
+    values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
     summary.omitted = values.len().saturating_sub(limit) as u64;
-    summary.counts = values.into_iter().take(limit).collect_map();
+    summary.counts = values.into_iter().take(limit).collect();
     summary.states.retain(|value, _| summary.counts.contains_key(value));
     summary.problems.retain(|value, _| summary.counts.contains_key(value));
     summary.blocked.retain(|value, _| summary.counts.contains_key(value));

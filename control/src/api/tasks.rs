@@ -11,7 +11,6 @@ use longshore_api::tasks::{
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Selector, State, Task};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
@@ -213,7 +212,7 @@ async fn commit_task_command(
 /// Sorts tasks by instance and worker name.
 pub(super) fn sorted<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> impl Iterator<Item = &'a Task> {
     let mut tasks: Vec<&Task> = tasks.collect();
-    tasks.dyn_sort_by_key(|task| (&task.instance, state.nodes().node(task.node).map(|node| &node.name)));
+    tasks.sort_by_cached_key(|task| (&task.instance, state.nodes().node(task.node).map(|node| &node.name)));
     tasks.into_iter()
 }
 

@@ -6,7 +6,6 @@ use super::{Api, Context, Routes};
 use longshore_api::usage::{self, TaskUsage, UnansweredCause, UnansweredWorker, UsageOrder, UsageQuery, UsageReport};
 use longshore_http::{Input, Problem};
 use longshore_state::{State, Task};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::usage::UsageSample;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::cmp::Reverse;
@@ -47,7 +46,7 @@ async fn measure(api: Api, input: Input<0, UsageQuery>) -> Result<UsageReport, P
             report.unanswered.push(UnansweredWorker { node: worker.to_string(), node_name, cause, detail });
         }
     }
-    report.unanswered.dyn_sort_by(|a, b| a.node_name.cmp(&b.node_name));
+    report.unanswered.sort_by(|a, b| a.node_name.cmp(&b.node_name));
     Ok(report)
 }
 
@@ -76,11 +75,9 @@ fn select<'a>(state: &'a State, query: &UsageQuery) -> Result<Vec<&'a Task>, Pro
 /// Returns the stable sort that brings tasks from the order of their names into `order`.
 fn sorter(order: UsageOrder) -> Result<fn(&mut [TaskUsage]), Problem> {
     match order {
-        UsageOrder::Cpu => {
-            Ok(|tasks| tasks.dyn_sort_by(|a, b| b.cpu.unwrap_or(-1.0).total_cmp(&a.cpu.unwrap_or(-1.0))))
-        }
-        UsageOrder::Memory => Ok(|tasks| tasks.dyn_sort_by_key(|task| Reverse(task.memory_bytes))),
-        UsageOrder::Restarts => Ok(|tasks| tasks.dyn_sort_by_key(|task| Reverse(task.restarts))),
+        UsageOrder::Cpu => Ok(|tasks| tasks.sort_by(|a, b| b.cpu.unwrap_or(-1.0).total_cmp(&a.cpu.unwrap_or(-1.0)))),
+        UsageOrder::Memory => Ok(|tasks| tasks.sort_by_key(|task| Reverse(task.memory_bytes))),
+        UsageOrder::Restarts => Ok(|tasks| tasks.sort_by_key(|task| Reverse(task.restarts))),
         UsageOrder::Name => Ok(|_| {}),
         UsageOrder::Other => Err(Problem::invalid("sort: expected `cpu`, `memory`, `restarts` or `name`")),
     }

@@ -3,7 +3,6 @@
 use super::Group;
 use super::engine::Engine;
 use super::status;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::{ClusterUri, NodeId};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
@@ -84,8 +83,7 @@ pub(super) async fn update_peers(engine: Arc<Engine>) {
         changed.borrow_and_update();
         let members = status::members(&server.borrow_and_update());
         let state = engine.view.state();
-        let mut known: BTreeMap<NodeId, Vec<ClusterUri>> =
-            members.into_iter().map(|node| (node, Vec::new())).collect_map();
+        let mut known: BTreeMap<NodeId, Vec<ClusterUri>> = members.into_iter().map(|node| (node, Vec::new())).collect();
         known.extend(state.nodes().controls().map(|node| (node.id, node.addresses.to_vec())));
         engine.peers.set_known(known);
         if let Some(cluster) = state.cluster() {

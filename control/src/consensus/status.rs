@@ -3,7 +3,6 @@
 use super::adapter::convert;
 use super::adapter::types::{LogId, Metrics, ServerMetrics};
 use longshore_storage::Log;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::NodeId;
 use openraft::{Instant as _, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,8 +79,8 @@ pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> Grou
             _ => None,
         },
         learners: membership.learner_ids().collect(),
-        silence: acks.filter_map(|(node, acked)| Some((*node, acked.as_ref()?.elapsed()))).collect_map(),
-        lag: replication.map(|(node, matched)| (*node, behind(matched))).collect_map(),
+        silence: acks.filter_map(|(node, acked)| Some((*node, acked.as_ref()?.elapsed()))).collect(),
+        lag: replication.map(|(node, matched)| (*node, behind(matched))).collect(),
     }
 }
 

@@ -5,7 +5,6 @@
 
 use super::{LeaderContext, Tenure};
 use longshore_state::{Command, Lease};
-use longshore_util::sort::DynSort as _;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -68,7 +67,7 @@ impl LeaseTimers {
             }
         }
         self.renewals = seen;
-        due.dyn_sort_by_key(|(since, lease)| (*since, lease.id));
+        due.sort_by_key(|(since, lease)| (*since, lease.id));
         due.into_iter().map(|(_, lease)| lease).collect()
     }
 }

@@ -2,7 +2,6 @@
 
 use super::presence::{Presence, PresenceTable};
 use longshore_transport::Session;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -86,7 +85,7 @@ impl SessionTable {
     pub(super) fn demote(&self, node: NodeId, number: u64) {
         let mut sessions = self.sessions();
         if let Some(entries) = sessions.by_node.get_mut(&node) {
-            entries.dyn_sort_by_key(|(other, _)| *other != number);
+            entries.sort_by_key(|(other, _)| *other != number);
         }
     }
 

@@ -12,7 +12,6 @@ use longshore_api::snapshots::SnapshotSchedule;
 use longshore_archive::ArchiveDir;
 use longshore_state::State;
 use longshore_storage::saved_snapshot;
-use longshore_util::sort::DynSort as _;
 use std::fs;
 use std::future::pending;
 use std::io;
@@ -160,7 +159,7 @@ impl Schedule {
             snapshots.push(entry?.path());
         }
         snapshots.retain(|path| self.parse_timestamp(path).is_some());
-        snapshots.dyn_sort_by_key(|path| self.parse_timestamp(path));
+        snapshots.sort_by_cached_key(|path| self.parse_timestamp(path));
         Ok(snapshots)
     }
 

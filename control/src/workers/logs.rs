@@ -18,7 +18,6 @@ use futures_util::{StreamExt as _, stream};
 use longshore_spawn::JoinSet;
 use longshore_state::{DesiredInstanceState, Node, Selector, State, Task};
 use longshore_transport::{Account, Budget};
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::log::{LogFilter, LogPage, LogRequest, MAX_LOG_PAGE_BYTES};
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, class, decode, encode};
 use source::LogSource;
@@ -161,7 +160,7 @@ impl Logs {
             group: self.group.clone(),
             requests: self.requests.clone(),
             memory,
-            sources: selection.workers(&state).into_iter().filter(should_query).map(source).collect_map(),
+            sources: selection.workers(&state).into_iter().filter(should_query).map(source).collect(),
             retries: JoinSet::new(),
             waits: JoinSet::new(),
             wait_permits: Arc::clone(&self.wait_permits),
@@ -200,7 +199,7 @@ impl LogSelection {
     /// The instance's tasks on the selected workers, by worker.
     fn tasks<'a>(&'a self, state: &'a State) -> BTreeMap<NodeId, &'a Task> {
         let mut tasks: BTreeMap<_, _> =
-            state.flows().tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect_map();
+            state.flows().tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect();
         if self.worker.is_some() || self.selector.is_some() || self.site.is_some() {
             let workers: BTreeSet<NodeId> = self.workers(state).iter().map(|node| node.id).collect();
             tasks.retain(|worker, _| workers.contains(worker));
@@ -235,7 +234,7 @@ impl LogReader {
         let until = self.sources.values().filter_map(LogSource::complete_until).min();
         let mut lines: Vec<_> = self.sources.values_mut().flat_map(|source| source.take_lines(until)).collect();
         // Stable, so that the lines of one task keep their order.
-        lines.dyn_sort_by_key(|(time, _)| *time);
+        lines.sort_by_key(|(time, _)| *time);
         items.extend(lines.into_iter().map(|(_, item)| item));
         Ok(Some(items))
     }

@@ -8,7 +8,6 @@
 
 use longshore_state::State;
 use longshore_transport::{Backoff, CloseInfo, Peer};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, Role};
 use std::time::Duration;
 
@@ -60,7 +59,7 @@ pub(super) fn redirect_addresses(state: &State, me: NodeId, peer: NodeId) -> Vec
         let offset = usize::from(peer.slot().0) % others.len();
         others.rotate_left(offset);
     }
-    others.dyn_sort_by_key(|node| Some(node.id) != owner);
+    others.sort_by_key(|node| Some(node.id) != owner);
     others.into_iter().flat_map(|node| node.addresses.iter().cloned()).collect()
 }
 

@@ -196,7 +196,7 @@ struct RawLimits {
 /// Parses `text`, the content of `app.toml`. `path` is used only in error messages.
 pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     let source = Source { path, text };
-    let raw: RawAppToml = longshore_input::from_toml(text).map_err(|error| {
+    let raw: RawAppToml = toml::from_str(text).map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
         source.error_at(offset, diagnostics::reword(error.message()))
     })?;

@@ -10,7 +10,6 @@ use crate::troy::{self, Libraries, MAIN_TROY, TROY};
 use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};
 use collect::Selection;
 use compose::BuiltImages;
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::Digest;
 use longshore_wire::app::{
     FileEntry, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MAX_SMALL_MANIFEST_BYTES, Manifest, check_name,
@@ -141,10 +140,10 @@ pub fn pack_with_progress(
     // A module under a symlinked directory replaces the file that its path resolves to.
     let by_path = files.iter().map(|file| (file.path.as_str(), file)).collect();
     let libraries: Libraries =
-        libraries.into_iter().map(|(path, text)| (link::resolve(&by_path, &path).unwrap_or(path), text)).collect_map();
+        libraries.into_iter().map(|(path, text)| (link::resolve(&by_path, &path).unwrap_or(path), text)).collect();
     files.retain(|file| !libraries.contains_key(&file.path));
     files.extend(libraries.iter().map(|(path, text)| manifest::entry(path, text.as_bytes())));
-    files.dyn_sort_by(|one, other| one.path.cmp(&other.path));
+    files.sort_by(|one, other| one.path.cmp(&other.path));
     app.set_watch_digests(&files)?;
     let sha256 = manifest::index_digest(&files);
     let AppToml { runtime, flows, requests, .. } = app;

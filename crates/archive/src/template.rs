@@ -23,7 +23,6 @@ pub use older::outdated_archive_warnings;
 use crate::app_toml::{APP_TOML, line_of};
 use crate::service::parse_port;
 use engine::{Engine, Syntax};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::Labels;
 use longshore_wire::app::is_template;
 use longshore_wire::health::Probe;
@@ -203,8 +202,7 @@ impl<'a> Templates<'a> {
     fn render_in(&self, syntax: Syntax, inputs: &Inputs) -> Result<Rendered, TemplateError> {
         let mut rendered = Rendered::default();
         let context = inputs.context();
-        let secrets: BTreeMap<_, _> =
-            inputs.secrets.iter().map(|(name, value)| (secret_name(name), value)).collect_map();
+        let secrets: BTreeMap<_, _> = inputs.secrets.iter().map(|(name, value)| (secret_name(name), value)).collect();
         let mut env_bytes = 0;
         let mut file_bytes = 0;
         self.try_for_each(syntax, |engine, template, source| {
@@ -319,10 +317,10 @@ impl Inputs {
         });
         BTreeMap::from([
             ("node", Value::from(Serde(&self.node))),
-            ("labels", Value::from(labels.collect_map())),
+            ("labels", Value::from(labels.collect())),
             ("args", Value::from(Serde(&self.args))),
             ("dirs", Value::from(Serde(&self.dirs))),
-            ("services", Value::from(Serde(services.collect_map()))),
+            ("services", Value::from(Serde(services.collect()))),
         ])
     }
 }

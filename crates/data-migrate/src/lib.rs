@@ -17,7 +17,6 @@ mod worker;
 
 pub use environment::rename_old_variables;
 
-use longshore_util::sort::DynSort as _;
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use tempfile::{NamedTempFile, TempDir};
@@ -99,7 +98,7 @@ fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
         return Ok(Vec::new());
     }
     let mut paths = dir.read_dir()?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    paths.dyn_sort();
+    paths.sort();
     Ok(paths)
 }
 

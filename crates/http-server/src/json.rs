@@ -9,11 +9,12 @@ use serde::de::DeserializeOwned;
 /// # Errors
 /// Fails if the body is not a JSON object of type `T`.
 pub fn json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Problem> {
-    longshore_api::json::from_slice(object_text(body)?).map_err(invalid_body)
+    serde_json::from_slice(object_text(body)?).map_err(invalid_body)
 }
 
 fn object_text(body: &[u8]) -> Result<&[u8], Problem> {
     let body: &[u8] = if body.is_empty() { b"{}" } else { longshore_input::strip_bom(body) };
+    // serde would also accept an array of the field values.
     if body.trim_ascii_start().first() == Some(&b'[') {
         return Err(Problem::invalid("invalid request body: expected a JSON object, not an array"));
     }

@@ -6,10 +6,8 @@
 
 mod argument;
 mod text;
-mod toml_file;
 mod units;
 
 pub use argument::{check_integers, parse_argument};
 pub use text::{decode, read_pem, read_text, strip_bom, trim};
-pub use toml_file::from_toml;
 pub use units::{parse_duration, parse_size};

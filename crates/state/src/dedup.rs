@@ -13,7 +13,6 @@
 //! first write while a clone exists copies the newest group.
 
 use crate::outcome::{Outcome, Reply};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::kv::{KvReply, TxnReply};
 use longshore_wire::topic::OffsetRange;
 use longshore_wire::{Code, Failure, RequestId, shorten};
@@ -268,7 +267,7 @@ impl Dedup {
         match last_index {
             Some(last_index) => self.full_groups.push_back(Group { outcomes: outcomes.into(), last_index, weight }),
             None => {
-                self.newest_group = outcomes.into_iter().collect_map();
+                self.newest_group = outcomes.into_iter().collect();
                 self.newest_weight = weight;
             }
         }

@@ -36,7 +36,6 @@ use crate::nodes::cluster::Cluster;
 use crate::outcome::ApplyContext;
 use crate::secrets::Secrets;
 use imbl::{OrdMap, OrdSet};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::{Digest, NodeId, ShortId, TaskId};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -101,7 +100,7 @@ impl Flows {
 
     /// The digest and size in bytes of every archive that an app version refers to.
     pub fn blobs(&self) -> BTreeMap<Digest, u64> {
-        self.apps().flat_map(|app| app.versions.values()).map(|version| (version.digest, version.size)).collect_map()
+        self.apps().flat_map(|app| app.versions.values()).map(|version| (version.digest, version.size)).collect()
     }
 
     /// Iterates over all instances in name order.

@@ -5,7 +5,6 @@
 //! covers a later one.
 
 use imbl::OrdMap;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +118,7 @@ impl Incidents {
         }
         let all = self.by_key.clone();
         let mut ranked = Vec::from_iter(&all);
-        ranked.dyn_sort_by_key(|(key, incident)| {
+        ranked.sort_by_key(|(key, incident)| {
             let is_recent = !key.kind.has_expired(now_ms.saturating_sub(incident.time_ms));
             (is_recent, !incident.is_dismissed, key.kind == IncidentKind::AccessRestored, incident.time_ms)
         });

@@ -2,7 +2,6 @@
 
 use crate::nodes::Nodes;
 use imbl::OrdMap;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use longshore_wire::outbox::{OutboxBacklog, OutboxBatch, RecordId};
 use serde::{Deserialize, Serialize};
@@ -84,7 +83,7 @@ impl Outboxes {
         if self.by_node.len() > nodes.by_id.len() + MAX_REMOVED_WORKERS {
             let removed = self.by_node.iter().filter(|(id, _)| nodes.node(**id).is_none());
             let mut removed = Vec::from_iter(removed.map(|(id, outbox)| (outbox.removed, *id)));
-            removed.dyn_sort();
+            removed.sort();
             for (_, id) in &removed[..removed.len() / 2] {
                 self.by_node.remove(id);
             }

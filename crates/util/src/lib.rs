@@ -9,5 +9,4 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod atomic_file;
-pub mod sort;
 pub mod token_bucket;

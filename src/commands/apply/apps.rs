@@ -10,7 +10,6 @@ use longshore_api::instances::WhenLost;
 use longshore_api::{Client, apps};
 use longshore_archive::{Limits, toml_to_json};
 use longshore_control::PlacementSpec;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::{self, Manifest};
 use longshore_wire::data::DataPolicy;
 use serde_json::Value;
@@ -117,7 +116,7 @@ impl Apps {
     pub(super) async fn deploy(&self, client: &Client, new: &[usize]) -> anyhow::Result<BTreeMap<usize, u32>> {
         let deployed =
             self.archives.iter().enumerate().filter_map(|(index, entry)| Some((index, *entry.versions.last()?)));
-        let mut versions: BTreeMap<usize, u32> = deployed.collect_map();
+        let mut versions: BTreeMap<usize, u32> = deployed.collect();
         for index in new {
             let Archive { source, path, .. } = &self.archives[*index];
             let archive = fs::File::open(path).with_context(|| format!("cannot read {}", source.display()))?;

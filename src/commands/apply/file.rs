@@ -145,7 +145,7 @@ impl ApplyFile {
     fn parse(path: PathBuf, text: &str) -> Result<Self, CliError> {
         let text = text.replace("\r\n", "\n");
         let mut file = Self { path, text, name: None, flows: BTreeMap::new(), topics: BTreeMap::new() };
-        let raw: RawFile = longshore_input::from_toml(&file.text).map_err(|error| {
+        let raw: RawFile = toml::from_str(&file.text).map_err(|error| {
             file.error_at(error.span().map_or(0, |span| span.start), &reword_toml_error(error.message()))
         })?;
         if raw.name.is_none() && raw.flows.is_empty() && raw.topics.is_empty() {

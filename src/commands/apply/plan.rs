@@ -23,7 +23,6 @@ use longshore_api::instances::{
 use longshore_api::secrets;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
 use longshore_control::PlacementSpec;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::secret::split_declared;
 use serde_json::value::{RawValue, to_raw_value};
@@ -80,8 +79,7 @@ impl Plan {
         let topics = client.call(topics::LIST, []).await?;
         let instances = client.call(instances::LIST, []).await?;
         let live = instances.into_iter().filter(|instance| instance.wanted != InstanceState::Stopped);
-        let mut live: BTreeMap<String, Instance> =
-            live.map(|instance| (instance.instance.clone(), instance)).collect_map();
+        let mut live: BTreeMap<String, Instance> = live.map(|instance| (instance.instance.clone(), instance)).collect();
         for (index, archive) in apps.archives.iter().enumerate().filter(|(_, archive)| archive.versions.is_empty()) {
             plan.deploy.push(index);
             plan.record_change(

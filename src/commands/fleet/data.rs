@@ -15,7 +15,6 @@ use longshore_api::data::{self, DataFolder, DataLine, DataQuery, DataSelection};
 use longshore_api::nodes::Node;
 use longshore_api::requests::NodeResult;
 use longshore_api::{Json, Lines, Route};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::data::expiry_warning;
 use serde::Serialize;
 
@@ -56,7 +55,7 @@ async fn list(remote: &Remote, selector: Option<String>) -> anyhow::Result<()> {
             Ok(())
         })
         .await;
-    rows.dyn_sort_by_key(|Row { dir, node }| (dir.instance.clone(), node_label(node), dir.copy));
+    rows.sort_by_cached_key(|Row { dir, node }| (dir.instance.clone(), node_label(node), dir.copy));
     remote.print(&rows, |rows| print_table(remote, rows))?;
     result
 }

@@ -6,7 +6,6 @@ use crate::commands::Remote;
 use crate::output::{self, Format, Table, cell};
 use anyhow::Context as _;
 use longshore_api::requests::{self, FleetRequest, MachineInfo, Space};
-use longshore_util::sort::DynSort as _;
 use std::time::Duration;
 
 /// Runs `longshore node info`: queries the selected workers, and prints their machine details.
@@ -25,7 +24,7 @@ pub(crate) async fn info(remote: &Remote, selection: &WorkerSelection, nodes: &[
             }
             if let Some(reply) = line.reply {
                 let name = node_label(&result);
-                let machine = longshore_api::json::from_slice(reply.get().as_bytes())
+                let machine = serde_json::from_slice(reply.get().as_bytes())
                     .with_context(|| format!("cannot parse the reply from {name}; use -o json to see it"))?;
                 machines.push((name, machine));
             }
@@ -36,7 +35,7 @@ pub(crate) async fn info(remote: &Remote, selection: &WorkerSelection, nodes: &[
         [] => {}
         [(name, machine)] if selection.selector().is_none() => print_details(name, machine)?,
         _ => {
-            machines.dyn_sort_by(|a, b| a.0.cmp(&b.0));
+            machines.sort_by(|a, b| a.0.cmp(&b.0));
             print_table(remote, &machines)?;
         }
     }

@@ -11,7 +11,6 @@ use crate::output::{self, Table, cell, format_count, format_timestamp, sanitize}
 use longshore_api::queue::{
     self, CancelQueueQuery, NewQueueEntry, QueueDetails, QueueEntry, QueueKind, QueueQuery, QueueState, QueueTarget,
 };
-use longshore_util::sort::DynSort as _;
 use longshore_wire::shorten;
 use std::time::Duration;
 
@@ -129,7 +128,7 @@ async fn fetch_all(remote: &Remote, id: &str, mut query: QueueQuery) -> Result<Q
         details.targets.extend(page.targets);
         query.after = page.next;
     }
-    details.targets.dyn_sort_by(|a, b| a.line.result.node_name.cmp(&b.line.result.node_name));
+    details.targets.sort_by(|a, b| a.line.result.node_name.cmp(&b.line.result.node_name));
     Ok(details)
 }
 

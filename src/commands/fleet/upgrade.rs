@@ -28,7 +28,6 @@ use longshore_api::nodes::{self, Node, NodeQuery};
 use longshore_api::requests::{NodeError, NodeResult};
 use longshore_api::upgrades::{self, NodeUpgrade, UpgradeLine, UpgradePhase};
 use longshore_api::{Code, Outcome};
-use longshore_util::sort::DynSort as _;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::time::Duration;
@@ -224,7 +223,7 @@ impl<'a> Rollout<'a> {
                 _ => self.record_result(&line, line.result.error.as_ref().is_some_and(is_unreachable))?,
             }
         }
-        self.waiting.dyn_sort_by(|a, b| a.name.cmp(&b.name));
+        self.waiting.sort_by(|a, b| a.name.cmp(&b.name));
         let releases: Vec<String> = releases.into_values().collect();
         let all_same_release = releases.iter().all(|release| *release == releases[0]);
         anyhow::ensure!(

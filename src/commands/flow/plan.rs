@@ -9,7 +9,6 @@ use crate::output::{self, format_count, format_names};
 use longshore_api::Client;
 use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout, Window};
 use longshore_api::nodes::{self, NodeQuery, NodeState};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::app::Manifest;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -155,7 +154,7 @@ pub(in crate::commands) fn without_changes(instance: &Instance) -> InstancePlan 
 /// Returns the sorted names of the workers that have a task of the instance.
 pub(in crate::commands) fn assigned_workers(instance: &Instance) -> Vec<String> {
     let mut names: Vec<String> = instance.tasks.iter().filter(|task| task.assigned).map(task::worker_name).collect();
-    names.dyn_sort();
+    names.sort();
     names
 }
 
@@ -187,7 +186,7 @@ pub(in crate::commands) async fn add_new_archive(
             plan.unchanged = plan.unchanged.saturating_sub(1);
         }
     }
-    plan.restart.dyn_sort();
+    plan.restart.sort();
     Ok(())
 }
 

@@ -8,7 +8,6 @@ use crate::output::{self, Table, cell};
 use longshore_api::Client;
 use longshore_api::instances::{self, Instance, RunFlow};
 use longshore_api::tasks::{Task, TaskRun, TaskSchedule};
-use longshore_util::sort::DynSort as _;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -109,7 +108,7 @@ pub(super) fn print_runs(instance: &Instance) -> anyhow::Result<()> {
     if runs.is_empty() {
         return Ok(());
     }
-    runs.dyn_sort_by_key(|(_, run)| Reverse(run.started));
+    runs.sort_by_key(|(_, run)| Reverse(run.started));
     let mut table = Table::new(&["STARTED", "TASK", "TOOK", "RESULT"], false);
     for (task, run) in runs.into_iter().take(MAX_LISTED_RUNS) {
         let duration = humantime::format_duration(Duration::from_secs(run.duration_ms.saturating_add(500) / 1000));

@@ -7,7 +7,6 @@ use crate::error::{CliError, Exit};
 use crate::output::{self, cell, sanitize};
 use longshore_api::instances::{self, Instance, InstancePlan, InstanceQuery};
 use longshore_api::nodes::{self, LabelTarget, Node, NodeQuery, NodeSelector, NodeState, NodeUpdate, WantedState};
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::Labels;
 use longshore_wire::service::SITE_LABEL;
 use std::collections::BTreeMap;
@@ -23,7 +22,7 @@ pub(super) async fn update_nodes(remote: &Remote, targets: &Targets, update: &No
         nodes.push((node, remote.api.call(nodes::SHOW, [node]).await?));
     }
     // Update control nodes first, because the update may be rejected for them.
-    nodes.dyn_sort_by_key(|(_, node)| node.is_worker());
+    nodes.sort_by_key(|(_, node)| node.is_worker());
     let mut changed = Vec::new();
     for (name, _) in nodes {
         changed.push(remote.api.call(nodes::UPDATE, [name]).body(update).await?);
@@ -96,7 +95,7 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     if words.is_empty() {
         return Err(CliError::usage("no labels given; for example: rack=7 gpu old-").into());
     }
-    let labels: BTreeMap<&str, LabelEdit<'_>> = words.iter().map(|word| parse_label_edit(word)).collect_map();
+    let labels: BTreeMap<&str, LabelEdit<'_>> = words.iter().map(|word| parse_label_edit(word)).collect();
     let mut update = NodeUpdate::default();
     for (&name, &edit) in &labels {
         match edit {

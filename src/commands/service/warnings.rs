@@ -10,7 +10,6 @@ use longshore_api::instances::{self, Instance, InstanceQuery, InstanceState};
 use longshore_api::nodes::{self, Node, NodeQuery};
 use longshore_api::services::{self, Service};
 use longshore_api::{Client, Error};
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::app::{Flow, Manifest};
 use longshore_wire::service::{Reach, full_name, split_name};
 use std::collections::BTreeMap;
@@ -36,8 +35,7 @@ impl ServiceCatalog {
             split_name(service).is_some_and(|(app, _)| manifests.iter().any(|manifest| manifest.name == app))
         };
         let kept = current.iter().filter(|service| service.declared && !is_replaced(&service.service));
-        let mut rights: BTreeMap<_, _> =
-            kept.map(|service| (service.service.clone(), service.allow.clone())).collect_map();
+        let mut rights: BTreeMap<_, _> = kept.map(|service| (service.service.clone(), service.allow.clone())).collect();
         for manifest in manifests {
             for (name, port) in manifest.flows.values().flat_map(|flow| &flow.settings.serves) {
                 rights.entry(full_name(&manifest.name, name)).or_default().extend(port.allow.iter().cloned());
@@ -139,7 +137,7 @@ fn first_site_service(flow: &Flow) -> Option<&str> {
 /// Names the workers on which a task that uses `service` within its site would stay pending.
 fn check_sites(service: &str, workers: &[Node]) -> Option<String> {
     let mut names: Vec<_> = workers.iter().filter(|node| node.site.is_none()).map(|node| node.name.clone()).collect();
-    names.dyn_sort();
+    names.sort();
     names.dedup();
     (!names.is_empty()).then(|| {
         format!(

@@ -150,9 +150,8 @@ async fn attempt(run_args: &Run) -> anyhow::Result<()> {
     let path = pending_path(file);
     let text = longshore_input::read_text(&path).with_context(|| format!("cannot read {}", path.display()))?;
     // The parser's error could quote the token.
-    let pending: PendingJoin = longshore_api::json::from_slice(text.as_bytes())
-        .ok()
-        .with_context(|| format!("{} is corrupt", path.display()))?;
+    let pending: PendingJoin =
+        serde_json::from_str(&text).ok().with_context(|| format!("{} is corrupt", path.display()))?;
     // A power cut may have come between the join and the removal of the token.
     let config = run::load(&run_args.config)?;
     if is_template(&config) {

@@ -42,7 +42,7 @@ pub(super) fn set(config: &mut Table, key: &str, text: &str) -> Result<(), CliEr
     for value in text.parse::<Value>().into_iter().chain([Value::from(text)]) {
         keys.insert(name.to_owned(), value);
         let changed = Table::from_iter([(section.to_owned(), Value::Table(keys.clone()))]);
-        match longshore_input::from_toml::<Config>(&changed.to_string()) {
+        match toml::from_str::<Config>(&changed.to_string()) {
             Ok(_) => {
                 config.extend(changed);
                 return Ok(());

@@ -9,7 +9,6 @@ pub(crate) mod delta;
 pub(crate) mod dns;
 pub(crate) mod docker_output;
 pub(crate) mod elf;
-pub(crate) mod json;
 pub(crate) mod messages;
 pub(crate) mod middle;
 pub(crate) mod migration;
@@ -36,7 +35,6 @@ pub(crate) const ALL: &[Target] = &[
     ("dns", dns::run),
     ("docker_output", docker_output::run),
     ("elf", elf::run),
-    ("json", json::run),
     ("messages", messages::run),
     ("middle", middle::run),
     ("migration", migration::run),

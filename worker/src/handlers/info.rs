@@ -6,7 +6,6 @@ use crate::data_dir::{LOCK_FILE, TASKS_DIR};
 use crate::socket::CurrentSession;
 use crate::tasks::{Cgroup, unix_ms};
 use longshore_archive::space::disk_fault;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::diagnostics::clock_skew_ms;
 use longshore_wire::info::{Disk, DiskLevel, MemoryInfo, NodeInfo};
 use longshore_wire::{Code, Failure, class, encode, shorten};
@@ -170,7 +169,7 @@ fn disks(data_dir: &Path) -> Vec<Disk> {
         let path = shorten(disk.mount_point().display().to_string(), MAX_STRING_BYTES);
         others.push(Disk { path, total: disk.total_space(), available: disk.available_space() });
     }
-    others.dyn_sort_by(|one, other| one.path.cmp(&other.path));
+    others.sort_by(|one, other| one.path.cmp(&other.path));
     data_disk.into_iter().chain(others).take(MAX_LIST_LEN).collect()
 }
 

@@ -14,7 +14,6 @@ use longshore_transport::{
     Carrier, DialAttempt, DialOptions, DialRace, HandshakeError, Identity, Link, Session, SessionOptions,
     client_handshake,
 };
-use longshore_util::sort::DynSort as _;
 use longshore_wire::handshake::RejectCode;
 use longshore_wire::uri::TlsVerify;
 use longshore_wire::worker::{Accepted, Attach, AttachReply};
@@ -101,7 +100,7 @@ impl Connector {
         };
         let (resolution, hinted) = tokio::join!(self.discovery.resolve_all(&self.uris), hinted);
         let mut endpoints = resolution.map_err(ConnectError::new)?.endpoints;
-        endpoints.dyn_sort_by_key(|endpoint| {
+        endpoints.sort_by_key(|endpoint| {
             let is_last_owner = owner_hint.is_some_and(|owner_hint| owner_hint.last_owner == Some(endpoint.address));
             (!is_last_owner, !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)))
         });
@@ -365,7 +364,7 @@ impl Connector {
             }
         }
         // A worker that is already on QUIC prefers QUIC endpoints.
-        endpoints.dyn_sort_by_key(|endpoint| endpoint.transport != Transport::Quic);
+        endpoints.sort_by_key(|endpoint| endpoint.transport != Transport::Quic);
         (endpoints, errors)
     }
 }

@@ -145,7 +145,7 @@ fn inherit_secrets(peer: &mut SitePeer, previous: &SitePeer) {
 async fn read(file: &Path) -> io::Result<ServiceDirectory> {
     let bytes = Zeroizing::new(tokio::fs::read(file).await?);
     // Discard the parser's message, because it might quote a secret.
-    longshore_api::json::from_slice(&bytes).map_err(|_| io::Error::other("the file is corrupt"))
+    serde_json::from_slice(&bytes).map_err(|_| io::Error::other("the file is corrupt"))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub(super) type Ports = BTreeMap<String, u16>;
 
 /// Reads a task's ports. A missing or corrupt file has none.
 pub(super) async fn load(task_dir: &Path, file: &str) -> Ports {
-    longshore_api::json::from_slice(&tokio::fs::read(task_dir.join(file)).await.unwrap_or_default()).unwrap_or_default()
+    serde_json::from_slice(&tokio::fs::read(task_dir.join(file)).await.unwrap_or_default()).unwrap_or_default()
 }
 
 pub(super) async fn store(task_dir: &Path, file: &'static str, ports: &Ports) -> io::Result<()> {

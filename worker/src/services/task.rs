@@ -7,7 +7,6 @@ use super::upstream::{self, Caller, CurrentCaller};
 use super::usage::lock;
 use super::{LocalProvider, RunCgroup, Services, socket_owner};
 use longshore_http::Routes;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::TaskId;
 use longshore_wire::service::full_name;
 use longshore_wire::task::TaskSpec;
@@ -120,7 +119,7 @@ impl TaskServices {
                 self.listen_error = Some(format!("cannot listen on a loopback port for uses.{name}: {error}"));
             }
         }
-        let current: Ports = self.listeners.iter().map(|(name, listener)| (name.clone(), listener.port)).collect_map();
+        let current: Ports = self.listeners.iter().map(|(name, listener)| (name.clone(), listener.port)).collect();
         if current != stored
             && self.listen_error.is_none()
             && let Err(error) = ports::store(&self.dir, ports::USED_FILE, &current).await

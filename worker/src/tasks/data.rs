@@ -27,7 +27,6 @@ use super::{log, request};
 use crate::data_dir::{DataDir, create_private_dir};
 use crate::users::{AppUser, AppUsers};
 use entry::{DataEntry, Record, file_name, instance_of, list_dir, touch};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::data::{DataPolicy, DataSpec, Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Digest, TaskId};
@@ -182,7 +181,7 @@ impl DataStore {
                 None => self.set_aside(&entry, Some(app_removed))?,
             }
         }
-        current.dyn_sort_by_key(|entry| (!entry.is_empty(), entry == target, entry.last_used()));
+        current.sort_by_cached_key(|entry| (!entry.is_empty(), entry == target, entry.last_used()));
         let selected = current.pop().or_else(|| fallbacks.into_iter().max_by_key(DataEntry::last_used));
         current.iter().try_for_each(|other| self.set_aside(other, None))?;
         Ok(selected)
@@ -317,7 +316,7 @@ impl DataStore {
     fn scan(&self, instance: Option<&str>) -> io::Result<Vec<DataEntry>> {
         let mut parents = [list_dir(&self.data_dir.tasks_dir())?, list_dir(&self.data_dir.aside_dir())?].concat();
         parents.retain(|parent| instance.is_none_or(|instance| instance_of(file_name(parent)) == instance));
-        parents.dyn_sort();
+        parents.sort();
         Ok(parents.iter().map(|parent| DataEntry::list_in(parent)).collect::<io::Result<Vec<_>>>()?.concat())
     }
 

@@ -368,7 +368,7 @@ fn self_command(subcommand: &str, argument: impl AsRef<OsStr>) -> Command {
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
-    Ok(longshore_api::json::from_slice(&std::fs::read(path)?)?)
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }
 
 /// Sends a line of JSON without blocking, so that a stopped peer cannot stall the sender. Errors are ignored, because

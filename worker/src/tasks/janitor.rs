@@ -8,7 +8,6 @@ use crate::budget::{Evictable, disk_usage, list_dir};
 use crate::data_dir::DataDir;
 use crate::reserve;
 use longshore_archive::space::Space;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Digest;
 use longshore_wire::data::Removal;
 use std::collections::BTreeSet;
@@ -204,7 +203,7 @@ fn find_garbage(context: &Context) -> Garbage {
 /// Selects the items to evict from a list of items with their ages: those that are too old, and those that do not fit
 /// into `budget` after the newer ones.
 fn select_evictions<T>(mut items: Vec<(Duration, T)>, mut budget: u64, size: impl Fn(&T) -> u64) -> Vec<T> {
-    items.dyn_sort_by_key(|(age, _)| *age);
+    items.sort_by_key(|(age, _)| *age);
     let mut evicted = Vec::new();
     for (age, item) in items {
         if age > MAX_AGE {

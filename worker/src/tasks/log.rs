@@ -6,7 +6,6 @@
 use super::journal::{self, Journal, JournalFields};
 use crate::data_dir::create_private_dir;
 use longshore_archive::space::Space;
-use longshore_util::sort::DynSort as _;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -27,7 +26,7 @@ pub(super) fn list_files(dir: &Path) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<_> =
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect();
-    files.dyn_sort();
+    files.sort();
     files
 }
 

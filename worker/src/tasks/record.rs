@@ -58,7 +58,7 @@ pub(super) fn read_all(dir: &DataDir) -> io::Result<Vec<(TaskId, Option<TaskMach
 }
 
 fn read(path: &Path, expected: &TaskId) -> io::Result<TaskMachine> {
-    let record: TaskFile = longshore_api::json::from_slice(&fs::read(path)?)?;
+    let record: TaskFile = serde_json::from_slice(&fs::read(path)?)?;
     if record.format > FORMAT_VERSION {
         return Err(io::Error::other(format!(
             "unsupported format version {}; this release reads up to {FORMAT_VERSION}",
@@ -97,7 +97,6 @@ pub(super) fn persist_stop(dir: &Path, epoch: Epoch, revision: u64) -> io::Resul
 /// Whether the owner with this epoch has stopped this revision. Commands of earlier owners are rejected anyway. A later
 /// owner knows of the stop unless the cluster was restored from a snapshot, in which case the task should run.
 pub(super) fn was_stopped(dir: &Path, epoch: Epoch, revision: u64) -> bool {
-    let last_stop =
-        longshore_api::json::from_slice::<(Epoch, u64)>(&fs::read(dir.join(STOP_FILE_NAME)).unwrap_or_default());
+    let last_stop = serde_json::from_slice::<(Epoch, u64)>(&fs::read(dir.join(STOP_FILE_NAME)).unwrap_or_default());
     last_stop.is_ok_and(|(stop_epoch, stop_revision)| stop_epoch == epoch && revision <= stop_revision)
 }

@@ -4,7 +4,6 @@
 //! a later run may use, and for a task without a deployment those of its current run. All functions block.
 
 use crate::data_dir::{create_private_dir, replace_file};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::deployment::NO_SECRET_VALUE;
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskSpec;
@@ -47,7 +46,7 @@ pub(super) fn is_incomplete(dir: &Path, spec: &TaskSpec) -> bool {
 /// [`io::ErrorKind::NotFound`] if a requested version is neither in `new` nor stored. Nothing is written in that case.
 pub(super) fn add(dir: &Path, new: Vec<SecretValue>, requested: &Versions, in_use: &Versions) -> io::Result<Versions> {
     let stored = read(dir)?;
-    let mut all: BTreeMap<_, _> = stored.iter().cloned().chain(new).map(|secret| (key(&secret), secret)).collect_map();
+    let mut all: BTreeMap<_, _> = stored.iter().cloned().chain(new).map(|secret| (key(&secret), secret)).collect();
     if let Some((name, _)) = requested.iter().find(|key| !all.contains_key(key)) {
         return Err(not_found(name));
     }
@@ -102,7 +101,7 @@ fn not_found(name: &str) -> io::Error {
 fn read(dir: &Path) -> io::Result<Vec<SecretValue>> {
     match fs::read(dir.join(FILE_NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        bytes => Ok(longshore_api::json::from_slice(&bytes?).unwrap_or_default()),
+        bytes => Ok(serde_json::from_slice(&bytes?).unwrap_or_default()),
     }
 }
 

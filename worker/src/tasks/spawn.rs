@@ -14,7 +14,6 @@ use super::{Context, secrets};
 use crate::services::{RunEndpoints, address_variable};
 use crate::users::{AppUser, UnixIdentity};
 use longshore_archive::template::Rendered;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::{check_name, is_installed};
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
@@ -192,7 +191,7 @@ pub(super) fn draft_plan(
     let launch = task_launch_spec(spec, context, rendered)?;
     let id = format!("{}-{}", spec.task, Ulid::generate());
     let addresses = context.services.addresses(spec).map_err(SpawnError::Service)?;
-    let uses = addresses.into_iter().map(|(name, address)| (name, address.port())).collect_map();
+    let uses = addresses.into_iter().map(|(name, address)| (name, address.port())).collect();
     let mut plan = RunPlan {
         cgroup: Cgroup::for_run(&id),
         id,

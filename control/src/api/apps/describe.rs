@@ -4,7 +4,6 @@ use crate::api::services::{describe_served_port, describe_upstream};
 use longshore_api::apps as api;
 use longshore_archive::workload_digest;
 use longshore_state::{App, AppVersion, VersionWarning};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::health::{HealthCheck, Probe};
@@ -30,9 +29,9 @@ pub(super) fn details(app: &App) -> Option<api::AppDetails> {
         version,
         sha256: digest.to_string(),
         size,
-        flows: manifest.flows.iter().map(|(name, definition)| (name.clone(), flow(definition.clone()))).collect_map(),
+        flows: manifest.flows.iter().map(|(name, definition)| (name.clone(), flow(definition.clone()))).collect(),
         runtime: manifest.runtime.clone(),
-        requests: manifest.requests.clone().into_iter().map(request).collect_map(),
+        requests: manifest.requests.clone().into_iter().map(request).collect(),
         files: Vec::new(),
         files_error: None,
         versions: app.versions.values().map(app_version).collect(),
@@ -64,8 +63,8 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
         sha256: version.digest.to_string(),
         size: version.size,
         installed: version.installed_ms,
-        args: version.manifest.flows.iter().map(|(name, flow)| (name.clone(), flow.args.clone())).collect_map(),
-        workloads: version.manifest.flows.keys().filter_map(workload).collect_map(),
+        args: version.manifest.flows.iter().map(|(name, flow)| (name.clone(), flow.args.clone())).collect(),
+        workloads: version.manifest.flows.keys().filter_map(workload).collect(),
         warning: version.warning.map(version_warning),
     }
 }
@@ -136,13 +135,13 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         topic_rights: topic_rights
             .into_iter()
             .map(|(topic, rights)| (topic, rights.iter().map(ToString::to_string).collect()))
-            .collect_map(),
+            .collect(),
         keys: (keys == KeyScope::Site).then(|| "site".to_owned()),
         secrets: secrets.into_iter().collect(),
         registry_login,
         watch_digest: watch_digest.map(|digest| digest.to_string()),
-        serves: serves.into_iter().map(|(name, port)| (name, describe_served_port(port))).collect_map(),
-        uses: uses.into_iter().map(|(name, upstream)| (name, describe_upstream(upstream))).collect_map(),
+        serves: serves.into_iter().map(|(name, port)| (name, describe_served_port(port))).collect(),
+        uses: uses.into_iter().map(|(name, upstream)| (name, describe_upstream(upstream))).collect(),
     }
 }
 

@@ -96,7 +96,7 @@ impl Recording {
     /// Whether the request had no effect and no final result: the cluster was unavailable, or the request was
     /// malformed, for example an interrupted upload.
     fn is_retryable(&self) -> bool {
-        let problem = || longshore_api::json::from_slice::<longshore_api::Problem>(self.body.as_ref()?).ok();
+        let problem = || serde_json::from_slice::<longshore_api::Problem>(self.body.as_ref()?).ok();
         matches!(self.status, 400 | 422 | 500..)
             && problem().is_some_and(|problem| problem.outcome == longshore_api::Outcome::NotDone)
     }

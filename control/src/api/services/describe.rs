@@ -8,7 +8,6 @@ use longshore_api::services::{
 };
 use longshore_http::convert;
 use longshore_state::{ServiceProvider, ServiceUser, State};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::service::{ServicePath, UpstreamUsage, split_name};
 use std::collections::{BTreeMap, HashSet};
 
@@ -75,9 +74,9 @@ impl Report {
     /// Returns the totals and the first `limit` providers and users, starting with those that have a problem.
     pub(super) fn details(mut self, limit: usize) -> ServiceDetails {
         let summary = self.summary();
-        self.providers.dyn_sort_by_key(|task| (task.ready, task.node_name.clone(), task.task.clone()));
+        self.providers.sort_by_cached_key(|task| (task.ready, task.node_name.clone(), task.task.clone()));
         self.providers.truncate(limit);
-        self.users.dyn_sort_by_key(|task| {
+        self.users.sort_by_cached_key(|task| {
             (task.failure.is_none(), task.problem.is_none(), task.node_name.clone(), task.task.clone())
         });
         self.users.truncate(limit);

@@ -8,7 +8,6 @@ use longshore_api::nodes::NodeState;
 use longshore_api::status::{Acknowledged, DashboardUrl, ProblemKind, Severity, Status, StatusGroup, StatusProblem};
 use longshore_http::convert;
 use longshore_state::{IncidentKey, Node, Selector, list_names};
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::{NodeId, shorten};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -75,7 +74,7 @@ impl<'a> Viewer<'a> {
             problems: merged.iter().take(limit).map(|cases| self.describe(cases)).collect(),
             critical,
             warnings: merged.len() - critical,
-            groups: groups.into_iter().map(|(value, group)| (value.to_owned(), group.describe())).collect_map(),
+            groups: groups.into_iter().map(|(value, group)| (value.to_owned(), group.describe())).collect(),
             more_groups,
             dashboards: self.dashboards(),
         }
@@ -215,7 +214,7 @@ impl<'a> Viewer<'a> {
             }
         }
         let mut groups = Vec::from_iter(groups);
-        groups.dyn_sort_by_key(|(value, group)| (Reverse((group.is_critical, group.problems.total())), *value));
+        groups.sort_by_key(|(value, group)| (Reverse((group.is_critical, group.problems.total())), *value));
         groups
     }
 
@@ -229,7 +228,7 @@ impl<'a> Viewer<'a> {
             url: format!("{url}/ui/"),
         });
         let mut others: Vec<_> = others.collect();
-        others.dyn_sort_by(|one, other| one.name.cmp(&other.name));
+        others.sort_by(|one, other| one.name.cmp(&other.name));
         others
     }
 }
@@ -251,7 +250,7 @@ fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
     for mut cases in lists {
         if matches!(cases[0].headline, Headline::Workers { .. }) {
             // Two owners may report a worker while it moves between them.
-            cases.dyn_sort_by_key(|case| case.scope.workers());
+            cases.sort_by_key(|case| case.scope.workers());
             cases.dedup_by_key(|case| case.scope.workers());
             if cases.len() <= MAX_SEPARATE_WORKERS {
                 merged.extend(cases.into_iter().map(|case| vec![case]));
@@ -260,7 +259,7 @@ fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
         }
         merged.push(cases);
     }
-    merged.dyn_sort_by_key(|cases| !is_critical(cases[0]));
+    merged.sort_by_key(|cases| !is_critical(cases[0]));
     merged
 }
 

@@ -6,7 +6,6 @@
 
 use longshore_state::{Change, History, HistoryItem, NodeView, Roster, State};
 use longshore_storage::{Position, SnapshotMetadata};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::NodeId;
 use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
@@ -129,7 +128,7 @@ impl MembershipView {
         let role = |node: &NodeId| {
             if members.voters.iter().any(|voters| voters.contains(node)) { RaftRole::Voter } else { RaftRole::Learner }
         };
-        let roles = members.nodes.iter().map(|node| (*node, role(node))).collect_map();
+        let roles = members.nodes.iter().map(|node| (*node, role(node))).collect();
         Self {
             applied: meta.applied,
             roster: state.nodes().roster(),

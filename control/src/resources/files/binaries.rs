@@ -10,7 +10,6 @@ use crate::resources::upload::TempFile;
 use longshore_archive::Hashing;
 use longshore_delta::Sketch;
 use longshore_storage::DiskSpace;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Digest;
 use std::cmp::Reverse;
 use std::fs::{self, File};
@@ -68,7 +67,7 @@ impl Binaries {
         for (prefix, limit) in [(prefix.as_str(), MAX_BINARIES_PER_ARCH), ("", MAX_BINARIES)] {
             let mut others = self.paths_where(|name| name.starts_with(prefix));
             others.retain(|other| *other != path);
-            others.dyn_sort_by_key(|other| Reverse(modified(other)));
+            others.sort_by_cached_key(|other| Reverse(modified(other)));
             others.iter().skip(limit - 1).try_for_each(fs::remove_file)?;
         }
         Ok(())

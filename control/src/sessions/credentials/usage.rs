@@ -6,7 +6,6 @@ use crate::peers::Peers;
 use longshore_spawn::JoinSet;
 use longshore_state::{Credential, State};
 use longshore_transport::Keyring;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::peer::{CredentialReport, CredentialUse, CredentialUseRequest};
 use longshore_wire::{Code, DecodeError, Failure, NodeId, Role, class, decode, encode};
 use std::collections::{BTreeMap, BTreeSet};
@@ -128,7 +127,7 @@ impl UsageReport {
                     merged.sessions += usage.sessions;
                     merged.last_used_ms = merged.last_used_ms.max(usage.last_used_ms);
                     merged.nodes.extend(usage.nodes);
-                    merged.nodes.dyn_sort();
+                    merged.nodes.sort();
                     merged.nodes.dedup();
                 }
             }
@@ -166,7 +165,7 @@ impl UsageReport {
             }
         }
         nodes.extend(self.workers.get(&key(secret)).into_iter().flatten());
-        nodes.dyn_sort();
+        nodes.sort();
         nodes.dedup();
         nodes
     }

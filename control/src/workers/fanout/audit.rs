@@ -6,7 +6,6 @@ use super::FanOutRequest;
 use crate::consensus::Group;
 use crate::consensus::audit::mark_audited;
 use longshore_state::{Category, MAX_NODES_PER_COMMAND, NewEvent};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::data::{DataFilter, DataRequest};
 use longshore_wire::data_transfer::{DataLoad, DataTransfer};
 use longshore_wire::file::FileWrite;
@@ -59,7 +58,7 @@ pub(super) fn record_start(group: &Group, request: &FanOutRequest) -> Option<Out
     let kind = event.kind().to_owned();
     let action_id = Ulid::generate().to_string();
     group.record_request(caller, &event.with("action", &action_id), workers);
-    let not_done: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, Outcome::Unknown)).collect_map();
+    let not_done: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, Outcome::Unknown)).collect();
     let count = not_done.len();
     Some(OutcomeRecorder {
         group: group.clone(),

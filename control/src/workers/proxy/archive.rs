@@ -6,7 +6,6 @@ use crate::resources::blobs::{SendOptions, push_file, send_file_with};
 use crate::resources::deltas::{DeltaFiles, Deltas};
 use longshore_state::State;
 use longshore_transport::Stream;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::file::DeltaGet;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::worker::ArchiveHead;
@@ -139,7 +138,7 @@ fn rank_bases(state: &State, request: &DeltaGet) -> Vec<Digest> {
             bases.extend(offered.map(|version| (version.version.abs_diff(target.version), version.digest)));
         }
     }
-    bases.dyn_sort();
+    bases.sort();
     bases.into_iter().map(|(_, digest)| digest).collect()
 }
 

@@ -4,7 +4,6 @@
 use super::extents::Extents;
 use super::{TarError, check_space};
 use crate::Hashing;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::data_transfer::PackedTar;
 use rustix::fs::{Dir, Mode, OFlags, openat, readlinkat};
 use std::collections::HashMap;
@@ -94,7 +93,7 @@ impl<W: Write> Packer<W> {
             names.push(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned());
         }
         names.retain(|name| name != "." && name != "..");
-        names.dyn_sort();
+        names.sort();
         Ok(names)
     }
 

@@ -1,7 +1,6 @@
 //! Finds the directories that make an app exceed a limit.
 
 use crate::path;
-use longshore_util::sort::DynSort as _;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
@@ -49,7 +48,7 @@ fn describe<'a>(files: impl Iterator<Item = (&'a str, u64)>, format_amount: impl
         }
     }
     largest.retain(|(_, total)| *total > 0);
-    largest.dyn_sort_by_key(|(dir, total)| (Reverse(*total), *dir));
+    largest.sort_by_key(|(dir, total)| (Reverse(*total), *dir));
     largest.truncate(MAX_LISTED);
     let listed: Vec<String> = largest.iter().map(|(dir, total)| format!("{dir} ({})", format_amount(*total))).collect();
     listed.join(", ")

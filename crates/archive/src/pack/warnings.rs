@@ -4,7 +4,6 @@ use super::collect::Selection;
 use crate::app_toml::APP_TOML;
 use crate::troy::MAIN_TROY;
 use crate::{Limits, link, manifest, path};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::app::{FileEntry, MANIFEST_NAME, Manifest};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -27,7 +26,7 @@ const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist
 pub(super) fn find(selection: &Selection, manifest: &Manifest) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = manifest.files.iter().collect();
-    files.dyn_sort_by_key(|file| path::parents(&file.path).count());
+    files.sort_by_key(|file| path::parents(&file.path).count());
     let kinds = [
         excluded_file_warnings(selection),
         private_file_warnings(selection, manifest, &files),

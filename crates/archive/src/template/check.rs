@@ -4,7 +4,6 @@ use super::engine::{Context, Engine, Syntax};
 use super::{Inputs, MAX_ENV_BYTES, RenderError, Template, TemplateError, Templates};
 use crate::app_toml::suggestion;
 use crate::path;
-use longshore_util::sort::CollectMap as _;
 use minijinja::Value;
 use minijinja::value::Serde;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +79,7 @@ pub(crate) fn check_templates(
     secrets: &[&str],
     uses: &[&String],
 ) -> Result<Findings, TemplateError> {
-    let services = uses.iter().map(|name| ((*name).clone(), SocketAddr::from((Ipv4Addr::LOCALHOST, 1)))).collect_map();
+    let services = uses.iter().map(|name| ((*name).clone(), SocketAddr::from((Ipv4Addr::LOCALHOST, 1)))).collect();
     let mut inputs = Inputs { args: args.clone(), services, ..Inputs::default() };
     let defaults = inputs.context();
     // The placeholder "1" is valid as a string, as a number and as a boolean.

@@ -7,7 +7,6 @@
 use super::engine::Syntax;
 use super::{Inputs, MAX_SOURCE_BYTES, RenderError, Rendered, TemplateError, Templates};
 use crate::{ArchiveError, Limits, link, manifest};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::{Flow, MANIFEST_NAME};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -71,7 +70,7 @@ pub fn outdated_archive_warnings(
     let by_path: HashMap<_, _> = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
     let template_paths = |flow: &Flow| -> BTreeMap<String, String> {
         let files = flow.settings.files.iter();
-        files.filter_map(|(name, path)| Some((name.clone(), link::resolve(&by_path, path)?))).collect_map()
+        files.filter_map(|(name, path)| Some((name.clone(), link::resolve(&by_path, path)?))).collect()
     };
     let flows: Vec<_> = manifest
         .flows

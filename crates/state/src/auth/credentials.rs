@@ -11,7 +11,6 @@ use crate::auth::replacements::Succession;
 use crate::nodes::record::StoredSecret;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use imbl::OrdMap;
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS, Verifier};
 use longshore_wire::level::IDENTITY;
 use longshore_wire::{Code, Failure, Labels, NodeId, Role};
@@ -143,7 +142,7 @@ impl Auth {
             }
         }
         let mut banned: BTreeMap<_, _> =
-            with_revoked.difference(&with_valid).map(|node| (*node, REVOKED_MESSAGE)).collect_map();
+            with_revoked.difference(&with_valid).map(|node| (*node, REVOKED_MESSAGE)).collect();
         if let Some(cluster) = self.nodes.cluster() {
             banned.extend(cluster.replaced.iter().map(|node| (*node, REPLACED_MESSAGE)));
         }
@@ -244,7 +243,7 @@ impl Auth {
             return Err(Failure::new(Code::Conflict, message));
         }
         secret.retired_ms = Some(ctx.now_ms);
-        credential.secrets.dyn_sort_by_key(|secret| (secret.retired_ms.is_none(), secret.number));
+        credential.secrets.sort_by_key(|secret| (secret.retired_ms.is_none(), secret.number));
         credential.prune_retired_secrets();
         Ok(Reply::Done)
     }

@@ -6,7 +6,6 @@
 use crate::auth::Auth;
 use crate::auth::tokens::Token;
 use crate::outcome::{Outcome, Reply};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -74,7 +73,7 @@ impl Auth {
         if spent.len() <= MAX_SPENT_TOKENS {
             return;
         }
-        spent.dyn_sort_by_key(|(spent_ms, _)| *spent_ms);
+        spent.sort_by_key(|(spent_ms, _)| *spent_ms);
         spent.truncate(spent.len() - MAX_SPENT_TOKENS);
         let names = Vec::from_iter(spent.into_iter().map(|(_, name)| name.clone()));
         self.remove_tokens(&names);

@@ -5,7 +5,6 @@ use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::nodes::record::Node;
 use crate::outcome::ApplyContext;
 use imbl::ordmap::DiffItem;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::{Code, Failure};
 
@@ -77,7 +76,7 @@ impl Flows {
             return vec![named];
         }
         let mut of_flow: Vec<&Instance> = self.instances().filter(is_active).filter(|it| it.flow == name).collect();
-        of_flow.dyn_sort_by_key(|it| it.revision);
+        of_flow.sort_by_key(|it| it.revision);
         of_flow
     }
 }

@@ -5,7 +5,6 @@ use crate::flows::Flows;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::Flow;
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, NO_SECRET_VALUE, Phase, Trial, WaveWait};
@@ -322,7 +321,7 @@ impl Flows {
         let spec_of = |task: &Task| {
             let declared = self.declared_secrets(instance, task.version);
             let versions = declared.map(|name| (name.clone(), secrets.get(name).copied().unwrap_or(NO_SECRET_VALUE)));
-            Some(TaskSpec { secrets: versions.collect_map(), ..self.task_spec(task)? })
+            Some(TaskSpec { secrets: versions.collect(), ..self.task_spec(task)? })
         };
         let fallback = |number| {
             let mut earlier = task.clone();

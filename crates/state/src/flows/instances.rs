@@ -8,7 +8,6 @@ use crate::flows::record::{AppVersion, DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::{Flow, check_name};
 use longshore_wire::data::{DataPolicy, DataSpec};
 use longshore_wire::deployment::Window;
@@ -278,7 +277,7 @@ fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failur
 
 /// The flow's arguments with their provided values, or else their defaults.
 pub(crate) fn fill_args(provided: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
-    flow.args.iter().map(|(name, default)| (name.clone(), provided.get(name).unwrap_or(default).clone())).collect_map()
+    flow.args.iter().map(|(name, default)| (name.clone(), provided.get(name).unwrap_or(default).clone())).collect()
 }
 
 /// The names of required arguments that were not provided.

@@ -10,7 +10,6 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::data::is_default;
 use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::task::TaskState;
@@ -218,7 +217,7 @@ impl Flows {
         let mut copy = instance.clone();
         if instance.specs.is_empty() && self.level() >= TASK_CONFIG {
             let used = self.specs_in_use(instance).into_iter();
-            copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect_map();
+            copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect();
             copy.spec = Some(instance.version);
             copy.previous_spec = instance.previous;
         }
@@ -257,7 +256,7 @@ impl Flows {
     pub(crate) fn choose_specs_again(&mut self, ctx: ApplyContext) {
         for mut instance in self.active_instances().cloned().collect::<Vec<_>>() {
             let mut specs: Vec<_> = instance.specs.values_mut().collect();
-            specs.dyn_sort_by_key(|spec| spec.chosen_revision);
+            specs.sort_by_key(|spec| spec.chosen_revision);
             for spec in specs {
                 spec.chosen_revision = self.next_revision(ctx);
             }

@@ -8,7 +8,6 @@ use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
 use crate::nodes::registry::stale_epoch_error;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::deployment::{Phase, WaveWait};
 use longshore_wire::level::INCIDENTS;
 use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
@@ -165,7 +164,7 @@ impl Flows {
             let adopter = if has_valid_id { self.adopting_instance(worker, status) } else { None };
             if tasks.remove(&status.task) || adopter.is_some_and(|instance| adopting.insert(&instance.name)) {
                 status.partitions.retain(|partition| *partition < MAX_PARTITIONS);
-                status.partitions.dyn_sort();
+                status.partitions.sort();
                 status.partitions.dedup();
                 status.partitions.shrink_to_fit();
                 self.trim_status(status);
@@ -215,7 +214,7 @@ impl Flows {
             }
             let secrets = std::mem::take(&mut reported.secrets).into_iter();
             let valid = secrets.filter(|(declared, _)| declared.len() <= MAX_DECLARED_SECRET_BYTES);
-            reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect_map();
+            reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect();
         }
     }
 
@@ -250,7 +249,7 @@ impl Flows {
         gone: Option<&[TaskId]>,
         ended: &[(TaskId, u64)],
     ) -> Vec<(&Task, TaskChange)> {
-        let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect_map();
+        let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect();
         let is_ahead = |status: &TaskStatus, task: &Task| {
             (status.revision, status.update) > (task.revision, task.update)
                 && status.revision <= self.nodes().last_revision

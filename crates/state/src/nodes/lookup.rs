@@ -5,7 +5,6 @@
 
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::{Code, Failure, NodeId, Role, ShortId};
 use std::collections::BTreeSet;
 
@@ -41,7 +40,7 @@ impl Nodes {
     /// The same as [`Self::find_node`].
     pub fn find_machine(&self, text: &str) -> Result<Vec<&Node>, Failure> {
         let mut found = self.candidates(text);
-        found.dyn_sort_by_key(|node| node.is_worker());
+        found.sort_by_key(|node| node.is_worker());
         match found.as_slice() {
             [_] => Ok(found),
             [control, worker] if self.other_role(control).is_some_and(|other| other.id == worker.id) => Ok(found),

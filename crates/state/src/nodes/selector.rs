@@ -29,7 +29,6 @@ mod trusted;
 
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::task::NodeState;
 use longshore_wire::{Code, Failure};
 use number::Number;
@@ -183,7 +182,7 @@ impl Nodes {
     /// The nodes that a selector matches, sorted by name.
     pub fn select(&self, selector: &Selector) -> Vec<&Node> {
         let mut nodes: Vec<&Node> = self.iter().filter(|node| selector.matches(node, self.node_state(node))).collect();
-        nodes.dyn_sort_by(|a, b| (&a.name, a.short_id).cmp(&(&b.name, b.short_id)));
+        nodes.sort_by(|a, b| (&a.name, a.short_id).cmp(&(&b.name, b.short_id)));
         nodes
     }
 }

@@ -7,7 +7,6 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::drain::StrandedInstance;
 use longshore_wire::resources::Resources;
 use longshore_wire::task::{DesiredNodeState, NodeState};
@@ -98,7 +97,7 @@ impl State {
             }
         }
         for nodes in skipped.values_mut() {
-            nodes.dyn_sort_by_key(|node| &node.name);
+            nodes.sort_by_key(|node| &node.name);
         }
         skipped
     }

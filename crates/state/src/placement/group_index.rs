@@ -8,7 +8,6 @@ use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::{NodeId, ShortId};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -114,7 +113,7 @@ impl Members {
                 Occupancy::Data(location) => group.vacant.push(location),
             }
         }
-        group.vacant.dyn_sort_by_key(|location| location.preference());
+        group.vacant.sort_by_key(|location| location.preference());
         group
     }
 

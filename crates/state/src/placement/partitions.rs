@@ -9,7 +9,6 @@ use crate::flows::assign::Move;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::machine::State;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use std::cmp::Reverse;
 
@@ -25,7 +24,7 @@ pub(super) fn plan(
     let mut active: Vec<&Task> =
         on_ready_workers().map(|(task, _)| task).filter(|task| !task.state().is_final()).collect();
     // The tasks with the most partitions get the larger shares, which minimizes moves.
-    active.dyn_sort_by_key(|task| Reverse(task.partitions.len()));
+    active.sort_by_key(|task| Reverse(task.partitions.len()));
     let partition_count = free.len() + active.iter().map(|task| task.held_partitions().count()).sum::<usize>();
     let new = choose_workers(partition_count.saturating_sub(active.len()));
     let tasks = active.len() + new.len();

@@ -5,7 +5,6 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::nodes::selector::{LabelLookup, Selector};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::resources::Resources;
 use std::collections::BTreeMap;
 
@@ -51,7 +50,7 @@ impl Requirements {
                         && (&spec.selector, &spec.per) != (&instance.selector, &instance.per)
                 })
                 .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))
-                .collect_map(),
+                .collect(),
         })
     }
 

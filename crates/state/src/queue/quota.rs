@@ -4,7 +4,6 @@
 
 use super::Queue;
 use super::record::{End, Entry, Request, Target};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::level::RIGHTS;
 use longshore_wire::{Code, Failure, encode};
 
@@ -135,7 +134,7 @@ impl Queue {
         if let Some(limit) = usage.exceeded(quota) {
             return Err(limit);
         }
-        finished.dyn_sort_by_key(|entry| entry.finished_ms);
+        finished.sort_by_key(|entry| entry.finished_ms);
         let mut evicted = Vec::new();
         for entry in finished.into_iter().rev() {
             usage = usage.plus(entry);

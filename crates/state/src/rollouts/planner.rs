@@ -14,7 +14,6 @@
 
 use super::stage::{Skip, Stage};
 use crate::flows::rollout::TurnResult;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use std::collections::BTreeMap;
 
@@ -215,7 +214,7 @@ pub(super) fn next_wave(input: &Input) -> Wave {
     let is_testing = input.policy.canaries.is_some();
     let mut eligible = in_turns(eligible);
     // Broken tasks go first, except as canaries, where they would prove nothing. The sort is stable.
-    eligible.dyn_sort_by_key(|member| {
+    eligible.sort_by_key(|member| {
         let is_ready = member.availability == Availability::Ready;
         if is_testing { !is_ready } else { is_ready }
     });
@@ -267,7 +266,7 @@ fn in_turns<'a>(members: Vec<&'a Member<'a>>) -> Vec<&'a Member<'a>> {
         turns.push((if member.site.is_some() { *count } else { 0 }, member));
         *count += 1;
     }
-    turns.dyn_sort_by_key(|(turn, _)| *turn);
+    turns.sort_by_key(|(turn, _)| *turn);
     turns.into_iter().map(|(_, member)| member).collect()
 }
 

@@ -19,7 +19,6 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::timers::{Timer, Timers};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Cause;
@@ -86,7 +85,7 @@ impl<'a> Survey<'a> {
         let is_leaving = BTreeSet::from_iter(removed.iter().copied());
         tasks.retain(|(_, node)| !is_leaving.contains(&node.id));
         // Tasks that are not on the instance's specification come first, so earlier canaries are used again.
-        tasks.dyn_sort_by_key(|(task, node)| (task.running_spec() == instance.spec(), node.short_id));
+        tasks.sort_by_key(|(task, node)| (task.running_spec() == instance.spec(), node.short_id));
 
         let relapsed = tasks.iter().filter(|(task, _)| self.has_relapsed(task)).count();
         let can_be_canary = self.canary_matcher();

@@ -3,7 +3,6 @@
 use super::index::ServiceIndex;
 use crate::machine::State;
 use crate::nodes::record::Node;
-use longshore_util::sort::{CollectMap as _, DynSort as _};
 use longshore_wire::service::{PairSecret, Reach, ServiceDirectory, SitePeer, Upstream};
 use longshore_wire::{ClusterUri, NodeId, encode};
 use std::collections::BTreeSet;
@@ -107,7 +106,7 @@ impl ServiceIndex {
         let mut directory = ServiceDirectory { index: self.applied, ..ServiceDirectory::default() };
         let Some(member) = self.members.get(&worker) else { return directory };
         let rights = |service: &str| Some((service.to_owned(), self.rights.get(service)?.clone()?));
-        directory.rights = member.services().filter_map(rights).collect_map();
+        directory.rights = member.services().filter_map(rights).collect();
         // The worker's record may stem from another session than this one.
         let Some(own) = member.identity.as_ref().filter(|own| *own.credential == *credential) else { return directory };
         directory.site = Some(own.site.to_string());
@@ -123,7 +122,7 @@ impl ServiceIndex {
                 continue;
             }
             let mut pair = [(worker, &*own.credential, &own.salt), (node, &*peer.credential, &peer.salt)];
-            pair.dyn_sort();
+            pair.sort();
             let secret =
                 if peer.may_hold_old_secrets { None } else { derive(&encode(&(PAIR_CONTEXT, &*own.site, pair))) };
             directory.peers.push(SitePeer {

@@ -2,7 +2,6 @@
 
 use super::{QuotaRule, Stamp, Topic, Topics};
 use imbl::OrdMap;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::outbox::OutboxBatch;
 use longshore_wire::topic::NewRecord;
 use longshore_wire::{Failure, NodeId, RequestId};
@@ -110,7 +109,7 @@ fn evict(streams: &mut Streams, max: usize) {
         return;
     }
     let mut newest_first = Vec::from_iter(streams.iter());
-    newest_first.dyn_sort_by_key(|(_, stream)| Reverse(stream.used));
+    newest_first.sort_by_key(|(_, stream)| Reverse(stream.used));
     let mut counts = BTreeMap::<NodeId, usize>::new();
     let mut ranked = Vec::new();
     for (id, stream) in newest_first {
@@ -118,7 +117,7 @@ fn evict(streams: &mut Streams, max: usize) {
         ranked.push((*rank, *id, *stream));
         *rank += 1;
     }
-    ranked.dyn_sort_by_key(|(rank, ..)| *rank);
+    ranked.sort_by_key(|(rank, ..)| *rank);
     *streams = ranked.into_iter().take(max - max / 4).map(|(_, id, stream)| (id, stream)).collect();
 }
 

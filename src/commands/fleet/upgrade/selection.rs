@@ -4,7 +4,6 @@ use super::binaries::{self, Binary};
 use super::{Rollout, Target, failure_line, is_unreachable};
 use crate::output;
 use longshore_api::{Code, Outcome};
-use longshore_util::sort::DynSort as _;
 use std::collections::HashMap;
 
 impl Rollout<'_> {
@@ -49,7 +48,7 @@ impl Rollout<'_> {
             }
         }
         let mut unmatched: Vec<Target> = unmatched.into_values().collect();
-        unmatched.dyn_sort_by(|a, b| a.name.cmp(&b.name));
+        unmatched.sort_by(|a, b| a.name.cmp(&b.name));
         for node in unmatched {
             let detail =
                 format!("no file matches the node's architecture, {}", node.arch.as_deref().unwrap_or("unknown"));

@@ -2,7 +2,6 @@
 
 use super::Site;
 use crate::socket::CurrentSession;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::service::ServiceDirectory;
 use longshore_wire::{ClusterUri, Transport, class, encode};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -97,7 +96,7 @@ fn choose<'a>(wildcard: IpAddr, assigned: impl IntoIterator<Item = (&'a str, IpA
         Some((VIRTUAL_INTERFACES.iter().any(|prefix| interface.starts_with(prefix)), kind, ip))
     };
     let mut ranked: Vec<(bool, u8, IpAddr)> = assigned.into_iter().filter_map(rank).collect();
-    ranked.dyn_sort();
+    ranked.sort();
     ranked.dedup();
     if ranked.is_empty() {
         return vec![Ipv4Addr::LOCALHOST.into()];

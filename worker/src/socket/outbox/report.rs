@@ -2,7 +2,6 @@
 
 use super::{Outbox, unix_ms};
 use crate::socket::uplink::is_live;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::outbox::{MAX_REPORTED_BACKLOGS, OutboxBacklog};
 use longshore_wire::{Code, class, encode};
 use std::cmp::Reverse;
@@ -93,7 +92,7 @@ fn backlogs(outbox: &Outbox, reported: Option<&[OutboxBacklog]>) -> Vec<OutboxBa
     backlogs.retain(|backlog| {
         backlog.blocked.is_some() || backlog.oldest_ms.is_some_and(is_old) || may_be_expected(backlog)
     });
-    backlogs.dyn_sort_by_key(|backlog| Reverse(backlog.blocked.is_some()));
+    backlogs.sort_by_key(|backlog| Reverse(backlog.blocked.is_some()));
     backlogs.truncate(MAX_REPORTED_BACKLOGS);
     backlogs
 }

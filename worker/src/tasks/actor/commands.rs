@@ -6,7 +6,6 @@ use crate::tasks::clock::boot_ms;
 use crate::tasks::machine::{EventLosses, MAX_STOP_TIMEOUT_MS, TaskMachine, stop_timeout_ms};
 use crate::tasks::secrets::{self, Versions};
 use crate::tasks::{blocking, record};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::app::check_name;
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
 use longshore_wire::secret::SecretValue;
@@ -83,7 +82,7 @@ impl Actor {
             let stored = self.store_secrets(&id, values, requested.cloned().collect()).await?;
             // The owner does not send these values, so waiting for it to resend them would never end.
             let lost = needed.difference(&stored).filter(|(name, _)| !mentioned.contains_key(name));
-            machine.update_all_secrets(&lost.map(|(name, _)| (name.clone(), NO_SECRET_VALUE)).collect_map());
+            machine.update_all_secrets(&lost.map(|(name, _)| (name.clone(), NO_SECRET_VALUE)).collect());
         }
         self.commit(machine).await
     }

@@ -5,7 +5,6 @@ use super::Archives;
 use crate::download::LocalBase;
 use longshore_archive::{Limits, layout, parse_manifest};
 use longshore_delta::Base;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, MANIFEST_NAME};
 use rustix::fs::{Mode, OFlags};
@@ -30,7 +29,7 @@ impl Archives {
         }
         let state = self.state();
         let mut digests = Vec::from_iter(cached.union(&state.running).copied());
-        digests.dyn_sort_by_key(|digest| Reverse((state.running.contains(digest), state.last_used.get(digest))));
+        digests.sort_by_key(|digest| Reverse((state.running.contains(digest), state.last_used.get(digest))));
         let base = |digest| LocalBase { digest, path: self.path(digest), open: UnpackedArchive::open };
         digests.into_iter().take(MAX_OFFERED_BASES).map(base).collect()
     }

@@ -3,7 +3,6 @@
 use super::base::app_name;
 use super::{Archives, CacheState};
 use crate::budget::Evictable;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -56,7 +55,7 @@ impl Archives {
         if unused.is_empty() {
             return Vec::new();
         }
-        unused.dyn_sort();
+        unused.sort();
         let mut apps = BTreeSet::from_iter(claimed.iter().map(|(_, digest)| app_name(&self.path(*digest))));
         let now = SystemTime::now();
         let describe = |(idle_time, digest)| {

@@ -139,8 +139,8 @@ impl DataEntry {
     pub(super) fn read_record(&self) -> io::Result<Record> {
         // The maximum revision exempts data with a corrupt record from all removals.
         let corrupt = Record { revision: u64::MAX, ..Record::default() };
-        let stored = read_if_exists(&self.record_path())?
-            .map(|bytes| longshore_api::json::from_slice(&bytes).unwrap_or(corrupt));
+        let stored =
+            read_if_exists(&self.record_path())?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or(corrupt));
         let mut record = stored.unwrap_or_default();
         // Release 0.1.0 may have used the directory since. The plan of the last run has that revision.
         if let Some(revision) =
@@ -164,7 +164,7 @@ impl DataEntry {
 
     /// Extracts the task's revision from a serialized run plan, if the plan belongs to this entry's app.
     fn revision_from_plan(&self, plan: &[u8]) -> Option<u64> {
-        let plan: crate::tasks::guard::RunPlan = longshore_api::json::from_slice(plan).ok()?;
+        let plan: crate::tasks::guard::RunPlan = serde_json::from_slice(plan).ok()?;
         let variable = |key: &str| plan.launch.env.iter().find(|(name, _)| name == key)?.1.to_str();
         if variable("LONGSHORE_APP")? != self.app {
             return None;

@@ -93,8 +93,7 @@ impl Supervisor {
             })
             .await?;
         // Other tools write comments too.
-        staging.lineage =
-            job.unpack().await?.and_then(|comment| longshore_api::json::from_slice(comment.as_bytes()).ok());
+        staging.lineage = job.unpack().await?.and_then(|comment| serde_json::from_str(&comment).ok());
         self.with_context(move |context| {
             drop(process);
             context.data.install(&staging, &request)

@@ -119,7 +119,7 @@ impl Request {
         if body.trim_ascii().is_empty() {
             return Ok(Value::Null);
         }
-        longshore_api::json::from_slice(&body).map_err(Error::no_response)
+        serde_json::from_slice(&body).map_err(Error::no_response)
     }
 
     /// Sends a request after which the connection carries the input and output of a process.
@@ -184,7 +184,7 @@ impl Response {
             return Ok(self);
         }
         let body = self.bytes(MAX_JSON_BYTES).await?;
-        let json: Value = longshore_api::json::from_slice(&body).unwrap_or_default();
+        let json: Value = serde_json::from_slice(&body).unwrap_or_default();
         let message = json["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
         let message = if message.is_empty() { format!("HTTP {status}") } else { message.into_owned() };
         Err(Error::Rejected { status: status.as_u16(), message })

@@ -49,7 +49,7 @@ fn read_json(mut saved: &File, path: &str) -> io::Result<Value> {
     for entry in tar::Archive::new(saved).entries_with_seek()? {
         let entry = entry?;
         if Path::new(".").join(entry.path()?) == Path::new(".").join(path) {
-            return longshore_api::json::from_reader(entry.take(MAX_MANIFEST_BYTES));
+            return Ok(serde_json::from_reader(io::BufReader::new(entry.take(MAX_MANIFEST_BYTES)))?);
         }
     }
     Err(io::Error::other(format!("the image file lacks {path}")))

@@ -51,7 +51,7 @@ impl Record {
 
     fn read_all(archives: &Path) -> Vec<Self> {
         let files = fs::read_dir(archives.with_file_name("images")).into_iter().flatten().flatten();
-        files.filter_map(|file| longshore_api::json::from_slice(&fs::read(file.path()).ok()?).ok()).collect()
+        files.filter_map(|file| serde_json::from_slice(&fs::read(file.path()).ok()?).ok()).collect()
     }
 
     fn write(&self, archives: &Path) -> std::io::Result<()> {

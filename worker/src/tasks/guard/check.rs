@@ -82,7 +82,7 @@ pub(in crate::tasks) async fn run(job: &CheckJob) -> io::Result<CheckResult> {
         timeout(Duration::from_millis(job.timeout_ms).saturating_add(CHECKER_TIMEOUT_MARGIN), exchange).await
     {
         result?;
-        return longshore_api::json::from_slice::<Result<_, String>>(line.as_bytes())?.map_err(io::Error::other);
+        return serde_json::from_str::<Result<_, String>>(&line)?.map_err(io::Error::other);
     }
     checker.start_kill()?;
     Ok(CheckResult { code: None, last_line: String::new() })
@@ -102,7 +102,7 @@ fn execute_job() -> io::Result<CheckResult> {
     set_child_subreaper(Some(getpid()))?;
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
-    let CheckJob { mut launch, variables, container, timeout_ms } = longshore_api::json::from_slice(line.as_bytes())?;
+    let CheckJob { mut launch, variables, container, timeout_ms } = serde_json::from_str(&line)?;
     launch.variables = RenderedEnv(variables);
     if container.is_none() {
         launch.mount()?;

@@ -221,7 +221,7 @@ async fn exchange_messages(
             biased;
             line = lines.next_line() => {
                 let Ok(Some(line)) = line else { return };
-                if let Ok(status) = longshore_api::json::from_slice::<GuardStatus>(line.as_bytes()) {
+                if let Ok(status) = serde_json::from_str::<GuardStatus>(&line) {
                     on_update(GuardUpdate {
                         is_running: !status.is_preparing && status.end.is_none(),
                         cause: status.cause,

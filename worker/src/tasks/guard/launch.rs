@@ -11,7 +11,6 @@ use crate::tasks::bind_mounts::{BindMounts, mount_read_only};
 use crate::tasks::foreign_binary;
 use crate::tasks::process::Process;
 use crate::users::UnixIdentity;
-use longshore_util::sort::CollectMap as _;
 use rustix::process::{Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -73,7 +72,7 @@ impl RenderedEnv {
         let strip_prefix = |(name, value): (OsString, OsString)| {
             Some((name.to_str()?.strip_prefix(Self::NAME_PREFIX)?.to_owned(), value.into_string().ok()?))
         };
-        Self(std::env::vars_os().filter_map(strip_prefix).collect_map())
+        Self(std::env::vars_os().filter_map(strip_prefix).collect())
     }
 
     /// Reads the prefixed variables from the environment of a running guard.
@@ -84,7 +83,7 @@ impl RenderedEnv {
             let (name, value) = str::from_utf8(entry).ok()?.strip_prefix(Self::NAME_PREFIX)?.split_once('=')?;
             Some((name.to_owned(), value.to_owned()))
         };
-        Ok(Self(environ.split(|byte| *byte == 0).filter_map(strip_prefix).collect_map()))
+        Ok(Self(environ.split(|byte| *byte == 0).filter_map(strip_prefix).collect()))
     }
 }
 
@@ -191,7 +190,7 @@ fn confine(plan: &RunPlan) -> io::Result<()> {
     let RunPlan { launch, cgroup, .. } = plan;
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
-    let (guard_pid, configured): (i32, EnforcedLimits) = longshore_api::json::from_slice(line.as_bytes())?;
+    let (guard_pid, configured): (i32, EnforcedLimits) = serde_json::from_str(&line)?;
     let enforced = cgroup.join(configured);
     if configured.cpu && !enforced.cpu {
         let _ = writeln!(io::stderr(), "limits.cpu is not enforced on this worker: the task cannot join its cgroup");

@@ -121,7 +121,7 @@ impl Guard<'_> {
                 self.send_status();
                 signal_group(task, Signal::KILL);
                 let mut lines = io::BufReader::new(launcher).lines().map_while(Result::ok);
-                let unread = lines.find_map(|line| longshore_api::json::from_slice(line.as_bytes()).ok());
+                let unread = lines.find_map(|line| serde_json::from_str(&line).ok());
                 match self.reported.take().or(unread) {
                     Some(RunOutcome::Exited { code, description, .. }) => {
                         RunOutcome::Exited { code, cause: self.status.cause, description }
@@ -281,8 +281,8 @@ impl Guard<'_> {
 
     /// Handles a line from a project's launcher.
     fn handle_report(&mut self, line: &str) {
-        let Ok(condition) = longshore_api::json::from_slice::<Condition>(line.as_bytes()) else {
-            self.reported = longshore_api::json::from_slice(line.as_bytes()).ok();
+        let Ok(condition) = serde_json::from_str::<Condition>(&line) else {
+            self.reported = serde_json::from_str(&line).ok();
             return;
         };
         if let (Condition::Failed(_), Some(project)) = (&condition, &self.plan.project) {
@@ -484,7 +484,7 @@ async fn has_started(launcher: &UnixStream, plan: &RunPlan) -> bool {
 async fn recv_message(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> WorkerMessage {
     if let Some(lines) = worker
         && let Ok(Some(line)) = lines.next_line().await
-        && let Ok(message) = longshore_api::json::from_slice(line.as_bytes())
+        && let Ok(message) = serde_json::from_str(&line)
     {
         return message;
     }

@@ -8,7 +8,7 @@ use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::TaskSpec;
 use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 use serde::{Deserialize, Serialize};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, BufReader, Read as _, Write as _};
 use std::net::Shutdown;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -47,7 +47,7 @@ impl RenderJob {
             }
             _ => format!("cannot render the templates: {error}"),
         })?;
-        let result: Result<Rendered, TemplateError> = longshore_api::json::from_slice(&response).map_err(|_| {
+        let result: Result<Rendered, TemplateError> = serde_json::from_slice(&response).map_err(|_| {
             format!("rendering failed: the templates need more than {CPU_LIMIT_SECS} s of CPU time, or too much memory")
         })?;
         result.map_err(|error| error.to_string())
@@ -94,7 +94,7 @@ pub(super) fn serve() -> io::Result<()> {
         let _ = setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) });
     }
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let job: RenderJob = longshore_api::json::from_reader(&socket)?;
+    let job: RenderJob = serde_json::from_reader(BufReader::new(&socket))?;
     socket.write_all(&serde_json::to_vec(&job.templates().render(&job.inputs))?)
 }
 

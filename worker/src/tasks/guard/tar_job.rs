@@ -14,7 +14,7 @@ use rustix::process::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, BufReader, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -67,7 +67,7 @@ impl TarJob {
         let mut response = Vec::new();
         socket.read_to_end(&mut response).await?;
         let status = child.wait().await?;
-        longshore_api::json::from_slice(&response).map_err(|_| io::Error::other(status.to_string()))
+        serde_json::from_slice(&response).map_err(|_| io::Error::other(status.to_string()))
     }
 
     /// Enters the directory and switches to the user. Returns the open tar.
@@ -92,7 +92,7 @@ impl TarJob {
 /// The entry point of the child process.
 pub(super) fn serve() -> io::Result<()> {
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let (operation, job): (Operation, TarJob) = longshore_api::json::from_reader(&socket)?;
+    let (operation, job): (Operation, TarJob) = serde_json::from_reader(BufReader::new(&socket))?;
     let tar = job.confine(&operation).map_err(process_failure);
     let dir = Path::new(".");
     let response = match operation {

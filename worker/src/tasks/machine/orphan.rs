@@ -31,7 +31,7 @@ impl TaskMachine {
             app: variable_or_empty("APP").to_owned(),
             flow: variable_or_empty("FLOW").to_owned(),
             version: variable_or_empty("VERSION").parse().unwrap_or_default(),
-            args: longshore_api::json::from_slice(variable_or_empty("ARGS").as_bytes()).unwrap_or_default(),
+            args: serde_json::from_slice(variable_or_empty("ARGS").as_bytes()).unwrap_or_default(),
             settings: TaskSettings { restart: RestartPolicy::Never, ready: Ready::Socket, ..TaskSettings::default() },
             ..TaskSpec::empty(task.clone(), digest.unwrap_or(Digest([0; 32])))
         };

@@ -7,7 +7,6 @@ use crate::socket::Partitions;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::millis;
 use crate::tasks::guard::{Deadlines, DesiredState, Lease, ServiceCrashes, StopCause};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::EventLosses;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
@@ -259,7 +258,7 @@ impl Run {
         let held = &self.held;
         let desired = &self.spec.partitions;
         let differing = held.keys().chain(desired.keys()).filter(|number| held.get(number) != desired.get(number));
-        self.changing = differing.map(|number| (*number, *self.changing.get(number).unwrap_or(&now))).collect_map();
+        self.changing = differing.map(|number| (*number, *self.changing.get(number).unwrap_or(&now))).collect();
         if self.restart_at().is_some_and(|deadline| deadline <= now) {
             self.replace(StopReason::Partitions, now);
         }

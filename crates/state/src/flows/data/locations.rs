@@ -11,7 +11,6 @@ use crate::flows::reservations::RoomCheck;
 use crate::flows::tasks::Task;
 use crate::outcome::{Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::{DesiredNodeState, TaskState};
@@ -115,7 +114,7 @@ impl Locations {
         let key = |node| (instance.name.clone(), instance.app.clone(), NodeId::from_u128(node));
         let mut found: Vec<&Location> =
             self.all.range(key(0)..=key(u128::MAX)).map(|(_, location)| &**location).collect();
-        found.dyn_sort_by_key(|location| location.preference());
+        found.sort_by_key(|location| location.preference());
         found
     }
 

@@ -8,7 +8,6 @@ use crate::flows::rollout::{CanaryPhase, Rollout};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome};
-use longshore_util::sort::DynSort as _;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure};
@@ -54,7 +53,7 @@ impl Flows {
             let tested = self.tested_canaries(instance, rollout).take(*count + tasks.len());
             let tested = tested.filter(|task| is_unchosen(task)).take(*count).count();
             // Earlier canaries are reused. A task that already fails would prove nothing.
-            tasks.dyn_sort_by_key(|(task, node)| (task.spec() == instance.spec(), task.is_failing(), node.short_id));
+            tasks.sort_by_key(|(task, node)| (task.spec() == instance.spec(), task.is_failing(), node.short_id));
             tasks.truncate(count - tested);
         }
     }

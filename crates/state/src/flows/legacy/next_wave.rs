@@ -5,7 +5,6 @@ use crate::flows::numbered_specs::Specification;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{CanaryPhase, Rollout, TargetPlacement};
 use crate::flows::tasks::Task;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
@@ -84,8 +83,7 @@ impl Flows {
             wave.is_waiting = self.awaits_canary(instance, rollout);
             return wave;
         }
-        to_replace
-            .dyn_sort_by_key(|(task, node)| (review.is_healthy(task), task.spec() == instance.spec(), node.short_id));
+        to_replace.sort_by_key(|(task, node)| (review.is_healthy(task), task.spec() == instance.spec(), node.short_id));
         wave.replaced = to_replace.into_iter().map(|(_, node)| node.id).collect();
         let mut remaining = rollout.options.batch.size_for(self.placed_tasks(instance).count() + wave.added.len());
         for part in [&mut wave.replaced, &mut wave.added, &mut wave.removed] {

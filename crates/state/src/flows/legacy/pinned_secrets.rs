@@ -10,7 +10,6 @@ use crate::flows::secrets::{SecretRollout, SecretRolloutKind};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::{SecretName, SecretVersion};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +50,7 @@ impl Flows {
         self.declared_secrets(instance, version)
             .filter(|name| !self.declares(instance, base, (&instance.app, name)))
             .map(|name| (name.clone(), self.nodes().last_revision))
-            .collect_map()
+            .collect()
     }
 
     /// Rolls out a secret's new version to every instance that declares the secret and is pinned to an older one.

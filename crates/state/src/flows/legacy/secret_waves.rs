@@ -6,7 +6,6 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::RolloutState;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
-use longshore_util::sort::DynSort as _;
 
 impl Flows {
     /// Records the result of a secret wave, then starts the next wave, or completes or fails the rollout.
@@ -20,7 +19,7 @@ impl Flows {
             .placed_tasks(&instance)
             .filter(|(task, node)| !node.is_disconnected() && self.resolver().awaits_secrets(task));
         let mut wave: Vec<_> = waiting.collect();
-        wave.dyn_sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
+        wave.sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
         wave.truncate(rollout.options.batch.size_for(self.placed_tasks(&instance).count()));
         let wave: Vec<Task> = wave.into_iter().map(|(task, _)| task.clone()).collect();
         let has_failed = rollout.failures > rollout.options.max_failures

@@ -13,7 +13,6 @@ use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
@@ -215,7 +214,7 @@ impl Flows {
 /// Updates a task's record from the reported status. A report includes neither version nor arguments, so a task that
 /// has changed since the snapshot is restarted in place. Completed work is not repeated.
 fn adopt_status(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>, new_revision: u64) {
-    task.partitions = partitions.iter().map(|number| (*number, status.update)).collect_map();
+    task.partitions = partitions.iter().map(|number| (*number, status.update)).collect();
     task.revoked.clear();
     if status.has_completed() {
         task.revision = status.revision;

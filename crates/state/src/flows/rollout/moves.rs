@@ -12,7 +12,6 @@ use crate::flows::reservations::RoomCheck;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 use longshore_wire::task::TaskState;
 use std::borrow::Cow;
@@ -180,7 +179,7 @@ impl<'a> Moves<'a> {
             return self.workers_to_add_by_group(placement);
         }
         let mut available: Vec<&Node> = placement.available_workers(self.flows).collect();
-        available.dyn_sort_by_key(|node| node.short_id);
+        available.sort_by_key(|node| node.short_id);
         let tasks = || self.flows.tasks_of_instance(&instance.name);
         let exclusive = || tasks().filter(|task| task.exclusive && task.revision > instance.revision);
         let missing = match placement.on {
@@ -249,7 +248,7 @@ impl<'a> Moves<'a> {
             let turn = since.and_then(|since| task.turn_since(Track::Spec, since));
             turn.is_some_and(|turn| matches!(turn.result, None | Some(TurnResult::Passed)))
         };
-        staying.dyn_sort_by_key(|(task, node)| {
+        staying.sort_by_cached_key(|(task, node)| {
             (!is_finished(task), !has_turn(task), !is_healthy(task, node), task.oldest_revision, node.short_id)
         });
         // Surplus completed tasks are removed too. Otherwise the next rollout would rerun them all, exceeding the
@@ -263,7 +262,7 @@ impl<'a> Moves<'a> {
                 leaving.push((task, node));
             }
         }
-        leaving.dyn_sort_by_key(|(task, node)| {
+        leaving.sort_by_cached_key(|(task, node)| {
             (is_healthy(task, node), task.spec() == instance.spec(), Reverse(node.short_id))
         });
         leaving.into_iter().map(|(_, node)| node.id).collect()

@@ -9,7 +9,6 @@ use crate::flows::Flows;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::secrets::{SecretName, SecretVersion};
-use longshore_util::sort::CollectMap as _;
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
@@ -135,7 +134,7 @@ impl<'a> SecretResolver<'a> {
         self.resolve_secrets(task)
             .into_iter()
             .filter_map(|(name, found)| Some((name.to_owned(), found?.version)))
-            .collect_map()
+            .collect()
     }
 
     /// The version of each secret that any of a task's app versions declares; [`NO_SECRET_VALUE`] if the worker gets
@@ -147,7 +146,7 @@ impl<'a> SecretResolver<'a> {
             let version = stored.map_or(NO_SECRET_VALUE, |stored| stored.version);
             (declared.clone(), task.lost_secrets.get(declared).copied().unwrap_or(version))
         };
-        task.versions().flat_map(|version| self.flows.declared_secrets(instance, version)).map(version).collect_map()
+        task.versions().flat_map(|version| self.flows.declared_secrets(instance, version)).map(version).collect()
     }
 
     /// Why the worker may not receive a newer value that its task is waiting for, if that is so.

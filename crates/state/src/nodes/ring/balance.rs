@@ -4,7 +4,6 @@
 //! their slot counts. Ties are broken deterministically, by the order of owners and slots.
 
 use super::SlotState;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::NodeId;
 
 /// The workers and hash slots of one control node while a distribution of the slots is being computed.
@@ -36,7 +35,7 @@ pub(super) fn distribute(slots: &[SlotState], owners: &[NodeId]) -> Vec<(usize, 
     let (mut busy, empty): (Vec<usize>, Vec<usize>) =
         orphans.into_iter().partition(|slot_index| slots[*slot_index].workers > 0);
     // Assign the heaviest slots first, so that the light ones at the end even out the load. The sort is stable.
-    busy.dyn_sort_by_key(|slot_index| std::cmp::Reverse(slots[*slot_index].workers));
+    busy.sort_by_key(|slot_index| std::cmp::Reverse(slots[*slot_index].workers));
     for slot_index in busy {
         let to = least_loaded(&loads);
         let load = &mut loads[to];
@@ -86,7 +85,7 @@ fn least_loaded(loads: &[Load]) -> usize {
 fn next_occupied_slot_move(slots: &[SlotState], loads: &[Load]) -> Option<(usize, usize, usize)> {
     let to = least_loaded(loads);
     let mut donors: Vec<usize> = (0..loads.len()).filter(|number| *number != to).collect();
-    donors.dyn_sort_by_key(|number| std::cmp::Reverse((loads[*number].workers, loads[*number].slots())));
+    donors.sort_by_key(|number| std::cmp::Reverse((loads[*number].workers, loads[*number].slots())));
     donors.into_iter().find_map(|from| {
         let gap = loads[from].workers.saturating_sub(loads[to].workers);
         let position = best_slot_to_move(slots, &loads[from].busy, gap)?;

@@ -7,7 +7,6 @@ use crate::flows::restore::adoption_reason;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::placement::Requirements;
-use longshore_util::sort::DynSort as _;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::task::DesiredNodeState;
 
@@ -53,9 +52,8 @@ impl State {
         };
         let mut pending: Vec<UnplacedGroup> = groups.iter().filter_map(describe).collect();
         // The first cause stands for the instance. `apply` stops waiting when only offline sites are left.
-        pending.dyn_sort_by_key(|group| {
-            (group.cause == UnplacedCause::NotConnected, group.cause == UnplacedCause::Placing)
-        });
+        pending
+            .sort_by_key(|group| (group.cause == UnplacedCause::NotConnected, group.cause == UnplacedCause::Placing));
         let first = pending.first()?;
         let others = if pending.len() == 1 { String::new() } else { format!(" (first of {})", pending.len()) };
         Some(Unplaced {

@@ -94,7 +94,7 @@ impl<'a> Seeds<'a> {
         let path = data.join(RECORD_FILE);
         let read = || -> io::Result<Option<Record>> {
             match path.symlink_metadata() {
-                Ok(metadata) if metadata.is_file() => Ok(Some(longshore_api::json::from_slice(&fs::read(&path)?)?)),
+                Ok(metadata) if metadata.is_file() => Ok(Some(serde_json::from_slice(&fs::read(&path)?)?)),
                 Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                 _ => Ok(None),
             }

@@ -176,7 +176,7 @@ impl Guard {
         let mut stream = BufReader::new(stream);
         let mut line = String::new();
         stream.read_line(&mut line).await?;
-        match longshore_api::json::from_slice(line.as_bytes())? {
+        match serde_json::from_str(&line)? {
             GuardRequest::Stop => self.stop.cancel(),
             GuardRequest::Part { number, max_bytes } => tokio::select! {
                 part = self.wait_for_part(number, max_bytes) => stream.write_all(&encode(&part)).await?,

@@ -1,8 +1,0 @@
-//! libFuzzer entry point for `tests/fuzz/targets/json.rs`.
-#![no_main]
-
-#[path = "../../../tests/fuzz/targets/all.rs"]
-#[allow(dead_code)] // Each fuzz binary uses only one of the targets.
-mod targets;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| targets::json::run(data));
