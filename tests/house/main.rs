@@ -80,7 +80,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-delta", &[]),
     ("longshore-discovery", &["longshore-spawn", "longshore-wire"]),
     // Contains no code.
-    ("longshore-features", &["longshore-transport"]),
+    ("longshore-features", &[]),
     // A separate binary that talks to the worker like any task. No crate imports it.
     ("longshore-flow", &["longshore-api", "longshore-input", "longshore-util", "longshore-wal", "longshore-zones"]),
     (

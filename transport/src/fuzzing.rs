@@ -1,4 +1,6 @@
-//! Opens WebSockets and proxy tunnels over an arbitrary stream. Compiled only for the fuzz targets.
+//! Opens WebSockets and proxy tunnels over an arbitrary stream, for the fuzz targets.
+//!
+//! These functions are generic, so a binary that does not call them contains none of their code.
 
 use crate::link::{Carrier, Io, Link, LinkInfo};
 use crate::proxy::Proxy;

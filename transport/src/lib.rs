@@ -25,7 +25,6 @@ mod budget;
 mod descriptors;
 mod dial;
 mod files;
-#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod handshake;
 mod link;

@@ -142,8 +142,8 @@ pub(super) async fn read_index(
     }
 }
 
-/// Obtains the read index on the leader by querying a majority. The leader lease is never used: openraft 0.10 lets a
-/// freshly restarted voter vote while the leader still relies on its lease.
+/// Obtains the read index on the leader by querying a majority. The leader lease is never used: a leadership transfer,
+/// or a restarted voter of an older release, can elect another node before the lease ends.
 async fn local_read_index(engine: &Engine, responsive: &mut ResponsiveVoters) -> Result<Option<u64>, Failure> {
     if let Some(index) = confirm::read_index(engine, responsive).await {
         return Ok(Some(index));

@@ -49,8 +49,8 @@ impl Group {
         self.step_down(term, successor).await;
     }
 
-    /// Ends this node's leadership of `term`. In openraft a transfer never expires: the leader refuses writes and does
-    /// not stand for election, and the other voters may not stand either if their disks are low.
+    /// Ends this node's leadership of `term`. After a failed transfer, openraft refuses writes until the next election,
+    /// for which neither this node nor the other voters may stand if their disks are low.
     ///
     /// Only a higher vote deposes a leader, so this node handles the vote request that the successor should have sent.
     /// The response goes nowhere, and a real request has its log checked again.
@@ -62,7 +62,7 @@ impl Group {
         let vote = convert::to_raft_vote(Vote { term: term + 1, node: successor, committed: false });
         let beyond_the_log = convert::to_log_id(Position { term: term + 1, leader: successor, index: 0 });
         let mut request = VoteRequest::new(vote, Some(beyond_the_log));
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = self.engine().log.vote().map(convert::to_raft_vote);
         if let Err(fatal) = self.engine().raft.vote(request).await {
             tracing::debug!(%fatal, "failed to step down");
         }

@@ -20,7 +20,7 @@ use longshore_transport::{Head, Request, Session, SessionHandler, Stream};
 use longshore_wire::peer::{ConfirmLeaderReply, ConfirmLeaderRequest, ReadIndex, ReadIndexRequest, SnapshotStream};
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
+    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest,
 };
 use std::fmt;
 
@@ -104,14 +104,15 @@ impl Group {
             entries: message.entries.into_iter().map(convert::to_raft_entry).collect(),
             leader_commit: message.committed.map(convert::to_log_id),
         };
+        let last = request.last_log_id();
         let reply = match self.engine().raft.append_entries(request).await.map_err(internal_failure)? {
-            AppendEntriesResponse::Success => {
+            Ok(stored) if stored == last => {
                 self.engine().record_leader_contact();
                 AppendReply::All
             }
-            AppendEntriesResponse::PartialSuccess(id) => AppendReply::UpTo(id.as_ref().map(convert::to_position)),
-            AppendEntriesResponse::Conflict => AppendReply::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(convert::to_stored_vote(&vote)),
+            Ok(stored) => AppendReply::UpTo(stored.as_ref().map(convert::to_position)),
+            Err(AppendError::Conflict { .. }) => AppendReply::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(convert::to_stored_vote(&vote)),
         };
         Ok(messages::pack(&reply))
     }
@@ -119,7 +120,11 @@ impl Group {
     async fn handle_vote(&self, class: &str, message: &VoteMessage) -> Result<Vec<u8>, Failure> {
         let mut request =
             VoteRequest::new(convert::to_raft_vote(message.candidate), message.last.map(convert::to_log_id));
-        request.leadership_transfer = message.leader_transfer;
+        if message.leader_transfer {
+            // The message does not say which leader asked for the transfer, so assume the one that this node follows.
+            // A stale transfer can then cost an election, but no read relies on a leader's lease.
+            request.leadership_transfer_from = self.engine().log.vote().map(convert::to_raft_vote);
+        }
         let raft = &self.engine().raft;
         let response = match class {
             class::RAFT_PRE_VOTE => raft.pre_vote(request).await,

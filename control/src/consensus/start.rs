@@ -281,7 +281,7 @@ fn build_raft_config(options: &GroupOptions) -> Result<Config, GroupError> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // After a restart, a leader does not know what it had committed, and would return stale read indexes.
+        // A restarted leader would campaign without a pre-vote, and its higher vote could depose its successor.
         enable_leader_restore: Some(false),
         ..Config::default()
     };

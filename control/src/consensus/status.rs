@@ -78,7 +78,7 @@ pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> Grou
             [_, .., new_voters] => Some(new_voters.iter().copied().collect()),
             _ => None,
         },
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         silence: acks.filter_map(|(node, acked)| Some((*node, acked.as_ref()?.elapsed()))).collect(),
         lag: replication.map(|(node, matched)| (*node, behind(matched))).collect(),
     }

@@ -8,7 +8,7 @@ use super::types::Types;
 use crate::consensus::confirm::AdvertisedCommit;
 use futures_util::stream::{self, Fuse, Stream, StreamExt as _};
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use std::time::Duration;
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::timeout;
@@ -22,7 +22,7 @@ pub(in crate::consensus) const SPARE_LINGER: Duration = Duration::from_millis(4)
 /// openraft's `AppendEntries` request.
 type Request = AppendEntriesRequest<Types>;
 /// The outcome of an append request. On success it has the follower's last entry.
-type Response = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type Response = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// Pauses after each response that acknowledges new entries which are already `committed`. Polling `responses` sends
 /// the next request, so that one then has all the entries that were added meanwhile.

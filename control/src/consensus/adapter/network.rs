@@ -19,7 +19,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend};
@@ -102,7 +102,7 @@ impl RaftClient {
         let message = VoteMessage {
             candidate: convert::to_stored_vote(&request.vote),
             last: request.last_log_id.as_ref().map(convert::to_position),
-            leader_transfer: request.leadership_transfer,
+            leader_transfer: request.leadership_transfer_from.is_some(),
         };
         let reply: VoteReply =
             self.send(class, &message, option.hard_ttl()).await.map_err(|error| rpc_error(&error))?;
@@ -127,11 +127,12 @@ impl RaftNetworkV2<Types> for RaftClient {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RpcError> {
+    ) -> Result<AppendResult<Types>, RpcError> {
         if let Some(committed) = &rpc.leader_commit {
             self.advertised.record(committed.index);
         }
         let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
+        let last = rpc.last_log_id();
         let append = Append {
             leader: convert::to_stored_vote(&rpc.vote),
             previous: rpc.prev_log_id.as_ref().map(convert::to_position),
@@ -139,19 +140,22 @@ impl RaftNetworkV2<Types> for RaftClient {
             committed: rpc.leader_commit.as_ref().map(convert::to_position),
         };
         let reply = self.send(class::RAFT_APPEND, &append, timeout).await.map_err(|error| rpc_error(&error))?;
-        Ok(match reply {
-            AppendReply::All => AppendEntriesResponse::Success,
-            AppendReply::UpTo(position) => AppendEntriesResponse::PartialSuccess(position.map(convert::to_log_id)),
-            AppendReply::Conflict => AppendEntriesResponse::Conflict,
-            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(convert::to_raft_vote(vote)),
-        })
+        match (reply, rpc.prev_log_id) {
+            (AppendReply::All, _) => Ok(Ok(last)),
+            (AppendReply::UpTo(position), _) => Ok(Ok(position.map(convert::to_log_id))),
+            (AppendReply::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(convert::to_raft_vote(vote)))),
+            (AppendReply::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (AppendReply::Conflict, None) => {
+                Err(rpc_error(&Failure::new(Code::Internal, "the follower reported a conflict before the first entry")))
+            }
+        }
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RpcError>>, RpcError>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
