@@ -116,6 +116,9 @@ pub enum ArchiveError {
     /// The directory has no `app.toml`.
     #[error("{0} has no app.toml, compose.yaml or main.troy; every app needs one of them")]
     NoAppToml(PathBuf),
+    /// A file, such as `compose.yaml`, was given in place of the app's directory.
+    #[error("{file} is a file; pass the app's directory, such as '{dir}'")]
+    NotADirectory { file: PathBuf, dir: PathBuf },
     /// `main.troy` is invalid, or the `longshore-flow` binary that parses it is missing.
     #[error("cannot pack {file}: {reason}")]
     Troy { file: PathBuf, reason: String },

@@ -166,6 +166,10 @@ pub fn pack_with_progress(
 }
 
 fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
+    if dir.is_file() {
+        let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        return Err(ArchiveError::NotADirectory { file: dir.to_owned(), dir: parent.to_owned() });
+    }
     let path = dir.join(APP_TOML);
     match longshore_input::read_text(&path) {
         Ok(text) => app_toml::parse(&path, &text.replace("\r\n", "\n")),

@@ -116,6 +116,13 @@ fn directory_without_app_toml_is_rejected() {
 }
 
 #[test]
+fn a_file_in_place_of_the_directory_is_rejected_with_the_directory_to_pass() {
+    let dir = app();
+    let error = pack_to_vec(&dir.path().join("app.toml")).unwrap_err().to_string();
+    assert!(error.ends_with(&format!("pass the app's directory, such as '{}'", dir.path().display())), "{error}");
+}
+
+#[test]
 fn only_paths_too_long_for_ustar_need_format_2() {
     let dir = app();
     let nested = dir.path().join("x".repeat(90)).join("y".repeat(60));

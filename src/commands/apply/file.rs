@@ -137,6 +137,12 @@ impl ApplyFile {
             ))
         };
         let path = Self::find(path).ok_or_else(not_found)?;
+        if path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml") {
+            return Err(CliError::usage(format!(
+                "{} is not an apply file, which is TOML; for a Compose file, pass its directory to `longshore app deploy` or `longshore dev`",
+                path.display()
+            )));
+        }
         let text = longshore_input::read_text(&path)
             .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
         Self::parse(path, &text)
@@ -339,6 +345,7 @@ mod tests {
             ("rollout = { batch = 0 }", "line 4: flows.web.rollout.batch: invalid batch size"),
             ("rollout.canary = '10%'", "line 4: flows.web.rollout.canary: expected a number of tasks"),
             ("rollout.deadline = '1ms'", "line 4: flows.web.rollout.deadline: the deadline must be"),
+            ("rollout.min_ready = '5'", "line 4: flows.web.rollout.min_ready: invalid duration"),
             ("rollout.auto-rollback = true", "line 4: flows.web.rollout.auto-rollback: unknown key; did you mean"),
             ("window.cron = '0 2 * * *'", "line 4: flows.web.window.cron: the window has no length"),
             ("window = { cron = '0 2 30 2 *', length = '1h' }", "line 4: flows.web.window.cron: the window"),
