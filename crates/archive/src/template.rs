@@ -317,10 +317,10 @@ impl Inputs {
         });
         BTreeMap::from([
             ("node", Value::from(Serde(&self.node))),
-            ("labels", Value::from(labels.collect())),
+            ("labels", Value::from(labels.collect::<BTreeMap<_, _>>())),
             ("args", Value::from(Serde(&self.args))),
             ("dirs", Value::from(Serde(&self.dirs))),
-            ("services", Value::from(Serde(services.collect()))),
+            ("services", Value::from(Serde(services.collect::<BTreeMap<_, _>>()))),
         ])
     }
 }
