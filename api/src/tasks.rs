@@ -295,9 +295,9 @@ enums! {
 
     /// Whether a task works.
     pub enum Verdict {
-        /// Nothing has failed, but the task is not ready, or has not been ready for 10 s yet.
+        /// Nothing has failed, but the task is not ready, or has not been ready for `min_ready` (by default 10 s) yet.
         Pending,
-        /// The task is ready, and has been for 10 s.
+        /// The task is ready, and has been for `min_ready`.
         Healthy,
         /// The task is a job, and has exited with code 0.
         Completed,

@@ -9,14 +9,16 @@ use longshore_wire::lease::LeaseLength;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Flow {
     /// Start a flow of an app on workers
-    #[command(after_help = "--batch, --max-failures, --deadline, --auto-rollback and --canary are stored with the \
-instance, and apply to its later upgrades and updates. A new secret value uses only the first three, and is never \
-rolled back automatically.
+    #[command(
+        after_help = "--batch, --max-failures, --deadline, --min-ready, --auto-rollback and --canary are stored \
+with the instance, and apply to its later upgrades and updates. A new secret value uses only the first four, \
+and is never rolled back automatically.
 
 Examples:
   longshore flow start shop --where site=berlin --wait
   longshore flow start shop/db --on 1 --per site
-  longshore flow start shop --window 02:00-05:00 --canary 1 --auto-rollback")]
+  longshore flow start shop --window 02:00-05:00 --canary 1 --auto-rollback"
+    )]
     Start(Start),
     /// List all instances (started flows)
     List(ReadOptions),
@@ -180,8 +182,8 @@ pub(crate) struct Update {
     pub(crate) app_version: Option<u32>,
     #[command(flatten)]
     pub(crate) window: WindowOptions,
-    /// Replace the instance's stored options by the given --batch, --max-failures, --deadline, --auto-rollback and
-    /// --canary. They apply to all later rollouts
+    /// Replace the instance's stored options by the given --batch, --max-failures, --deadline, --min-ready,
+    /// --auto-rollback and --canary. They apply to all later rollouts
     #[arg(long, group = "change", help_heading = ROLLOUTS)]
     pub(crate) store_options: bool,
     /// Show the new specification and which tasks would restart, end and start, without changing anything

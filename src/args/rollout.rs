@@ -19,6 +19,9 @@ pub(crate) struct StorableOptions {
     /// Consider a task failed if it is not ready within this time, or its download stalls for this long [default: 2m]
     #[arg(long, value_name = "DURATION", value_parser = super::parse_duration, help_heading = ROLLOUTS)]
     pub(crate) deadline: Option<Duration>,
+    /// Consider a task healthy once it has stayed ready for this long; the deadline does not include it [default: 10s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_min_ready, help_heading = ROLLOUTS)]
+    pub(crate) min_ready: Option<Duration>,
     /// Roll back automatically if the rollout fails; the exit code is still 1. A worker on which the change fails
     /// later returns to its last good version
     #[arg(long, help_heading = ROLLOUTS)]
@@ -32,8 +35,8 @@ pub(crate) struct StorableOptions {
 #[derive(Debug, Default, Args)]
 // clap does not fill the group of a struct that flattens another one.
 #[group(id = "rollout", args = [
-    "batch", "max_failures", "deadline", "auto_rollback", "canary", "no_auto_rollback", "no_canary", "now", "wait",
-    "detach",
+    "batch", "max_failures", "deadline", "min_ready", "auto_rollback", "canary", "no_auto_rollback", "no_canary",
+    "now", "wait", "detach",
 ])]
 pub(crate) struct RolloutOptions {
     #[command(flatten)]
@@ -75,6 +78,14 @@ pub(crate) struct WindowOptions {
     pub(crate) no_window: bool,
 }
 
+/// Parses `min_ready`. Unlike other durations it may be 0, with which a task is healthy as soon as it is ready.
+pub(crate) fn parse_min_ready(text: &str) -> Result<Duration, String> {
+    match longshore_input::parse_duration(text) {
+        Ok(Duration::ZERO) => Ok(Duration::ZERO),
+        _ => super::parse_duration(text),
+    }
+}
+
 /// Parses a canary, which is a number of tasks or a selector, and returns its canonical form.
 pub(crate) fn parse_canary(text: &str) -> Result<String, String> {
     let text = text.trim();
@@ -107,7 +118,9 @@ mod tests {
 
     #[test]
     fn rollout_options_of_app_deploy_require_upgrade() {
-        for option in ["--batch=1", "--canary=1", "--no-canary", "--auto-rollback", "--now", "--detach"] {
+        for option in
+            ["--batch=1", "--min-ready=0s", "--canary=1", "--no-canary", "--auto-rollback", "--now", "--detach"]
+        {
             assert!(!is_accepted(&format!("app deploy dir {option}")), "{option}");
             assert!(is_accepted(&format!("app deploy dir --upgrade {option}")), "{option}");
         }

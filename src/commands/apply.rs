@@ -29,7 +29,7 @@ use longshore_api::instances::{self, Instance, InstanceState, Rollout};
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, cluster};
 use longshore_control::Batch;
-use longshore_wire::level::{SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
+use longshore_wire::level::{MIN_READY, SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
 use plan::{FlowStep, Plan, TopicStep};
 use report::Report;
 use std::path::PathBuf;
@@ -140,7 +140,11 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
 /// Returns the lowest feature level that supports the file's keys and the command's options.
 fn required_level(file: &ApplyFile, waves: &RolloutOptions) -> u32 {
     let has_rollout_keys = file.flows.values().any(|flow| flow.rollout.is_some() || flow.window.is_some());
-    if has_rollout_keys || waves.storable.canary.is_some() {
+    let stores_min_ready =
+        file.flows.values().any(|flow| flow.rollout.as_ref().is_some_and(|it| it.min_ready_ms.is_some()));
+    if stores_min_ready || waves.storable.min_ready.is_some() {
+        MIN_READY
+    } else if has_rollout_keys || waves.storable.canary.is_some() {
         SAFE_CHANGES
     } else if file.flows.values().any(|flow| flow.lease.is_some()) {
         SHORT_LEASES

@@ -30,6 +30,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Start(args) if args.dry_run => {
             let instance = start(&remote.api, &args).await?;
             service::warnings::print_for_start(&remote.api, &instance).await;
+            instance.plan.iter().for_each(plan::print_warnings);
             remote.print(&instance, print_dry_run)
         }
         Flow::Start(args) => {

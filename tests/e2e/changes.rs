@@ -5,6 +5,7 @@ mod canaries;
 mod catching_up;
 mod data;
 mod fleet;
+mod min_ready;
 mod preparation;
 mod secrets;
 mod windows;

@@ -17,6 +17,9 @@ requests! {
         pub max_failures: Option<usize>,
         /// How long a task may take to become ready, in milliseconds; by default 2 minutes.
         pub deadline_ms: Option<u64>,
+        /// How long a task must then stay ready to count as healthy, in milliseconds; by default 10 seconds.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub min_ready_ms: Option<u64>,
         /// Whether the cluster rolls back automatically after a failure; by default false.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub auto_rollback: Option<bool>,
@@ -53,6 +56,9 @@ responses! {
         pub max_failures: Option<usize>,
         /// How long a task may take to become ready, in milliseconds.
         pub deadline_ms: Option<u64>,
+        /// How long a task must then stay ready to count as healthy, in milliseconds.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub min_ready_ms: Option<u64>,
         /// Whether a failed rollout is rolled back automatically.
         pub auto_rollback: Option<bool>,
         /// The first wave, after which a rollout waits for promotion: a number of tasks, or a selector.
@@ -198,8 +204,9 @@ where
     let Some(fields) = Option::<serde_json::Map<String, Value>>::deserialize(deserializer)? else { return Ok(None) };
     let parsed = T::deserialize(&fields).map_err(D::Error::custom)?;
     let known = serde_json::to_value(&parsed).map_err(D::Error::custom)?;
-    match fields.keys().find(|name| known.get(name).is_none()) {
-        Some(name) => Err(D::Error::custom(format!("unknown field `{name}`"))),
+    // A known field that is null may not be serialized.
+    match fields.iter().find(|(name, value)| !value.is_null() && known.get(name.as_str()).is_none()) {
+        Some((name, _)) => Err(D::Error::custom(format!("unknown field `{name}`"))),
         None => Ok(Some(parsed)),
     }
 }

@@ -84,10 +84,22 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         let state = api.read(Consistency::Linearizable).await?;
         state.check_command(&Command::StartInstance(spec.clone()))?;
         let state = state.dry_run_start(&spec, now_ms())?;
-        let plan = describe::instance(&api, &state, state.flows().find_instance(&instance)?);
-        return Ok(Reply::json(&Instance { dry_run, ..plan }).status(StatusCode::OK));
+        return Ok(Reply::json(&describe_dry_start(&api, &state, &instance)?).status(StatusCode::OK));
     }
     Ok(Reply::json(&commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?))
+}
+
+/// Describes the instance that a dry run has started in `state`. It has a plan only if there is a warning.
+fn describe_dry_start(api: &Context, state: &longshore_state::State, name: &str) -> Result<Instance, Problem> {
+    let instance = state.flows().find_instance(name)?;
+    let plan = state.flows().min_ready_warning(None, instance, &[]).map(|warning| instances::InstancePlan {
+        instance: name.to_owned(),
+        to_version: instance.version,
+        start: changes::sorted_names(state, state.flows().placed_tasks(instance).map(|(_, node)| node.id)),
+        warnings: vec![warning],
+        ..instances::InstancePlan::default()
+    });
+    Ok(Instance { dry_run: true, plan, ..describe::instance(api, state, instance) })
 }
 
 /// Validates the requested length of a task lease, in milliseconds.

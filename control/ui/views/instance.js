@@ -102,11 +102,12 @@ const specificationTable = ({ specifications = [], specification: current }) =>
   ]);
 
 /** @param {RolloutOptions} options */
-const describeOptions = ({ batch, canary, max_failures: maxFailures, deadline_ms: deadline, auto_rollback: autoRollback }) => [
+const describeOptions = ({ batch, canary, max_failures: maxFailures, deadline_ms: deadline, min_ready_ms: minReady, auto_rollback: autoRollback }) => [
   batch && `${batch} per wave`,
   canary && `canary ${canary}`,
   maxFailures && `tolerates ${formatCount(maxFailures, "failure")}`,
   deadline && `deadline ${formatExactDuration(deadline)}`,
+  typeof minReady === "number" && `healthy after ${minReady ? formatExactDuration(minReady) : "0 s"}`,
   autoRollback && "automatic rollback",
 ].filter(Boolean).join(" · ");
 

@@ -11,6 +11,7 @@ mod failed_jobs;
 pub(crate) mod groups;
 pub(crate) mod instances;
 pub(crate) mod legacy;
+mod min_ready;
 pub(crate) mod numbered_specs;
 pub(crate) mod options;
 pub(crate) mod overdue;

@@ -102,6 +102,7 @@ impl State {
                     plan.separated.entry(user.upstream.service.clone()).or_default().insert(user.node.id);
                 }
             }
+            plan.warnings.extend(after.flows.min_ready_warning(Some(earlier), instance, &plan.start));
             let staying =
                 self.flows.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());

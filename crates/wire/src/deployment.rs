@@ -24,7 +24,7 @@ use std::fmt;
 
 /// The version of a secret that has no value for this worker. A specification that refers to it starts no process.
 pub const NO_SECRET_VALUE: u64 = 0;
-/// A new process counts as working once it has been ready for this long without a restart.
+/// The default of [`Deployment::min_ready_ms`], and the only value that workers before 0.7.0 use.
 pub const MIN_READY_TIME_MS: u64 = 10_000;
 /// A worker counts as offline for `WaveWait::WhileConnected` after this long without a session. A restart or a move to
 /// another control node takes less, and must not let a worker switch ahead of its rollout wave.
@@ -61,6 +61,10 @@ pub struct Deployment {
     /// If set, the worker returns to the last good specification when the new one fails this trial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
+    /// A new process counts as working once it has been ready for this long without a restart; by default
+    /// [`MIN_READY_TIME_MS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_ready_ms: Option<u64>,
     /// For a new task with a trial: earlier specifications, newest first. The one that last worked on the task's data
     /// becomes its last good one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -94,7 +98,7 @@ pub struct Window {
 }
 
 /// The test that a new specification must pass on its worker: to become ready in time, and to stay ready for
-/// [`MIN_READY_TIME_MS`].
+/// [`Deployment::min_ready_ms`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trial {
     /// How long the new process may take to become ready, including the flow's readiness delay and start timeout.

@@ -39,8 +39,10 @@ pub const COMPOSE: u32 = PLANNED_ROLLOUTS;
 pub const RIGHTS: u32 = PLANNED_ROLLOUTS;
 /// The feature level that adds `data_from` and `schedule.overdue`.
 pub const BACKUPS: u32 = PLANNED_ROLLOUTS;
+/// The feature level that adds the rollout option `min_ready`.
+pub const MIN_READY: u32 = 11;
 /// The highest level that this build supports.
-pub const CURRENT: u32 = PLANNED_ROLLOUTS;
+pub const CURRENT: u32 = MIN_READY;
 
 /// The key with which an operator pins the cluster's feature level: the level does not rise while the key exists. It is
 /// an ordinary key so that every release can store it.

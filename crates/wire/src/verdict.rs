@@ -18,7 +18,7 @@ pub const STABLE_RUN_MS: u64 = 60_000;
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// Nothing has failed, but the task is not ready, or has yet to be ready for
-    /// [`MIN_READY_TIME_MS`](crate::deployment::MIN_READY_TIME_MS).
+    /// [`min_ready_ms`](crate::deployment::Deployment::min_ready_ms).
     Pending,
     Healthy,
     /// The process has exited with code 0, as its [`Lifetime`] allows.

@@ -23,6 +23,7 @@ pub(super) async fn start(
         let planned = client.call(instances::START, path).body(&request).await.ok()?;
         warnings
             .extend(describe_pending_groups(&planned).iter().map(|tasks| format!("{}: pending: {tasks}", entry.name)));
+        warnings.extend(planned.plan.iter().flat_map(|plan| plan.warnings.clone()));
         plan.start = plan::assigned_workers(&planned);
         plan.to_version = version;
     } else if *entry.flow.on.get_ref() == PlacementSpec::ALL {

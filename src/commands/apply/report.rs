@@ -105,6 +105,7 @@ pub(super) fn compare_options(from: Option<&RolloutOptions>, to: Option<&Rollout
             ("rollout.batch", json!(stored.batch.map(|batch| batch.to_string()))),
             ("rollout.max_failures", json!(stored.max_failures)),
             ("rollout.deadline", json!(stored.deadline_ms.map(options::format_millis))),
+            ("rollout.min_ready", json!(stored.min_ready_ms.map(options::format_millis))),
             ("rollout.auto_rollback", json!(stored.auto_rollback)),
             ("rollout.canary", json!(stored.canary)),
         ]

@@ -9,8 +9,8 @@ use longshore_api::{Client, Consistency, Empty};
 use longshore_wire::deployment::MIN_READY_TIME_MS;
 use std::time::Duration;
 
-/// A wave ends when its tasks have been ready for 10 s. A Troy task that is blocked from its start reports that up to
-/// this much later.
+/// A Troy task that is blocked from its start reports that up to this long after the default `min_ready`. A rollout that
+/// ends sooner does not wait for the report.
 const BLOCKAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// How long the lookup of backlogs may delay a stop.
@@ -70,8 +70,8 @@ pub(super) fn rows(instance: &Instance) -> Vec<(&'static str, String)> {
 /// Returns the warning about blocked tasks at the end of a rollout that was followed for `elapsed`. They do not fail
 /// the rollout, because the cause is usually their peer.
 pub(super) async fn rollout_warning(client: &Client, instance: &Instance, elapsed: Duration) -> Option<String> {
-    let has_restarted_tasks = elapsed >= Duration::from_millis(MIN_READY_TIME_MS);
-    if has_restarted_tasks && instance.runtime.as_deref() == Some("troy") {
+    let may_be_blocked = elapsed >= Duration::from_millis(MIN_READY_TIME_MS);
+    if may_be_blocked && instance.runtime.as_deref() == Some("troy") {
         tokio::time::sleep(BLOCKAGE_REPORT_DELAY).await;
         // The rollout has ended, so a failed lookup must not fail the command.
         if let Ok(latest) = client.call(instances::SHOW, [&instance.instance]).await {

@@ -18,6 +18,7 @@ pub(in crate::commands) fn to_request(waves: &RolloutOptions) -> StartRollout {
         batch: given.batch,
         max_failures: given.max_failures,
         deadline_ms: given.deadline_ms,
+        min_ready_ms: given.min_ready_ms,
         auto_rollback: if waves.no_auto_rollback { Some(false) } else { given.auto_rollback },
         canary: if waves.no_canary { Some(String::new()) } else { given.canary },
         now: waves.now,
@@ -31,6 +32,7 @@ pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instan
         batch: options.batch.clone().map(Batch::Text),
         max_failures: options.max_failures.map(|count| count as usize),
         deadline_ms: options.deadline.map(to_millis),
+        min_ready_ms: options.min_ready.map(to_millis),
         auto_rollback: options.auto_rollback.then_some(true),
         canary: options.canary.clone(),
     };
@@ -104,6 +106,7 @@ pub(super) fn describe_stored(options: &instances::RolloutOptions) -> String {
         options.batch.as_ref().map(|batch| format!("--batch {batch}")),
         options.max_failures.map(|count| format!("--max-failures {count}")),
         options.deadline_ms.map(|millis| format!("--deadline {}", format_millis(millis).replace(' ', ""))),
+        options.min_ready_ms.map(|millis| format!("--min-ready {}", format_millis(millis).replace(' ', ""))),
         options.auto_rollback.map(|is_on| if is_on { "--auto-rollback" } else { "--no-auto-rollback" }.to_owned()),
         options.canary.as_ref().map(|canary| format!("--canary '{canary}'")),
     ];

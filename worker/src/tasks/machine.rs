@@ -317,6 +317,7 @@ impl TaskMachine {
             return self.finish_scheduled_run(run, outcome, now);
         }
         let is_replaced = self.is_replaced(run);
+        let stable_at = run.stable_at(self.stable_run_ms());
         let history = &mut self.history;
         let policy = self.spec.settings.restart;
         if is_replaced {
@@ -347,7 +348,7 @@ impl TaskMachine {
         }
         history.exit_code = code;
         history.is_restart = true;
-        if now >= run.stable_at() {
+        if now >= stable_at {
             history.failures = 0;
         }
         if let Some(reason) = &run.failure {

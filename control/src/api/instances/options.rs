@@ -19,6 +19,7 @@ pub(super) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Pro
         batch: request.batch.as_ref().map(parse_batch).transpose()?,
         max_failures: request.max_failures,
         deadline_ms: request.deadline_ms.map(check_deadline).transpose()?,
+        min_ready_ms: request.min_ready_ms,
         auto_rollback: request.auto_rollback,
         canary: None,
     })
@@ -42,6 +43,7 @@ pub(super) fn parse_stored(options: api::RolloutOptions, state: &State) -> Resul
         batch: options.batch.as_ref().map(parse_batch).transpose()?,
         max_failures: options.max_failures,
         deadline_ms: options.deadline_ms.map(check_deadline).transpose()?,
+        min_ready_ms: options.min_ready_ms,
         auto_rollback: options.auto_rollback,
         canary: canary.filter(|canary| *canary != Canary::Off),
     })
@@ -56,6 +58,7 @@ pub(super) fn describe_stored(stored: &RolloutDefaults) -> Option<api::RolloutOp
         }),
         max_failures: stored.max_failures,
         deadline_ms: stored.deadline_ms,
+        min_ready_ms: stored.min_ready_ms,
         auto_rollback: stored.auto_rollback,
         canary: describe_canary(stored.canary.as_ref()),
     };
@@ -116,7 +119,13 @@ mod tests {
 
     #[test]
     fn requested_options_override_stored_ones() {
-        let stored = UpgradeOptions { batch: Batch::Count(3), max_failures: 2, deadline_ms: 9000, auto_rollback: true };
+        let stored = UpgradeOptions {
+            batch: Batch::Count(3),
+            max_failures: 2,
+            deadline_ms: 9000,
+            min_ready_ms: Some(0),
+            auto_rollback: true,
+        };
         let request = StartRollout { auto_rollback: Some(false), deadline_ms: Some(5000), ..StartRollout::default() };
         let expected = UpgradeOptions { deadline_ms: 5000, auto_rollback: false, ..stored };
         assert_eq!(parse_given(&request).unwrap().over(stored), expected);

@@ -14,8 +14,8 @@ use crate::topics::TopicCommand;
 use longshore_wire::data::is_default;
 use longshore_wire::kv::TxnOp;
 use longshore_wire::level::{
-    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, SAFE_CHANGES, SHORT_LEASES, SITE_TOKENS, TASK_CONFIG, TOPICS,
-    WORKER_LEVELS,
+    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, MIN_READY, PLANNED_ROLLOUTS, SAFE_CHANGES, SHORT_LEASES, SITE_TOKENS,
+    TASK_CONFIG, TOPICS, WORKER_LEVELS,
 };
 
 impl Command {
@@ -27,7 +27,8 @@ impl Command {
             Self::Promote { instance: _, force: _ } | Self::Secret(SecretCommand::Revoke { secret: _, value: _ }) => {
                 SAFE_CHANGES
             }
-            Self::Planned { request: _, plans: _ } => longshore_wire::level::PLANNED_ROLLOUTS,
+            // The options in the plans come from the request, or are in the state already.
+            Self::Planned { request, plans: _ } => request.as_deref().map_or(FIRST, Self::level).max(PLANNED_ROLLOUTS),
             Self::DismissIncidents(_) | Self::AcceptEmptyData(_) => longshore_wire::level::INCIDENTS,
             Self::SetStrict { strict: _ }
             | Self::RevokeTokenTree { name: _ }
@@ -117,7 +118,9 @@ impl Command {
                 rollout_defaults,
                 window,
             }) => {
-                if window.is_some() || per.is_some() || !is_default(rollout_defaults) {
+                if rollout_defaults.min_ready_ms.is_some() {
+                    MIN_READY
+                } else if window.is_some() || per.is_some() || !is_default(rollout_defaults) {
                     SAFE_CHANGES
                 } else if lease.is_some() {
                     SHORT_LEASES
@@ -131,16 +134,19 @@ impl Command {
                     FIRST
                 }
             }
+            Self::Update(update) if update.has_min_ready() => MIN_READY,
             Self::Update(update) if update.changes_settings() || !is_default(&update.gates) => SAFE_CHANGES,
             Self::Update(update) if update.per.is_some() => SAFE_CHANGES,
             Self::Update(_) => TASK_CONFIG,
             Self::Upgrade {
                 instance: _,
                 to: _,
-                options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _, auto_rollback },
+                options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _, min_ready_ms, auto_rollback },
                 gates,
             } => {
-                if !is_default(gates) {
+                if min_ready_ms.is_some() {
+                    MIN_READY
+                } else if !is_default(gates) {
                     SAFE_CHANGES
                 } else if *auto_rollback {
                     TASK_CONFIG

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// A catch-up is a task's switch to a specification whose rollout it missed. A crash counts as a failed catch-up if it
-/// is reported within this time of the switch.
+/// is reported within this time of the switch, plus any `min_ready` that is set.
 const CATCH_UP_WATCH_MS: u64 = 10 * 60_000;
 
 /// The terms of a task's latest deployment, which tells its worker the desired specification and when it may switch to
@@ -269,7 +269,7 @@ impl Task {
     }
 
     /// Updates the deployment record from the status that was just stored, and the failure that it shows.
-    pub(crate) fn track_deployment(&mut self, failure: Option<StatusMessage>, now_ms: u64) {
+    pub(crate) fn track_deployment(&mut self, failure: Option<StatusMessage>, min_ready_ms: Option<u64>, now_ms: u64) {
         let Some(status) = self.status_since_attempt() else { return };
         let reported = status.deployment.as_deref();
         let in_use = [Some(self.version), reported.map(|it| it.version), reported.and_then(|it| it.last_good_version)];
@@ -282,7 +282,8 @@ impl Task {
         }
         if has_switched && let Some(catch_up) = &mut record.catch_up {
             let switched_ms = *catch_up.switched_ms.get_or_insert(now_ms);
-            if catch_up.failure.is_none() && now_ms.saturating_sub(switched_ms) <= CATCH_UP_WATCH_MS {
+            let watch_ms = CATCH_UP_WATCH_MS.saturating_add(min_ready_ms.unwrap_or(0));
+            if catch_up.failure.is_none() && now_ms.saturating_sub(switched_ms) <= watch_ms {
                 catch_up.failure = failure;
             }
         }
@@ -338,6 +339,7 @@ impl Flows {
             wave_wait,
             window: if uses_window { instance.window.clone() } else { None },
             trial,
+            min_ready_ms: self.min_ready_ms(task),
         })
     }
 }

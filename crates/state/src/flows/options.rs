@@ -224,6 +224,9 @@ pub struct UpgradeOptions {
     pub max_failures: usize,
     /// A task fails if it is not ready within this many milliseconds plus the flow's own `ready` time.
     pub deadline_ms: u64,
+    /// How long a task must then stay ready. See `Deployment::min_ready_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_ready_ms: Option<u64>,
     /// Whether a failure starts a rollback automatically.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_rollback: bool,
@@ -231,7 +234,13 @@ pub struct UpgradeOptions {
 
 impl Default for UpgradeOptions {
     fn default() -> Self {
-        Self { batch: Batch::Percent(10), max_failures: 0, deadline_ms: 120_000, auto_rollback: false }
+        Self {
+            batch: Batch::Percent(10),
+            max_failures: 0,
+            deadline_ms: 120_000,
+            min_ready_ms: None,
+            auto_rollback: false,
+        }
     }
 }
 
@@ -314,6 +323,9 @@ pub struct RolloutDefaults {
     pub max_failures: Option<usize>,
     /// See [`UpgradeOptions::deadline_ms`].
     pub deadline_ms: Option<u64>,
+    /// See [`UpgradeOptions::min_ready_ms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_ready_ms: Option<u64>,
     /// See [`UpgradeOptions::auto_rollback`].
     pub auto_rollback: Option<bool>,
     /// The tasks that try each new specification first.
@@ -332,6 +344,7 @@ impl RolloutDefaults {
             batch: self.batch.unwrap_or(base.batch),
             max_failures: self.max_failures.unwrap_or(base.max_failures),
             deadline_ms: self.deadline_ms.unwrap_or(base.deadline_ms),
+            min_ready_ms: self.min_ready_ms.or(base.min_ready_ms),
             auto_rollback: self.auto_rollback.unwrap_or(base.auto_rollback),
         }
     }

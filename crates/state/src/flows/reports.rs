@@ -112,7 +112,8 @@ impl Flows {
                 .fault()
                 .map(|fault| fault.message.clone().unwrap_or_else(|| "its process exited".to_owned().into()))
         };
-        task.track_deployment(failure, now_ms);
+        let min_ready_ms = self.min_ready_ms(&task);
+        task.track_deployment(failure, min_ready_ms, now_ms);
         self.modify_task(name, worker, |stored| *stored = task);
     }
 

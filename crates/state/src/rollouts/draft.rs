@@ -15,6 +15,7 @@ use crate::outcome::ApplyContext;
 use crate::timers::Timers;
 use longshore_wire::deployment::{Phase, WaveWait};
 use longshore_wire::task::TaskState;
+use longshore_wire::verdict::Verdict;
 use longshore_wire::{Failure, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ impl Draft {
         let mut draft = Self::new(state, state.flows.active_instance(name)?);
         request(&mut draft)?;
         draft.advance(&mut Timers::default())?;
+        draft.resend_min_ready(state)?;
         Ok(draft.plan)
     }
 
@@ -96,6 +98,23 @@ impl Draft {
         self.push(Step::Choose(spec))?;
         self.push_where(TaskStep::Resend, &|_, task| {
             task.spec() == spec && (task.has_newer_data() || !task.runs_desired_spec())
+        })
+    }
+
+    /// Tells the tasks that have yet to pass with the target if a request has changed their `min_ready`.
+    fn resend_min_ready(&mut self, before: &State) -> Result<(), Failure> {
+        let instance = self.instance();
+        let target = instance.running_rollout().map_or(instance.spec(), Rollout::spec);
+        self.push_where(TaskStep::Resend, &|after, task| {
+            let has_changed = before.flows.task(&task.id).is_some_and(|old| {
+                old.revision == task.revision && before.flows.min_ready_ms(old) != after.flows.min_ready_ms(task)
+            });
+            let has_passed = || {
+                task.runs_desired_spec()
+                    && task.current_status().is_some()
+                    && matches!(after.flows.verdict(task), Verdict::Healthy | Verdict::Completed)
+            };
+            has_changed && task.spec() == target && !has_passed()
         })
     }
 

@@ -9,6 +9,7 @@ mod fixture;
 mod groups;
 mod identity;
 mod lost_runs;
+mod min_ready;
 mod outbox;
 mod replacement;
 mod reservations;

@@ -2,7 +2,7 @@
 
 use super::{ApplyFile, text_or_number};
 use crate::args::parse_duration;
-use crate::args::rollout::{StorableOptions, parse_canary};
+use crate::args::rollout::{StorableOptions, parse_canary, parse_min_ready};
 use crate::commands::flow::options::{build_window, to_stored, warn_about_cron};
 use crate::error::CliError;
 use longshore_api::instances::{RolloutOptions, Window};
@@ -23,6 +23,7 @@ pub(super) struct RawRollout {
     /// The number of failed tasks that the rollout tolerates.
     max_failures: Option<Spanned<i64>>,
     deadline: Option<Spanned<String>>,
+    min_ready: Option<Spanned<String>>,
     auto_rollback: Option<bool>,
     /// The canary, which gets a change before all other tasks: a number of tasks, or a worker selector.
     canary: Option<Spanned<Value>>,
@@ -54,6 +55,7 @@ impl ApplyFile {
             batch: self.parse_optional(raw.batch, batch)?,
             max_failures: self.parse_optional(raw.max_failures, max_failures)?,
             deadline: self.parse_optional(raw.deadline, deadline)?,
+            min_ready: self.parse_optional(raw.min_ready, |text| parse_min_ready(&text))?,
             auto_rollback: raw.auto_rollback.unwrap_or_default(),
             canary: self.parse_optional(raw.canary, |value| parse_canary(&text_or_number(value)?))?,
         }))

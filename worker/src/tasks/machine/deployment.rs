@@ -36,6 +36,13 @@ pub(super) struct DeploymentState {
     pub(super) window: Option<Window>,
     /// The test of becoming and staying ready that the active specification must pass, unless it is the last good one.
     pub(super) trial: Option<Trial>,
+    /// How long a run must stay ready to count as working; `None` for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) min_ready_ms: Option<u64>,
+    /// The `min_ready_ms` of the latest deployment. That of a staged specification must not cut the active one's trial
+    /// short, so it applies only once the task starts anew.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_min_ready_ms: Option<u64>,
     /// The latest revision at which the active specification was the desired one.
     pub(super) requested_revision: u64,
     /// The revision at which the run history was last reset.
@@ -90,13 +97,15 @@ impl TaskMachine {
     /// Creates a task from its first deployment. No process can be interrupted yet, so it waits for neither its rollout
     /// wave nor the maintenance window.
     pub(in crate::tasks) fn deployed(deployment: Deployment) -> Self {
-        let Deployment { mut spec, attempt, secrets, wave_wait, window, trial, .. } = deployment;
+        let Deployment { mut spec, attempt, secrets, wave_wait, window, trial, min_ready_ms, .. } = deployment;
         update_secrets(&mut spec, &secrets);
         let state = DeploymentState {
             attempt,
             wave_wait,
             window,
             trial,
+            min_ready_ms,
+            next_min_ready_ms: min_ready_ms,
             requested_revision: spec.revision,
             started_revision: spec.revision,
             is_new: true,
@@ -232,12 +241,17 @@ impl TaskMachine {
     }
 
     /// Records the desired specification and its conditions. A repeated request retains the progress made so far.
-    fn stage(&mut self, Deployment { spec, attempt, wave_wait, window, trial, .. }: Deployment, now: u64) {
+    fn stage(
+        &mut self,
+        Deployment { spec, attempt, wave_wait, window, trial, min_ready_ms, .. }: Deployment,
+        now: u64,
+    ) {
         let Some(state) = &mut self.deployment else { return };
         let is_retry = attempt > state.attempt;
         state.attempt = attempt;
         state.wave_wait = wave_wait;
         state.window = window;
+        state.next_min_ready_ms = min_ready_ms;
         if is_retry {
             state.attempt_received_at = now;
             state.preparation = Preparation::default();
@@ -265,6 +279,7 @@ impl TaskMachine {
         }
         if is_same_workload {
             state.trial = trial;
+            state.min_ready_ms = min_ready_ms;
             if has_same_archive {
                 self.activate_equivalent();
             }
@@ -302,6 +317,7 @@ impl TaskMachine {
         self.history = RunHistory::default();
         if let Some(state) = &mut self.deployment {
             state.started_revision = self.spec.revision;
+            state.min_ready_ms = state.next_min_ready_ms;
         }
     }
 

@@ -10,7 +10,6 @@ use crate::tasks::guard::{Deadlines, DesiredState, Lease, ServiceCrashes, StopCa
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::EventLosses;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
-use longshore_wire::verdict::STABLE_RUN_MS;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a stopping task has to respond to the requests it has accepted. This is the default request timeout.
@@ -156,9 +155,9 @@ impl Run {
         now.saturating_sub(self.launched_at)
     }
 
-    /// Returns when the run will have gone without a failure for long enough to end a series of them.
-    pub(super) fn stable_at(&self) -> u64 {
-        self.launched_at.max(self.crashes.at) + STABLE_RUN_MS
+    /// Returns when the run will have gone without a failure for `stable_run_ms`.
+    pub(super) fn stable_at(&self, stable_run_ms: u64) -> u64 {
+        self.launched_at.max(self.crashes.at).saturating_add(stable_run_ms)
     }
 
     /// Whether the run must not execute twice, because it is scheduled or never restarts. It is not restarted for new

@@ -6,7 +6,7 @@ use super::{Run, TaskMachine};
 use crate::tasks::guard::RunOutcome;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
-use longshore_wire::verdict::Cause;
+use longshore_wire::verdict::{Cause, STABLE_RUN_MS};
 use std::time::Duration;
 
 /// The timers of the current run. They start again after a pause or a restart of the worker.
@@ -24,6 +24,16 @@ impl TaskMachine {
         let state = self.deployment.as_ref()?;
         let last_good = state.last_good.as_ref()?;
         if last_good.is_same_workload(&self.spec) || !self.has_inputs(last_good) { None } else { state.trial }
+    }
+
+    fn min_ready_ms(&self) -> u64 {
+        self.deployment.as_ref().and_then(|state| state.min_ready_ms).unwrap_or(MIN_READY_TIME_MS)
+    }
+
+    /// How long a run must last to end a series of failures. Runs that never become healthy are a crash loop, however
+    /// long that takes.
+    pub(super) fn stable_run_ms(&self) -> u64 {
+        if self.history.evidence.has_been_healthy { STABLE_RUN_MS } else { STABLE_RUN_MS.max(self.min_ready_ms()) }
     }
 
     /// Records that the active specification works.
@@ -52,9 +62,10 @@ impl TaskMachine {
         {
             return self.roll_back(message, self.history.exit_code, now);
         }
+        let (min_ready_ms, stable_run_ms) = (self.min_ready_ms(), self.stable_run_ms());
         let (Some(state), Some(run)) = (&mut self.deployment, &mut self.run) else { return };
         // A reboot resets the clock, so the length of a run that it ends is unknown afterwards.
-        if run.is_confirmed && now >= run.stable_at() {
+        if run.is_confirmed && now >= run.stable_at(stable_run_ms) {
             self.history.failures = 0;
         }
         let previous = std::mem::take(&mut state.timers);
@@ -63,7 +74,7 @@ impl TaskMachine {
                 let ready_since = previous.ready_since.unwrap_or(now);
                 state.timers.ready_since = Some(ready_since);
                 state.has_been_ready = true;
-                if now >= ready_since + MIN_READY_TIME_MS {
+                if now >= ready_since.saturating_add(min_ready_ms) {
                     self.history.evidence.has_been_healthy = true;
                     self.mark_good();
                 }
@@ -86,8 +97,8 @@ impl TaskMachine {
         let RunTimers { waiting_since, ready_since } = self.deployment.as_ref()?.timers;
         let fails_at =
             waiting_since.zip(self.pending_trial()).map(|(since, trial)| since.saturating_add(trial.deadline_ms));
-        let passes_at = ready_since.map(|since| since + MIN_READY_TIME_MS);
-        let stable_at = self.run.as_ref()?.stable_at();
+        let passes_at = ready_since.map(|since| since.saturating_add(self.min_ready_ms()));
+        let stable_at = self.run.as_ref()?.stable_at(self.stable_run_ms());
         let stable_at = (self.history.failures > 0).then_some(stable_at);
         [fails_at, passes_at, stable_at].into_iter().flatten().filter(|time| *time > now).min()
     }

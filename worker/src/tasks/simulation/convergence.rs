@@ -254,7 +254,13 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
         operator.promote(instance, true);
     }
     let batch = Batch::Count(SITES);
-    let options = UpgradeOptions { batch, max_failures: usize::MAX, deadline_ms: DEADLINE_MS, auto_rollback: true };
+    let options = UpgradeOptions {
+        batch,
+        max_failures: usize::MAX,
+        deadline_ms: DEADLINE_MS,
+        min_ready_ms: None,
+        auto_rollback: true,
+    };
     let gates = RolloutGates { canary: Some(Canary::Off), now: true };
     let (instance, to) = (instance.to_owned(), UpgradeTarget::Version(version));
     if operator.roll_out(Command::Upgrade { instance: instance.clone(), to, options, gates: gates.clone() }) {

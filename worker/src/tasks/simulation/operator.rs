@@ -185,11 +185,12 @@ impl<'a> Operator<'a> {
 
     /// Starts an instance with random stored options.
     pub(super) fn start(&mut self, instance: &'static str) {
-        let UpgradeOptions { batch, max_failures, .. } = self.random_options();
+        let UpgradeOptions { batch, max_failures, min_ready_ms, .. } = self.random_options();
         let rollout_defaults = RolloutDefaults {
             batch: Some(batch),
             max_failures: Some(max_failures),
             deadline_ms: Some(DEADLINE_MS),
+            min_ready_ms,
             auto_rollback: Some(self.always_rolls_back),
             canary: self.world.random.one_in(8).then_some(Canary::Count(1)),
         };
@@ -208,6 +209,9 @@ impl<'a> Operator<'a> {
     }
 
     pub(super) fn random_options(&mut self) -> UpgradeOptions {
+        // The simulated processes crash before these times, and hang after them.
+        let has_min_ready = self.world.state().level() >= longshore_wire::level::MIN_READY;
+        let min_ready_times: &[_] = if has_min_ready { &[None, None, Some(7000), Some(9000)] } else { &[None] };
         let random = &mut self.world.random;
         UpgradeOptions {
             batch: random.pick(&[
@@ -219,6 +223,7 @@ impl<'a> Operator<'a> {
             ]),
             max_failures: random.pick(&[0, 0, 1, 3]),
             deadline_ms: DEADLINE_MS,
+            min_ready_ms: random.pick(min_ready_times),
             auto_rollback: self.always_rolls_back || random.one_in(4),
         }
     }

@@ -146,6 +146,7 @@ impl Site {
             }
             Message::Deploy(mut deployment, values) => {
                 self.host.ignore_newer_fields(&mut deployment.spec);
+                deployment.min_ready_ms.take_if(|_| self.host.level < CURRENT);
                 let id = deployment.spec.task.clone();
                 let task =
                     self.tasks.entry(id).or_insert_with(|| Task::new(TaskMachine::deployed((*deployment).clone())));

@@ -31,6 +31,7 @@ impl Fixture {
             wave_wait: WaveWait::Never,
             window: None,
             trial,
+            min_ready_ms: None,
         };
         let value = format!("password-{secret_version}");
         let values = vec![SecretValue { name: "db".into(), version: secret_version, value }];

@@ -56,6 +56,12 @@ impl Update {
         self.rollout_defaults.is_some() || self.window.is_some()
     }
 
+    /// Whether the update uses or stores the option `min_ready`.
+    pub(crate) fn has_min_ready(&self) -> bool {
+        let stored = self.rollout_defaults.as_ref().and_then(|stored| stored.min_ready_ms);
+        self.options.min_ready_ms.is_some() || stored.is_some()
+    }
+
     /// Whether the update sets any field of the specification.
     pub(crate) fn changes_spec(&self) -> bool {
         let changes_placement =

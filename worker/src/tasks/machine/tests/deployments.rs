@@ -41,6 +41,7 @@ fn deployment(version: u8, revision: u64) -> Deployment {
         wave_wait: WaveWait::Never,
         window: None,
         trial: None,
+        min_ready_ms: None,
         fallbacks: Vec::new(),
     }
 }

@@ -174,3 +174,54 @@ fn version_whose_service_crashes_on_trial_is_rolled_back() {
     site.crash_service(1);
     assert_eq!((site.phase(), &site.starts[..]), (Some(Phase::RolledBack), &[1, 2, 1][..]));
 }
+
+const MINUTE_MS: u64 = 60_000;
+
+fn with_min_ready(min_ready_ms: u64, deployment: Deployment) -> Deployment {
+    Deployment { min_ready_ms: Some(min_ready_ms), ..deployment }
+}
+
+#[test]
+fn task_is_healthy_after_min_ready_whatever_the_deadline() {
+    for min_ready_ms in [0, 500, 10 * MINUTE_MS] {
+        let mut site = Site::running(deployment(1, 1));
+        site.deploy(with_min_ready(min_ready_ms, on_trial(deployment(2, 5))));
+        site.wait(999 + min_ready_ms);
+        assert_eq!(site.progress().verdict, Some(Verdict::Pending));
+        site.wait(1);
+        assert_eq!((site.progress().verdict, &site.starts[..]), (Some(Verdict::Healthy), &[1, 2][..]));
+    }
+}
+
+#[test]
+fn crash_within_min_ready_is_rolled_back_also_after_a_reboot() {
+    let mut site = Site::running(deployment(1, 1));
+    site.deploy(with_min_ready(10 * MINUTE_MS, on_trial(deployment(2, 5))));
+    site.wait(8 * MINUTE_MS);
+    site.reboot();
+    site.wait(3 * MINUTE_MS);
+    site.exit(1);
+    assert_eq!((site.phase(), &site.starts[..]), (Some(Phase::RolledBack), &[1, 2, 2, 1][..]));
+}
+
+#[test]
+fn runs_shorter_than_min_ready_are_a_crash_loop() {
+    let mut site = Site::new(with_min_ready(10 * MINUTE_MS, deployment(1, 1)));
+    for _ in 0..3 {
+        site.wait(3 * MINUTE_MS);
+        site.exit(1);
+    }
+    assert!(site.progress().verdict.unwrap().is_persistent());
+    site.wait(11 * MINUTE_MS);
+    assert!(!site.progress().verdict.unwrap().is_failing());
+}
+
+#[test]
+fn new_min_ready_applies_without_a_restart_unless_it_is_staged() {
+    let mut site = Site::new(with_min_ready(10 * MINUTE_MS, deployment(1, 1)));
+    site.wait(MINUTE_MS);
+    site.deploy(with_min_ready(1000, in_window(deployment(2, 5))));
+    assert_eq!(site.progress().verdict, Some(Verdict::Pending));
+    site.deploy(with_min_ready(1000, deployment(1, 6)));
+    assert_eq!((site.progress().verdict, &site.starts[..]), (Some(Verdict::Healthy), &[1][..]));
+}
