@@ -9,8 +9,8 @@ use longshore_api::{Client, Consistency, Empty};
 use longshore_wire::deployment::MIN_READY_TIME_MS;
 use std::time::Duration;
 
-/// A Troy task that is blocked from its start reports that up to this long after the default `min_ready`. A rollout that
-/// ends sooner does not wait for the report.
+/// A Troy task that is blocked from its start reports that up to this long after the default `min_ready`. A rollout
+/// that ends sooner does not wait for the report.
 const BLOCKAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// How long the lookup of backlogs may delay a stop.
