@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -26,6 +27,7 @@ RELEASES = {
     (0, 3, 0): HERE / "8d48eca",
     (0, 4, 2): HERE / "bcc92d44",
     (0, 5, 0): HERE / "16bcc626",
+    (0, 6, 0): HERE / "f70df9eb",
 }
 # 0.4.0 has the same feature level, stored formats and API as 0.3.0.
 USAGE_ONLY_RELEASES = {(0, 4, 0): HERE / "18cb03b1"}
@@ -51,16 +53,18 @@ def release(binary):
 
 
 def wait_for(what, probe):
-    """Polls until `probe` returns a truthy value, and returns that. Retries after AssertionError and OSError."""
+    """Polls until `probe` returns a truthy value, and returns that. Retries after failed assertions and I/O."""
     deadline = time.monotonic() + TIMEOUT
     while True:
+        started = time.monotonic()
         try:
             if last := probe():
                 return last
-        except (AssertionError, OSError) as error:
+        except (AssertionError, OSError, http.client.HTTPException) as error:
             last = error
         assert time.monotonic() < deadline, f"timed out after {TIMEOUT} s waiting for {what}: {last}"
-        time.sleep(0.2)
+        # A cheap probe is repeated soon. One that starts a process must leave the CPU to the nodes.
+        time.sleep(min(0.05 + 5 * (time.monotonic() - started), 0.5))
 
 
 def call(path, request, body=None, headers=None):
@@ -88,6 +92,25 @@ def receive(url, status=204):
         server.handle_request()
     assert received, "the webhook was not called"
     return received
+
+
+def reserve_subnet(reservation: socket.socket) -> str:
+    """Returns a subnet that no concurrent test gets while the Unix socket `reservation` is open."""
+    for _ in range(100):
+        # This range does not overlap the subnets of tests/e2e.
+        subnet = f"127.{random.randrange(230, 255)}.{random.randrange(256)}"
+        with contextlib.suppress(OSError):
+            reservation.bind(f"\0longshore-compat-{subnet}")
+            return subnet
+    raise AssertionError("no subnet is free")
+
+
+@contextlib.contextmanager
+def exclusive(name: str) -> Iterator[None]:
+    """Excludes other tests that use the same stored address."""
+    with socket.socket(socket.AF_UNIX) as lock:
+        wait_for(f"other tests to release {name}", lambda: lock.bind(f"\0longshore-compat-{name}") is None)
+        yield
 
 
 class Node:
@@ -121,10 +144,15 @@ class Node:
 
     def wait_up(self):
         if self.name.startswith("c"):
-            wait_for(f"{self.name} to serve reads", lambda: self.cluster.text("node list", at=self.name))
+            wait_for(f"{self.name} to serve reads", lambda: self.cluster.api("GET /v1/nodes", at=self.name))
         else:
+            # This spares most attempts of the request, but the state alone may be that of an earlier run.
+            self.wait_ready()
             wait_for(f"{self.name} to respond", lambda: self.cluster.text(f"request {self.name} echo 1"))
-        wait_for(f"{self.name} to be ready", lambda: self.cluster.json(f"node show {self.name}")["state"] == "ready")
+        self.wait_ready()
+
+    def wait_ready(self) -> None:
+        wait_for(f"{self.name} to be ready", lambda: self.cluster.api(f"GET /v1/nodes/{self.name}")["state"] == "ready")
 
 
 class Cluster:
@@ -135,8 +163,8 @@ class Cluster:
         self.dir = Path(directory or tempfile.mkdtemp()).resolve()
         self.dir.chmod(0o711)
         self.env = {"PATH": os.environ["PATH"], "HOME": str(self.dir)}
-        # This range does not overlap the subnets of tests/e2e.
-        self.subnet = f"127.{random.randrange(230, 255)}.{random.randrange(256)}"
+        self.reservation = socket.socket(socket.AF_UNIX)
+        self.subnet = reserve_subnet(self.reservation)
         self.nodes = {}
         shutil.copytree(HERE / "apps", self.dir / "apps")
         (self.dir / "inbox").mkdir()
@@ -146,6 +174,7 @@ class Cluster:
 
     def __exit__(self, failure, *_):
         self.kill_all()
+        self.reservation.close()
         if failure:
             for node in self.nodes.values():
                 print(f"--- {node.name}:", *node.log.read_text().splitlines()[-15:], sep="\n", file=sys.stderr)
@@ -221,7 +250,7 @@ class Cluster:
 
     def wait_rollout(self, instance: str, state: str, field: str = "upgrade") -> None:
         def reached() -> bool:
-            rollout = self.json(f"flow show {instance}")[field]
+            rollout = self.api(f"GET /v1/instances/{instance}")[field]
             assert rollout and rollout["state"] == state, rollout
             return True
 
@@ -266,7 +295,7 @@ class Cluster:
         with call(self.nodes[at].socket, request, body) as response:
             payload = response.read()
         assert response.status < 300, f"{request}: {response.status} {payload}"
-        return json.loads(payload)
+        return json.loads(payload) if payload else None
 
     def compact(self):
         """Writes more than 64 MiB to trigger a snapshot on c1, and returns the snapshot's path."""

@@ -87,18 +87,61 @@ fn a_snapshot_of_0_2_restores() {
 }
 
 #[test]
-fn data_and_snapshots_of_0_3_and_0_4_open_with_their_secrets_schedules_and_tokens() {
-    // Sequential, because all of them receive the webhook at the same stored address.
-    for class in ["test_fixtures_0_3.Fixtures", "test_fixtures_0_3.Fixtures042"] {
-        run_in(class, "data_dirs");
-        run_in(class, "snapshot");
-    }
+fn data_dirs_of_0_3_and_0_4_open_with_their_secrets_schedules_and_tokens() {
+    // Sequential, because both serve the API at the same stored address.
+    run_in("test_fixtures_0_3.Fixtures", "data_dirs");
+    run_in("test_fixtures_0_3.Fixtures042", "data_dirs");
 }
 
 #[test]
-fn data_and_snapshots_of_0_5_open_with_their_services_rollouts_queue_and_outbox() {
-    // Sequential, because all of them send the webhook to the same stored address.
-    for test in ["data_dirs", "snapshot", "site", "site_snapshot"] {
-        run_in("test_fixtures_0_5.Fixtures", test);
+fn snapshots_of_0_3_and_0_4_restore() {
+    run_in("test_fixtures_0_3.Fixtures", "snapshot");
+    run_in("test_fixtures_0_3.Fixtures042", "snapshot");
+}
+
+#[test]
+fn data_dirs_of_0_5_open_with_their_secrets_schedules_and_tokens() {
+    run_in("test_fixtures_0_5.Fixtures", "data_dirs");
+}
+
+#[test]
+fn a_site_of_0_5_continues_its_services_rollouts_queue_and_outbox() {
+    run_in("test_fixtures_0_5.Fixtures", "site");
+}
+
+#[test]
+fn a_snapshot_of_0_5_restores() {
+    run_in("test_fixtures_0_5.Fixtures", "snapshot");
+    run_in("test_fixtures_0_5.Fixtures", "site_snapshot");
+}
+
+#[test]
+fn data_dirs_of_0_6_open_with_their_secrets_schedules_and_tokens() {
+    run_in("test_fixtures_0_6.Fixtures", "data_dirs");
+}
+
+#[test]
+fn a_site_of_0_6_continues_its_services_rollouts_queue_and_outbox() {
+    run_in("test_fixtures_0_6.Fixtures", "site");
+}
+
+#[test]
+fn a_snapshot_of_0_6_restores() {
+    run_in("test_fixtures_0_6.Fixtures", "snapshot");
+    run_in("test_fixtures_0_6.Fixtures", "site_snapshot");
+}
+
+#[test]
+fn data_dirs_of_0_6_open_with_their_identities_held_machines_and_narrow_rights() {
+    run_in("test_fixtures_0_6.Fixtures", "strict");
+}
+
+#[test]
+fn an_old_compose_archive_deploys_and_its_source_packs_to_the_same_bytes() {
+    let succeeds =
+        |program, args: &[&str]| Command::new(program).args(args).output().is_ok_and(|it| it.status.success());
+    if !succeeds("docker", &["compose", "version"]) && !succeeds("docker-compose", &["version"]) {
+        return skip("Docker Compose is not installed");
     }
+    run("compose");
 }

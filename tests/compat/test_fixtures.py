@@ -134,14 +134,25 @@ class Fixtures(unittest.TestCase):
             cluster.start([NEW], [NEW])
             cluster.wait_level(feature_level(NEW))
             archives = [file for fixtures in RELEASES.values() for file in sorted(fixtures.glob("*.tar"))]
-            # Packing a Troy app needs longshore-flow.
+            # Packing a Troy app needs longshore-flow, and packing a Compose app needs Compose.
             archives.remove(FIXTURES / "ticker.tar")
-            for archive in archives:
-                fixtures, app = archive.parent, archive.stem
-                old = deploy(cluster, app, fixtures)
-                packed = cluster.json(f"app deploy apps/{app}")
-                self.assertEqual(packed["sha256"], old["sha256"], "the same directory must pack to the same archive")
+            archives.remove(RELEASES[0, 6, 0] / "stack.tar")
+            # Most releases packed and described an app in the same way.
+            distinct = {(file.read_bytes(), file.with_suffix(".json").read_bytes()): file for file in archives}
+            for archive in distinct.values():
+                self.assert_deploys_and_packs(cluster, archive.stem, archive.parent)
             cluster.text("flow start ledger --wait")
+
+    def assert_deploys_and_packs(self, cluster, app, fixtures):
+        old = deploy(cluster, app, fixtures)
+        packed = cluster.json(f"app deploy apps/{app}")
+        self.assertEqual(packed["sha256"], old["sha256"], "the same directory must pack to the same archive")
+
+    def test_compose(self):
+        with Cluster(NEW) as cluster:
+            cluster.start([NEW])
+            cluster.wait_level(feature_level(NEW))
+            self.assert_deploys_and_packs(cluster, "stack", RELEASES[0, 6, 0])
 
     def test_troy(self):
         with Cluster(NEW) as cluster:
@@ -174,6 +185,7 @@ class Fixtures(unittest.TestCase):
     def test_shapes(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
+            cluster.wait_level(feature_level(NEW))
             Tour(cluster, feature_level(NEW), recorded_shapes(max(RELEASES))).run()
 
     def test_comparison(self):

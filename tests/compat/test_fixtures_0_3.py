@@ -4,7 +4,7 @@ import json
 import unittest
 from functools import partial
 
-from harness import RELEASES, Cluster, wait_for
+from harness import RELEASES, Cluster, exclusive, wait_for
 from shapes import missing_entries, shape
 from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, restore, unpack
 from test_fixtures_0_2 import assert_webhook_delivers
@@ -22,6 +22,11 @@ def assert_task_inputs(cluster, instance, old, node="w1", **differences):
     return current
 
 
+def remove_webhook(cluster):
+    """Keeps the cluster from calling the receiver of a concurrent test, which has the same stored address."""
+    cluster.api("DELETE /v1/webhooks/ops")
+
+
 def has_fields(file, old):
     lost = missing_entries(old, shape(json.loads(file.read_bytes())), settled=False)
     assert not lost, lost
@@ -36,11 +41,13 @@ class Fixtures(unittest.TestCase):
     def test_data_dirs(self):
         with Cluster(NEW) as cluster:
             responses = unpack(cluster, self.fixtures)
-            control = cluster.add("c1", NEW, settings=responses["settings"]["c1"])
-            for line, old in responses["reads"].items():
-                assert_same(line, old, cluster.json(line), self.unreported_fields if line == "flow list" else ())
+            with exclusive(responses["webhook"]["url"]):
+                control = cluster.add("c1", NEW, settings=responses["settings"]["c1"])
+                for line, old in responses["reads"].items():
+                    assert_same(line, old, cluster.json(line), self.unreported_fields if line == "flow list" else ())
+                assert_webhook_delivers(responses)
+                remove_webhook(cluster)
             assert_same("configuration", responses["config"], cluster.json("config show -c config/every-key.toml"))
-            assert_webhook_delivers(responses)
             self.assertEqual([node["name"] for node in cluster.json("node list", at=None)], ["w1"])
             self.assertEqual(cluster.run("secret list", at=None).returncode, 7)
             control.stop()
@@ -77,8 +84,11 @@ class Fixtures(unittest.TestCase):
         cluster.wait_tasks("sick", "failed")
         assert_same("the unhealthy task", old["sick"], cluster.json("flow show sick")["tasks"], {"since"})
 
+    def add_w9(self, cluster, token):
+        cluster.add("w9", NEW, settings=cluster.join("w9", token))
+
     def join(self, cluster, responses):
-        cluster.add("w9", NEW, settings=cluster.join("w9", responses["join"]))
+        self.add_w9(cluster, responses["join"])
         cluster.text("flow start till --name south --where shop=south")
 
     def test_snapshot(self):
@@ -86,8 +96,10 @@ class Fixtures(unittest.TestCase):
             responses = unpack(cluster, self.fixtures)
             restore(cluster)
             self.assertEqual({each["key_missing"] for each in cluster.json("secret list")}, {True})
-            cluster.text("secret key load saved.key")
-            assert_webhook_delivers(responses)
+            with exclusive(responses["webhook"]["url"]):
+                cluster.text("secret key load saved.key")
+                assert_webhook_delivers(responses)
+                remove_webhook(cluster)
             for line, old in responses["reads"].items():
                 assert_same(line, old, cluster.json(line), self.restored_fields)
             self.join(cluster, responses)

@@ -6,10 +6,10 @@ from functools import partial
 from typing import Any
 
 import test_fixtures_0_3
-from harness import RELEASES, Cluster, call, wait_for
+from harness import RELEASES, Cluster, call, exclusive, wait_for
 from shapes import shape
 from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, restore, unpack
-from test_fixtures_0_3 import RESTORED_FIELDS, UNREPORTED_FIELDS, has_fields
+from test_fixtures_0_3 import RESTORED_FIELDS, UNREPORTED_FIELDS, has_fields, remove_webhook
 
 Json = dict[str, Any]
 # These depend on today's date.
@@ -41,8 +41,10 @@ class Fixtures(test_fixtures_0_3.Fixtures):
         with Cluster(NEW) as cluster:
             responses = unpack(cluster, self.fixtures)
             site = responses["site"]
-            control = cluster.add("c1", NEW)
-            assert_stored_state(cluster, site)
+            with exclusive(responses["webhook"]["url"]):
+                control = cluster.add("c1", NEW)
+                assert_stored_state(cluster, site)
+                remove_webhook(cluster)
             cluster.text("topic create returns")
             control.stop()
 
@@ -63,7 +65,7 @@ class Fixtures(test_fixtures_0_3.Fixtures):
             self.assert_queue_continues(cluster, site)
             self.assert_losses_add_up(cluster)
             for file, fields in records.items():
-                wait_for(f"the fields that 0.5.0 reads in {file}", partial(has_fields, file, fields))
+                wait_for(f"the fields that {self.fixtures.name} reads in {file}", partial(has_fields, file, fields))
             self.assert_rollouts_continue(cluster)
             cluster.join("w2", responses["replace"])
             for worker in workers:
@@ -108,6 +110,7 @@ class Fixtures(test_fixtures_0_3.Fixtures):
     def test_site_snapshot(self) -> None:
         with Cluster(NEW) as cluster:
             site = unpack(cluster, self.fixtures)["site"]
+            # Without the secret key, the webhook is not called.
             restore(cluster)
             # A restore creates a new control node.
             del site["reads"]["node list"]

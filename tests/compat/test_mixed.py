@@ -1,4 +1,4 @@
-"""Tests clusters that mix the binaries in LONGSHORE_OLD and LONGSHORE_NEW. `just compat` runs these tests."""
+"""Tests clusters that mix the binaries in LONGSHORE_OLD and LONGSHORE_NEW. run-mixed runs these tests."""
 
 import contextlib
 import filecmp
@@ -11,7 +11,7 @@ import unittest
 from pathlib import Path
 
 from harness import TIMEOUT, Cluster, binary_from_env, feature_level, release, wait_for
-from tour import Tour, recorded_shapes
+from tour import MIN_READY_LEVEL, Tour, recorded_shapes
 
 OLD, NEW = binary_from_env("OLD"), binary_from_env("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
@@ -27,6 +27,7 @@ class Writer:
         self.cluster, self.acknowledged, self.done = cluster, {}, threading.Event()
         self.controls = [name for name in cluster.nodes if name.startswith("c")]
         self.thread = threading.Thread(target=self.write)
+        self.interval = 0.05
 
     def __enter__(self):
         self.thread.start()
@@ -34,11 +35,19 @@ class Writer:
 
     def write(self):
         for number, node in enumerate(itertools.cycle(self.controls)):
-            if self.done.wait(0.05):
+            if self.done.wait(self.interval):
                 return
             with contextlib.suppress(AssertionError, OSError, http.client.HTTPException):
                 reply = self.cluster.api(f"PUT /v1/kv/load/{number}", node, at=node)
                 self.acknowledged[f"load/{number}"] = (node, reply["revision"])
+
+    @contextlib.contextmanager
+    def slowly(self):
+        """Saves CPU time while no control node restarts."""
+        usual, self.interval = self.interval, 1
+        yield
+        self.interval = usual
+        self.wait_progress()
 
     def wait_progress(self):
         start = len(self.acknowledged)
@@ -65,6 +74,9 @@ class Writer:
 
 
 def is_running(pid, binary):
+    # Only `node upgrade` runs a copy, which must be read.
+    if Path(f"/proc/{pid}/exe").samefile(binary):
+        return True
     # `filecmp.cmp` caches by path, and a process keeps its pid when it executes another binary.
     filecmp.clear_cache()
     return filecmp.cmp(f"/proc/{pid}/exe", binary, shallow=False)
@@ -238,7 +250,8 @@ class Upgrades(unittest.TestCase):
             wait_all_running(cluster, NEW)
             assert_undisturbed(cluster, tasks)
             # Make the new release write as many record types as possible. The tour drains w1, so tasks get new guards.
-            Tour(cluster, OLD_LEVEL, SHAPES).run()
+            with writer.slowly():
+                Tour(cluster, OLD_LEVEL, SHAPES).run()
             del cluster.nodes["w6"], cluster.nodes["w7"]
             for name, before in tasks.items():
                 tasks[name] = cluster.report(name, after=before)
@@ -370,6 +383,37 @@ class Changes(unittest.TestCase):
                 self.assertRegex(cluster.text("flow show ledger"), r"w1.*window|window.*w1")
             cluster.text("flow rollback ledger")
             self.assertEqual(running(cluster), ["2", "2"])
+
+    @unittest.skipIf(OLD_LEVEL >= MIN_READY_LEVEL, "the old release has --min-ready")
+    def test_min_ready_needs_the_new_level_and_an_old_worker_keeps_ten_seconds(self) -> None:
+        with Cluster(NEW) as cluster:
+            cluster.start([OLD], [OLD, NEW])
+            cluster.deploy("first")
+            cluster.text("flow start ledger --name ledger --wait")
+            cluster.deploy("second")
+            upgrade = "flow upgrade ledger --batch 100% --min-ready 1h"
+            self.assertNotEqual(cluster.run(f"{upgrade} --detach").returncode, 0)
+            self.assertIsNone(cluster.json("flow show ledger")["upgrade"])
+
+            cluster.nodes["c1"].restart(NEW)
+            wait_new_level(cluster)
+            for name in ("w1", "w2"):
+                cluster.nodes[name].wait_up()
+            (warning,) = [
+                each for each in cluster.json(f"{upgrade} --dry-run")["plan"]["warnings"] if "min_ready" in each
+            ]
+            self.assertRegex(warning, r"10 s: w1$")
+
+            def verdicts():
+                tasks = cluster.api("GET /v1/instances/ledger")["tasks"]
+                return {task["node_name"]: task["verdict"] for task in tasks if task["version"] == 2}
+
+            started = time.monotonic()
+            cluster.text(f"{upgrade} --detach")
+            wait_for("only w1 to be healthy", lambda: verdicts() == {"w1": "healthy", "w2": "pending"})
+            self.assertGreaterEqual(time.monotonic() - started, 10)
+            self.assertEqual(running(cluster), ["2", "2"])
+            self.assertEqual(cluster.json("flow show ledger")["upgrade"]["state"], "running")
 
     @unittest.skipIf(OLD_LEVEL >= DEPLOYMENTS_LEVEL, "the old release has usage and log filters")
     def test_old_workers_are_named_by_top_and_by_log_filters(self) -> None:

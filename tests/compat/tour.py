@@ -8,6 +8,8 @@ from socket import create_server
 from harness import FIXTURES, RELEASES, call, wait_for
 from shapes import missing_entries, shape
 
+# From this level on, the tour need not wait ten seconds for each rollout.
+MIN_READY_LEVEL = 11
 TXN = {
     "if": [{"key": "t/a", "exists": True}, {"key": "t/none", "absent": True}],
     "then": [{"put": "t/b", "value": "2"}, {"get": "t/a"}, {"delete": "t/b"}],
@@ -69,6 +71,7 @@ class Tour:
         # Later releases only append steps, so that earlier steps always see the same cluster state.
         later = [(5, self.topics), (5, self.operations), (8, self.secrets_and_apply), (8, self.contexts)]
         later += [(9, self.queue), (9, self.services_and_outbox), (9, self.changes_and_data)]
+        later += [(10, self.identity), (10, self.rights_and_incidents)]
         for since, part in later:
             if since <= self.level:
                 part()
@@ -87,6 +90,8 @@ class Tour:
     def attempt(self, line, body, settled):
         step = line.partition(" # ")[0].format(**self.names)
         at = self.responder(step)
+        if self.level >= MIN_READY_LEVEL and step.startswith(("flow upgrade web", "flow rollback web")):
+            step += " --min-ready 0s"
         if step[0].isupper():
             socket = self.names["socket"] if step.startswith("APP ") else self.cluster.nodes[at].socket
             with call(socket, step.removeprefix("APP "), body) as response:
@@ -189,6 +194,8 @@ class Tour:
         do("POST /v1/apps/shop/flows/main", body=start | {"when_lost": "wait", "paused": False, "dry_run": False})
         cluster.wait_tasks("api", "running")
         waves = {"batch": "10%", "max_failures": 0, "deadline_ms": None}
+        if self.level >= MIN_READY_LEVEL:
+            waves["min_ready_ms"] = 0
         for step, body in (("upgrade", waves | {"to": 2}), ("rollback", waves)):
             do(f"POST /v1/instances/api/{step}", body=body)
             wait_for(step, lambda: cluster.api("GET /v1/instances/api")["upgrade"]["state"] == "complete")
@@ -328,3 +335,39 @@ class Tour:
         cluster.wait_tasks("broken", "failed")
         read("status")
         cluster.text("flow stop broken --wait")
+
+    def identity(self) -> None:
+        do, read, cluster = self.do, self.read, self.cluster
+        (cluster.dir / "boss.token").write_text(cluster.text("token create boss --scope admin"))
+        do("token create deputy --scope read --api {api} --token-file boss.token")
+        self.names["token"] = do("token create image --scope join --hold --uses 2")["token"]
+        read("token list # with makers")
+        do("token revoke boss --cascade")
+        settings = {"node.name": "new"} | cluster.join("new", self.names["token"])
+        held = cluster.launch("w8", cluster.nodes["w1"].binary, settings=settings)
+        wait_for("the held machine", lambda: cluster.json("node waiting"))
+        read("node waiting # with a held machine")
+        do("node admit new --name w8 --label site=rom")
+        # A restart skips the worker's backoff.
+        held.restart()
+        cluster.nodes.pop("w8").stop()
+        wait_for("w8 to disconnect", lambda: cluster.api("GET /v1/nodes/w8")["state"] != "ready")
+        do("node remove w8 --revoke")
+        do("cluster strict on --dry-run", "PUT /v1/cluster/strict", body={"strict": True, "dry_run": False})
+        read("cluster strict", "GET /v1/cluster/strict")
+        do("cluster strict off")
+
+    def rights_and_incidents(self) -> None:
+        do, read, cluster = self.do, self.read, self.cluster
+        for line in ("topic create tips", "topic create news", "app deploy apps/kiosk"):
+            cluster.text(line)
+        do("flow start kiosk --where name=w1 --wait", "flow start kiosk/backup --name backup --wait")
+        self.names["socket"] = cluster.stored_report("kiosk", "w1")["SOCKET"]
+        do("APP POST /v1/topics/tips/records", "APP POST /v1/topics/news/records", body=b"thanks")
+        read("topic read tips", "app show kiosk", "flow show backup")
+        for instance in ("backup", "kiosk"):
+            cluster.text(f"flow stop {instance} --wait")
+        do("data save kiosk --all --dir saved", "node ready w1 --empty")
+        entry = cluster.text("exec --queue w1 -- false")
+        cluster.run(f"queue show {entry} --wait")
+        do("status ack queue_failed", "POST /v1/problems/ack", body={"kind": "queue_failed", "name": None})

@@ -23,7 +23,8 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
     create_token revoke_token";
 
 /// Each release's directory in tests/compat, and its feature level.
-const RELEASES: [(&str, u32); 5] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8), ("bcc92d44", 8), ("16bcc626", 9)];
+const RELEASES: [(&str, u32); 6] =
+    [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8), ("bcc92d44", 8), ("16bcc626", 9), ("f70df9eb", 10)];
 
 /// The log and snapshots that an earlier release wrote.
 struct Fixture {

@@ -13,13 +13,15 @@ from pathlib import Path
 from harness import FIXTURES, HERE, RECORDING_DIR, RELEASES, USAGE_ONLY_RELEASES, Cluster, feature_level, release
 from tour import Tour, recorded_shapes, usage
 
-from . import level_2, level_5, level_8, level_9
+from . import level_2, level_5, level_8, level_9, level_10
 from .output import save
 
 Part = Callable[[Cluster, Path], None]
 
 
 def pack(apps: list[str], cluster: Cluster, fixtures: Path) -> None:
+    # Compose is often installed there.
+    cluster.env["PATH"] += ":/usr/local/bin"
     for app in apps:
         cluster.text(f"app pack apps/{app} -o {app}.tar")
         save(fixtures / f"{app}.json", cluster.json(f"app inspect {app}.tar"))
@@ -53,6 +55,7 @@ STORED_PARTS: dict[int, dict[str, Part]] = {
     5: {"data_dirs": level_5.data_dirs},
     8: {"archives": partial(pack, ["till", "private"]), "data_dirs": level_8.data_dirs},
     9: {"archives": partial(pack, ["till", "private", "depot"]), "data_dirs": level_9.data_dirs},
+    10: {"archives": partial(pack, ["till", "private", "depot", "kiosk", "stack"]), "data_dirs": level_10.data_dirs},
 }
 
 

@@ -28,18 +28,19 @@ def disconnect(cluster: Cluster, node: str, name: str) -> None:
     wait_for(f"{name} to disconnect", lambda: cluster.json(f"node show {name}")["state"] == "not_connected")
 
 
-def start_site(cluster: Cluster, fixtures: Path) -> dict[str, dict[str, str]]:
+def start_site(cluster: Cluster, fixtures: Path, port: int | None) -> dict[str, dict[str, str]]:
     """Starts w3, which provides a service, and w4. Returns their settings."""
     token = cluster.json("token create ulm --scope join --label site=ulm --uses 2 --expires 99y")["token"]
     settings = {name: cluster.join(name, token) for name in ("w3", "w4")}
-    settings["w3"]["worker.site_listen"] = f"{SUBNET}.3:8141"
+    settings["w3"]["worker.site_listen"] = f"{cluster.subnet}.3:8141"
     for name in settings:
         cluster.add(name, cluster.cli, settings=settings[name])
     cluster.text("secret put vault/login", stdin="leaked")
     cluster.text("secret put vault/login --revoke", stdin="größe & co")
     run_and_save(cluster, "secret key rotate", "secret key save saved.key", "token create tunnel --scope forward")
     run_and_save(cluster, "topic create sales", "topic create returns", f"app deploy '{fixtures}/depot.tar'")
-    run_and_save(cluster, "flow start depot/db --name db --on 1 --per site --where name=w3 --wait")
+    args = f"--arg port={port}" if port else ""
+    run_and_save(cluster, f"flow start depot/db --name db --on 1 --per site --where name=w3 {args} --wait")
     return settings
 
 
@@ -111,7 +112,7 @@ def replace_machine(cluster: Cluster) -> str:
 
 
 def stop_webhook(cluster: Cluster) -> None:
-    url = f"http://{SUBNET}.2:18139/archived"
+    url = f"http://{cluster.subnet}.2:18139/archived"
     run_and_save(cluster, f"webhook add archived {url} --kind topic", "topic create announced")
     receive(urlsplit(url), 410)
     wait_for("the webhook to stop", lambda: cluster.lines("events --kind webhook.stopped"))
@@ -129,18 +130,28 @@ def site_responses(cluster: Cluster, entries: list[str]) -> dict[str, Any]:
     }
 
 
-def data_dirs(cluster: Cluster, fixtures: Path) -> None:
-    cluster.subnet = SUBNET
+def populate(cluster: Cluster, fixtures: Path, port: int | None = None) -> tuple[dict[str, Any], list[str]]:
+    """Starts and fills the cluster. Returns what a test needs to use it, and the ids of the queue's entries."""
     access = level_8.populate(cluster, fixtures)
     (cluster.dir / "config/conf.d/0.5").mkdir()
     (cluster.dir / "config/conf.d/0.5/site.toml").write_text(CONFIG)
     level_5.write_topics(cluster)
     stop_webhook(cluster)
-    access["settings"] |= start_site(cluster, fixtures)
+    access["settings"] |= start_site(cluster, fixtures, port)
     start_rollouts(cluster)
     fill_outbox(cluster)
     entries = fill_queue(cluster)
     access["replace"] = replace_machine(cluster)
+    return access, entries
+
+
+def finish(cluster: Cluster, fixtures: Path, entries: list[str], access: dict[str, Any], files: list[str]) -> None:
     run_and_save(cluster, "snapshot save saved.snap")
     save(fixtures / "answers.json", level_8.responses(cluster) | access | {"site": site_responses(cluster, entries)})
-    archive_data_dirs(cluster, fixtures, [*level_8.FILES, "w3", "w4", "joined-w3", "joined-w4"])
+    archive_data_dirs(cluster, fixtures, [*level_8.FILES, "w3", "w4", "joined-w3", "joined-w4", *files])
+
+
+def data_dirs(cluster: Cluster, fixtures: Path) -> None:
+    cluster.subnet = SUBNET
+    access, entries = populate(cluster, fixtures)
+    finish(cluster, fixtures, entries, access, [])
