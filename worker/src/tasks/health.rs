@@ -38,7 +38,7 @@ impl HealthMonitor {
             started_at: 0,
             has_passed: run.has_passed(),
             is_unknown: run.is_health_unknown(),
-            failures: 0,
+            failures: run.is_check_failing().into(),
             missed: 0,
         };
         let (sender, verdicts) = watch::channel(None);
@@ -138,7 +138,7 @@ impl HealthTracker {
     fn record_result(&mut self, result: Result<(), String>, now: u64) -> Option<HealthVerdict> {
         self.missed = 0;
         let Err(reason) = result else {
-            let has_changed = self.is_unknown || !self.has_passed;
+            let has_changed = self.is_unknown || !self.has_passed || self.failures > 0;
             self.failures = 0;
             self.has_passed = true;
             self.is_unknown = false;
@@ -146,7 +146,10 @@ impl HealthTracker {
         };
         self.failures = self.failures.saturating_add(1);
         if self.has_passed {
-            return (self.failures >= self.check.failures).then_some(HealthVerdict::Unhealthy(reason));
+            if self.failures >= self.check.failures {
+                return Some(HealthVerdict::Unhealthy(reason));
+            }
+            return (self.failures == 1 && !self.is_unknown).then_some(HealthVerdict::Failing);
         }
         let start_timeout = self.check.start_timeout_ms.unwrap_or(DEFAULT_START_TIMEOUT_MS);
         if now.saturating_sub(self.started_at) >= start_timeout {
@@ -182,6 +185,7 @@ mod tests {
                 None => '.',
                 Some(HealthVerdict::Starting(_)) => 's',
                 Some(HealthVerdict::Healthy) => 'H',
+                Some(HealthVerdict::Failing) => 'f',
                 Some(HealthVerdict::Unhealthy(_)) => 'U',
                 Some(HealthVerdict::Unknown(_)) => '?',
             }
@@ -191,7 +195,7 @@ mod tests {
 
     #[test]
     fn only_consecutive_failures_make_a_task_unhealthy() {
-        assert_eq!(verdicts("++--+--+---"), "H.........U");
+        assert_eq!(verdicts("++--+--+---"), "H.f.Hf.Hf.U");
     }
 
     #[test]

@@ -9,6 +9,8 @@ pub(crate) enum HealthVerdict {
     /// No check has passed yet, for the given reason, but the start timeout has not expired.
     Starting(String),
     Healthy,
+    /// The latest check has failed, but too few in a row for the run to be unhealthy.
+    Failing,
     /// The run has failed its health check, for the given reason.
     Unhealthy(String),
     /// The worker cannot run the check, for the given reason.
@@ -19,6 +21,11 @@ impl Run {
     /// Whether the run has passed a health check, or has none.
     pub(crate) const fn has_passed(&self) -> bool {
         self.passed || self.spec.settings.health.is_none()
+    }
+
+    /// Whether the latest health check has failed, after an earlier one had passed.
+    pub(crate) const fn is_check_failing(&self) -> bool {
+        self.is_check_failing
     }
 
     /// Whether the health check could not run, and there has been no verdict since.
@@ -43,7 +50,9 @@ impl TaskMachine {
         let Some(run) = &mut self.run else { return };
         let health = &mut self.history.health;
         run.health_check_error = None;
+        run.is_check_failing = verdict == HealthVerdict::Failing;
         match verdict {
+            HealthVerdict::Failing => {}
             HealthVerdict::Unknown(reason) => {
                 run.health_check_error =
                     Some(format!("the task is not monitored because its health check cannot run: {reason}"))

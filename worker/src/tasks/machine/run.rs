@@ -82,6 +82,7 @@ pub(crate) struct Run {
     pub(super) is_confirmed: bool,
     /// Whether the run has passed a health check.
     pub(super) passed: bool,
+    pub(super) is_check_failing: bool,
     /// Why no health check has passed yet.
     pub(super) health_wait_reason: Option<String>,
     /// Why the worker cannot run the health check.
@@ -124,6 +125,7 @@ impl Run {
             ready: false,
             is_confirmed: false,
             passed: false,
+            is_check_failing: false,
             health_wait_reason: None,
             health_check_error: None,
             failure: None,

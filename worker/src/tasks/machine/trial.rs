@@ -74,7 +74,8 @@ impl TaskMachine {
                 let ready_since = previous.ready_since.unwrap_or(now);
                 state.timers.ready_since = Some(ready_since);
                 state.has_been_ready = true;
-                if now >= ready_since.saturating_add(min_ready_ms) {
+                // After a failed check, the next ones decide: either one passes, or the run becomes unhealthy.
+                if now >= ready_since.saturating_add(min_ready_ms) && !run.is_check_failing {
                     self.history.evidence.has_been_healthy = true;
                     self.mark_good();
                 }

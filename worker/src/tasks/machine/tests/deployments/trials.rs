@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::tasks::guard::ServiceCrashes;
+use crate::tasks::machine::HealthVerdict;
 use longshore_wire::deployment::Trial;
+use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::verdict::{Cause, Course, Verdict};
 
 /// Makes the worker roll the deployment back unless its process becomes ready within 20 s and stays ready.
@@ -224,4 +226,25 @@ fn new_min_ready_applies_without_a_restart_unless_it_is_staged() {
     assert_eq!(site.progress().verdict, Some(Verdict::Pending));
     site.deploy(with_min_ready(1000, deployment(1, 6)));
     assert_eq!((site.progress().verdict, &site.starts[..]), (Some(Verdict::Healthy), &[1][..]));
+}
+
+#[test]
+fn task_does_not_become_healthy_while_its_latest_check_has_failed() {
+    let mut checked = deployment(1, 1);
+    let probe = Probe::Tcp("127.0.0.1:80".into());
+    checked.spec.settings.health =
+        Some(HealthCheck { probe, interval_ms: 1000, timeout_ms: 1000, failures: 3, start_timeout_ms: None });
+    let mut site = Site::new(checked);
+    site.wait(1000);
+    for (check, verdict) in [
+        (HealthVerdict::Healthy, Verdict::Pending),
+        (HealthVerdict::Failing, Verdict::Pending),
+        (HealthVerdict::Healthy, Verdict::Healthy),
+        (HealthVerdict::Failing, Verdict::Healthy),
+    ] {
+        site.machine.apply_verdict(check, site.now);
+        site.settle();
+        site.wait(MIN_READY_TIME_MS - 1000);
+        assert_eq!(site.progress().verdict, Some(verdict));
+    }
 }
