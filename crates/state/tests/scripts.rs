@@ -224,3 +224,8 @@ fn planned_rollouts() {
 fn waves() {
     check("waves");
 }
+
+#[test]
+fn min_ready() {
+    check("min_ready");
+}

@@ -31,15 +31,14 @@ impl Flows {
         times.max_by_key(|time| time.unwrap_or(MIN_READY_TIME_MS)).unwrap_or(instance.rollout_defaults.min_ready_ms)
     }
 
-    /// Warns of the workers that would ignore the `min_ready` which a command uses or stores. `before` is `None` for a
-    /// new instance, and `joining` are the workers that have yet to get a task.
+    /// Warns of the workers that would ignore the `min_ready` of a new rollout, or else the stored one. `before` is
+    /// `None` for a new instance, and `joining` are the workers that have yet to get a task.
     pub fn min_ready_warning(&self, before: Option<&Instance>, after: &Instance, joining: &[NodeId]) -> Option<String> {
         let min_ready_ms = match before {
             Some(before) if before.rollout != after.rollout => after.rollout.as_ref()?.options.min_ready_ms,
             Some(before) if before.secret_rollout != after.secret_rollout => {
                 after.secret_rollout.as_ref()?.rollout.options.min_ready_ms
             }
-            Some(before) if before.rollout_defaults == after.rollout_defaults => None,
             _ => after.rollout_defaults.min_ready_ms,
         };
         if min_ready_ms? == MIN_READY_TIME_MS {

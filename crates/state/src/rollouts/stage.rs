@@ -77,6 +77,8 @@ pub(super) struct Attempt<'a> {
     pub(super) stall_deadline_ms: u64,
     /// How long a prepared task may take to become ready.
     pub(super) ready_deadline_ms: u64,
+    /// How long its worker may be lost before the task has passed.
+    pub(super) lost_deadline_ms: u64,
     /// The bytes that all the instance's workers have received of their current downloads.
     pub(super) downloaded_bytes: u64,
 }
@@ -191,9 +193,9 @@ impl Attempt<'_> {
 
     /// Returns `stage` until the task is overdue, or its worker is lost.
     fn until_deadline(&self, stage: Stage, timers: &mut Timers) -> Stage {
-        let Self { flows, task, node, ready_deadline_ms, .. } = *self;
+        let Self { flows, task, node, ready_deadline_ms, lost_deadline_ms, .. } = *self;
         if node.is_disconnected() {
-            let is_overdue = timers.poll(Timer::Lost(task.revision, node.id)) >= ready_deadline_ms;
+            let is_overdue = timers.poll(Timer::Lost(task.revision, node.id)) >= lost_deadline_ms;
             return Stage::Skipped(Skip::Lost { is_overdue });
         }
         if timers.poll(Timer::InWave(task.revision, node.id)) < ready_deadline_ms {

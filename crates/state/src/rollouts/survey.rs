@@ -213,6 +213,10 @@ impl<'a> Survey<'a> {
             since: task.attempt().max(self.rollout.map_or(0, |rollout| rollout.first_revision)),
             stall_deadline_ms: self.options().deadline_ms,
             ready_deadline_ms: self.ready_deadline_ms(task.version),
+            // The longer a version is watched, the likelier is an outage that it has not caused.
+            lost_deadline_ms: self
+                .ready_deadline_ms(task.version)
+                .saturating_add(self.options().min_ready_ms.unwrap_or(0)),
             downloaded_bytes: 0,
         }
     }

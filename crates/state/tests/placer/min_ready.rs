@@ -86,7 +86,8 @@ fn plan_names_the_older_workers_that_ignore_min_ready() {
         |fixture: &Fixture, command| fixture.state.plan_change(&command, 0).unwrap().1[0].warnings.join("\n");
     assert!(!warnings(&fixture, upgrade(Some(0))).contains("min_ready"));
     fixture.run(Command::SetWorkerLevel { node: id(0), boot: RequestId::default(), level: PLANNED_ROLLOUTS });
-    for command in [upgrade(Some(0)), store(0)] {
+    let unchanged = Command::Update(Box::new(Update { instance: "a".into(), ..Update::default() }));
+    for command in [upgrade(Some(0)), store(0), unchanged] {
         assert!(warnings(&fixture, command).contains("keep 10 s: w0"));
     }
     assert!(!warnings(&fixture, upgrade(None)).contains("min_ready"));

@@ -90,6 +90,7 @@ impl Runner {
         let options = UpgradeOptions {
             batch: line.option("batch").parse().unwrap_or(defaults.batch),
             max_failures: line.option("failures").parse().unwrap_or(0),
+            min_ready_ms: line.option("ready").parse().ok().map(|seconds: u64| seconds * 1000),
             auto_rollback: line.option("auto") == "rollback",
             ..defaults
         };
