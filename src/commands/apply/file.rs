@@ -137,15 +137,17 @@ impl ApplyFile {
             ))
         };
         let path = Self::find(path).ok_or_else(not_found)?;
-        if path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml") {
-            return Err(CliError::usage(format!(
-                "{} is not an apply file, which is TOML; for a Compose file, pass its directory to `longshore app deploy` or `longshore dev`",
-                path.display()
-            )));
-        }
         let text = longshore_input::read_text(&path)
             .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
-        Self::parse(path, &text)
+        let is_part_of_app =
+            path.ends_with("app.toml") || path.extension().is_some_and(|it| it == "yaml" || it == "yml");
+        match Self::parse(path.clone(), &text) {
+            Err(_) if is_part_of_app => Err(CliError::usage(format!(
+                "{} is not an apply file; if it belongs to an app, pass its directory to `longshore app deploy` or `longshore dev`",
+                path.display()
+            ))),
+            result => result,
+        }
     }
 
     fn parse(path: PathBuf, text: &str) -> Result<Self, CliError> {

@@ -9,6 +9,7 @@ use super::report::{
     field_change,
 };
 use crate::args::apply::Apply;
+use crate::args::rollout::RolloutOptions;
 use crate::commands::flow::plan::describe_ended_tasks;
 use crate::commands::flow::{options, progress};
 use crate::commands::service::warnings::ServiceCatalog;
@@ -275,11 +276,7 @@ impl Plan {
         fields.extend(changed_fields(compare_args(&base.args, &resolved.args)));
         let waits_for = progress::suspended_rollout(instance)
             .map(|rollout| if rollout.state == RolloutState::Held { "promotion" } else { "window" });
-        if progress::has_failed(instance) {
-            fields.push(field_change("rollout", "failed", "running"));
-        } else if args.waves.now && waits_for == Some("window") {
-            fields.push(field_change("rollout", "waiting", "running"));
-        }
+        fields.extend(rollout_change(instance, waits_for, &args.waves));
         let option_changes = compare_options(instance.rollout_options.as_ref(), flow.rollout.as_ref());
         let window_changes = compare_windows(instance.window.as_ref(), entry.window());
         // Unchanged settings are not sent, because an older control node would reject them.
@@ -427,6 +424,19 @@ impl FlowEntry<'_> {
         let planned = client.call(instances::UPDATE, [self.name]).body(&request).await;
         let planned = planned.map_err(|error| anyhow::Error::from(error).context(self.file.location(offset)))?;
         Ok((count, planned.base_specification().map_or(selector.get_ref(), |spec| &spec.selector).clone()))
+    }
+}
+
+/// What the command does to the instance's last rollout: it retries a failed one, and gives a running one its options.
+fn rollout_change(instance: &Instance, waits_for: Option<&str>, waves: &RolloutOptions) -> Option<FieldChange> {
+    match (progress::spec_rollout(instance)?.state, waits_for) {
+        (RolloutState::Failed, _) => Some(field_change("rollout", "failed", "running")),
+        (_, Some("window")) if waves.now => Some(field_change("rollout", "waiting", "running")),
+        (RolloutState::Running, None) => {
+            let given = options::to_stored(&waves.storable)?;
+            Some(field_change("rollout", "running", format!("running with {}", options::describe_stored(&given))))
+        }
+        _ => None,
     }
 }
 

@@ -101,7 +101,7 @@ pub(in crate::commands) fn describe_window(window: &Window) -> String {
 }
 
 /// Describes stored options as the flags that set them.
-pub(super) fn describe_stored(options: &instances::RolloutOptions) -> String {
+pub(in crate::commands) fn describe_stored(options: &instances::RolloutOptions) -> String {
     let flags = [
         options.batch.as_ref().map(|batch| format!("--batch {batch}")),
         options.max_failures.map(|count| format!("--max-failures {count}")),

@@ -4,7 +4,7 @@ use super::{display_text, wait};
 use crate::commands::task;
 use crate::output;
 use longshore_api::instances::{FailedRollout, Instance, Rollout, RolloutKind, RolloutState, SecretOperation};
-use longshore_api::tasks::ChangePhase;
+use longshore_api::tasks::{ChangePhase, RolloutStage, TaskState};
 
 /// The progress of a smaller archive would be printed as `0.0 of 0.0 MiB`.
 const MIN_DETAILED_DOWNLOAD_BYTES: u64 = 100 << 10;
@@ -127,6 +127,11 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     let mut text = format!("{} of {tasks} tasks ready", ready.saturating_sub(complete));
     if complete != 0 {
         text += &format!(", {complete} complete");
+    }
+    let verifying = instance.tasks.iter().filter(|task| task.rollout_stage == Some(RolloutStage::Verifying));
+    let watched = verifying.filter(|task| task.state == TaskState::Running).count();
+    if watched != 0 && state == RolloutState::Running && !is_of_secrets(rollout) {
+        text += &format!(", {watched} waiting for min_ready");
     }
     if staged != 0 {
         text += &format!(", {staged} staged");

@@ -22,6 +22,23 @@ fn min_ready_is_stored_and_changes_without_a_restart() {
 }
 
 #[test]
+fn apply_gives_its_flags_to_a_running_rollout() {
+    let fleet = Fleet::start(1, "");
+    fleet.write_app("till", SERVICE_SCRIPT, "");
+    fleet.apply(&apply_file("1h"), "", 0);
+    fleet.write_app("till", SERVICE_SCRIPT, "");
+    fleet.apply(&apply_file("1h"), "--detach", 0);
+    fleet.wait_instance("till", |flow| {
+        flow["tasks"][0]["rollout_stage"] == "verifying" && flow["tasks"][0]["state"] == "running"
+    });
+    assert_mentions(&fleet.run("flow show till", 0), &["1 waiting for min_ready"]);
+
+    assert_mentions(&fleet.apply(&apply_file("1h"), "--min-ready 0s", 0), &["running with --min-ready 0s"]);
+    assert_eq!(fleet.instance("till")["upgrade"]["state"], "complete");
+    fleet.expect_starts("till-w1", &["1", "2"]);
+}
+
+#[test]
 fn crash_within_min_ready_rolls_back_and_a_shorter_time_ends_the_wait() {
     let fleet = Fleet::start(1, "");
     fleet.deploy("till", "");

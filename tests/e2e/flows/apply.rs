@@ -4,7 +4,8 @@ use super::update::WEB_SCRIPT;
 use super::{check_instance, run, tasks, write_app};
 use crate::harness::apps;
 use crate::harness::cluster::{Cluster, Reachability};
-use crate::harness::process::{BINARY, stderr, wait_for};
+use crate::harness::process::{BINARY, Cli, stderr, wait_for};
+use crate::harness::single::SingleNode;
 use std::fs;
 use std::process::{Command, Stdio};
 
@@ -40,13 +41,13 @@ fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
     assert_eq!(cli.json(&["flow", "show", "web"])["revision"], first["revision"]);
 
     assert!(apply(&web("bad"), "", 1).contains(r#"args.banner: "Sale" -> "bad""#));
-    assert!(apply(&web("bad"), "--auto-rollback", 1).contains("It was rolled back"));
+    assert!(apply(&web("bad"), "--auto-rollback --min-ready 3s", 1).contains("It was rolled back"));
     // An offline site does not fail the command.
     cluster.workers[1].kill();
     wait_for("the worker's disconnect", || {
         check_instance(&cli, "web", |flow| flow.to_string().contains("not_connected"))
     });
-    assert!(apply(&web("Sale"), "", 0).contains("1 of 2 tasks are on workers that are not connected"));
+    assert!(apply(&web("Sale"), "--min-ready 1s", 0).contains("1 of 2 tasks are on workers that are not connected"));
     cluster.workers[1].start(&[]);
 
     let leased = |lease: &str| format!("[flows.leased]\napp = \"app-web\"\non = 1\nlease = \"{lease}\"\n");
@@ -64,6 +65,33 @@ fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
     assert_eq!([desired_state("web"), desired_state("other")], ["stopped", "running"]);
     assert!(run(&cli, "topic read orders", 0).contains("kept"));
     run(&cli, "flow stop other --wait", 0);
+}
+
+#[test]
+fn a_number_with_16_digits_arrives_exactly_and_converges() {
+    let single = SingleNode::start();
+    let (cli, dir) = (single.cli(), single.dir.path());
+    apps::write(&dir.join("till"), "till", WEB_SCRIPT);
+    let manifest = dir.join("till/app.toml");
+    fs::write(&manifest, fs::read_to_string(&manifest).unwrap() + "args.lon = 0.5\n").unwrap();
+    fs::write(dir.join("apply.toml"), "[flows.till]\napp = 'till'\nargs.lon = -97.64560034263705\n").unwrap();
+    let apply = format!("apply -f {} --detach", dir.display());
+    run(&cli, &apply, 0);
+    assert!(run(&cli, "flow show till -o json", 0).contains("-97.64560034263705"));
+    assert!(run(&cli, &apply, 0).contains("no changes"));
+}
+
+#[test]
+fn a_file_of_an_app_is_not_taken_for_an_apply_file() {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, text) in [("compose.yaml", "services: {}\n"), ("app.toml", "[flows.main]\nentry = ['x']\n")] {
+        let file = dir.path().join(name);
+        fs::write(&file, text).unwrap();
+        for command in ["apply -f", "dev"] {
+            let error = run(&Cli::new("unix:///nowhere"), &format!("{command} {}", file.display()), 2);
+            assert!(error.contains("pass its directory"), "{error}");
+        }
+    }
 }
 
 #[test]
