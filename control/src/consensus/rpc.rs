@@ -19,9 +19,7 @@ use longshore_storage::{Entry, Payload, SnapshotFile, SpaceLevel};
 use longshore_transport::{Head, Request, Session, SessionHandler, Stream};
 use longshore_wire::peer::{ConfirmLeaderReply, ConfirmLeaderRequest, ReadIndex, ReadIndexRequest, SnapshotStream};
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
-use openraft::raft::{
-    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest};
 use std::fmt;
 
 impl SessionHandler for Group {

@@ -103,7 +103,7 @@ fn parse_event(body: &str) -> Result<CustomEvent, String> {
     }
     // Readers of the history must be able to decode `data`.
     serde_json::from_str::<Value>(body).map_err(|error| format!("invalid event body: {error}"))?;
-    let event: CustomEvent = serde_json::from_str(&body).map_err(|error| format!("invalid event body: {error}"))?;
+    let event: CustomEvent = serde_json::from_str(body).map_err(|error| format!("invalid event body: {error}"))?;
     let is_word = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
     if event.kind.len() > MAX_KIND_BYTES || !event.kind.split('.').all(is_word) {
         return Err(format!(

@@ -76,7 +76,9 @@ fn retag(saved: &File, name: &str, out: impl Write) -> io::Result<()> {
         let kind = entry.header().entry_type();
         let mut header = tar_header(kind, if kind.is_file() { entry.size() } else { 0 });
         match path.file_name().and_then(|name| name.to_str()) {
-            Some(MANIFEST_FILE) => images = serde_json::from_reader(entry.take(MAX_MANIFEST_BYTES))?,
+            Some(MANIFEST_FILE) => {
+                images = serde_json::from_reader(io::BufReader::new(entry.take(MAX_MANIFEST_BYTES)))?
+            }
             Some(file) if TAG_FILES.contains(&file) => has_index |= file == oci::INDEX_FILE,
             Some(_) if kind.is_file() => copy.append_data(&mut header, &path, entry)?,
             // A layer that occurs twice in the image is stored as a symlink.

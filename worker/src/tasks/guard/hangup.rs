@@ -43,7 +43,7 @@ impl HangupGuard {
 
 /// The entry point of the hangup guard.
 pub(super) fn run(target: &str) -> io::Result<()> {
-    let target = serde_json::from_str(&target)?;
+    let target = serde_json::from_str(target)?;
     io::copy(&mut io::stdin(), &mut io::sink())?;
     match target {
         HangupTarget::Process(process) => process.hang_up(),

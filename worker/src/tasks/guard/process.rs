@@ -281,8 +281,8 @@ impl Guard<'_> {
 
     /// Handles a line from a project's launcher.
     fn handle_report(&mut self, line: &str) {
-        let Ok(condition) = serde_json::from_str::<Condition>(&line) else {
-            self.reported = serde_json::from_str(&line).ok();
+        let Ok(condition) = serde_json::from_str::<Condition>(line) else {
+            self.reported = serde_json::from_str(line).ok();
             return;
         };
         if let (Condition::Failed(_), Some(project)) = (&condition, &self.plan.project) {
