@@ -1,4 +1,4 @@
-//! Sets the build id: `LONGSHORE_BUILD` if it is set, otherwise the git commit. Also chooses a linker option.
+//! Sets the build id: `LONGSHORE_BUILD` if it is set, otherwise the git commit. Also chooses linker options.
 
 use std::env;
 use std::path::Path;
@@ -8,6 +8,8 @@ use std::process::Command;
 const MAX_BUILD_ID_LEN: usize = 40;
 /// Merges identical functions. LLD and mold have this option, and GNU ld does not.
 const FOLD_IDENTICAL_CODE: &str = "-Wl,--icf=all";
+/// A position-independent debug binary applies 400,000 relocations at each start, and the tests start it 12,000 times.
+const FIXED_ADDRESS: &str = "-no-pie";
 
 fn main() {
     println!("cargo::rerun-if-env-changed=LONGSHORE_BUILD");
@@ -21,8 +23,10 @@ fn main() {
     println!("cargo::rustc-env=LONGSHORE_BUILD={build}");
 
     // This is not in `.cargo/config.toml`, which `cargo install --git` ignores.
-    if env::var("PROFILE").is_ok_and(|profile| profile == "release") && try_link(FOLD_IDENTICAL_CODE).is_some() {
-        println!("cargo::rustc-link-arg-bins={FOLD_IDENTICAL_CODE}");
+    let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let option = if is_release { FOLD_IDENTICAL_CODE } else { FIXED_ADDRESS };
+    if try_link(option).is_some() {
+        println!("cargo::rustc-link-arg-bins={option}");
     }
 }
 
