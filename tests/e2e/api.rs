@@ -53,7 +53,7 @@ fn start_task(cluster: &Cluster) -> PathBuf {
     cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     cli.text(&["flow", "start", "idle"]);
     wait_for("the task's socket", || {
-        let tasks = cli.try_json(&["task", "list"])?;
+        let tasks = cli.get("/v1/tasks")?;
         let log = cli.run(&["task", "logs", tasks[0]["task"].as_str().ok_or("no task")?]).stdout;
         Ok(String::from_utf8_lossy(&log).split(['<', '>']).nth(1).ok_or("no output")?.into())
     })

@@ -28,6 +28,11 @@ const OFFLINE_WORKERS: &str = "#problems [data-kind=worker_offline] .state";
 /// Starts three control nodes and two workers that allow any `exec` command. Both workers run version 1 of the app
 /// `shop`, which prints `greeting`.
 fn start_cluster(greeting: &str) -> Cluster {
+    start_cluster_with(greeting, &[])
+}
+
+/// Like [`start_cluster`], with more options for `flow start`.
+fn start_cluster_with(greeting: &str, options: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
     for name in ["worker-1", "worker-2"] {
@@ -38,7 +43,7 @@ fn start_cluster(greeting: &str) -> Cluster {
     }
     cluster.wait_workers_ready();
     deploy(&cluster, "first", greeting);
-    cluster.cli(0).text(&["flow", "start", "shop", "--wait"]);
+    cluster.cli(0).text(&[&["flow", "start", "shop", "--wait"], options].concat());
     cluster
 }
 

@@ -71,7 +71,7 @@ fn tasks(instance: &Value) -> &[Value] {
 
 /// Returns the instance's JSON if it satisfies `predicate`, and otherwise an error that contains the JSON.
 fn check_instance(cli: &Cli, name: &str, predicate: impl Fn(&Value) -> bool) -> Result<Value, String> {
-    let instance = cli.try_json(&["flow", "show", name])?;
+    let instance = cli.get(&format!("/v1/instances/{name}"))?;
     if predicate(&instance) { Ok(instance) } else { Err(format!("{instance:#}")) }
 }
 

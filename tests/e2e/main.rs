@@ -8,6 +8,7 @@ mod apps;
 mod changes;
 mod chaos;
 mod cli;
+mod compat;
 mod dashboard;
 mod events;
 mod fleet;

@@ -67,7 +67,7 @@ impl Fleet {
         let mut process = Process::new(name, dir.join("worker.toml")).in_namespace(&self.cluster.net.host(host));
         process.start(&[]);
         wait_for(&format!("{name} to be ready"), || {
-            let node = self.cli().try_json(&["node", "show", name])?;
+            let node = self.cli().get(&format!("/v1/nodes/{name}"))?;
             if node["state"] == "ready" { Ok(()) } else { Err(node.to_string()) }
         });
         Machine { host, process, dir }

@@ -3,7 +3,9 @@
 //! The word list is only a minimum: it cannot detect unclear sentences or vague names.
 
 use super::{files, root};
+use std::collections::HashMap;
 use std::path::Path;
+use std::sync::LazyLock;
 
 /// Words and two-word phrases that are banned everywhere, including inside identifiers, with suggested replacements.
 const BANNED: &[(&[&str], &str)] = &[
@@ -26,6 +28,11 @@ const BANNED: &[(&[&str], &str)] = &[
     (&["secret delivery", "deliver secrets", "deliverable"], "roll out, send"),
     (&["unproved"], "the name of a stage of the rollout"),
 ];
+
+/// The replacement for each term of [`BANNED`].
+static REPLACEMENTS: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
+    BANNED.iter().flat_map(|(terms, replacement)| terms.iter().map(move |term| (*term, *replacement))).collect()
+});
 
 const DELIVERY: &[&str] = &["deliver", "delivers", "delivered", "delivering", "delivery", "deliveries", "undelivered"];
 const HOLD: &[&str] = &["hold", "held"];
@@ -89,6 +96,8 @@ fn check(path: &str, text: &str) -> Vec<Violation> {
         return Vec::new();
     }
     let is_markdown = path.ends_with(".md");
+    let reserved: Vec<_> =
+        RESERVED.iter().filter(|(_, prefixes, _)| prefixes.iter().any(|prefix| path.starts_with(prefix))).collect();
     let mut violations = Vec::new();
     let mut in_code_block = false;
     // Carried across lines, so that a phrase is detected even if it wraps.
@@ -111,12 +120,12 @@ fn check(path: &str, text: &str) -> Vec<Violation> {
 
         for token in tokenize(line.trim_start_matches(['/', '!', '*'])) {
             for term in [&token, &format!("{previous_token} {token}")] {
-                if let Some((_, replacement)) = BANNED.iter().find(|(terms, _)| terms.contains(&term.as_str())) {
+                if let Some(replacement) = REPLACEMENTS.get(term.as_str()) {
                     report(term, *replacement);
                 }
             }
-            if let Some(replacement) = reserved_word_replacement(path, &token) {
-                report(&token, replacement);
+            if let Some((_, _, replacement)) = reserved.iter().find(|(words, ..)| words.contains(&token.as_str())) {
+                report(&token, *replacement);
             }
             previous_token = token;
         }
@@ -132,14 +141,6 @@ fn check(path: &str, text: &str) -> Vec<Violation> {
         }
     }
     violations
-}
-
-/// Returns the word to use instead, if `word` is reserved for another subject than that of the file.
-fn reserved_word_replacement(path: &str, word: &str) -> Option<&'static str> {
-    RESERVED
-        .iter()
-        .find(|(words, prefixes, _)| words.contains(&word) && prefixes.iter().any(|prefix| path.starts_with(prefix)))
-        .map(|(_, _, replacement)| *replacement)
 }
 
 /// Exempts this file, third-party code, and `legacy` modules, whose text released peers match on.

@@ -108,7 +108,6 @@ fn apply_without_changes_is_compared_with_flow_list() {
 }
 
 #[test]
-#[ignore = "a soak test; run `just soak`"]
 fn edge_reports_worker_memory_and_failover_time() {
     if !longshore_testkit::has_root() || !longshore_testkit::has_executables(&["ip"]) {
         return;
@@ -145,7 +144,6 @@ fn fanout_outcomes_are_correct_when_the_leader_is_killed() {
 }
 
 #[test]
-#[ignore = "a soak test; run `just soak`"]
 fn dashboard_load_is_measured_in_a_browser() {
     if longshore_testkit::has_executables(&["chromium", "chromedriver"]) {
         let longshore = std::path::Path::new(env!("CARGO_BIN_EXE_longshore-bench")).with_file_name("longshore");

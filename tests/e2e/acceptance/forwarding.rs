@@ -64,7 +64,7 @@ fn responses_from_task(group: &ControlGroup) -> Vec<String> {
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
     cli.text(&["flow", "start", "client", "--name", "client"]);
     let task = wait_for("the task", || {
-        let tasks = cli.try_json(&["task", "list", "--instance", "client"])?;
+        let tasks = cli.get("/v1/tasks?instance=client")?;
         tasks[0]["task"].as_str().map(str::to_owned).ok_or_else(|| tasks.to_string())
     });
     wait_for("the task's output", || {

@@ -79,7 +79,7 @@ impl Fixture {
 #[test]
 fn stored_canary_holds_a_rollout_until_it_is_promoted() {
     let fixture = Fixture::start("");
-    fixture.start_flow(r#"{"rollout": {"canary": "name=north", "batch": "100%"}}"#);
+    fixture.start_flow(r#"{"rollout": {"canary": "name=north", "batch": "100%", "min_ready_ms": 1000}}"#);
     fixture.deploy(2, "");
     for invalid in [
         r#"{"rollout_options": {"canery": "1"}}"#,
@@ -117,7 +117,7 @@ fn stored_canary_holds_a_rollout_until_it_is_promoted() {
 #[test]
 fn tasks_that_a_change_has_not_reached_are_counted() {
     let mut fixture = Fixture::start("");
-    fixture.start_flow(r#"{"where": "!closed", "rollout": {"batch": "100%"}}"#);
+    fixture.start_flow(r#"{"where": "!closed", "rollout": {"batch": "100%", "min_ready_ms": 1000}}"#);
     let labels = fixture.ok("POST /v1/plans/labels?node=south", r#"{"labels": {"closed": true}}"#);
     assert_eq!(labels["plan"][0]["end"], json!(["south"]));
     let planned = fixture.ok("PUT /v1/secrets/till/db?dry_run=true", "second");

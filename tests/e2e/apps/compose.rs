@@ -74,7 +74,7 @@ impl Fleet {
     }
 
     fn upgrade(&self, files: &[(&str, &str)]) {
-        let output = self.deploy(files, &["--upgrade"]);
+        let output = self.deploy(files, &["--upgrade", "--min-ready=1s"]);
         assert!(output.status.success(), "{output:?}");
     }
 

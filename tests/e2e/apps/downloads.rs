@@ -41,7 +41,7 @@ fn deploy(single: &SingleNode, bytes: usize) -> String {
 /// Waits until `field` of the first listed task contains `expected`, and returns the task.
 fn wait_task(cli: &Cli, field: &str, expected: &str) -> Value {
     wait_for(&format!("a task whose {field} has '{expected}'"), || {
-        let task = cli.try_json(&["task", "list"])?[0].clone();
+        let task = cli.get("/v1/tasks")?[0].clone();
         if task[field].as_str().is_some_and(|text| text.contains(expected)) { Ok(task) } else { Err(task.to_string()) }
     })
 }
@@ -109,7 +109,7 @@ fn a_new_version_arrives_as_a_difference_even_if_its_base_is_partly_damaged() {
     let upgrade = || {
         let before = sent();
         let digest = deploy(&single, 0);
-        cli.text(&["flow", "upgrade", "big"]);
+        cli.text(&["flow", "upgrade", "big", "--min-ready=0s"]);
         (digest, sent() - before)
     };
 
@@ -167,7 +167,7 @@ fn a_repeated_upgrade_is_judged_by_its_own_download() {
     }
 
     disk.remove_ballast();
-    cli.text(&["flow", "upgrade", "big"]);
+    cli.text(&["flow", "upgrade", "big", "--min-ready=0s"]);
     assert_eq!(wait_task(&cli, "state", "running")["version"], 2);
     cli.text(&["flow", "stop", "big", "--wait"]);
     worker.kill();

@@ -85,7 +85,7 @@ fn wait_runs(cluster: &Cluster, instance: &str, copies: usize, total: usize) -> 
 /// Waits until the tasks of an instance have exactly these states, in listing order.
 fn wait_states(cli: &Cli, instance: &str, states: &[&str]) {
     wait_for(&format!("{instance} to be {states:?}"), || {
-        let tasks = cli.try_json(&["task", "list", "--instance", instance])?;
+        let tasks = cli.get(&format!("/v1/tasks?instance={instance}"))?;
         let found = tasks.as_array().into_iter().flatten().filter_map(|task| task["state"].as_str());
         if found.eq(states.iter().copied()) { Ok(()) } else { Err(tasks.to_string()) }
     });

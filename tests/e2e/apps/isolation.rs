@@ -79,7 +79,7 @@ fn start(single: &SingleNode, app: &str, script: &str) {
 /// Waits until an app's task has printed `complete` exactly `times` times, and returns its output.
 fn wait_output(single: &SingleNode, app: &str, times: usize) -> String {
     wait_for(&format!("the output of {app}"), || {
-        let tasks = single.cli().try_json(&["task", "list", "--instance", app])?;
+        let tasks = single.cli().get(&format!("/v1/tasks?instance={app}"))?;
         let task = tasks[0]["task"].as_str().ok_or("no task")?;
         let logs = single.cli().run(&["task", "logs", task]);
         let text = String::from_utf8_lossy(&logs.stdout).into_owned();

@@ -24,7 +24,7 @@ fn an_app_with_a_long_file_list_runs_and_the_list_is_read_from_its_archive() {
     let deployed = wait_for("the deployment", || cli.try_json(&["app", "deploy", dir.to_str().unwrap()]));
     cli.text(&["flow", "start", "big"]);
     wait_for("the task to run", || {
-        let tasks = cli.try_json(&["task", "list"])?;
+        let tasks = cli.get("/v1/tasks")?;
         if tasks[0]["state"] == "running" { Ok(()) } else { Err(tasks.to_string()) }
     });
     let show = || wait_for("the app's details", || cli.try_json(&["app", "show", "big"]));

@@ -29,7 +29,7 @@ fn setup(script: &str, flows: &str) -> (SingleNode, Process) {
 /// Waits until the instance's first task is in `state` and its JSON contains `message`. Returns the task.
 fn wait_task(cli: &Cli, instance: &str, state: &str, message: &str) -> Value {
     wait_for(&format!("{instance} to be {state}: {message}"), || {
-        let task = cli.try_json(&["task", "list", "--instance", instance])?[0].clone();
+        let task = cli.get(&format!("/v1/tasks?instance={instance}"))?[0].clone();
         if task["state"] == state && task.to_string().contains(message) { Ok(task) } else { Err(task.to_string()) }
     })
 }

@@ -21,7 +21,7 @@ fn deploy(fleet: &Fleet, backup_keys: &str, code: i32) -> String {
 
 fn wait_workers(fleet: &Fleet, instance: &str, expected: &[&str]) {
     wait_for(&format!("{instance} on {expected:?}"), || {
-        let tasks = fleet.cli.try_json(&["task", "list", "--instance", instance])?;
+        let tasks = fleet.cli.get(&format!("/v1/tasks?instance={instance}"))?;
         let mut workers: Vec<_> = tasks.as_array().unwrap().iter().map(|task| task["node_name"].to_string()).collect();
         workers.sort();
         if workers.iter().map(|name| name.trim_matches('"')).eq(expected.iter().copied()) {

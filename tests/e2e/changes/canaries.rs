@@ -4,7 +4,8 @@ use super::fleet::{Fleet, SERVICE_SCRIPT, WITH_PASSWORD, assert_mentions};
 use crate::harness::secrets::put;
 
 /// An apply file for the app `till`, whose rollouts pause after updating the workers at the site `koeln` (the canary).
-const APPLY_FILE: &str = "[flows.till]\napp = 'till'\nrollout = { batch = '100%', canary = 'site=koeln' }\n";
+const APPLY_FILE: &str =
+    "[flows.till]\napp = 'till'\nrollout = { batch = '100%', min_ready = '1s', canary = 'site=koeln' }\n";
 
 #[test]
 fn only_promote_continues_a_canary_and_secrets_do_not_wait_for_it() {

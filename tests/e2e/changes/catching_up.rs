@@ -12,7 +12,7 @@ fn a_returning_site_keeps_the_version_that_works_there() {
     fleet.run("node label w1 device=lp0", 0);
     for app in ["till", "printer"] {
         fleet.deploy(app, "");
-        fleet.run(&format!("flow start {app} --auto-rollback --wait"), 0);
+        fleet.run(&format!("flow start {app} --auto-rollback --min-ready 3s --wait"), 0);
     }
     fleet.disconnect(1);
     let crash_trigger = fleet.touch("crash-till-w2-2");
@@ -60,7 +60,7 @@ fn a_returning_site_keeps_the_version_that_works_there() {
 fn without_auto_rollback_a_failed_catch_up_is_reported_and_stays() {
     let mut fleet = Fleet::start(2, "");
     fleet.deploy("till", "");
-    fleet.run("flow start till --wait", 0);
+    fleet.run("flow start till --min-ready 3s --wait", 0);
     fleet.disconnect(1);
     fleet.touch("crash-till-w2-2");
     fleet.deploy("till", "");

@@ -11,7 +11,7 @@ fn a_drained_site_rolls_back_and_loaded_data_keeps_out_an_older_version() {
         SERVICE_SCRIPT.replace("exit 1", "exit 0").replace("exec sleep", "touch $LONGSHORE_DATA/db; exec sleep");
     let deploy = || fleet.run(&format!("app deploy {}", fleet.write_app("till", &script, "").display()), 0);
     deploy();
-    fleet.run("flow start till --wait", 0);
+    fleet.run("flow start till --min-ready 3s --wait", 0);
     wait_task(&fleet.cli, "till", "w2", |task| task["verdict"] == "healthy");
     fleet.run("node drain w2", 0);
     fleet.touch("crash-till-w2-2");
@@ -24,7 +24,7 @@ fn a_drained_site_rolls_back_and_loaded_data_keeps_out_an_older_version() {
 
     let tar = fleet.path("till.tar").display().to_string();
     fleet.run(&format!("data save till w1 {tar}"), 0);
-    fleet.run("flow start till --name old --app-version 1 --where name=w2 --wait", 0);
+    fleet.run("flow start till --name old --app-version 1 --min-ready 1s --where name=w2 --wait", 0);
     fleet.run("node drain w2", 0);
     fleet.run(&format!("data load old w2 {tar}"), 0);
     fleet.run("node ready w2", 0);

@@ -50,7 +50,7 @@ impl Fleet {
         }
         let cli = single.cli();
         wait_for("the workers to be ready", || {
-            let ready = cli.try_json(&["node", "list", "--where", "state=ready && role=worker"])?;
+            let ready = cli.get(workers::READY_WORKERS)?;
             if ready.as_array().map(Vec::len) == Some(count) { Ok(()) } else { Err(ready.to_string()) }
         });
         Self { workers, single, cli, shared_dir, edit_count: Cell::new(0) }
@@ -111,7 +111,7 @@ impl Fleet {
     /// Waits until an instance satisfies `predicate`, and returns it.
     pub(super) fn wait_instance(&self, instance: &str, predicate: impl Fn(&Value) -> bool) -> Value {
         wait_for(&format!("the instance {instance}"), || {
-            let flow = self.cli.try_json(&["flow", "show", instance])?;
+            let flow = self.cli.get(&format!("/v1/instances/{instance}"))?;
             if predicate(&flow) { Ok(flow) } else { Err(format!("{flow:#}")) }
         })
     }
@@ -179,7 +179,7 @@ impl Fleet {
     pub(super) fn disconnect(&mut self, index: usize) {
         self.workers[index].kill();
         wait_for("the worker to be disconnected", || {
-            let node = self.cli.try_json(&["node", "show", &self.workers[index].name])?;
+            let node = self.cli.get(&format!("/v1/nodes/{}", self.workers[index].name))?;
             if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
         });
     }

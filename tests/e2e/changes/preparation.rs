@@ -19,8 +19,8 @@ fn a_slow_download_is_no_failure_and_only_changed_flows_restart() {
         fleet.run(&format!("app deploy {}", dir.display()), 0);
     };
     deploy("small", 0);
-    fleet.run("flow start shop --name web --wait", 0);
-    fleet.run("flow start shop/db --name db --wait", 0);
+    fleet.run("flow start shop --name web --min-ready 1s --wait", 0);
+    fleet.run("flow start shop/db --name db --min-ready 1s --wait", 0);
 
     // The download takes 20 s.
     deploy("small", 2560 << 10);
@@ -89,7 +89,7 @@ fn bad_input_changes_nothing_and_what_cannot_be_prepared_fails_the_command() {
 fn exclusive_task_moves_only_to_a_version_that_can_be_prepared() {
     let fleet = Fleet::start(2, "");
     fleet.deploy("till", "");
-    fleet.run("flow start till --on one --where name=w1 --wait", 0);
+    fleet.run("flow start till --on one --where name=w1 --min-ready 1s --wait", 0);
     fleet.deploy("till", "env.DEVICE = '{{ labels.device }}'\n");
     let update = "flow update till --app-version 2 --where name=w2";
     assert_mentions(&fleet.run(update, 1), &["labels.device", "--max-failures 1"]);
@@ -113,7 +113,7 @@ fn exclusive_task_moves_only_to_a_version_that_can_be_prepared() {
 fn status_names_a_server_that_exits_with_code_0_after_its_rollout() {
     let fleet = Fleet::start(1, "");
     fleet.deploy("till", "");
-    fleet.run("flow start till --wait", 0);
+    fleet.run("flow start till --min-ready 1s --wait", 0);
     let dir = fleet.write_app("till", "#!/bin/sh\nuntil [ -e $DIR/exit ]; do sleep 0.1; done\n", "");
     let file = "[flows.till]\napp = 'till'\nrollout.canary = '1'\n";
     assert_mentions(&fleet.apply(file, "--dry-run", 0), &["holds the rollout after its canary (1)"]);

@@ -16,8 +16,8 @@ fn manual_and_automatic_rollbacks_keep_a_new_value() {
     let fleet = Fleet::start(1, "");
     put(&fleet.cli, &["till/db"], "old");
     fleet.deploy("till", WITH_PASSWORD);
-    fleet.run("flow start till --name manual --wait", 0);
-    fleet.run("flow start till --name auto --auto-rollback --wait", 0);
+    fleet.run("flow start till --name manual --min-ready 1s --wait", 0);
+    fleet.run("flow start till --name auto --auto-rollback --min-ready 1s --wait", 0);
     // Version 2 never reports readiness, so both rollouts stay in their first wave.
     fleet.deploy("till", &format!("{WITH_PASSWORD}ready = 'socket'\n"));
     for instance in ["manual", "auto"] {
@@ -43,7 +43,7 @@ fn rolling_back_a_put_says_so_until_the_value_is_put_again() {
     let fleet = Fleet::start(1, "");
     put(&fleet.cli, &["till/db"], "old");
     fleet.deploy("till", WITH_PASSWORD);
-    fleet.run("flow start till --wait", 0);
+    fleet.run("flow start till --min-ready 1s --wait", 0);
     put(&fleet.cli, &["till/db", "--wait"], "new");
 
     assert_eq!(fleet.instance("till")["rollback"]["secrets"], json!(["till/db"]));
@@ -69,7 +69,7 @@ fn a_put_passes_a_broken_task_and_spares_a_job_and_a_revoke_erases() {
     put(&fleet.cli, &["till/db"], "first-value");
     fleet.touch("crash-till-w2-1");
     fleet.deploy("till", WITH_PASSWORD);
-    fleet.run("flow start till", 0);
+    fleet.run("flow start till --min-ready 3s", 0);
     let job = "secrets = ['till/db']\nenv.PASSWORD = '{{ secrets.db }}'\nschedule.cron = '0 3 29 2 *'\n";
     fleet.run(&format!("app deploy {}", fleet.write_app("backup", JOB_SCRIPT, job).display()), 0);
     fleet.run("flow start backup --where name=w1 --wait", 0);

@@ -10,7 +10,7 @@ fn a_staged_version_starts_only_in_the_window_or_on_request() {
     let mut fleet = Fleet::start(2, "");
     let closed = daily_cron_in(seconds(12 * 3600));
     fleet.deploy("till", "");
-    fleet.run(&format!("flow start till --window '{closed}' --window-length 1h --batch 1 --wait"), 0);
+    fleet.run(&format!("flow start till --window '{closed}' --window-length 1h --batch 1 --min-ready 1s --wait"), 0);
     fleet.deploy("till", "");
     assert_mentions(&fleet.run("flow upgrade till", 0), &["staged"]);
     let rollout = fleet.instance("till")["upgrade"].clone();
@@ -38,7 +38,7 @@ fn a_staged_version_starts_only_in_the_window_or_on_request() {
 
     // Both windows open at the same moment, but the second task must wait for the first wave.
     fleet.deploy("till", "");
-    fleet.run("flow upgrade till", 0);
+    fleet.run("flow upgrade till --min-ready 5s", 0);
     let opening = daily_cron_in(seconds(3));
     fleet.run(&format!("flow update till --window '{opening}' --window-length 1h --detach"), 0);
     fleet.wait_instance("till", |flow| {

@@ -68,7 +68,7 @@ impl Controls {
         wait_for("three live voters", || {
             // This read needs a leader, so the status that follows does not name a dead one.
             self.first.cli().try_json(&["topic", "list"])?;
-            let status = self.first.cli().try_json(&["cluster", "status"])?;
+            let status = self.first.cli().get("/v1/cluster")?;
             let is_live = |member: &&Value| member["role"] == "voter" && member["alive"] == true;
             let voters = status["members"].as_array().into_iter().flatten().filter(is_live).count();
             match status["leader_name"].as_str() {

@@ -319,7 +319,7 @@ impl ChaosCluster {
         if description.contains("flow release") {
             self.attempt(&["flow", "release", app]);
         }
-        if self.cli.try_json(&["flow", "show", app])?["upgrade"]["state"] == "failed" {
+        if self.cli.get(&format!("/v1/instances/{app}"))?["upgrade"]["state"] == "failed" {
             self.attempt(&["flow", "upgrade", app, "--detach"]);
         }
         Ok(description)

@@ -1,6 +1,6 @@
 //! CLI conventions that scripts rely on: exit codes, data on stdout, and graceful shutdown.
 
-use crate::harness::process::{Cli, stderr};
+use crate::harness::process::{BINARY, Cli, stderr};
 use crate::harness::single::SingleNode;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -65,4 +65,14 @@ fn a_missing_subcommand_shows_the_help_although_the_environment_sets_an_option()
         assert_eq!(output.status.code(), Some(2));
         assert!(stderr(&output).contains(line), "{}", stderr(&output));
     }
+}
+
+/// The library reads the clock and allocates while it loads, so it deadlocks with an allocator that replaces `malloc`.
+#[test]
+fn the_binary_starts_under_libfaketime() {
+    if !longshore_testkit::has_executables(&["faketime", "timeout"]) {
+        return;
+    }
+    let output = Command::new("timeout").args(["60", "faketime", "+1 day", BINARY, "version"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }

@@ -47,7 +47,7 @@ fn open_for_audit<'a>(browser: &'a Browser, cluster: &Cluster, axe: &str) -> Pag
 fn the_page_promotes_a_canary_overrides_a_window_and_previews_rollbacks() {
     let Some(axe) = axe_script() else { return };
     let Some(browser) = Browser::start() else { return };
-    let cluster = super::start_cluster("version one");
+    let cluster = super::start_cluster_with("version one", &["--min-ready=1s"]);
     let cli = cluster.cli(0);
     secrets::put(&cli, &["shop/db"], "leaked");
     deploy(&cluster, "second", "echo \"$DB\"", "args.greeting = ''\nsecrets = ['db']\nenv.DB = '{{ secrets.db }}'");
@@ -116,7 +116,7 @@ fn roll_back_a_secret(page: &Page<'_>, cluster: &Cluster) {
 fn the_page_shows_failed_changes_and_opens_the_failed_tasks_log() {
     let Some(axe) = axe_script() else { return };
     let Some(browser) = Browser::start() else { return };
-    let mut cluster = super::start_cluster("version one");
+    let mut cluster = super::start_cluster_with("version one", &["--min-ready=3s"]);
     let cli = cluster.cli(0);
     let page = open_for_audit(&browser, &cluster, &axe);
 

@@ -68,7 +68,7 @@ fn a7_every_control_node_reports_the_same_events_once() {
     }
     cluster.wait_workers_ready();
     wait_for("every member to report its state", || {
-        let status = cluster.cli(0).try_json(&["cluster", "status"])?;
+        let status = cluster.cli(0).get("/v1/cluster")?;
         let has_reported = |member: &&Value| member["lag"].is_u64() && member["disk_free"].as_u64() > Some(0);
         let count = status["members"].as_array().map_or(0, |members| members.iter().filter(has_reported).count());
         if count == 3 { Ok(()) } else { Err(status.to_string()) }

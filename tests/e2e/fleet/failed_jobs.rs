@@ -20,7 +20,7 @@ env.KEY = "{{ secrets.key }}"
 fn wait_failed(cli: &Cli, runs: &str) {
     apps::wait_logs(cli, &["job"], &format!("runs={runs}."));
     wait_for("the job to fail", || {
-        let tasks = cli.try_json(&["task", "list"])?;
+        let tasks = cli.get("/v1/tasks")?;
         if tasks[0]["state"] == "failed" { Ok(()) } else { Err(tasks.to_string()) }
     });
 }

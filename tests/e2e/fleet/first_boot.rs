@@ -78,7 +78,7 @@ fn wait_waiting(cli: &Cli, reason: &str, count: usize) -> Vec<Value> {
 
 fn wait_state(cli: &Cli, name: &str, state: &str) -> Value {
     wait_for(&format!("{name} to be {state}"), || {
-        let node = cli.try_json(&["node", "show", name])?;
+        let node = cli.get(&format!("/v1/nodes/{name}"))?;
         if node["state"] == state { Ok(node) } else { Err(node.to_string()) }
     })
 }

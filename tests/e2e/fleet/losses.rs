@@ -156,7 +156,7 @@ fn move_that_is_rolled_back_before_it_wrote_a_file_leaves_no_newer_data() {
         process
     });
     deploy(&cli, dir, ("db", "echo sale >> sales; exec sleep 3600"), "");
-    cli.text(&["flow", "start", "db", "--on", "one", "--where", "name=old", "--wait"]);
+    cli.text(&["flow", "start", "db", "--on", "one", "--where", "name=old", "--min-ready=3s", "--wait"]);
     fs::remove_dir_all(dir.join("db")).unwrap();
     deploy(&cli, dir, ("db", "exit 1"), "");
     let update = ["flow", "update", "db", "--where", "name=new", "--app-version", "2", "--auto-rollback", "--wait"];

@@ -75,7 +75,7 @@ fn node_and_task_states_reflect_disconnects_and_drains() {
     let drained = cluster.cli(0).json(&["drain", "--socket", socket.to_str().unwrap()]);
     assert!(drained["state"] == "stopped" && drained["tasks"][0].is_null(), "{drained}");
     wait_for("the worker's report to be committed", || {
-        let node = cluster.cli(2).try_json(&["node", "show", "worker-1"])?;
+        let node = cluster.cli(2).get("/v1/nodes/worker-1")?;
         if node["state"] == "stopped" && node["tasks"] == 0 { Ok(()) } else { Err(node.to_string()) }
     });
     cluster.cli(0).text(&["node", "ready", "--where", "role=worker && state=stopped"]);

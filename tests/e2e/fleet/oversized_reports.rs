@@ -113,7 +113,7 @@ fn a_malformed_task_report_is_truncated_and_sanitized() {
         session.request(class::REPORT, encode(&report), WAIT_TIMEOUT).await.unwrap();
         // The session must stay open while waiting, because a disconnected worker's report is not shown.
         wait_for("the report to be applied", || {
-            let tasks = cli.try_json(&["task", "list"])?;
+            let tasks = cli.get("/v1/tasks")?;
             if tasks[0]["state"] == "failed" { Ok(tasks) } else { Err(tasks.to_string()) }
         })
     });

@@ -69,7 +69,7 @@ fn past_incidents_are_dismissed_within_the_callers_site_and_present_faults_are_n
         cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     };
     deploy("good", "exec sleep 3600");
-    cli.text(&["flow", "start", "till", "--on", "all", "--wait"]);
+    cli.text(&["flow", "start", "till", "--on", "all", "--min-ready=3s", "--wait"]);
     deploy("bad", "exit 3");
     assert!(!cli.run(&["flow", "upgrade", "till", "--auto-rollback"]).status.success());
     let entry = cli.text(&["exec", "--queue", "--all", "--", "false"]);

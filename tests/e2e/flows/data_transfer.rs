@@ -119,7 +119,7 @@ fn save_does_not_warn_of_a_finished_job() {
     wait_for("the feature level", || cli.try_json(&["app", "deploy", &app]));
     run(&cli, "flow start job", 0);
     wait_for("the job's end", || {
-        let tasks = cli.try_json(&["task", "list"])?;
+        let tasks = cli.get("/v1/tasks")?;
         if tasks[0]["state"] == "complete" { Ok(()) } else { Err(tasks.to_string()) }
     });
     let tar = cluster.dir.path().join("job.tar").display().to_string();

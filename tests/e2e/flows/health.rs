@@ -37,7 +37,7 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_even_offline() {
         SERVER_SCRIPT,
         "health = { http = 'http://$IP:8080/up?x=1', interval = '1ms', timeout = '2s', failures = 2 }",
     );
-    site.run("flow start site", 0);
+    site.run("flow start site --min-ready 1s", 0);
     let has_reason =
         |task: &serde_json::Value| task["reason"].as_str().is_some_and(|reason| reason.ends_with("status 503"));
     let task = site.wait_task("the reason", has_reason);

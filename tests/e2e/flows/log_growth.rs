@@ -14,7 +14,7 @@ fn log_bytes_per_restart_do_not_grow_with_the_task_count() {
     cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     let wait = |count: usize, state: &str| {
         wait_for(&format!("{count} tasks to be {state}"), || {
-            let tasks = cli.try_json(&["task", "list"])?;
+            let tasks = cli.get("/v1/tasks")?;
             let matching = tasks.as_array().unwrap().iter().filter(|task| task["state"] == state).count();
             if matching == count { Ok(()) } else { Err(tasks.to_string()) }
         });

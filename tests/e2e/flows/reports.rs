@@ -70,6 +70,7 @@ fn arguments_arrive_as_typed(single: &SingleNode) {
         "--arg=release=4.20",
         "--arg=shop=12",
         "--arg=count=3",
+        "--min-ready=3s",
         "--wait",
     ]);
     let expected = json!({"count": 3, "release": "4.20", "shop": "12"}).to_string();

@@ -62,7 +62,7 @@ fn a_good_version_rolls_out_and_a_bad_one_is_stopped() {
         wait_for(&format!("{count} tasks of version {version}"), || check_instance(&cli, "shop", enough))
     };
     cli.text(&["app", "deploy", &write_version(&cluster, 1)]);
-    run(&cli, "flow start shop --wait", 0);
+    run(&cli, "flow start shop --min-ready 1s --wait", 0);
     let upgrade = format!("app deploy {} --upgrade", write_version(&cluster, 2));
     if is_full_run() {
         under_load(&cli, || drop(run(&cli, &upgrade, 0)));

@@ -207,7 +207,7 @@ fn shops_are_updated_recover_from_faults_and_work_offline() {
     aalen.sell("first", "milk").unwrap();
     bonn.sell("first", "milk").unwrap();
     wait_for("the rollout to complete", || {
-        let instance = cli.try_json(&["flow", "show", "web"])?;
+        let instance = cli.get("/v1/instances/web")?;
         if instance["upgrade"]["state"] == "complete" { Ok(()) } else { Err(instance.to_string()) }
     });
 

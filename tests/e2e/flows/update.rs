@@ -16,12 +16,12 @@ while [ -d "$LONGSHORE_DATA" ]; do sleep 1; done
 fn update_changes_count_and_arguments_and_rolls_back_a_detached_failure() {
     let cluster = Cluster::start(2, Reachability::All);
     let cli = cluster.cli(0);
-    wait_for("the feature level", || match cli.try_json(&["cluster", "status"])? {
+    wait_for("the feature level", || match cli.get("/v1/cluster")? {
         status if status["feature_level"].as_u64() >= Some(6) => Ok(()),
         status => Err(status.to_string()),
     });
     cli.text(&["app", "deploy", &write_app(&cluster, "web", WEB_SCRIPT, "args.banner = \"\"\n")]);
-    run(&cli, "flow start web --on one --wait", 0);
+    run(&cli, "flow start web --on one --min-ready 3s --wait", 0);
     let lease = |flow: &Value, task: &Value| {
         tasks(flow).iter().find(|each| each["task"] == task["task"]).map(|each| each["lease"].clone())
     };

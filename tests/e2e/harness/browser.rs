@@ -1,10 +1,12 @@
 //! Headless Chromium, driven through ChromeDriver (W3C WebDriver).
 
-use crate::harness::process::wait_for;
+use crate::harness::http::Connection;
+use crate::harness::process::{WAIT_TIMEOUT, wait_for};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_testkit::find_executable;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
+use std::cell::RefCell;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
@@ -26,8 +28,12 @@ const CHROMIUM_FLAGS: [&str; 9] = [
 /// A headless Chromium session. The browser and its driver are killed when this is dropped.
 pub(crate) struct Browser {
     driver: Child,
-    /// The base URL of the WebDriver session.
-    url: String,
+    /// The address on which the driver listens.
+    address: String,
+    /// The path of the WebDriver session.
+    session: String,
+    /// The handle of the window to which commands go.
+    window: RefCell<Value>,
     dir: TempDir,
 }
 
@@ -46,11 +52,13 @@ impl Browser {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         driver.arg("--port=0").env("HOME", dir.path()).env("TMPDIR", dir.path()).stdout(File::create(&log).unwrap());
-        let mut browser = Self { driver: driver.process_group(0).spawn().unwrap(), url: String::new(), dir };
-        browser.url = wait_for("ChromeDriver", || {
+        let driver = driver.process_group(0).spawn().unwrap();
+        let mut browser =
+            Self { driver, address: String::new(), session: String::new(), window: RefCell::default(), dir };
+        browser.address = wait_for("ChromeDriver", || {
             let log = fs::read_to_string(&log).unwrap();
             let port = log.split_once("successfully on port ").and_then(|(_, rest)| rest.split_once('.'));
-            port.map(|(port, _)| format!("http://127.0.0.1:{port}")).ok_or(log)
+            port.map(|(port, _)| format!("127.0.0.1:{port}")).ok_or(log)
         });
         let profile = format!("--user-data-dir={}/profile", browser.dir.path().display());
         let mut args = [&CHROMIUM_FLAGS[..], &[profile.as_str()]].concat();
@@ -59,7 +67,7 @@ impl Browser {
         }
         let options = json!({"goog:chromeOptions": {"binary": chromium, "args": args}});
         let session = browser.post("session", &json!({"capabilities": {"alwaysMatch": options}}));
-        browser.url += &format!("/session/{}", session["sessionId"].as_str().unwrap());
+        browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         Some(browser)
     }
 
@@ -76,14 +84,9 @@ impl Browser {
 
     /// Sends a WebDriver command and returns the `value` of its response.
     fn try_post(&self, path: &str, body: &Value) -> Result<Value, String> {
-        // The body is passed in a file because a script can exceed the size limit of an argument.
-        let url = format!("{}/{path}", self.url);
-        let file = self.dir.path().join("request");
-        fs::write(&file, body.to_string()).unwrap();
-        let mut curl = Command::new("curl");
-        curl.args(["-sS", "--noproxy", "*", "-m", "120", "-H", "Expect:", "--data-binary", "@-", &url]);
-        let output = curl.stdin(File::open(file).unwrap()).output().unwrap();
-        let mut reply: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{path}: {output:?}"));
+        let mut connection = Connection::tcp_with_timeout(&self.address, WAIT_TIMEOUT).unwrap();
+        let response = connection.call("POST", &format!("{}/{path}", self.session), &[], body.to_string().as_bytes());
+        let mut reply = response.unwrap().json().unwrap();
         if reply["value"]["error"].is_null() { Ok(reply["value"].take()) } else { Err(format!("{path}: {reply}")) }
     }
 }
@@ -160,7 +163,9 @@ impl Page<'_> {
 
     /// Switches to this window, then sends a WebDriver command.
     fn post(&self, path: &str, body: &Value) -> Value {
-        self.browser.post("window", &json!({"handle": self.handle}));
+        if self.browser.window.replace(self.handle.clone()) != self.handle {
+            self.browser.post("window", &json!({"handle": self.handle}));
+        }
         self.browser.post(path, body)
     }
 }

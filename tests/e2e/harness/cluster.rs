@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use tempfile::TempDir;
 
 /// The port of every control node's WSS listener. Each node has its own IP address.
@@ -23,9 +23,13 @@ pub(crate) struct Subnet(u8, u8);
 impl Subnet {
     /// Allocates the next unused subnet.
     pub(crate) fn allocate() -> Self {
-        static NEXT: AtomicU8 = AtomicU8::new(1);
-        let process_octet = u8::try_from(std::process::id() % 200).expect("a value below 200 fits in u8") + 20;
-        Self(process_octet, NEXT.fetch_add(1, Ordering::Relaxed))
+        const SUBNETS: u32 = 200 * 256;
+        /// The distance between the first subnets of neighbouring process ids: more than the suite uses.
+        const STRIDE: u32 = 509;
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let index = (std::process::id() % SUBNETS * STRIDE + NEXT.fetch_add(1, Ordering::Relaxed)) % SUBNETS;
+        let [_, _, high, low] = index.to_be_bytes();
+        Self(high + 20, low)
     }
 
     /// Returns the address of host `number` in this subnet.
@@ -109,7 +113,7 @@ impl Cluster {
     /// Waits until three voters are alive and a leader is elected.
     pub(crate) fn wait_voters(&self) {
         wait_for("three live voters", || {
-            let status = self.cli(0).try_json(&["cluster", "status"])?;
+            let status = self.cli(0).get("/v1/cluster")?;
             let live = |member: &&Value| member["role"] == "voter" && member["alive"] == true;
             let voters = status["members"].as_array().map_or(0, |members| members.iter().filter(live).count());
             let settled = voters == 3 && status["voters_changing"] == false;
@@ -248,7 +252,7 @@ secret_file = "{made}/{secret}"
 
     /// Returns the workers' entries in `node list` on control node `index`.
     pub(crate) fn worker_records(&self, index: usize) -> Result<Vec<Value>, String> {
-        let nodes = self.cli(index).try_json(&["node", "list"])?;
+        let nodes = self.cli(index).get("/v1/nodes")?;
         let is_worker =
             |node: &&Value| node["roles"].as_array().is_some_and(|roles| roles.iter().any(|role| role == "worker"));
         Ok(nodes.as_array().ok_or("`node list` did not print an array")?.iter().filter(is_worker).cloned().collect())
@@ -263,7 +267,7 @@ secret_file = "{made}/{secret}"
 
     /// Returns the index of the leader according to control node `index`.
     pub(crate) fn leader_seen_by(&self, index: usize) -> Result<usize, String> {
-        let status = self.cli(index).try_json(&["cluster", "status"])?;
+        let status = self.cli(index).get("/v1/cluster")?;
         let leader = &status["leader"];
         let members = status["members"].as_array().ok_or("no members")?;
         let member = members

@@ -47,7 +47,7 @@ impl Engine {
                 cp $(command -v $name) root/bin
                 ldd root/bin/$name | grep -o '/[^ ]* (' | cut -d' ' -f1 | xargs -r cp --parents --dereference -t root
             done
-            for applet in $(busybox --list); do [ -e root/bin/$applet ] || ln -s busybox root/bin/$applet; done
+            chroot root /bin/busybox --install -s /bin
             chmod -R u+w,a+rX root; tar -c -C root . | docker import - {name}"
         ));
     }

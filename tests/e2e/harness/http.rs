@@ -61,8 +61,13 @@ impl Connection<TcpStream> {
 
     /// Like [`Self::tcp`], but returns an error if the server is down.
     pub(crate) fn try_tcp(address: impl ToSocketAddrs) -> Result<Self, String> {
+        Self::tcp_with_timeout(address, REQUEST_TIMEOUT)
+    }
+
+    /// Like [`Self::try_tcp`], with a custom timeout for each read.
+    pub(crate) fn tcp_with_timeout(address: impl ToSocketAddrs, timeout: Duration) -> Result<Self, String> {
         let stream = TcpStream::connect(address).map_err(|error| error.to_string())?;
-        stream.set_read_timeout(Some(REQUEST_TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(timeout)).unwrap();
         Ok(Self(BufReader::new(stream)))
     }
 }
@@ -77,8 +82,10 @@ impl<S: Read + Write> Connection<S> {
         body: &[u8],
     ) -> Result<HttpResponse, String> {
         let extra_headers: String = extra_headers.iter().map(|line| format!("{line}\r\n")).collect();
-        let head =
-            format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{extra_headers}content-length: {}\r\n\r\n", body.len());
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nhost: localhost\r\n{extra_headers}content-length: {}\r\n\r\n",
+            body.len()
+        );
         self.round_trip(&[head.as_bytes(), body].concat()).map_err(|error| format!("{method} {path}: {error}"))
     }
 
@@ -95,8 +102,8 @@ impl<S: Read + Write> Connection<S> {
             line.clear();
             self.0.read_line(&mut line)?;
             let field = line.trim().to_ascii_lowercase();
-            match field.split_once(": ") {
-                Some(("content-length", value)) => length = value.parse().map_err(std::io::Error::other)?,
+            match field.split_once(':') {
+                Some(("content-length", value)) => length = value.trim().parse().map_err(std::io::Error::other)?,
                 Some(_) => head += &format!("{field}\n"),
                 None => break,
             }

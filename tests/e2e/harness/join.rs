@@ -40,7 +40,7 @@ pub(crate) fn start(cluster: &Cluster, join_output: &Output, name: &str) -> Proc
 /// Waits until the first control node reports the node `name` in `state`.
 pub(crate) fn wait_state(cluster: &Cluster, name: &str, state: &str) {
     wait_for(&format!("{name} to be {state}"), || {
-        let node = cluster.cli(0).try_json(&["node", "show", name])?;
+        let node = cluster.cli(0).get(&format!("/v1/nodes/{name}"))?;
         if node["state"] == state { Ok(()) } else { Err(node.to_string()) }
     });
 }

@@ -128,7 +128,7 @@ impl NetnsCluster {
     /// Waits until the first control node reports every control node as a live voter.
     pub(crate) fn wait_voters(&self) {
         wait_for("the control nodes", || {
-            let status = self.cli(0).try_json(&["cluster", "status"])?;
+            let status = self.cli(0).get("/v1/cluster")?;
             let live = |member: &&Value| member["role"] == "voter" && member["alive"] == true;
             let voters = status["members"].as_array().map_or(0, |members| members.iter().filter(live).count());
             if voters == self.controls.len() { Ok(()) } else { Err(status.to_string()) }
@@ -137,7 +137,7 @@ impl NetnsCluster {
 
     /// Returns the workers' entries in `node list`, as reported by the control node at index `control` of `controls`.
     pub(crate) fn worker_records(&self, control: usize) -> Result<Vec<Value>, String> {
-        let nodes = self.cli(control).try_json(&["node", "list"])?;
+        let nodes = self.cli(control).get("/v1/nodes")?;
         let is_worker = |node: &&Value| node["name"].as_str().is_some_and(|name| name.starts_with("worker"));
         Ok(nodes.as_array().ok_or("`node list` did not print an array")?.iter().filter(is_worker).cloned().collect())
     }
@@ -186,7 +186,7 @@ impl NetnsCluster {
     /// Waits until each worker runs one task and none has restarted. Returns the tasks' names and start times.
     pub(crate) fn wait_tasks(&self, control: usize) -> Vec<(String, u64)> {
         wait_for("a running task on each worker", || {
-            let tasks = self.cli(control).try_json(&["task", "list"])?;
+            let tasks = self.cli(control).get("/v1/tasks")?;
             let list = tasks.as_array().ok_or("`task list` did not print an array")?;
             let running = list.iter().filter(|task| task["state"] == "running" && task["restarts"] == 0);
             let mut running: Vec<(String, u64)> = running

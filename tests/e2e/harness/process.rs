@@ -30,7 +30,7 @@ pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Result<T, Strin
     }
 }
 
-/// Sleeps between two probes. Most probes start a process, so a long wait at a fixed rate would take a third of a core.
+/// Sleeps between two probes. Some probes start a process, so a long wait at a fixed rate would take a third of a core.
 pub(crate) fn pause_after(waited: Duration) {
     std::thread::sleep((waited / 8).clamp(Duration::from_millis(50), Duration::from_millis(500)));
 }
@@ -276,6 +276,12 @@ impl Cli {
         }
         serde_json::from_slice(&output.stdout)
             .map_err(|error| format!("longshore {arguments:?} printed invalid JSON: {error}"))
+    }
+
+    /// Reads a route over the API's Unix socket. Probes use this, because it costs far less than a process.
+    pub(crate) fn get(&self, path: &str) -> Result<Value, String> {
+        let socket = self.api.strip_prefix("unix://").expect("the API is a Unix socket");
+        super::http::call(socket, "GET", path, b"")?.success_json()
     }
 
     /// Runs a command with `-o json` that must succeed.

@@ -27,7 +27,7 @@ pub(crate) fn put(cli: &Cli, arguments: &[&str], value: &str) -> Value {
 /// Waits until the task of `instance` on `worker` satisfies `predicate`, and returns it.
 pub(crate) fn wait_task(cli: &Cli, instance: &str, worker: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     wait_for(&format!("the task of {instance} on {worker}"), || {
-        let tasks = cli.try_json(&["task", "list", "--instance", instance])?;
+        let tasks = cli.get(&format!("/v1/tasks?instance={instance}"))?;
         let found = tasks.as_array().unwrap().iter().find(|task| task["node_name"] == worker && predicate(task));
         found.cloned().ok_or_else(|| tasks.to_string())
     })

@@ -84,7 +84,7 @@ impl SingleNode {
     }
 
     fn wait_api(&self) {
-        wait_for("the control node", || self.cli().try_json(&["cluster", "status"]).map(drop));
+        wait_for("the control node", || self.cli().get("/v1/cluster").map(drop));
     }
 
     /// Writes the control node's configuration file.

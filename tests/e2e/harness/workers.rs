@@ -6,6 +6,9 @@ use crate::harness::single::{PeerIdentity, SingleNode};
 /// Timer settings for both sides: frequent pings, and a session timeout that is long enough for a slow machine.
 pub(crate) const TIMERS_CONFIG: &str = "[timers]\nping_every = \"500ms\"\nsession_lost_after = \"30s\"\n";
 
+/// The route that lists the workers which are ready.
+pub(crate) const READY_WORKERS: &str = "/v1/nodes?where=state%3Dready%26%26role%3Dworker";
+
 /// Starts a control node that listens on all four TCP-based transports.
 pub(crate) fn control() -> SingleNode {
     SingleNode::start_with(|_, ip| {
@@ -57,7 +60,7 @@ pub(crate) fn start_with_two_workers(env_var: (&str, &str)) -> (SingleNode, [Pro
         worker.start(&[]);
     }
     wait_for("two workers", || {
-        let ready = single.cli().try_json(&["node", "list", "--where", "state=ready && role=worker"])?;
+        let ready = single.cli().get(READY_WORKERS)?;
         if ready.as_array().map(Vec::len) == Some(2) { Ok(()) } else { Err(ready.to_string()) }
     });
     (single, workers)

@@ -73,8 +73,8 @@ fn no_increment_is_lost_when_the_leader_is_killed() {
     cluster.controls[leader].start(&[]);
     cluster.wait_voters();
     let after = wait_for("the killed node to catch up", || {
-        let status = cluster.cli(leader).try_json(&["cluster", "status"])?;
-        let other = cluster.cli(survivor).try_json(&["cluster", "status"])?;
+        let status = cluster.cli(leader).get("/v1/cluster")?;
+        let other = cluster.cli(survivor).get("/v1/cluster")?;
         if status["applied"].as_u64() >= other["applied"].as_u64() && status["applied"].is_u64() {
             Ok(find_member(&status, &cluster.controls[leader].name))
         } else {
@@ -137,7 +137,7 @@ fn wait_count(cluster: &Cluster, index: usize, target: u64) -> u64 {
 /// Waits until all tasks of `counter` have exited with code 0.
 fn wait_tasks_complete(cluster: &Cluster, index: usize) {
     wait_for("the tasks to complete", || {
-        let tasks = cluster.cli(index).try_json(&["task", "list", "--instance", "counter"])?;
+        let tasks = cluster.cli(index).get("/v1/tasks?instance=counter")?;
         let list = tasks.as_array().ok_or("the task list is not an array")?;
         let is_complete = |task: &&Value| task["state"] == "complete" && task["exit_code"] == 0;
         if list.len() == 3 && list.iter().filter(is_complete).count() == 3 { Ok(()) } else { Err(tasks.to_string()) }

@@ -47,7 +47,7 @@ uri = "{uri}"
 
 /// Returns the entry of `worker-1` in `node list`, or an error unless it is ready.
 fn ready_worker(single: &SingleNode) -> Result<Value, String> {
-    let nodes = single.cli().try_json(&["node", "list"])?;
+    let nodes = single.cli().get("/v1/nodes")?;
     let found = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == "worker-1"));
     found.filter(|node| node["state"] == "ready").cloned().ok_or_else(|| nodes.to_string())
 }
@@ -110,7 +110,7 @@ fn revoking_a_credential_closes_a_dialed_workers_session() {
     assert!(revoked["sessions_cut"].as_u64() >= Some(1), "{revoked}");
     assert!(elapsed < Duration::from_secs(5), "closing the session took {elapsed:?}");
     wait_for("the worker to be reported as not connected", || {
-        let node = single.cli().try_json(&["node", "show", "worker-1"])?;
+        let node = single.cli().get("/v1/nodes/worker-1")?;
         if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
     });
     let again = single.cli().run(&["node", "connect", &uri]);
@@ -131,7 +131,7 @@ fn the_new_owner_dials_a_listening_worker() {
     cluster.cli(1).json(&["node", "connect", &uri]);
     let wait_responsive_owner = |cluster: &Cluster, index: usize, excluded_owner: &str| {
         wait_for("the worker to respond through a live owner", || {
-            let node = cluster.cli(index).try_json(&["node", "show", "worker-1"])?;
+            let node = cluster.cli(index).get("/v1/nodes/worker-1")?;
             let owner =
                 node["owner"].as_str().filter(|owner| *owner != excluded_owner).ok_or_else(|| node.to_string())?;
             let reply = cluster.cli(index).try_json(&["request", "worker-1", "echo", "1"])?;

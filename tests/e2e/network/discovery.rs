@@ -41,7 +41,7 @@ connect_timeout = "60s"
 
 fn wait_worker_ready(single: &SingleNode) {
     wait_for("the worker to be ready", || {
-        let nodes = single.cli().try_json(&["node", "list"])?;
+        let nodes = single.cli().get("/v1/nodes")?;
         let ready = nodes
             .as_array()
             .is_some_and(|nodes| nodes.iter().any(|node| node["name"] == "worker-1" && node["state"] == "ready"));

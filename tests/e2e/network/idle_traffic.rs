@@ -29,7 +29,7 @@ fn start_idle_instances(cluster: &NetnsCluster, count: usize, on: &str) {
         cli.text(&["flow", "start", "idle", "--name", &format!("idle-{number}"), "--on", on]);
     }
     wait_for("all tasks", || {
-        let tasks = cli.try_json(&["task", "list"])?;
+        let tasks = cli.get("/v1/tasks")?;
         let running = tasks.as_array().unwrap().iter().filter(|task| task["state"] == "running").count();
         if running == count { Ok(()) } else { Err(tasks.to_string()) }
     });
@@ -56,14 +56,12 @@ fn daily_mb(extra_config: &str, on: &str, heartbeat: Duration, window_s: u64) ->
 }
 
 #[test]
-#[ignore = "a soak test; run `just soak`"]
 fn an_idle_worker_with_leases_uses_at_most_8_mb_a_day() {
     let Some(daily) = daily_mb("", "one", HEARTBEAT_INTERVAL, 30) else { return };
     assert!(daily > 0.0 && daily <= 8.0, "{daily}");
 }
 
 #[test]
-#[ignore = "a soak test; run `just soak`"]
 fn an_idle_metered_worker_uses_at_most_1_5_mb_a_day() {
     let Some(daily) = daily_mb("[worker]\nmetered = true\n", "all", METERED_HEARTBEAT_INTERVAL, 50) else { return };
     assert!(daily > 0.0 && daily <= 1.5, "{daily}");

@@ -83,7 +83,7 @@ async fn attach_board(single: &SingleNode) -> Session {
 /// Waits until the cluster knows the platform of the node `name`.
 fn wait_platform(cli: &Cli, name: &str) {
     wait_for("the worker's platform", || {
-        let node = cli.try_json(&["node", "show", name])?;
+        let node = cli.get(&format!("/v1/nodes/{name}"))?;
         if node["platform"].is_string() { Ok(()) } else { Err(node.to_string()) }
     });
 }

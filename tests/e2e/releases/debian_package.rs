@@ -17,6 +17,8 @@ cp "$3" "$1/root/run/longshore.deb" && exec chroot "$1/root" /bin/sh -exc "$2"
 
 /// An administrator's use of the package, from installation to purge. The first failing command aborts the script.
 const LIFECYCLE_SCRIPT: &str = r#"
+# Otherwise each installation indexes all man pages of the machine.
+rm -f /var/lib/man-db/auto-update
 # Release 0.1.0 had the Troy runtime in a package of its own.
 mkdir -p -m 755 /run/old/DEBIAN && install -D /bin/false /run/old/usr/bin/longshore-flow
 printf 'Package: longshore-flow\nVersion: 0.1.0\nArchitecture: all\nMaintainer: test\nDescription: old\n' >/run/old/DEBIAN/control

@@ -18,7 +18,7 @@ fn control(cluster: &Cluster, number: usize, old: bool) -> Process {
 /// `held_back_by` as preventing a higher one.
 fn wait_level(cluster: &Cluster, level: u64, held_back_by: &[&str]) {
     wait_for(&format!("feature level {level}"), || {
-        let status = cluster.cli(1).try_json(&["cluster", "status"])?;
+        let status = cluster.cli(1).get("/v1/cluster")?;
         let matches = status["feature_level"] == level && status["held_back_by"] == json!(held_back_by);
         if matches { Ok(()) } else { Err(status.to_string()) }
     });
@@ -88,7 +88,7 @@ fn pinned_feature_level_allows_downgrading_a_control_node() {
     };
     let registered = |generation: u64| {
         wait_for("the node to register", || {
-            let status = cli.try_json(&["cluster", "status"])?;
+            let status = cli.get("/v1/cluster")?;
             if status["members"][0]["generation"] == generation { Ok(status) } else { Err(status.to_string()) }
         })
     };

@@ -136,7 +136,7 @@ fn assert_tasks_resume(old: &Fixture) {
         tasks.push(json!({"task": task["task"], "node": task["node"], "state": state, "restarts": restarts}));
     }
     wait_for("the old tasks", || {
-        let current = old.cli("control-1").try_json(&["task", "list"])?;
+        let current = old.cli("control-1").get("/v1/tasks")?;
         if covers(&current, &json!(tasks), &Value::eq) { Ok(()) } else { Err(current.to_string()) }
     });
     old.wait_for_output("notes", "start 1 of version 1");

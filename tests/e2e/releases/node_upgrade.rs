@@ -25,7 +25,7 @@ fn start_task(cli: &Cli, dir: &Path, options: &[&str]) -> Pid {
 
 /// Returns the log of the first listed task.
 fn task_log(cli: &Cli) -> Result<String, String> {
-    let tasks = cli.try_json(&["task", "list"])?;
+    let tasks = cli.get("/v1/tasks")?;
     let output = cli.run(&["task", "logs", tasks[0]["task"].as_str().ok_or("no task yet")?]);
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -98,7 +98,7 @@ fn failed_upgrade_rolls_back_and_tasks_keep_running() {
     assert_task_not_restarted();
     // The worker keeps its process id, so the task is still its child and the exit code is known.
     kill_process(task, Signal::KILL).unwrap();
-    wait_for("the task to exit", || match cli.try_json(&["task", "list"])? {
+    wait_for("the task to exit", || match cli.get("/v1/tasks")? {
         tasks if tasks[0]["exit_code"] == 137 => Ok(()),
         tasks => Err(tasks.to_string()),
     });
@@ -133,7 +133,7 @@ fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
     let cluster = Cluster::start(1, Reachability::All);
     let cli = cluster.cli(0);
     let dir = cluster.dir.path();
-    wait_for("the newest feature level", || match cli.try_json(&["cluster", "status"])? {
+    wait_for("the newest feature level", || match cli.get("/v1/cluster")? {
         status if status["feature_level"].as_u64() > Some(1) => Ok(()),
         status => Err(status.to_string()),
     });
@@ -162,7 +162,7 @@ fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
     worker.start(&[]);
     let connected = |generation: u64| {
         wait_for("the worker", || {
-            let node = cli.try_json(&["node", "show", "w1"])?;
+            let node = cli.get("/v1/nodes/w1")?;
             if node["state"] == "ready" && node["generation"] == generation { Ok(node) } else { Err(node.to_string()) }
         })
     };

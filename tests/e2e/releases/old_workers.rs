@@ -69,7 +69,7 @@ async fn attach(single: &SingleNode, level: u32, archives: &[Digest]) -> (Sessio
 /// Asserts that each worker starts only the app `plain`, while its other tasks wait for an upgrade.
 fn assert_only_plain_task_starts(cli: &Cli, workers: &[Arc<StartRecorder>]) {
     wait_for("each task to report why it is pending", || {
-        let tasks = cli.try_json(&["task", "list"])?.to_string();
+        let tasks = cli.get("/v1/tasks")?.to_string();
         let waiting = tasks.matches("upgrade this worker").count();
         if waiting == workers.len() * (APPS.len() - 1) { Ok(()) } else { Err(tasks) }
     });

@@ -52,7 +52,7 @@ fn token_permissions_follow_its_scope() {
     control.start(&["--bootstrap"]);
     let local = cluster.cli(0);
     wait_for("the socket, which needs no token", || {
-        let status = local.try_json(&["cluster", "status"])?;
+        let status = local.get("/v1/cluster")?;
         if status["leader"].is_string() { Ok(()) } else { Err(status.to_string()) }
     });
 

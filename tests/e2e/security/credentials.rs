@@ -93,7 +93,7 @@ fn revoking_a_credential_closes_only_its_sessions() {
     let line = cluster.workers[2].wait_log(&["not connected", "rejected by the peer", "revoked", "create"]);
     println!("  {line}");
     wait_for("the worker to be reported as not connected", || {
-        let node = cluster.cli(2).try_json(&["node", "show", "worker-3"])?;
+        let node = cluster.cli(2).get("/v1/nodes/worker-3")?;
         if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
     });
 

@@ -55,7 +55,7 @@ fn a_recorded_handshake_cannot_be_replayed() {
     let mut worker = single.peer("worker-1", claim, &format!("longshore://{capture_address};transport=tcp"));
     worker.start(&[]);
     wait_for("the worker to be ready", || {
-        let nodes = single.cli().try_json(&["node", "list"])?;
+        let nodes = single.cli().get("/v1/nodes")?;
         let is_ready = nodes
             .as_array()
             .is_some_and(|list| list.iter().any(|node| node["name"] == "worker-1" && node["state"] == "ready"));

@@ -47,7 +47,7 @@ fn start_shop(cluster: &Cluster) {
     let toml = fs::read_to_string(dir.join("app.toml")).unwrap();
     fs::write(dir.join("app.toml"), toml + "secrets = ['db']\nenv.DB = '{{ secrets.db }}'\n").unwrap();
     cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
-    cluster.cli(0).text(&["flow", "start", "shop", "--name", "shop", "--on", "all"]);
+    cluster.cli(0).text(&["flow", "start", "shop", "--name", "shop", "--on", "all", "--min-ready=1s"]);
 }
 
 #[test]

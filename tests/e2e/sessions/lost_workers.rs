@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 fn wait_disconnected(cli: &Cli, name: &str) {
     wait_for("the worker to be disconnected", || {
-        let node = cli.try_json(&["node", "show", name])?;
+        let node = cli.get(&format!("/v1/nodes/{name}"))?;
         if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
     });
 }

@@ -85,7 +85,7 @@ impl Drop for PythonWorker {
 /// Waits until worker `name` is ready and responds to requests. Returns its node id.
 fn wait_responsive(single: &SingleNode, name: &str) -> String {
     wait_for(&format!("{name} to be ready and to respond"), || {
-        let nodes = single.cli().try_json(&["node", "list"])?;
+        let nodes = single.cli().get("/v1/nodes")?;
         let node = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == name));
         let node = node.filter(|node| node["state"] == "ready").ok_or_else(|| nodes.to_string())?;
         let reply = single.cli().try_json(&["request", name, "echo", r#"{"a":1}"#])?;
@@ -105,7 +105,6 @@ fn assert_reconnects(single: &mut SingleNode, name: &str) {
 }
 
 #[test]
-#[ignore = "a soak test; run `just soak`"]
 fn the_python_worker_works_over_tcp() {
     let Some(python) = or_skip(python()) else { return };
     let mut single = SingleNode::start();
@@ -127,7 +126,7 @@ fn the_python_worker_works_over_tcp() {
     single.cli().text(&["app", "deploy", app.to_str().unwrap()]);
     single.cli().text(&["flow", "start", "load", "--name", "load"]);
     wait_for("the task to be rejected", || {
-        let tasks = single.cli().try_json(&["task", "list"])?;
+        let tasks = single.cli().get("/v1/tasks")?;
         let is_rejected = |task: &Value| task["state"] == "failed" && task["message"] == "this worker runs no tasks";
         if tasks.as_array().is_some_and(|tasks| tasks.iter().any(is_rejected)) {
             Ok(())

@@ -113,7 +113,7 @@ impl Fixture {
 
     fn wait_ready(&self) {
         wait_for("the worker to be ready", || {
-            let node = self.cli().try_json(&["node", "show", "w1"])?;
+            let node = self.cli().get("/v1/nodes/w1")?;
             if node["state"] == "ready" { Ok(()) } else { Err(node.to_string()) }
         });
     }

@@ -42,7 +42,7 @@ fn nothing_is_lost_when_all_processes_are_killed() {
 fn stop_greeter(cluster: &Cluster) {
     cluster.cli(2).text(&["flow", "stop", "greeter"]);
     wait_for("the tasks to be stopped", || {
-        let tasks = cluster.cli(0).try_json(&["task", "list", "--instance", "greeter"])?;
+        let tasks = cluster.cli(0).get("/v1/tasks?instance=greeter")?;
         let live = |task: &&Value| task["state"] != "stopped";
         match tasks.as_array().ok_or("the task list is not an array")?.iter().filter(live).count() {
             0 => Ok(()),
@@ -92,7 +92,7 @@ fn sigterm_shuts_a_node_down_gracefully() {
 /// Waits until three `greeter` tasks are running.
 fn wait_running(cluster: &Cluster) {
     wait_for("three running tasks", || {
-        let tasks = cluster.cli(0).try_json(&["task", "list", "--instance", "greeter"])?;
+        let tasks = cluster.cli(0).get("/v1/tasks?instance=greeter")?;
         let running = |task: &&Value| task["state"] == "running";
         match tasks.as_array().ok_or("the task list is not an array")?.iter().filter(running).count() {
             3 => Ok(()),

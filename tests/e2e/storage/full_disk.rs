@@ -93,7 +93,7 @@ fn a_leader_with_a_full_disk_hands_over_leadership() {
     let local = fixture.get(full, "/v1/kv/before?consistency=local").unwrap();
     assert_eq!((local.status, &*local.body), (200, &b"value"[..]), "local reads should still work");
     let status: Value = wait_for("the status to report the full disk", || {
-        let status = fixture.cluster.cli(other).try_json(&["cluster", "status"])?;
+        let status = fixture.cluster.cli(other).get("/v1/cluster")?;
         let name = &fixture.cluster.controls[full].name;
         let member = status["members"].as_array().unwrap().iter().find(|member| member["name"] == **name);
         let member = member.ok_or_else(|| status.to_string())?.clone();

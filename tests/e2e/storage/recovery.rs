@@ -156,7 +156,7 @@ fn snapshots_are_saved_regularly() {
     cluster.controls[0].start(&["--bootstrap=force"]);
     let wait_status = |what: &str, predicate: fn(&Value) -> bool| {
         wait_for(what, || {
-            let saved = cluster.cli(0).try_json(&["cluster", "status"])?["saved_snapshots"].clone();
+            let saved = cluster.cli(0).get("/v1/cluster")?["saved_snapshots"].clone();
             if predicate(&saved) { Ok(saved) } else { Err(saved.to_string()) }
         })
     };

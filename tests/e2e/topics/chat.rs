@@ -53,7 +53,7 @@ impl Chat {
         let cli = self.cluster.cli(0);
         let worker = &self.cluster.workers[self.servers.len()].name;
         let task = wait_for("a task", || {
-            let tasks = cli.try_json(&["task", "list"])?;
+            let tasks = cli.get("/v1/tasks")?;
             tasks.as_array().unwrap().iter().find(|task| task["node_name"] == *worker).cloned().ok_or(tasks.to_string())
         });
         let log = wait_logs(&cli, &[task["task"].as_str().unwrap()], "open http://");

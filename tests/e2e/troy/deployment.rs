@@ -103,7 +103,7 @@ impl Task {
 /// Waits until the instance's tasks have exactly these states, in order.
 fn wait_tasks(cli: &Cli, instance: &str, states: &[&str]) {
     wait_for("the states of the tasks", || {
-        let details = cli.try_json(&["flow", "show", instance])?;
+        let details = cli.get(&format!("/v1/instances/{instance}"))?;
         let found = details["tasks"].as_array().into_iter().flatten().map(|task| &task["state"]);
         if found.eq(states) { Ok(()) } else { Err(details.to_string()) }
     });
@@ -139,7 +139,7 @@ fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
     let url = format!("--arg=url={}", listener.local_addr().unwrap());
     assert!(stderr(&cli.run(&["flow", "start", "ledger"])).contains("url"));
     assert!(stderr(&cli.run(&["flow", "start", "ledger", &url, "--arg=colour=red"])).contains("colour"));
-    cli.text(&["flow", "start", "ledger", "--name", "books", "--on", "all", &url, "--arg=label=blue"]);
+    cli.text(&["flow", "start", "ledger", "--name=books", "--on=all", "--min-ready=1s", &url, "--arg=label=blue"]);
     let mut first = Task::accept(&listener);
     let mut second = Task::accept(&listener);
     wait_tasks(&cli, "books", &["running"; 2]);

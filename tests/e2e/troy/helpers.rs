@@ -80,7 +80,7 @@ pub(super) fn wait_values(cli: &Cli, topic: &str, predicate: impl Fn(&[Value]) -
 /// Waits until the tasks of an instance satisfy `predicate`, and returns them.
 pub(super) fn wait_tasks(cli: &Cli, instance: &str, predicate: impl Fn(&[Value]) -> bool) -> Vec<Value> {
     wait_for(&format!("the tasks of {instance}"), || {
-        let details = cli.try_json(&["flow", "show", instance])?;
+        let details = cli.get(&format!("/v1/instances/{instance}"))?;
         details["tasks"].as_array().filter(|tasks| predicate(tasks)).cloned().ok_or_else(|| details.to_string())
     })
 }

@@ -79,7 +79,7 @@ fn key_writes_wait_while_the_store_is_full(single: &SingleNode) {
 /// Waits until the log of the instance's task contains `text`.
 fn wait_log(cli: &Cli, instance: &str, text: &str) {
     wait_for(text, || {
-        let instance = cli.try_json(&["flow", "show", instance])?;
+        let instance = cli.get(&format!("/v1/instances/{instance}"))?;
         let task = instance["tasks"][0]["task"].as_str().ok_or_else(|| instance.to_string())?;
         let log = String::from_utf8_lossy(&cli.run(&["task", "logs", task]).stdout).into_owned();
         if log.contains(text) { Ok(()) } else { Err(log) }

@@ -89,7 +89,7 @@ impl Machine {
 
 fn wait_node(cli: &Cli, name: &str, state: &str) {
     wait_for(&format!("{name} to be {state}"), || {
-        let node = cli.try_json(&["node", "show", name])?;
+        let node = cli.get(&format!("/v1/nodes/{name}"))?;
         if node["state"] == state { Ok(()) } else { Err(node.to_string()) }
     });
 }

@@ -1,13 +1,11 @@
 //! Tests the current binary against the data and output of earlier releases.
 //!
-//! The test bodies are in test_fixtures*.py, because they share code with the fixture recorder and `just compat`.
+//! The test bodies are in tests/compat, because they share code with the fixture recorder and `just compat`.
 
+use crate::harness::process::BINARY;
 use longshore_testkit::skip;
 use std::path::Path;
 use std::process::Command;
-
-/// The path of the `longshore` binary under test.
-const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
 
 /// Runs the Python test `test_{test}` of the class `test_fixtures.Fixtures`.
 fn run(test: &str) {
