@@ -10,6 +10,11 @@ verify:
     cargo test --workspace --locked
     .ci/size --check "${CARGO_TARGET_DIR:-target}/debug/longshore"
 
+# Runs the unit tests, the state tests and a short simulation, with an incremental build.
+quick:
+    cargo test --config .cargo/quick.toml --workspace --locked --quiet --lib \
+        --test events --test placer --test retries --test ring --test scripts --test services --test topics
+
 # Tests the package under real systemd in an emulated guest. Requires root and QEMU; not part of CI.
 test-systemd *scenarios:
     python3 -B tests/systemd/run.py {{scenarios}}
@@ -23,16 +28,16 @@ test-arm64 x86="target/x86_64-unknown-linux-gnu/dist" arm64="target/aarch64-unkn
     tests/arm64/run "{{x86}}" "{{arm64}}"
 
 # Tests mixed clusters of the current build with the oldest and the latest release.
-compat *options: (compat-with "a29bf41" options) (compat-with "16bcc626" options)
+compat *pattern: (compat-with "a29bf41" pattern) (compat-with "f70df9eb" pattern)
 
 # Tests mixed clusters of the current build with every release.
-compat-all *options: (compat-with "a29bf41" options) (compat-with "5349b65" options) (compat-with "8d48eca" options) (compat-with "18cb03b1" options) (compat-with "82acd390" options) (compat-with "bcc92d44" options) (compat-with "16bcc626" options)
+compat-all *pattern: (compat-with "a29bf41" pattern) (compat-with "5349b65" pattern) (compat-with "8d48eca" pattern) (compat-with "18cb03b1" pattern) (compat-with "82acd390" pattern) (compat-with "bcc92d44" pattern) (compat-with "16bcc626" pattern) (compat-with "f70df9eb" pattern)
 
 # Tests mixed clusters of the current build with one release. Set LONGSHORE_OLD and LONGSHORE_NEW to use prebuilt binaries.
-compat-with release *options:
+compat-with release *pattern:
     [ -n "${LONGSHORE_NEW:-}" ] || cargo build --locked
     old=$(tests/compat/build-old {{release}}) && LONGSHORE_OLD=$old LONGSHORE_NEW=${LONGSHORE_NEW:-${CARGO_TARGET_DIR:-target}/debug/longshore} \
-        PYTHONPATH=tests/compat python3 -B -m unittest -v test_mixed {{options}}
+        tests/compat/run-mixed {{quote(pattern)}}
 
 # Records tests/compat/COMMIT with that release, as root. Parts: archives, troy, data_dirs, interface, usage; by default all that it has.
 fixtures commit *parts:
