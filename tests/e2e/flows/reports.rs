@@ -89,7 +89,7 @@ fn a_version_that_exits_is_not_rolled_out(single: &SingleNode) {
         let failure = run_expecting(&cli, &["app", "deploy", dir.to_str().unwrap(), "--upgrade"], 1);
         assert!(failure.contains("exited with code 0"), "{failure}");
     }
-    cli.text(&["flow", "rollback", "till", "--detach"]);
+    cli.text(&["flow", "rollback", "till"]);
 }
 
 /// Checks that both drain commands warn about a flow that is left without a worker to run on.
