@@ -59,7 +59,7 @@ impl Table {
 
     /// Adds a row. It must have a cell for every column, including hidden ones.
     pub(crate) fn add_row(&mut self, cells: Vec<String>) {
-        debug_assert_eq!(cells.len(), self.columns.len(), "a row must have one cell per column");
+        assert_eq!(cells.len(), self.columns.len(), "a row must have one cell per column");
         self.rows.push(cells.iter().map(|cell| sanitize(cell)).collect());
     }
 

@@ -99,7 +99,7 @@ impl JobOutput {
     /// Writes a chunk of at most [`MIN_PART_BYTES`] bytes, which is never split across parts. Waits while the queue is
     /// full.
     pub(crate) async fn write_chunk(&self, bytes: Vec<u8>) {
-        debug_assert!(bytes.len() <= MIN_PART_BYTES);
+        assert!(bytes.len() <= MIN_PART_BYTES, "a chunk must fit into one part");
         // A closed channel needs no handling: if the caller has gone, the handler is about to be dropped.
         let _ = self.chunks.send(Chunk::Bytes(bytes)).await;
     }
