@@ -96,7 +96,7 @@ alias package-flow := package
 
 # Runs the soak tests, which the suite lists as ignored, and the randomized unit tests at full size. Requires root and two idle cores.
 soak:
-    cargo test --workspace --locked --test e2e -- --ignored --test-threads 2 --skip flows::shop::outages:: --skip compose::benchmark:: --skip compose::postgres:: --skip guides::monitoring::
+    cargo test --workspace --locked --test e2e -- --ignored --test-threads 2 --skip flows::shop::outages:: --skip compose::benchmark:: --skip compose::oracle:: --skip compose::postgres:: --skip guides::monitoring::
     cargo test --workspace --locked --test quick -- --ignored
     LONGSHORE_FULL=slow cargo test --workspace --locked --lib --test placer -- schedules:: log::tests::crash::
 
@@ -125,6 +125,10 @@ test-database:
 test-compose-shops:
     cargo test --workspace --locked --test e2e apps::compose::postgres:: -- --ignored --nocapture
 
+# Takes one project through the same mishaps by hand and as a task, with this range of seeds. Requires root.
+test-compose-oracle seeds="1..11":
+    LONGSHORE_ORACLE_SEEDS={{seeds}} cargo test --workspace --locked --test e2e apps::compose::oracle:: -- --ignored --nocapture
+
 # Follows the guide to logs and metrics across an outage. Requires root. The packages are unpacked, since installing them would start servers.
 test-monitoring:
     #!/bin/sh
@@ -143,13 +147,13 @@ test-monitoring:
     fi
     LONGSHORE_TEST_MONITORING=$packages cargo test --workspace --locked --test e2e guides::monitoring:: -- --ignored --nocapture
 
-# Runs the container tests against Podman. Requires root and aardvark-dns. PREFIX: micromamba create -p PREFIX -c conda-forge podman
+# Runs the container tests against Podman, except those that restart the engine. Requires root and aardvark-dns. PREFIX: micromamba create -p PREFIX -c conda-forge podman
 test-podman prefix:
-    LONGSHORE_TEST_PODMAN={{prefix}} cargo test --workspace --locked --test e2e -- apps::docker:: apps::compose::
+    LONGSHORE_TEST_PODMAN={{prefix}} cargo test --workspace --locked --test e2e -- apps::docker:: apps::compose:: --skip oracle:: --skip power_cut
 
-# Compares the start of a Compose project with `docker compose up --wait`, and measures its memory. Requires root.
+# Compares a Compose project's start, change and idle cost with plain Compose. Requires root.
 bench-compose:
-    cargo test --release --workspace --locked --test e2e apps::compose::benchmark:: -- --ignored --nocapture
+    cargo test --release --workspace --locked --test e2e apps::compose::benchmark:: -- --ignored --nocapture --test-threads 1
 
 # Runs the tests of services with failing nodes and 1,000 stalled connections, against time limits. Requires root.
 test-services:

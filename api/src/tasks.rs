@@ -17,6 +17,8 @@ routes! {
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
     /// Restarts a task.
     RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>, site();
+    /// Restarts one service of a task's Compose project. The task's worker must be connected.
+    RESTART_SERVICE: POST "/v1/tasks/{task}/services/{service}/restart", Operate, ((), ()) -> Json<ServiceRestart>, site();
     /// Stops a task until it is restarted.
     STOP: POST "/v1/tasks/{task}/stop", Operate, ((), ()) -> Json<TaskChanged>, site();
 }
@@ -126,6 +128,9 @@ responses! {
         /// only if the worker responds within two seconds.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub pid: Option<u32>,
+        /// The containers of a Compose project. They are present under the same conditions as `pid`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub containers: Vec<Container>,
         /// The exit code of the last run.
         pub exit_code: Option<i32>,
         /// The status message that the worker reported for the task.
@@ -183,6 +188,32 @@ responses! {
         pub lease: Option<u64>,
         /// False while the task is being removed.
         pub assigned: bool,
+    }
+
+    /// One container of a Compose project, or a service that has none.
+    pub struct Container {
+        /// The name of the service. Its replicas share it.
+        pub name: String,
+        /// The container's state.
+        pub state: ContainerState,
+        /// Set while a container with a health check runs.
+        pub health: Option<TaskHealth>,
+        /// The image's name in the Compose file.
+        pub image: String,
+        /// How often the container has been restarted.
+        pub restarts: u32,
+        /// Set while the container does not run, if it has run.
+        pub exit_code: Option<i32>,
+    }
+
+    /// The result of restarting one service of a Compose project.
+    pub struct ServiceRestart {
+        /// The task's id.
+        pub task: String,
+        /// The name of the service.
+        pub service: String,
+        /// False if the service was still stopping after 15 s. The restart then goes on.
+        pub finished: bool,
     }
 
     /// Why a running task makes no progress.
@@ -291,6 +322,24 @@ enums! {
         Lost,
         /// The task is waiting for its next scheduled run.
         Scheduled,
+    }
+
+    /// The state of a container of a Compose project.
+    pub enum ContainerState {
+        /// It has not started yet.
+        Created,
+        /// It is running.
+        Running,
+        /// It is suspended.
+        Paused,
+        /// It has exited, and Docker will start it again.
+        Restarting,
+        /// It has exited.
+        Exited,
+        /// Someone has stopped it through Docker.
+        Stopped,
+        /// The service has no container.
+        Missing,
     }
 
     /// Whether a task works.

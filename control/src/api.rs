@@ -14,6 +14,7 @@ mod audit;
 mod browsers;
 mod changes;
 mod cluster;
+mod containers;
 mod credentials;
 mod dashboard;
 mod delivery;
@@ -68,7 +69,7 @@ use crate::resources::upgrade::ControlUpgrader;
 use crate::secret_keys::SecretKeys;
 use crate::services::Services;
 use crate::sessions::{CredentialUsage, WorkerDialer};
-use crate::workers::{FanOut, Logs, Proxies, UsageCollector, WorkerRouter};
+use crate::workers::{FanOut, Logs, Proxies, UsageCollector, WorkerRequests, WorkerRouter};
 use access::AccessRule;
 use axum::Router;
 use axum::extract::Request;
@@ -94,6 +95,8 @@ pub(crate) struct Context {
     pub(crate) router: WorkerRouter,
     /// Sends one request to many workers.
     pub(crate) fan_out: FanOut,
+    /// Sends one request to one worker.
+    pub(crate) worker_requests: WorkerRequests,
     /// Reads task logs from workers.
     pub(crate) logs: Logs,
     /// Asks workers for the resource usage of tasks.

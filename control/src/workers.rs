@@ -36,7 +36,7 @@ pub(crate) use machines::collect_machines;
 pub(crate) use ownership::wake_proxies_on_change;
 pub(crate) use proxy::{AttachedSession, Proxies, ProxyOptions, WorkerConnection};
 pub(crate) use queue::QueueDispatcher;
-pub(crate) use requests::WorkerRequests;
+pub(crate) use requests::{WorkerRequest, WorkerRequests};
 pub(crate) use route::{Hop, Route, WorkerRouter};
 pub(crate) use service_catalog::{CatalogSnapshot, ServiceCatalog};
 pub(crate) use successors::Successors;

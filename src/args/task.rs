@@ -29,6 +29,9 @@ pub(crate) enum Task {
     Restart {
         /// Name of the task, for example counter-2
         task: String,
+        /// Restart only this service of a Compose project
+        #[arg(long)]
+        service: Option<String>,
     },
     /// Stop a task until `task restart`. Its partitions are reassigned to the other tasks
     Stop {

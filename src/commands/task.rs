@@ -25,9 +25,17 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
         }
         Args::Show { task, read_options: reading } => {
             let task = remote.fetch(remote.api.call(tasks::SHOW, [&task]).query(&reading.into()), reading).await?;
-            remote.print(&task, print_details)
+            remote.print(&task, |task| print_details(task).and_then(|()| print_containers(remote, task)))
         }
-        Args::Restart { task } => {
+        Args::Restart { task, service: Some(service) } => {
+            let restart = remote.api.call(tasks::RESTART_SERVICE, [&task, &service]).await?;
+            remote.print(&restart, |restart| {
+                let verb = if restart.finished { "restarted" } else { "restarting" };
+                output::message(&output::sanitize(&format!("{verb} service {service} of task {task}")));
+                Ok(())
+            })
+        }
+        Args::Restart { task, service: None } => {
             if let TaskChanged::Task(task) = restart_or_stop(remote, &task, tasks::RESTART, "restarting").await? {
                 warn(
                     describe_outdated_secrets(&task)
@@ -83,7 +91,27 @@ fn print_details(task: &Task) -> anyhow::Result<()> {
     for (name, count) in [("dropped", task.dropped), ("invalid", task.invalid)] {
         fields[name] = (count > 0).then_some(count).into();
     }
+    fields["containers"].take();
     node::print_fields(&fields)
+}
+
+fn print_containers(remote: &Remote, task: &Task) -> anyhow::Result<()> {
+    if task.containers.is_empty() {
+        return Ok(());
+    }
+    let mut table = Table::new(&["SERVICE", "STATE", "HEALTH", "IMAGE", "RESTARTS"], remote.wide());
+    for container in &task.containers {
+        let code = container.exit_code.map(|code| format!(" ({code})")).unwrap_or_default();
+        table.add_row(vec![
+            container.name.clone(),
+            format!("{}{code}", container.state),
+            container.health.map_or_else(|| "-".to_owned(), |health| health.to_string()),
+            container.image.clone(),
+            container.restarts.to_string(),
+        ]);
+    }
+    output::line("")?;
+    table.print()
 }
 
 /// Returns the name of a task's worker, or its id if it has no name.

@@ -10,14 +10,21 @@ import time
 import unittest
 from pathlib import Path
 
+import engine
 from harness import TIMEOUT, Cluster, binary_from_env, feature_level, release, wait_for
 from tour import MIN_READY_LEVEL, Tour, recorded_shapes
 
 OLD, NEW = binary_from_env("OLD"), binary_from_env("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
-SECRETS_LEVEL, DEPLOYMENTS_LEVEL = 6, 9
+SECRETS_LEVEL, DEPLOYMENTS_LEVEL, COMPOSE_LEVEL = 6, 9, 10
 SHAPES = recorded_shapes(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
+STACK = """services:
+  db: {image: "box:1", init: true, restart: always, command: "sh -c 'echo >>/db/rows; sleep 900'", volumes: [rows:/db]}
+  web: {image: "box:1", init: true, restart: always, command: sleep 900, volumes: ["./page:/page:ro"]}
+volumes:
+  rows:
+"""
 
 
 class Writer:
@@ -297,6 +304,45 @@ class Upgrades(unittest.TestCase):
                 control.wait_up()
             control.restart(NEW)
             cluster.wait_voters(3)
+
+    @unittest.skipUnless(OLD_LEVEL >= COMPOSE_LEVEL and engine.IS_AVAILABLE, "needs Compose in both releases, and Docker")
+    def test_downgrade_and_upgrade_keep_a_compose_project_running(self):
+        def install(binary):
+            before = process("db"), process("web")
+            for node in cluster.nodes.values():
+                node.restart(binary)
+            cluster.wait_tasks("stack", "running")
+            self.assertEqual((process("db"), process("web")), before)
+
+        def change(version):
+            (stack / "page").write_text(str(version))
+            cluster.text("app deploy stack --upgrade" if version > 1 else "app deploy stack")
+
+        def process(service):
+            found = f"docker ps -q --filter label=com.docker.compose.service={service}"
+            return docker.shell(f"docker inspect -f '{{{{.State.StartedAt}}}}' $({found})")
+
+        with engine.private_engine() as docker, Cluster(NEW) as cluster:
+            cluster.env["DOCKER_HOST"] = docker.host
+            cluster.start([OLD])
+            cluster.add("w1", OLD, settings={"worker.runtimes": ["exec", "compose"]})
+            cluster.wait_level(OLD_LEVEL)
+            cluster.text("cluster level --hold")
+            stack = cluster.dir / "stack"
+            stack.mkdir()
+            (stack / "compose.yaml").write_text(STACK)
+            change(1)
+            cluster.text("flow start stack --wait")
+            install(NEW)
+            change(2)
+            db = process("db")
+            change(3)
+            self.assertEqual(process("db"), db)
+            install(OLD)
+            change(4)
+            self.assertEqual(docker.shell("docker exec $(docker ps -q --filter name=db) wc -l /db/rows"), "3 /db/rows")
+            cluster.text("flow stop stack --wait")
+            self.assertEqual(docker.shell("docker ps -aq"), "")
 
 
 def closed_window():

@@ -11,6 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import compose
 import first_boot
 from testbed import HERE, IMAGE, ROOT, Testbed, run, wait_for
 
@@ -159,6 +160,7 @@ SCENARIOS = {
         a_reinstall_through_exec_restarts_the_worker,
         a_reboot_sends_one_sigterm_while_network_and_mounts_are_up,
     ),
+    "compose": ("new.deb", *compose.CASES),
     "first-boot": ("new.deb", *first_boot.IMAGE_CASES),
     "cloud-init": ("new.deb", first_boot.cloud_init_joins_a_spare),
     "package-upgrade": ("old.deb", the_released_worker_survives_dpkg_through_exec, commands_may_use_chrt_and_setarch),

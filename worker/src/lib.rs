@@ -35,6 +35,7 @@ mod status;
 mod tasks;
 #[cfg(test)]
 mod testing;
+mod uplink_addresses;
 mod users;
 mod worker;
 

@@ -14,9 +14,10 @@ mod actor;
 pub(crate) mod archives;
 mod bind_mounts;
 mod clock;
+mod compose;
 mod data;
-
 mod docker;
+mod engine;
 mod foreign_binary;
 mod guard;
 mod health;
@@ -29,6 +30,7 @@ mod log_page;
 mod machine;
 mod prepare;
 mod process;
+mod projects;
 mod record;
 mod render;
 mod request;
@@ -56,6 +58,7 @@ use crate::fence::WorkerName;
 use crate::services::Services;
 use crate::socket::Sockets;
 use crate::status::StatusPublisher;
+use crate::uplink_addresses::UplinkAddresses;
 use crate::users::AppUsers;
 use archives::Archives;
 use guard::handle::GuardHandle;
@@ -66,8 +69,10 @@ use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::task::TaskStatus;
+use longshore_wire::usage::ContainerStatus;
 use longshore_wire::worker::WorkerCommand;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,6 +112,7 @@ pub(crate) struct Context {
     /// Whether tasks' output is copied to the journal.
     pub(crate) journal: bool,
     pub(crate) cluster_clock: clock::ClusterClock,
+    pub(crate) uplink_addresses: UplinkAddresses,
 }
 
 impl Context {
@@ -139,6 +145,8 @@ pub(crate) struct Supervisor {
     sender: mpsc::Sender<Message>,
     statuses: watch::Receiver<Vec<TaskStatus>>,
     required_leases: watch::Receiver<RequiredLeases>,
+    /// The containers of each task that is a Compose project.
+    containers: watch::Receiver<BTreeMap<TaskId, Vec<ContainerStatus>>>,
 }
 
 /// A message to the actor.
@@ -168,6 +176,10 @@ impl Supervisor {
         &self.context.cluster_clock
     }
 
+    pub(crate) fn uplink_addresses(&self) -> &UplinkAddresses {
+        &self.context.uplink_addresses
+    }
+
     /// Recovers the tasks of the previous worker process, and spawns the supervisor's background loops.
     ///
     /// # Errors
@@ -182,13 +194,14 @@ impl Supervisor {
         let actor = actor::Actor::start(Arc::clone(&context)).await?;
         let statuses = actor.statuses.subscribe();
         let required_leases = actor.required_leases.subscribe();
+        let containers = actor.containers.subscribe();
         background.spawn("disk reserve", janitor::maintain_reserve(Arc::clone(&context)));
         context.data_dir.budget().register(Kind::Log, &context, janitor::old_logs);
         background.spawn("disk budget", Arc::clone(context.data_dir.budget()).run());
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
         background.spawn("runtimes", context.runtimes.clone().run_detection(actor.runtimes_in_use()));
         background.spawn("supervisor", actor.run(messages));
-        Ok(Self { context, sender, statuses, required_leases })
+        Ok(Self { context, sender, statuses, required_leases, containers })
     }
 
     /// Subscribes to the set of leases that the tasks need.

@@ -132,6 +132,7 @@ pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -
         journal: false,
         runtimes: Runtimes::detect(&["exec".into()], longshore_upgrade::Upgrader::disabled("this is a test")),
         cluster_clock: Default::default(),
+        uplink_addresses: Default::default(),
     };
     (data_dir, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })
 }

@@ -16,6 +16,7 @@ use crate::socket::{CurrentSession, NodeLabels, OpenSocket, Outbox, OutboxOption
 use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE_PERIOD, Supervisor, TasksUnit};
+use crate::uplink_addresses::UplinkAddresses;
 use crate::users::AppUsers;
 use futures_util::future::BoxFuture;
 use longshore_discovery::Discovery;
@@ -24,6 +25,7 @@ use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, RequestId, Role};
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,11 +78,11 @@ impl Worker {
         let uplink = Uplink::new(session.clone(), log_index.clone());
         let labels = NodeLabels::open(data_dir.root(), options.labels.clone(), &background).await;
         let outbox = Outbox::start(outbox_options(&options, &data_dir), uplink.clone(), &background);
-        let tracker = background.tracker.clone();
-        let id_and_name = (node, fence.worker_name(&options.name));
+        let (id_and_name, tracker) = ((node, fence.worker_name(&options.name)), background.tracker.clone());
         let sockets = Sockets::new(sockets, uplink, status.subscribe(), id_and_name, data_dir.root(), outbox, tracker);
         let context = Context {
             cluster_clock: Default::default(),
+            uplink_addresses: UplinkAddresses::new(options.resolver.nameservers.iter().map(SocketAddr::ip)),
             data: DataStore::new(data_dir.clone(), users.clone()),
             data_dir: data_dir.clone(),
             archives: Arc::clone(&archives),

@@ -2,7 +2,7 @@
 
 use super::site::Site;
 use super::verdicts;
-use super::{Api, Context, Routes, changes, delivery, outbox, summary};
+use super::{Api, Context, Routes, changes, containers, delivery, outbox, summary};
 use crate::clock::now_ms;
 use longshore_api::tasks::{
     self, ChangePhase, TaskChange, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskRun, TaskSchedule,
@@ -23,6 +23,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(tasks::SUMMARY, summary)
         .add(tasks::SHOW, show)
         .add(tasks::RESTART, restart)
+        .add(tasks::RESTART_SERVICE, containers::restart_service)
         .add(tasks::STOP, stop)
 }
 
@@ -172,12 +173,14 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
     let task = state.flows().task(&task).ok_or_else(not_found)?;
     let mut description = describe(&api, &state, task);
-    // The pid is asked for, not reported: it is then never stale, and costs no log entry.
+    // These are asked for, not reported: they are then never stale, and cost no log entry.
     if matches!(
         effective_state(&api, &state, task),
         TaskState::Starting | TaskState::Running | TaskState::Paused | TaskState::Stopping
     ) {
-        description.pid = api.usage.pid(task.node, &task.id).await;
+        let sample = api.usage.processes(task.node, &task.id).await.unwrap_or_default();
+        description.pid = sample.pid;
+        description.containers = sample.containers.into_iter().map(containers::describe).collect();
     }
     Ok(description)
 }
@@ -237,6 +240,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         data_note: task.data_note.clone(),
         restarts: status.map_or(0, |status| status.restarts),
         pid: None,
+        containers: Vec::new(),
         exit_code: status.and_then(|status| status.exit_code),
         message: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
         health: health(task, view.state),

@@ -244,7 +244,7 @@ impl CoreComponents {
         let DependentComponents { proxies, requests, .. } = dependents;
         let fan_out = FanOut::new(group.clone(), requests.clone(), lifecycle.clone());
         let usage = UsageCollector::new(requests.clone());
-        let logs = Logs::new(group.clone(), requests);
+        let logs = Logs::new(group.clone(), requests.clone());
         let dialer = WorkerDialer { acceptor, discovery, dial_options: dial, proxies: proxies.clone() };
         lifecycle.spawn("worker dialer", dialer.clone().run());
         let readers = api::EventReaders::new(&group);
@@ -263,6 +263,7 @@ impl CoreComponents {
             proxies,
             router: dependents.router,
             services: dependents.services,
+            worker_requests: requests,
             logs,
             usage,
             fan_out,

@@ -3,7 +3,7 @@
 use super::requests::{WorkerRequest, WorkerRequests};
 use super::route::Hop;
 use futures_util::{StreamExt as _, stream};
-use longshore_wire::usage::{UsageReply, UsageRequest};
+use longshore_wire::usage::{UsageReply, UsageRequest, UsageSample};
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, class, decode, encode};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,10 +51,10 @@ impl UsageCollector {
         replies.buffer_unordered(MAX_REQUESTS_PER_COLLECTION).collect().await
     }
 
-    /// Returns the current pid of a task, if it has one and its worker responds.
-    pub(crate) async fn pid(&self, worker: NodeId, task: &TaskId) -> Option<u32> {
+    /// Returns the current pid and the containers of a task, if it has a process and its worker responds.
+    pub(crate) async fn processes(&self, worker: NodeId, task: &TaskId) -> Option<UsageSample> {
         let request = UsageRequest { tasks: vec![task.clone()], pid_only: true };
-        self.request(worker, request, PID_TIMEOUT).await.ok()?.get(task)?.pid
+        self.request(worker, request, PID_TIMEOUT).await.ok()?.remove(task)
     }
 
     async fn request(&self, worker: NodeId, usage: UsageRequest, timeout: Duration) -> Result<UsageReply, Failure> {
@@ -72,6 +72,9 @@ impl UsageCollector {
         reply.retain(|task, _| usage.tasks.contains(task));
         for error in reply.values_mut().filter_map(|sample| sample.error.as_mut()) {
             *error = error.chars().take(MAX_ERROR_CHARS).collect();
+        }
+        if !usage.pid_only {
+            reply.values_mut().for_each(|sample| sample.containers = Vec::new());
         }
         Ok(reply)
     }

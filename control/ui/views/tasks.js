@@ -10,6 +10,7 @@ import { Heading, PAGE_SIZE, Pager, Panel, Select, detail, relativeTime, renderL
 import { link, setQuery, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, State, isOffline } from "../states.js";
+import { Containers } from "./containers.js";
 import { describeBacklog } from "./delivery.js";
 import { Logs } from "./logs.js";
 import { Usage } from "./usage.js";
@@ -48,6 +49,7 @@ export function TasksAndLogs(scope) {
   }, [scope.query.task]);
   return html`
     ${tasksPanel(live, scope, id)}
+    ${task && html`<${Containers} key="containers ${id}" task=${task} />`}
     ${id && html`<${Logs} key=${id} task=${id} title=${task ? describe(task) : id} query=${scope.query} />`}
     ${id && html`<${Usage} key="usage ${scope.query.where}" instance=${scope.instance} node=${scope.node} where=${scope.query.where} />`}`;
 }

@@ -386,9 +386,7 @@ impl Source<'_> {
             restart: raw.restart.policy.map(Spanned::into_inner).unwrap_or_default(),
             limits: self.limits(raw.limits)?,
             ready: self.parse_value(raw.ready, "\"socket\" or a duration", ready)?.unwrap_or(defaults.ready),
-            stop_timeout_ms: self
-                .parse_value(raw.stop.timeout, "a duration", parse_duration_ms)?
-                .or(defaults.stop_timeout_ms),
+            stop_timeout_ms: self.parse_value(raw.stop.timeout, "a duration", parse_duration_ms)?,
             stop_signal: self.parse_value(raw.stop.signal, "a stop signal", parse_stop_signal)?.unwrap_or_default(),
             env: self.env(raw.env)?,
             files: self.files(raw.files)?,

@@ -9,6 +9,8 @@ use std::process::{Command, Output, Stdio};
 
 /// Where an archive has the images that packing has built.
 pub const BUILT_IMAGES_DIR: &str = ".longshore-images/";
+/// Continues a sentence about a service that has the key `provider`.
+pub const PROVIDER_REFUSAL: &str = "has a `provider`, which a worker cannot supervise; run it as a container";
 /// The files of which Compose reads the first, unless it is given any.
 const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 /// Compose reports an unset variable only by a warning, in which this follows the quoted name, and then exits with 0.
@@ -39,7 +41,8 @@ impl Compose {
     /// # Errors
     /// Returns a message for users, which tells a missing Compose from an outdated one.
     pub fn find() -> Result<Self, String> {
-        let in_home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".docker"));
+        // Like `docker`, this falls back to the user database: systemd sets no `HOME` for root.
+        let in_home = || std::env::home_dir().map(|home| home.join(".docker"));
         let config_dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or_else(in_home);
         let mut cause =
             "Docker Compose is not installed: neither `docker compose` nor `docker-compose` works".to_owned();

@@ -41,6 +41,8 @@ pub const RIGHTS: u32 = PLANNED_ROLLOUTS;
 pub const BACKUPS: u32 = PLANNED_ROLLOUTS;
 /// The feature level that adds the rollout option `min_ready`.
 pub const MIN_READY: u32 = 11;
+/// The feature level that adds `task restart --service`.
+pub const RESTART_SERVICE: u32 = MIN_READY;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = MIN_READY;
 

@@ -373,6 +373,13 @@ impl TaskSpec {
     }
 }
 
+/// Asks a worker to restart one service of a task's Compose project.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestartService {
+    pub task: TaskId,
+    pub service: String,
+}
+
 /// The status of one task, as reported by its worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRequest {
     pub tasks: Vec<TaskId>,
-    /// Asks only for [`UsageSample::pid`], which needs no sampling interval.
+    /// Asks only for [`UsageSample::pid`] and the containers, which need no sampling interval.
     pub pid_only: bool,
 }
 
@@ -35,6 +35,48 @@ pub struct UsageSample {
     /// Why the task could not be measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The containers of a Compose project, if the request is for the pid only.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<ContainerStatus>,
+}
+
+/// One container of a Compose project, or a service that has none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerStatus {
+    /// The name of the service.
+    pub name: String,
+    pub state: ContainerState,
+    /// Set while a container with a health check runs.
+    pub health: Option<ContainerHealth>,
+    /// The image's name in the Compose file.
+    pub image: String,
+    pub restarts: u32,
+    /// Set while the container does not run, if it has run.
+    pub exit_code: Option<i32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ContainerState {
+    Created,
+    Running,
+    Paused,
+    Restarting,
+    Exited,
+    /// Someone has stopped it through the engine.
+    Stopped,
+    Missing,
+    /// A state from a later release.
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ContainerHealth {
+    Starting,
+    Healthy,
+    Unhealthy,
 }
 
 /// The reply to a [`UsageRequest`]. It omits the tasks that have no process.

@@ -341,6 +341,8 @@ fn command_and_stream_fields_are_documented() {
             wait_ms: 1,
         },
     );
+    let restart = longshore_wire::task::RestartService { task: TaskId("a-1".into()), service: "web".into() };
+    assert_fields_documented("### RestartService", &restart);
     assert_fields_documented("### Task usage", &UsageRequest { tasks: Vec::new(), pid_only: false });
     assert_fields_documented("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
     assert_fields_documented("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });

@@ -1,13 +1,15 @@
 //! The `compose` runtime, tested with Docker Compose and a private engine.
 
+mod availability;
 mod benchmark;
 mod data_from;
 mod images;
+mod oracle;
 mod postgres;
 
 use crate::harness::apps::wait_logs;
 use crate::harness::engine::Engine;
-use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
+use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
 use crate::harness::secrets::{assert_nowhere, put, wait_task};
 use crate::harness::single::{PeerIdentity, SingleNode};
 use serde_json::Value;
@@ -124,9 +126,10 @@ fn a_project_keeps_its_data_through_upgrades_rollbacks_and_a_backup() {
     assert!(usage["processes"].as_u64() >= Some(5) && usage["memory_bytes"].as_u64() > Some(0), "{usage}");
 
     fleet.upgrade(&[("page", "two")]);
-    fleet.wait_log("two rows 2 starts 2");
+    fleet.wait_log("two rows 1 starts 2");
     cli.text(&["flow", "rollback", "stack", "--detach"]);
-    fleet.wait_log("one rows 3 starts 3");
+    fleet.wait_log("one rows 1 starts 3");
+    assert_eq!(cli.text(&["task", "logs", "stack"]).matches("starts 1").count(), 1, "no line is copied twice");
     fleet.stop();
 
     let tar = fleet.engine.dir.path().join("saved.tar");
@@ -135,37 +138,47 @@ fn a_project_keeps_its_data_through_upgrades_rollbacks_and_a_backup() {
     cli.text(&["data", "load", "stack", "worker-1", tar.to_str().unwrap()]);
     cli.text(&["flow", "start", "stack", "--wait"]);
     // Only its owner can append to this file.
-    fleet.wait_log("rows 4 starts 4");
+    fleet.wait_log("rows 2 starts 4");
     fleet.stop();
 }
 
 #[test]
-fn a_service_is_restarted_by_its_policy_or_fails_the_task_by_name() {
+fn a_service_that_crashes_or_hangs_is_restarted_alone_and_named() {
     let Some(mut fleet) = Fleet::start() else { return };
-    let task = fleet.run_stack();
-    let db = fleet.container("db");
+    fleet.run_stack();
     for (command, states) in [("pause", "paused\npaused"), ("resume", "running\nrunning")] {
         fleet.cli.text(&["flow", command, "stack"]);
         fleet.engine.wait_containers(states);
     }
-    fleet.engine.shell(&format!("docker kill {}", fleet.container("web")));
-    fleet.wait_task(|task| task["state"] == "starting" && task["restarts"] == 1 && task["verdict"] != "healthy");
+    let crash =
+        |service: &str| format!("kill -9 $(docker inspect -f '{{{{.State.Pid}}}}' {})", fleet.container(service));
+    let db = fleet.process("db");
+    fleet.engine.shell(&crash("web"));
+    fleet.wait_task(|task| task["state"] == "running" && task["restarts"] == 1 && task["verdict"] == "retrying");
     fleet.wait_log("rows 1 starts 2");
-    assert_eq!(fleet.container("db"), db);
+    assert_eq!(fleet.process("db"), db);
 
-    fleet.engine.shell(&format!("docker kill {db}"));
+    let web = fleet.process("web");
+    fleet.engine.shell(&crash("db"));
     fleet.wait_log("service 'db' exited with code 137");
-    fleet.wait_log("rows 2 starts 3");
-    fleet.wait_task(|task| task["state"] == "running");
+    let health = format!("docker inspect -f '{{{{.State.Health.Status}}}}' {}", &db[..64]);
+    let rows = format!("docker exec {} wc -l /db/rows", &db[..64]);
+    fleet.engine.wait_output(&rows, "2 /db/rows");
+    fleet.engine.wait_output(&health, "healthy");
     fleet.engine.shell(&format!("docker exec {} touch /tmp/sick", fleet.container("db")));
-    fleet.wait_log("service 'db' is unhealthy");
-    fleet.wait_log("rows 3 starts 4");
+    fleet.wait_task(|task| task["reason"] == "service 'db' is unhealthy");
+    fleet.engine.wait_output(&rows, "3 /db/rows");
+    assert_eq!(fleet.process("web"), web);
 
-    // No container outlives its guard, even without a worker.
+    // The containers outlive the worker and their guard, and what they print meanwhile is not lost.
     fleet.worker.kill();
-    let status = fs::read(fleet.single.dir.path().join("worker-1/tasks").join(task).join("guard.json")).unwrap();
-    fleet.engine.shell(&format!("kill -9 {}", serde_json::from_slice::<Value>(&status).unwrap()["guard"]["pid"]));
-    fleet.engine.wait_containers("");
+    drop(TaskReaper(fleet.single.dir.path().to_owned()));
+    assert_eq!(fleet.process("web"), web);
+    fleet.engine.shell(&format!("docker restart {}", fleet.container("web")));
+    fleet.worker.start(&[]);
+    fleet.wait_task(|task| task["state"] == "starting");
+    fleet.wait_log("starts 3");
+    fleet.stop();
 }
 
 #[test]
@@ -187,6 +200,7 @@ fn bad_input_is_named_while_the_old_version_keeps_running() {
 
     for (lines, expected) in [
         ("imagee: box:1", "imagee"),
+        ("provider: {type: model}", "service 'b' has a `provider`"),
         ("image: box:1", "service 'b' has no command"),
         ("{image: 'box:1', volumes: ['../x:/x']}", "'../x' is outside the app"),
         ("{image: 'box:1', command: 'echo ${NOWHERE}'}", "not set: NOWHERE"),

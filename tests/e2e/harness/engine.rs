@@ -5,6 +5,7 @@ use longshore_archive::compose::Compose;
 use longshore_testkit::{has_executables, has_root, or_skip};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
+use std::path::Path;
 use std::process::{Child, Command};
 use tempfile::TempDir;
 
@@ -17,6 +18,8 @@ pub(crate) struct Engine {
     /// The engine's socket address, as a value for `DOCKER_HOST`.
     pub(crate) host: String,
     pub(crate) dir: TempDir,
+    /// The shell command that runs the engine.
+    line: String,
 }
 
 impl Engine {
@@ -58,7 +61,6 @@ impl Engine {
         }
         let dir = tempfile::tempdir().unwrap();
         let dir_path = dir.path().display();
-        let log = File::create(dir.path().join("log")).unwrap();
         fs::write(dir.path().join("config"), "{}").unwrap();
         let host = format!("unix://{dir_path}/docker.sock");
         let engine = if let Ok(prefix) = std::env::var(PODMAN_VAR) {
@@ -71,18 +73,50 @@ impl Engine {
             )
         };
         let line = format!("PATH=$PATH:/usr/sbin exec {enter} {engine}");
-        let process =
-            Command::new("sh").args(["-c", &line]).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        let mut engine = Self { process, host, dir };
-        let started = wait_for("the Docker engine", || {
-            let exit_status = engine.process.try_wait().unwrap();
-            let log = fs::read_to_string(engine.dir.path().join("log")).unwrap();
+        let mut engine = Self { process: launch(&line, dir.path()), host, dir, line };
+        or_skip(engine.wait_up()).map(|_| engine)
+    }
+
+    fn wait_up(&mut self) -> Result<String, String> {
+        wait_for("the Docker engine", || {
+            let exit_status = self.process.try_wait().unwrap();
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap();
             match exit_status {
                 Some(_) => Ok(Err(format!("dockerd failed to start: {}", log.lines().last().unwrap_or_default()))),
-                None => engine.try_shell("docker ps").map(Ok).map_err(|_| log),
+                None => self.try_shell("docker ps").map(Ok).map_err(|_| log),
             }
-        });
-        or_skip(started).map(|_| engine)
+        })
+    }
+
+    /// Stops the engine, which stops its containers, and starts it again.
+    pub(crate) fn restart(&mut self) {
+        self.signal(Signal::TERM);
+        self.start_again();
+    }
+
+    /// Kills the engine and its containers, and starts it again.
+    pub(crate) fn cut_power(&mut self) {
+        let pids = self.shell("docker ps -q | xargs -r docker inspect -f '{{.State.Pid}}' | grep -vx 0 | xargs");
+        self.signal(Signal::KILL);
+        self.process.wait().unwrap();
+        self.shell(&format!(
+            "kill -9 {pids} $(cat exec/containerd/containerd.pid) || :; rm -f pid exec/containerd/containerd.pid"
+        ));
+        self.start_again();
+    }
+
+    fn start_again(&mut self) {
+        self.process.wait().unwrap();
+        // The new engine has a new network namespace.
+        let _ = self.try_shell("umount exec/netns/default");
+        self.process = launch(&self.line, self.dir.path());
+        self.wait_up().unwrap();
+    }
+
+    /// Runs plain Compose in a subdirectory of the engine's directory.
+    pub(crate) fn compose(&self, dir: &str, arguments: &str) {
+        let program = "$(command -v docker-compose || echo docker compose)";
+        self.shell(&format!("cd {dir}; {program} {arguments}"));
     }
 
     /// Runs a shell command line with `DOCKER_HOST` set to this engine, and returns its trimmed stdout.
@@ -126,6 +160,11 @@ impl Engine {
     pub(crate) fn signal(&self, signal: Signal) {
         let _ = kill_process(Pid::from_child(&self.process), signal);
     }
+}
+
+fn launch(line: &str, dir: &Path) -> Child {
+    let log = File::create(dir.join("log")).unwrap();
+    Command::new("sh").args(["-c", line]).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
 impl Drop for Engine {

@@ -58,6 +58,7 @@ post /v1/data/save {"node":"$NODE","instance":"web"}
 post /v1/data/load {"node":"$NODE","instance":"web"}
 get /v1/nodes/{node}/exports/{id}
 delete /v1/nodes/{node}/exports/{id}
+post /v1/tasks/{task}/services/{service}/restart
 post /v1/tasks/{task}/stop
 post /v1/tasks/{task}/restart"#;
 
@@ -224,7 +225,8 @@ impl Fixture {
             }
             // curl does not request the protocol upgrade that these routes need.
             let is_upgrade = ["/streams", "/shell", "{task}/exec"].iter().any(|suffix| path.ends_with(suffix));
-            assert_eq!(status, if is_upgrade { 400 } else { 200 }, "{context}");
+            let needs_project = path.ends_with("{service}/restart");
+            assert_eq!(status, if is_upgrade || needs_project { 400 } else { 200 }, "{context}");
             assert!(["theirs", HIDDEN_ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{context}");
             let is_list = method == "get" && !targets_node;
             assert!(

@@ -1,6 +1,8 @@
-//! Fuzzes the decoder of a container's output. It includes its source.
+//! Fuzzes the decoders of a container's output and of its log. It includes their source.
 
-#[path = "../../../worker/src/tasks/docker/output.rs"]
+#[path = "../../../worker/src/tasks/compose/logs/message.rs"]
+mod message;
+#[path = "../../../worker/src/tasks/engine/output.rs"]
 mod output;
 
 use bytes::BytesMut;
@@ -14,6 +16,17 @@ pub(crate) fn run(data: &[u8]) {
     assert_eq!(split(&frame.repeat(2), 3), (Vec::new(), data.repeat(2)));
     let raw = [b"$", data].concat();
     assert_eq!(split(&raw, 3), (raw, Vec::new()));
+    [false, true].into_iter().for_each(|is_terminal| read_log(data, is_terminal));
+}
+
+/// Every line of a log is named and bounded.
+fn read_log(mut log: &[u8], is_terminal: bool) {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    while let Ok(Some((_, text))) = runtime.block_on(message::read_message(&mut log, is_terminal)) {
+        for line in message::to_lines("db | ", &text).split_inclusive(|byte| *byte == b'\n') {
+            assert!(line.starts_with(b"db | ") && line.ends_with(b"\n") && line.len() < message::MAX_LINE_BYTES + 10);
+        }
+    }
 }
 
 /// Returns stdout and stderr.

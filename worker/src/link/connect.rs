@@ -139,6 +139,7 @@ impl Connector {
         target: AttachTarget,
     ) -> Result<Attached, Vec<ConnectError>> {
         let mut errors = Vec::new();
+        self.dispatcher.tasks.uplink_addresses().record(endpoints.iter().map(|endpoint| endpoint.address.ip()));
         let mut race = DialRace::new(endpoints, dial_options);
         while let Some(dialed) = race.next().await {
             let attached = match self.handshake_dialed(dialed).await {
@@ -167,6 +168,9 @@ impl Connector {
     ) -> Result<Attached, ConnectError> {
         let mut redirects = 0;
         loop {
+            // This is the proxy's address, if there is one.
+            let remote = connection.direct_session().peer().remote;
+            self.dispatcher.tasks.uplink_addresses().record(remote.map(|remote| remote.ip()));
             match self.send_attach(&connection, target).await? {
                 AttachReply::Accepted(accepted) => return self.complete_attach(connection, accepted).await,
                 AttachReply::Redirect { owner, name, addresses } if redirects < MAX_REDIRECTS => {

@@ -71,6 +71,15 @@ impl SessionHandler for ControlSessionHandler {
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
+            class::RESTART_SERVICE => match decode(&request.body) {
+                Ok(restart) => {
+                    let dispatcher = Arc::clone(&self.dispatcher);
+                    request.spawn(async move {
+                        Ok(encode(&dispatcher.tasks.restart_service(restart, &dispatcher.background).await?).into())
+                    });
+                }
+                Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
+            },
             // A request addressed to this worker by id is for the handlers, and may come from a client. All other
             // requests come from the owner.
             _ if request.worker.is_some() => self.dispatcher.handlers.handle_request(request),

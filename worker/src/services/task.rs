@@ -24,6 +24,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// How long connections are still accepted for a run that has exited. Its last ones may wait in a listener's backlog.
 const BACKLOG_GRACE: Duration = Duration::from_secs(2);
 
+/// Says why a port takes no new connections, unless it does.
+type Refusal<'a> = &'a dyn Fn(u16) -> Option<&'static str>;
+
 /// The ports that one run of a task was started with. They are stored in its plan, for a worker that adopts the run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunEndpoints {
@@ -190,7 +193,7 @@ impl TaskServices {
     /// message for users.
     pub(crate) fn check_ports(&mut self, spec: &TaskSpec, uid: u32, endpoints: &RunEndpoints) -> Result<(), String> {
         self.start_warning = None;
-        for row in self.rows(spec, Some((uid, endpoints)), None) {
+        for row in self.rows(spec, Some((uid, endpoints)), &|_| None) {
             let LocalProvider { port, service, .. } = &row;
             let table = self.services.table.borrow();
             if let Some(other) = table.iter().find(|other| other.port == *port && other.task != self.task) {
@@ -205,6 +208,11 @@ impl TaskServices {
             }
         }
         Ok(())
+    }
+
+    /// Withdraws the warning of [`Self::check_ports`], for a run whose ports the task itself has kept.
+    pub(crate) fn forget_start_warning(&mut self) {
+        self.start_warning = None;
     }
 
     /// Accepts connections from a run that is about to start or has been adopted, and explains their failures to `log`.
@@ -248,15 +256,15 @@ impl TaskServices {
         });
     }
 
-    /// Publishes what the task serves. `refusal` says why it takes no new connections, and is set if it has no run.
-    pub(crate) fn update_providers(&mut self, spec: &TaskSpec, refusal: Option<&str>) {
+    /// Publishes what the task serves. `refusal` says why a port takes no new connections.
+    pub(crate) fn update_providers(&mut self, spec: &TaskSpec, refusal: Refusal) {
         let run = self.run.as_ref().map(|run| (run.uid, &run.endpoints));
         let rows = self.rows(spec, run, refusal);
         self.port_warning = rows.iter().find_map(|row| row.check_port().err());
         self.services.set_providers(&self.task, rows);
     }
 
-    fn rows(&self, spec: &TaskSpec, run: Option<(u32, &RunEndpoints)>, refusal: Option<&str>) -> Vec<LocalProvider> {
+    fn rows(&self, spec: &TaskSpec, run: Option<(u32, &RunEndpoints)>, refusal: Refusal) -> Vec<LocalProvider> {
         let rows = spec.settings.serves.iter().map(|(name, served)| {
             let port = run.map_or(&self.served, |(_, endpoints)| &endpoints.serves).get(name).copied();
             LocalProvider {
@@ -266,7 +274,9 @@ impl TaskServices {
                 service: full_name(&spec.app, name),
                 port: port.unwrap_or(0),
                 allow: served.allow.clone(),
-                refusal: refusal.or(port.is_none().then_some("its port is not known")).map(str::to_owned),
+                refusal: refusal(port.unwrap_or(0))
+                    .or(port.is_none().then_some("its port is not known"))
+                    .map(str::to_owned),
                 uid: run.map(|(uid, _)| uid).filter(|uid| *uid != 0),
             }
         });

@@ -68,7 +68,7 @@ impl Pair {
         let spec = serving_spec("db-1");
         let mut provider = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
         provider.begin_run(&spec, (own_uid(), RunCgroup::default()), serving(port.local_addr().unwrap().port()), lines);
-        provider.update_providers(&spec, None);
+        provider.update_providers(&spec, &|_| None);
         Self { services, address, log, provider, port, caller, _dir: dir }
     }
 
@@ -162,7 +162,7 @@ async fn another_user_is_refused() {
 async fn a_provider_that_is_not_ready_keeps_its_connections_and_gets_no_new_ones() {
     let mut pair = Pair::start(Reach::Machine, own_uid()).await;
     let (mut caller, mut provider) = pair.connect().await;
-    pair.provider.update_providers(&serving_spec("db-1"), Some("it is stopping"));
+    pair.provider.update_providers(&serving_spec("db-1"), &|_| Some("it is stopping"));
     assert!(pair.refusal().await.contains("it is stopping"));
     caller.write_u8(1).await.unwrap();
     assert_eq!(provider.read_u8().await.unwrap(), 1);
@@ -177,7 +177,7 @@ async fn a_failure_says_whether_the_provider_the_site_or_the_cluster_is_missing(
     ];
     for (reach, code, words) in cases {
         let mut pair = Pair::start(reach, own_uid()).await;
-        pair.provider.update_providers(&spec("db-1", &["x"]), None);
+        pair.provider.update_providers(&spec("db-1", &["x"]), &|_| None);
         assert!(pair.refusal().await.contains(words), "{reach}");
         assert_eq!(pair.usage().failure.unwrap().code, code);
     }
@@ -232,7 +232,7 @@ async fn a_port_in_use_is_named() {
         endpoints.clone(),
         mpsc::channel(1).0,
     );
-    pair.provider.update_providers(&serving_spec("db-1"), None);
+    pair.provider.update_providers(&serving_spec("db-1"), &|_| None);
     assert!(pair.provider.warning().unwrap().contains("another user"));
     assert!(pair.refusal().await.contains("another user"));
 
@@ -250,7 +250,7 @@ async fn a_task_keeps_its_port_across_a_reboot_until_it_releases_it() {
         let services = services(&Background::default());
         let mut task = TaskServices::new(&services, spec.task.clone(), dir.path().to_owned());
         task.load_served_ports().await;
-        task.update_providers(&spec, Some("it is not running"));
+        task.update_providers(&spec, &|_| Some("it is not running"));
         let mut waiting = TaskServices::new(&services, waiting_spec.task.clone(), "/nonexistent".into());
         (task, waiting.check_ports(&waiting_spec, own_uid(), &endpoints))
     };

@@ -5,10 +5,12 @@ mod claim;
 mod commands;
 mod data_watch;
 mod deployment;
+mod project;
 mod services;
 mod task;
 
 use super::clock::{boot_ms, millis};
+use super::compose::ProjectRecord;
 use super::data::data_key;
 use super::guard::Lease;
 use super::janitor::Garbage;
@@ -19,6 +21,7 @@ use crate::data_dir::is_valid_task_id;
 
 use data_watch::DataWatch;
 use longshore_wire::task::{NodeState, TaskStatus};
+use longshore_wire::usage::ContainerStatus;
 use longshore_wire::{Digest, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,6 +38,7 @@ pub(super) struct Actor {
     runs: ActiveRuns,
     pub(super) statuses: watch::Sender<Vec<TaskStatus>>,
     pub(super) required_leases: watch::Sender<RequiredLeases>,
+    pub(super) containers: watch::Sender<BTreeMap<TaskId, Vec<ContainerStatus>>>,
     /// Set once the worker is shutting down, which prevents new starts. The senders are dropped when no task is
     /// running.
     shutdown_waiters: Option<Vec<oneshot::Sender<()>>>,
@@ -53,6 +57,7 @@ impl Actor {
             runs: ActiveRuns::new(),
             statuses: watch::Sender::default(),
             required_leases: watch::Sender::default(),
+            containers: watch::Sender::default(),
             shutdown_waiters: None,
             offline_since: None,
         };
@@ -60,7 +65,9 @@ impl Actor {
             let guard = actor.context.guard(&id);
             let machine = match machine {
                 Some(machine) => machine,
-                None if is_valid_task_id(&id) && guard.exists().await => {
+                None if is_valid_task_id(&id)
+                    && (guard.exists().await || ProjectRecord::read(&guard.dir).is_some()) =>
+                {
                     TaskMachine::orphan(&id, guard.read_plan().as_ref(), boot_ms())
                 }
                 None => {
@@ -128,6 +135,12 @@ impl Actor {
         let mut to_remove = Vec::new();
         let mut data_in_use: BTreeSet<_> =
             self.machines().filter_map(TaskMachine::run).map(|run| data_key(run.spec())).collect();
+        let with_containers = self.tasks.iter().filter(|(_, task)| task.project.has_containers());
+        let held_by_projects =
+            Vec::from_iter(with_containers.map(|(id, it)| (data_key(it.machine.spec()), id.clone())));
+        let is_held_by_other = |task: &Task, id: &TaskId| {
+            held_by_projects.iter().any(|(key, holder)| holder != id && *key == data_key(task.machine.spec()))
+        };
         for (id, task) in &mut self.tasks {
             task.update_listeners(now).await;
             task.handle_label_change().await;
@@ -137,6 +150,7 @@ impl Actor {
                 Some(Action::Start) if task.services.check_start(task.machine.spec()).is_err() => {}
                 // After the short id changes, the task with the old name must release the data directory first.
                 Some(Action::Start) if data_in_use.contains(&data_key(task.machine.spec())) => {}
+                Some(Action::Start) if is_held_by_other(task, id) => {}
                 Some(Action::Start) => match task.poll_archive_check() {
                     Some(true) if !task.lacks_secrets().await => {
                         task.start(&mut self.runs).await;
@@ -154,6 +168,7 @@ impl Actor {
                     }
                     None => {}
                 },
+                Some(Action::TakeDown) => task.project.take_down(&task.machine),
                 Some(Action::Remove) => to_remove.push(id.clone()),
                 None => {}
             }
@@ -172,6 +187,7 @@ impl Actor {
         }
         self.publish();
         if self.runs.is_empty()
+            && !self.tasks.values().any(|task| task.project.has_containers())
             && let Some(waiters) = &mut self.shutdown_waiters
         {
             waiters.clear();
@@ -213,6 +229,7 @@ impl Actor {
                 self.shutdown_waiters.get_or_insert_default().push(done);
                 for task in self.tasks.values_mut() {
                     task.machine.interrupt(millis(grace), boot_ms());
+                    task.project.abandon();
                 }
             }
         }
@@ -276,10 +293,12 @@ impl Actor {
             &self.context.data.in_use,
             self.machines().flat_map(TaskMachine::specs).map(data_key).collect(),
         );
-        let active = self.machines().filter(|machine| machine.run().is_some() || !machine.is_finished());
+        let active = self.machines().filter(|it| it.run().is_some() || it.has_containers() || !it.is_finished());
         send_if_changed(&self.context.data.active, active.flat_map(TaskMachine::specs).map(data_key).collect());
         send_if_changed(&self.context.runtimes.archives_in_use, Some(self.archives_in_use()));
         send_if_changed(&self.statuses, self.tasks.values().map(|task| task.status(now)).collect());
+        let containers = self.tasks.iter().map(|(id, task)| (id.clone(), task.machine.containers().to_vec()));
+        send_if_changed(&self.containers, containers.filter(|(_, containers)| !containers.is_empty()).collect());
         let leased = || self.machines().filter(|machine| machine.needs_lease());
         let tasks = leased().map(TaskMachine::spec).map(|spec| (spec.task.clone(), spec.revision)).collect();
         let shortest_length = leased().filter_map(TaskMachine::lease_length).min().unwrap_or_default();

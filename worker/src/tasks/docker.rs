@@ -11,296 +11,278 @@
 
 mod account;
 mod check;
-mod client;
-mod compose;
-mod container;
-mod exec;
-mod image;
-mod login;
-mod oci;
-mod output;
-mod pull;
-mod security;
 
-pub(super) use compose::{Predecessor, Project, holds_project};
-pub(super) use container::{Container, dirs};
-pub(super) use exec::ContainerExec;
-pub(super) use login::RegistryLogin;
-pub(super) use pull::share_images;
-
-use super::guard::handle::LiveRun;
-use client::{ENGINE_TIMEOUT, Error, Request, elements};
-use compose::PROJECT_LABEL;
-use futures_util::future::join_all;
-use hyper::Method;
-use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
-use longshore_wire::Digest;
+use super::engine::{
+    ContainerExec, Engine, EngineInfo, Error, OutputDecoder, RUN_LABEL, RegistryLogin, WORKER_LABEL, block_on,
+    elements, ensure_image, worker_id,
+};
+use crate::tasks::account::Account;
+use crate::tasks::guard::{
+    DATA_FROM_VAR, LaunchSpec, PauseMode, REMOVE_CONTAINER_SUBCOMMAND, RUN_ID_VAR, RunOutcome, RunPlan,
+};
+use crate::users::{MAX_PROCESSES, UnixIdentity};
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use longshore_archive::compose::entries;
+use longshore_archive::template::Dirs;
+use longshore_wire::shell::{ShellOutput, ShellRequest};
+use longshore_wire::task::{Limits, StopSignal, TaskSpec};
+use rustix::process::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
-use std::collections::BTreeSet;
-use std::io;
-use std::os::unix::net::UnixStream;
+use std::io::{self, Write as _};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::AtomicU64;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::codec::FramedRead;
 
-/// The engine's socket, unless `DOCKER_HOST` is set.
-const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
-/// The container label that identifies the worker. Several workers may share an engine.
-const WORKER_LABEL: &str = "longshore.worker";
-/// The label that holds the id of the run to which a container, volume or network belongs.
-const RUN_LABEL: &str = "longshore.run";
-/// The limit for a query on which a thread of the worker waits.
-const BLOCKING_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay between attempts to remove a container.
-const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The cleanup of stopped containers skips those that were created or exited more recently. A new container may be
-/// about to start.
-const SWEEP_MIN_AGE: Duration = ENGINE_TIMEOUT.saturating_mul(2);
+/// The mount point of the unpacked archive in the container.
+const APP_DIR: &str = "/longshore/app";
+/// The mount point of the task's rendered files in the container.
+const CONFIG_DIR: &str = "/longshore/config";
+/// The mount point of the task's data directory in the container.
+const DATA_DIR: &str = "/longshore/data";
+/// The mount point of the data directory of `data_from` in the container.
+const DATA_FROM_DIR: &str = "/longshore/data-from";
+/// The mount point of the directory with the app socket in the container.
+const SOCKET_DIR: &str = "/longshore/socket";
+/// The CFS period to which the CPU quota applies, in microseconds.
+const CPU_PERIOD_MICROS: i64 = 100_000;
 
-/// A Docker engine on this machine.
+/// The stream of a container's stdout and stderr.
+type Output = BoxStream<'static, io::Result<ShellOutput>>;
+
+/// Returns a task's directories as seen from inside its container.
+pub(super) fn dirs() -> Dirs {
+    Dirs { app: APP_DIR.into(), config: CONFIG_DIR.into(), data: DATA_DIR.into() }
+}
+
+/// The Docker-specific part of a run's plan.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Engine {
-    socket: String,
+pub(super) struct Container {
+    engine: Engine,
+    name: String,
+    image: String,
+    /// Overrides the image's entrypoint, unless it is empty.
+    entry: Vec<String>,
+    user: UnixIdentity,
+    /// The passwd and group entry to add to the container for the app's user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    account: Option<Account>,
+    /// The container's resource limits, such as memory and CPU.
+    pub(super) limits: Limits,
 }
 
-impl Engine {
-    /// Returns the local engine, or why the current user cannot connect to it.
-    pub(super) fn detect() -> Result<Self, String> {
-        let docker_host = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
-        // Only Unix sockets are accepted, because a remote engine could not mount the task's directories.
-        let socket = docker_host.as_deref().map_or(Some(DEFAULT_SOCKET), |host| host.strip_prefix("unix://"));
-        let socket = socket.ok_or("DOCKER_HOST must name a local engine, as unix://PATH")?;
-        UnixStream::connect(socket)
-            .map_err(|error| format!("cannot connect to a Docker engine at {socket}: {error}"))?;
-        Ok(Self { socket: socket.to_owned() })
+impl Container {
+    /// Converts a run's plan to run in a container, which takes over the plan's user and limits. `binary` is the path
+    /// of the Longshore binary, which the cleanup process runs to remove the container.
+    pub(super) fn add_to_plan(engine: &Engine, binary: &Path, spec: &TaskSpec, plan: &mut RunPlan) {
+        let name = format!("longshore-{}", plan.id);
+        let worker_identity = UnixIdentity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
+        plan.pause = PauseMode::Signals;
+        plan.cleanup = vec![binary.into(), REMOVE_CONTAINER_SUBCOMMAND.into(), (&engine.socket).into(), (&name).into()];
+        plan.container = Some(Self {
+            engine: engine.clone(),
+            name,
+            image: spec.settings.image.clone().unwrap_or_default(),
+            entry: spec.settings.entry.clone(),
+            user: plan.launch.user.take().unwrap_or(worker_identity),
+            account: plan.launch.account.take().map(|account| Account { home: DATA_DIR.into(), ..account }),
+            limits: std::mem::take(&mut plan.limits),
+        });
     }
 
-    fn is_reachable(&self) -> bool {
-        UnixStream::connect(&self.socket).is_ok()
+    /// Returns the Unix identity of the container's processes.
+    pub(super) const fn user(&self) -> &UnixIdentity {
+        &self.user
     }
 
-    fn request(&self, method: Method, path: &str) -> Request {
-        Request::new(&self.socket, method, path)
+    /// Prepares a command of `task exec`. Returns `None` if the container is paused or not running.
+    pub(super) async fn create_exec(&self, request: &ShellRequest) -> io::Result<Option<ContainerExec>> {
+        self.engine.create_shell(&self.name, request).await
     }
 
-    fn get(&self, path: &str) -> Request {
-        self.request(Method::GET, path)
+    /// Checks that the engine can run the container, and provides its image. An error is a message for users.
+    pub(super) async fn prepare(&self, launch: &LaunchSpec, progress: &AtomicU64) -> Result<(), String> {
+        self.check_engine().await?;
+        self.provide_image(launch, progress).await.map(drop)
     }
 
-    fn post(&self, path: &str) -> Request {
-        self.request(Method::POST, path)
+    async fn check_engine(&self) -> Result<EngineInfo, String> {
+        let security = self.engine.info().await?;
+        security.check_container(geteuid().as_raw()).map(|()| security)
     }
 
-    /// Returns the `State` object of a container.
-    async fn state(&self, name: &str) -> Result<Value, Error> {
-        Ok(self.get(&format!("/containers/{name}/json")).call().await?["State"].clone())
+    /// Pulls or loads the image unless the engine has it, and returns its name.
+    async fn provide_image(&self, launch: &LaunchSpec, progress: &AtomicU64) -> Result<String, String> {
+        let login = launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
+        let image = ensure_image(&self.engine, &launch.dir, &self.image, login.as_ref(), progress).await;
+        image.map_err(|error| format!("cannot get the image '{}': {error}", self.image))
     }
 
-    async fn image(&self, name: &str) -> Result<Value, Error> {
-        self.get(&format!("/images/{name}/json")).call().await
+    /// Runs the container until it exits. Returns the exit code, or an error if the code alone does not describe the
+    /// outcome. Blocks.
+    pub(super) fn run(&self, plan: &RunPlan, on_started: impl FnOnce()) -> Result<i32, RunOutcome> {
+        let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
+        let run_to_exit = async {
+            let security = self.check_engine().await.map_err(not_started)?;
+            let image = self.provide_image(&plan.launch, &AtomicU64::default()).await.map_err(not_started)?;
+            self.warn_of_volumes(&image).await;
+            let start_error = |error| not_started(format!("cannot start the container: {error}"));
+            let mut config = self.config(image, plan);
+            security.adapt_container(&mut config);
+            let output = self.start(config).await.map_err(start_error)?;
+            let engine_error =
+                |error| RunOutcome::Exited { code: None, cause: None, description: format!("killed: {error}") };
+            let code = self.supervise(output, plan.stop_signal, on_started).await.map_err(engine_error)?;
+            self.check_oom(code).await
+        };
+        block_on(run_to_exit).map_err(|error| not_started(error.to_string()))?
     }
 
-    /// Returns a container's output from now until it exits.
-    async fn attach(&self, name: &str) -> Result<TokioIo<Upgraded>, Error> {
-        self.post(&format!("/containers/{name}/attach?stream=true&stdin=false&stdout=true&stderr=true")).upgrade().await
-    }
-
-    /// Lists the objects at `path` that have all these labels, each given as `NAME` or `NAME=VALUE`.
-    async fn list(&self, path: &str, labels: &[String]) -> Result<Value, Error> {
-        self.get(path).query("filters", &json!({"label": labels}).to_string()).call().await
-    }
-
-    /// Removes a project's containers like [`Engine::remove`], and then the volumes and networks that a run has added.
-    async fn remove_project(&self, name: &str) {
-        let labels = [format!("{PROJECT_LABEL}={name}"), RUN_LABEL.to_owned()];
-        while let Err(Error::NoResponse(_)) = self.remove_labelled(&labels, &|_| true).await
-            && self.is_reachable()
+    /// Writes a warning to the task's log for each `VOLUME` of the image, because its content is removed with the run.
+    async fn warn_of_volumes(&self, image: &str) {
+        let image = self.engine.image(image).await.unwrap_or_default();
+        for (path, _) in entries(&image["Config"]["Volumes"]).filter(|(path, _)| Path::new(path) != Path::new(DATA_DIR))
         {
-            tokio::time::sleep(REMOVE_RETRY_DELAY).await;
+            let _ = writeln!(
+                io::stderr(),
+                "warning: the image declares VOLUME {path}, whose data is discarded when the task restarts; store data in {DATA_DIR}, or use the runtime `compose`"
+            );
         }
     }
 
-    /// Removes the containers, volumes and networks that have these labels, and whose run is over. The data of such a
-    /// volume is in a task's data directory, and stays.
-    async fn remove_labelled(&self, labels: &[String], is_over: &(dyn Fn(&str) -> bool + Sync)) -> Result<(), Error> {
-        let select = |list: &Value, key: &str| -> Vec<String> {
-            let over = elements(list).iter().filter(|object| object["Labels"][RUN_LABEL].as_str().is_some_and(is_over));
-            over.filter_map(|object| object[key].as_str().map(str::to_owned)).collect()
-        };
-        let containers = select(&self.list("/containers/json?all=true", labels).await?, "Id");
-        join_all(containers.iter().map(|id| self.remove(id))).await;
-        for name in select(&self.list("/volumes", labels).await?["Volumes"], "Name") {
-            // The engine refuses while another container uses it, and a later sweep tries again.
-            let _ = self.request(Method::DELETE, &format!("/volumes/{name}")).call().await;
+    /// Creates and starts the container, and returns its output stream.
+    async fn start(&self, config: Value) -> Result<Output, Error> {
+        let created = self.engine.post("/containers/create").query("name", &self.name).json(config).call().await?;
+        for warning in elements(&created["Warnings"]).iter().filter_map(Value::as_str) {
+            // For example, a warning that this machine cannot limit memory.
+            writeln!(io::stderr(), "docker: {warning}")?;
         }
-        for id in select(&self.list("/networks", labels).await?, "Id") {
-            let _ = self.request(Method::DELETE, &format!("/networks/{id}")).call().await;
+        if let Some(account) = &self.account {
+            account::add(&self.engine, &self.name, account).await;
         }
-        Ok(())
+        // Attach before starting, so that no output is lost.
+        let output = self.engine.attach(&self.name).await?;
+        self.post("start").await?;
+        Ok(FramedRead::new(output, OutputDecoder::default()).boxed())
     }
 
-    /// Removes a container, and returns only once it can no longer run: a hung engine may still have a pending start
-    /// request for it. An engine that has exited has none, and [`Engine::sweep`] removes the container later.
-    async fn remove(&self, name: &str) {
-        while self.is_reachable() {
-            match self.request(Method::DELETE, &format!("/containers/{name}?force=true&v=true")).call().await {
-                Err(error) if !error.is_not_found() && may_run(self, name).await => {
-                    tokio::time::sleep(REMOVE_RETRY_DELAY).await
-                }
-                _ => return,
-            }
-        }
+    /// Asks the engine for an action on this container.
+    async fn post(&self, action: &str) -> Result<Value, Error> {
+        self.engine.post(&format!("/containers/{}/{action}", self.name)).call().await
     }
 
-    /// Removes what this worker's finished runs have left, the images whose archives are gone, and the pulled images of
-    /// archives that are not `needed`. The archive cache directory identifies the worker. A step that fails does not
-    /// prevent the others.
-    pub(super) async fn sweep(&self, archives: &Path, tasks: &Path, needed: &BTreeSet<Digest>) -> Result<(), Error> {
-        // A run's id starts with its task's. Its guard has stored its status before it creates anything.
-        let is_over = |run: &str| {
-            let live = run.rsplit_once('-').map(|(task, _)| LiveRun::read(&tasks.join(task)));
-            matches!(live, Some(Ok(live)) if live.as_ref().is_none_or(|live| live.plan.id != run))
-        };
-        let labels = [format!("{WORKER_LABEL}={}", short_hash(archives)), RUN_LABEL.to_owned()];
-        let runs = self.remove_labelled(&labels, &is_over).await;
-        let containers = self.remove_stopped(archives, &["created", "exited"]).await;
-        // Podman has no such state, and rejects a filter that names it.
-        let _ = self.remove_stopped(archives, &["dead"]).await;
-        let pulled = pull::remove_unneeded(self, archives, needed).await;
-        let images = image::remove_unused(self, archives).await;
-        runs.and(containers).and(pulled).and(images)
-    }
-
-    /// Removes the containers of releases before 0.6, which name no run, if they have been in one of these states for
-    /// long enough.
-    async fn remove_stopped(&self, archives: &Path, states: &[&str]) -> Result<(), Error> {
-        let filters = json!({"label": [format!("{WORKER_LABEL}={}", short_hash(archives))], "status": states});
-        let containers = self.get("/containers/json?all=true").query("filters", &filters.to_string()).call().await?;
-        for container in elements(&containers) {
-            let created =
-                SystemTime::UNIX_EPOCH + Duration::from_secs(container["Created"].as_u64().unwrap_or_default());
-            if let Some(id) = container["Id"].as_str()
-                && container["Labels"][RUN_LABEL].is_null()
-                && created.elapsed().is_ok_and(|age| age > SWEEP_MIN_AGE)
-                && !exited_recently(self, id).await
-            {
-                self.remove(id).await;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Removes a container through the engine at `socket`. The cleaner calls this through a hidden subcommand. Blocks.
-pub(super) fn remove_container(socket: &str, name: &str) -> io::Result<()> {
-    block_on(Engine { socket: socket.to_owned() }.remove(name))
-}
-
-/// Like [`remove_container`], for a Compose project.
-pub(super) fn remove_project(socket: &str, name: &str) -> io::Result<()> {
-    block_on(Engine { socket: socket.to_owned() }.remove_project(name))
-}
-
-/// Whether the container exited so recently that its launcher may not have read the exit code yet.
-async fn exited_recently(engine: &Engine, name: &str) -> bool {
-    let state = engine.state(name).await.unwrap_or_default();
-    state["FinishedAt"]
-        .as_str()
-        .and_then(|time| humantime::parse_rfc3339(time).ok())
-        .is_some_and(|time| time + SWEEP_MIN_AGE > SystemTime::now())
-}
-
-/// Whether the container is running or could still be started.
-async fn may_run(engine: &Engine, name: &str) -> bool {
-    match engine.state(name).await {
-        // A dead container is partially removed, and the engine never restarts it.
-        Ok(state) => state["Dead"] != true,
-        Err(error) => !error.is_not_found(),
-    }
-}
-
-fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(work);
-    runtime.shutdown_background();
-    Ok(result)
-}
-
-/// Waits briefly for a query. An error is a message for users. Blocks.
-fn query_blocking<T>(query: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let result = block_on(async { tokio::time::timeout(BLOCKING_QUERY_TIMEOUT, query).await });
-    result.map_err(|error| error.to_string())?.map_err(|_| "the Docker engine is not responding".to_owned())?
-}
-
-/// Returns the value of [`WORKER_LABEL`] for the worker that has this unpacked archive.
-fn worker_id(archive: &Path) -> String {
-    short_hash(archive.parent().unwrap_or(archive))
-}
-
-/// Returns the first 12 hex digits of the path's SHA-256 hash, for use in Docker labels and tags.
-fn short_hash(path: &Path) -> String {
-    Sha256::digest(path.as_os_str().as_encoded_bytes()).iter().take(6).map(|byte| format!("{byte:02x}")).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-    use tokio::net::UnixListener;
-
-    /// Acts as an engine. `respond` gets the method and the path of each request, and returns a status and a body.
-    pub(super) async fn serve(listener: UnixListener, mut respond: impl FnMut(&str, &str) -> (u16, Value)) {
+    /// Forwards output and signals until the container exits. Returns its exit code.
+    async fn supervise(
+        &self,
+        mut output: Output,
+        stop_signal: StopSignal,
+        on_started: impl FnOnce(),
+    ) -> Result<i32, Error> {
+        let mut pause = signal(SignalKind::user_defined1())?;
+        let mut resume = signal(SignalKind::user_defined2())?;
+        let mut stop = signal(SignalKind::terminate())?;
+        on_started();
         loop {
-            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-            let mut head = String::new();
-            while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
-            let [method, path, ..] = head.split(' ').collect::<Vec<_>>()[..] else { continue };
-            let (status, body) = respond(method, path);
-            let body = body.to_string();
-            let response =
-                format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-            stream.write_all(response.as_bytes()).await.unwrap();
-        }
-    }
-
-    /// Answers like Podman 4.3 with one old container and one image. Adds the path of each `DELETE` to `removed`.
-    async fn serve_like_podman(listener: UnixListener, tag: &str, removed: &mut Vec<String>) {
-        let respond = |method: &str, path: &str| {
-            if method == "DELETE" {
-                removed.push(path.to_owned());
-                (200, json!([]))
-            } else if path.contains("dead%22") {
-                (500, json!({"message": "unknown container state: dead"}))
-            } else if path.contains("/containers/json") {
-                (200, json!([{"Id": "old", "Created": 1}]))
-            } else if path.contains("/images/json") {
-                let image = json!({"Id": "1", "ParentId": "", "RepoTags": [tag], "RepoDigests": [], "Created": 1,
-                    "Size": 1, "SharedSize": 0, "Labels": null, "Containers": 0});
-                (200, json!([image]))
-            } else if path.contains("/volumes") || path.contains("/networks") {
-                (200, json!([]))
-            } else {
-                (404, json!({"message": "not found"}))
+            // Errors are ignored: the engine rejects these requests if the container has exited or is in that state.
+            tokio::select! {
+                biased;
+                _ = pause.recv() => drop(self.post("pause").await),
+                _ = resume.recv() => drop(self.post("unpause").await),
+                _ = stop.recv() => {
+                    let _ = self.post("unpause").await;
+                    let _ = self.post(&format!("kill?signal={}", stop_signal.name())).await;
+                }
+                chunk = output.next() => match chunk.transpose()? {
+                    Some(ShellOutput::Stderr(bytes)) => io::stderr().write_all(&bytes)?,
+                    Some(ShellOutput::Stdout(bytes)) => {
+                        io::stdout().write_all(&bytes)?;
+                        io::stdout().flush()?;
+                    }
+                    _ => break,
+                },
             }
-        };
-        serve(listener, respond).await;
+        }
+        let code = self.post("wait").await?["StatusCode"].as_i64();
+        let code = code.ok_or_else(|| Error::other("the Docker engine has stopped"))?;
+        Ok(u8::try_from(code).unwrap_or(u8::MAX).into())
     }
 
-    #[tokio::test]
-    async fn sweep_removes_containers_and_images_although_the_engine_rejects_the_state_dead() {
-        let dir = tempfile::tempdir().unwrap();
-        let (socket, archives, needed) = (dir.path().join("engine.sock"), dir.path().join("archives"), BTreeSet::new());
-        let listener = UnixListener::bind(&socket).unwrap();
-        let tag = format!("longshore.invalid/{}:gone-file", short_hash(&archives));
-        let engine = Engine { socket: socket.display().to_string() };
-        let mut removed = Vec::new();
-        tokio::select! {
-            result = engine.sweep(&archives, dir.path(), &needed) => result.unwrap(),
-            () = serve_like_podman(listener, &tag, &mut removed) => {}
+    /// Returns the exit code, or an out-of-memory outcome if the container was OOM-killed.
+    async fn check_oom(&self, code: i32) -> Result<i32, RunOutcome> {
+        let state = self.engine.state(&self.name).await.unwrap_or_default();
+        if code == 0 || state["OOMKilled"] != true {
+            return Ok(code);
         }
-        assert_eq!(removed.len(), 2, "{removed:?}");
-        assert!(removed[0].contains("/containers/old") && removed[1].contains("gone-file"), "{removed:?}");
+        let limit = self.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
+        let description = format!(
+            "out of memory ({}); exited with code {code}",
+            limit.as_deref().unwrap_or("the machine's memory is exhausted")
+        );
+        Err(RunOutcome::Exited { code: Some(code), cause: None, description })
+    }
+
+    /// Builds the engine's request to create the container for a run.
+    fn config(&self, image: String, RunPlan { id, launch, .. }: &RunPlan) -> Value {
+        let env = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
+            _ if launch.variables.0.contains_key(name) => None,
+            "LONGSHORE_CONFIG" => Some(format!("{name}={CONFIG_DIR}")),
+            DATA_FROM_VAR => Some(format!("{name}={DATA_FROM_DIR}")),
+            "HOME" | "LONGSHORE_DATA" => Some(format!("{name}={DATA_DIR}")),
+            "LONGSHORE_SOCKET" => Some(format!("{name}={SOCKET_DIR}/{}", Path::new(value).file_name()?.display())),
+            // The image has its own executables and locales.
+            "PATH" | "LANG" | "LC_ALL" | "LC_CTYPE" => None,
+            _ => Some(format!("{name}={}", value.display())),
+        });
+        let rendered = launch.variables.0.iter().filter(|(name, _)| *name != RegistryLogin::ENV_VAR);
+        let env = env.chain(rendered.map(|(name, value)| format!("{name}={value}")));
+        json!({
+            "Image": image,
+            "Entrypoint": Some(&self.entry).filter(|entry| !entry.is_empty()),
+            "WorkingDir": self.entry.first().is_some_and(|program| program.starts_with("./")).then_some(APP_DIR),
+            "Env": env.chain([format!("{RUN_ID_VAR}={id}")]).collect::<Vec<_>>(),
+            "User": format!("{}:{}", self.user.uid, self.user.gid),
+            "Labels": {WORKER_LABEL: worker_id(&launch.dir), RUN_LABEL: id},
+            "Healthcheck": {"Test": ["NONE"]},
+            "HostConfig": self.host_config(launch),
+        })
+    }
+
+    /// Builds the container's mounts, security options and resource limits.
+    fn host_config(&self, launch: &LaunchSpec) -> Value {
+        let path = |variable| launch.path_in(variable);
+        // Mount the socket's directory, because a restarted worker creates a new socket.
+        let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
+        let mounts = [(Some(launch.dir.as_path()), APP_DIR), (path("LONGSHORE_DATA"), DATA_DIR), (sockets, SOCKET_DIR)];
+        let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG_DIR));
+        let data_from = path(DATA_FROM_VAR).map(|source| (Some(source), DATA_FROM_DIR));
+        // Without this capability, root could not read the files of other users. The mount stays read-only.
+        let capabilities = (data_from.is_some() && self.user.uid == 0).then_some(["DAC_OVERRIDE"]);
+        let mounts = mounts.into_iter().chain(config).chain(data_from).map(|(source, target)| {
+            let source = source.map(|source| source.display().to_string());
+            json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": target != DATA_DIR})
+        });
+        let to_i64 = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        let Limits { memory, cpu, open_files } = self.limits;
+        json!({
+            "Mounts": mounts.collect::<Vec<_>>(),
+            "NetworkMode": "host",
+            "GroupAdd": self.user.groups.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "CapDrop": ["ALL"],
+            "CapAdd": capabilities,
+            // An image may contain setuid executables.
+            "SecurityOpt": ["no-new-privileges"],
+            // As PID 1 the app would ignore SIGTERM. The cleaner finds the engine's init process by its environment.
+            "Init": true,
+            // The guard stores the output.
+            "LogConfig": {"Type": "none"},
+            "PidsLimit": MAX_PROCESSES,
+            "Memory": memory.map(to_i64),
+            "MemorySwap": memory.map(to_i64),
+            "CpuPeriod": cpu.map(|_| CPU_PERIOD_MICROS),
+            "CpuQuota": cpu.map(|millicores| i64::from(millicores) * CPU_PERIOD_MICROS / 1000),
+            "Ulimits": open_files.map(to_i64).map(|limit| json!([{"Name": "nofile", "Soft": limit, "Hard": limit}])),
+        })
     }
 }

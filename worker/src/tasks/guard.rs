@@ -31,7 +31,9 @@ pub(super) use renderer::RenderJob;
 pub(crate) use systemd::TasksUnit;
 pub(super) use tar_job::TarJob;
 
-use super::docker::{Container, Project, remove_container, remove_project};
+use super::compose::{Project, ProjectReport, take_down_project};
+use super::docker::Container;
+use super::engine::{remove_container, remove_project};
 use super::journal::JournalFields;
 use super::process::Process;
 use crate::services::RunEndpoints;
@@ -69,7 +71,10 @@ const RENDER_SUBCOMMAND: &str = "guard-render";
 /// The hidden subcommand that packs or unpacks a data directory.
 const TAR_SUBCOMMAND: &str = "guard-tar";
 pub(super) const REMOVE_CONTAINER_SUBCOMMAND: &str = "guard-remove-container";
-pub(super) const REMOVE_PROJECT_SUBCOMMAND: &str = "guard-remove-project";
+/// The hidden subcommand that the cleaner of a project of release 0.6.0 runs.
+const REMOVE_PROJECT_SUBCOMMAND: &str = "guard-remove-project";
+/// The hidden subcommand that takes down the project of the task in a directory.
+const TAKE_DOWN_SUBCOMMAND: &str = "guard-take-down";
 /// The file in the task's directory that holds the [`RunPlan`] of the latest run.
 const PLAN_FILE: &str = "run.json";
 /// The file in the task's directory that holds the [`GuardStatus`] of the latest run.
@@ -101,8 +106,7 @@ pub(super) struct RunPlan {
     pub(super) cgroup: Cgroup,
     /// Which signals pause and resume the task.
     pub(super) pause: PauseMode,
-    /// For a container or a project: the idempotent command that removes it, as binary, subcommand, engine socket and
-    /// name.
+    /// For a container: the idempotent command that removes it, as binary, subcommand, engine socket and name.
     pub(super) cleanup: Vec<OsString>,
     /// Sent instead of SIGTERM. It is fixed for the run, so a guard of an earlier release never has to understand it.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -172,6 +176,9 @@ pub(super) struct DesiredState {
     pub(super) paused: bool,
     /// Whether the task has become ready, after which it can handle pause signals.
     pub(super) ready: bool,
+    /// Whether the stop ends only the run of a project, and not its containers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) keeps_containers: bool,
 }
 
 /// A lease that permits an exclusive task to run, granted by the control node that owns this worker.
@@ -247,6 +254,8 @@ struct GuardStatus {
     limits_warning: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     condition: Condition,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    project: Option<ProjectReport>,
     /// The outcome of the run, once it has finished.
     end: Option<RunOutcome>,
 }
@@ -266,9 +275,10 @@ pub(super) struct GuardUpdate {
     pub(super) cause: Option<StopCause>,
     pub(super) limits_warning: Option<String>,
     pub(super) condition: Condition,
+    pub(super) project: Option<ProjectReport>,
 }
 
-/// What the launcher of a Compose project reports while it runs. The texts name a service.
+/// What a guard of release 0.6.0 reports about its project, instead of a [`ProjectReport`]. The texts name a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Condition {
@@ -286,10 +296,6 @@ pub(super) struct ServiceCrashes {
     pub(super) count: u32,
     /// Describes the latest one.
     pub(super) message: String,
-    /// When the latest one happened, in boot-clock milliseconds.
-    pub(super) at: u64,
-    /// Whether the task counts as starting until its services are ready again.
-    pub(super) is_recovering: bool,
 }
 
 /// Why a guard stops its task without a command from the worker.
@@ -352,6 +358,7 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
         LAUNCH_SUBCOMMAND => launch::run(path.as_ref()),
         REMOVE_CONTAINER_SUBCOMMAND => remove_container(path.to_str()?, arguments.next()?.to_str()?),
         REMOVE_PROJECT_SUBCOMMAND => remove_project(path.to_str()?, arguments.next()?.to_str()?),
+        TAKE_DOWN_SUBCOMMAND => take_down_project(path.as_ref()),
         _ => return None,
     };
     Some(result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
@@ -374,6 +381,11 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
 /// Sends a line of JSON without blocking, so that a stopped peer cannot stall the sender. Errors are ignored, because
 /// the reading side detects a closed connection.
 fn send_json(socket: impl AsFd, message: &impl Serialize) {
+    try_send_json(socket, message);
+}
+
+/// Like [`send_json`], but returns whether the whole line was sent.
+fn try_send_json(socket: impl AsFd, message: &impl Serialize) -> bool {
     let line = serde_json::to_string(message).expect("guard messages always serialize to JSON") + "\n";
-    let _ = rustix::net::send(socket, line.as_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+    rustix::net::send(socket, line.as_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL) == Ok(line.len())
 }

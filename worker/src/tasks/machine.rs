@@ -22,6 +22,7 @@ mod losses;
 mod orphan;
 mod preparation;
 mod progress;
+mod project;
 mod run;
 mod scheduled;
 mod stored;
@@ -42,6 +43,7 @@ use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
 use losses::TotalLosses;
 pub(super) use preparation::PrepareJob;
+pub(super) use project::Remains;
 use run::StopReason;
 pub(super) use run::{MAX_STOP_TIMEOUT_MS, Run, SocketActivity, stop_timeout_ms};
 use std::collections::BTreeSet;
@@ -58,6 +60,8 @@ const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
 pub(super) enum Action {
     /// Call [`TaskMachine::start_run`], and start a guard.
     Start,
+    /// Stop and remove the containers of the task's Compose project. See [`Remains`].
+    TakeDown,
     /// Remove the task. Its log and data directory remain until the janitor or an operator deletes them.
     Remove,
 }
@@ -83,6 +87,8 @@ pub(super) struct TaskMachine {
     adoptable_revision: Option<u64>,
     /// Set if the latest command was a deployment rather than a start command.
     deployment: Option<Box<DeploymentState>>,
+    /// It is not stored: the supervisor passes it in.
+    remains: Remains,
 }
 
 /// The accumulated results of the runs of one revision.
@@ -132,6 +138,7 @@ impl TaskMachine {
             lease: None,
             adoptable_revision: None,
             deployment: None,
+            remains: Remains::Nothing,
         }
     }
 
@@ -249,9 +256,13 @@ impl TaskMachine {
         match &self.run {
             Some(_) => None,
             None if self.has_unrecorded_losses() => None,
+            None if self.must_take_down() => Some(Action::TakeDown),
+            // Its project keeps running until the owner resends or stops the task.
+            None if self.is_orphan() && self.has_containers() => None,
             None if self.stop_requested || self.is_orphan() => Some(Action::Remove),
             None => {
-                let must_wait = self.spec.paused
+                // Docker has restarted the containers of a paused project, and only a run can pause them again.
+                let must_wait = (self.spec.paused && !self.has_containers())
                     || self.lacks_lease(now)
                     || now < self.history.next_start
                     || self.history.awaits_resend
@@ -282,6 +293,7 @@ impl TaskMachine {
         let history = &mut self.history;
         history.restarts = history.restarts.saturating_add(std::mem::take(&mut history.is_restart).into());
         history.evidence.service_crashes = 0;
+        history.evidence.service_failures.clear();
         if let Some(calendar) = &mut self.calendar {
             calendar.start_run(&self.spec);
         }
@@ -296,6 +308,7 @@ impl TaskMachine {
     pub(super) fn finish_run(&mut self, outcome: RunOutcome, now: u64) {
         let Some(run) = self.run.take() else { return };
         self.total_losses.add_run(&run);
+        self.note_failing_services(&run);
         if self.is_deployed() {
             self.finish_deployed_run(&run, outcome, now);
         } else {
@@ -318,8 +331,8 @@ impl TaskMachine {
         }
         let is_replaced = self.is_replaced(run);
         let stable_at = run.stable_at(self.stable_run_ms());
+        let policy = self.restart_policy_after(run, &outcome);
         let history = &mut self.history;
-        let policy = self.spec.settings.restart;
         if is_replaced {
             // An exit code without a restart tells the rollout that events were lost during the replacement.
             if let RunOutcome::Exited { code, .. } = outcome
@@ -422,7 +435,7 @@ impl TaskMachine {
 
     /// Returns the task's current state, with a message that explains it to users.
     fn state(&self, now: u64) -> (TaskState, Option<String>) {
-        if self.run.is_none() && self.has_unrecorded_losses() {
+        if self.run.is_none() && (self.has_unrecorded_losses() || self.has_containers_to_take_down()) {
             return (TaskState::Stopping, None);
         }
         let message = self.history.message.clone();
@@ -485,7 +498,7 @@ impl RunHistory {
 }
 
 /// Returns the delay before another attempt, given the number of consecutive failures before the latest one.
-fn backoff_ms(earlier_failures: u32) -> u64 {
+pub(super) fn backoff_ms(earlier_failures: u32) -> u64 {
     RESTART_BACKOFF_INITIAL_MS.saturating_mul(2_u64.saturating_pow(earlier_failures)).min(RESTART_BACKOFF_MAX_MS)
 }
 

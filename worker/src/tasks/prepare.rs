@@ -2,7 +2,7 @@
 //!
 //! The task's current process keeps running meanwhile, so nothing here may write to the task's directory.
 
-use super::docker::Predecessor;
+use super::compose::Predecessor;
 use super::guard::handle::LiveRun;
 use super::guard::{DesiredState, LaunchSpec, RunPlan};
 use super::spawn::{SpawnError, draft_plan, render_templates};

@@ -1,6 +1,8 @@
 //! The registry of runtimes by name. A runtime may become available at any time: Docker often starts after the worker.
 
-use super::docker::{Container, Engine, Project};
+use super::compose::Project;
+use super::docker::Container;
+use super::engine::Engine;
 use super::guard::{PauseMode, RunPlan};
 use super::spawn::{SpawnError, set_entry};
 use crate::data_dir::DataDir;
@@ -35,8 +37,8 @@ enum Runtime {
     /// Runs a container in this Docker engine. The path is that of the Longshore binary, which is run to remove the
     /// container.
     Docker(Engine, PathBuf),
-    /// Runs a Compose project in this engine. The path is as for `Docker`.
-    Compose(Engine, Compose, PathBuf),
+    /// Runs a Compose project in this engine.
+    Compose(Engine, Compose),
 }
 
 /// The runtimes that this worker offers. Cheap to clone.
@@ -130,7 +132,7 @@ impl Runtimes {
             "exec" => Ok(Runtime::Exec),
             "troy" => self.upgrades.troy_runtime().map(|_| Runtime::Troy).ok_or_else(|| NO_TROY_BINARY.to_owned()),
             "docker" => Ok(Runtime::Docker(Engine::detect()?, binary()?)),
-            COMPOSE_RUNTIME => Ok(Runtime::Compose(Engine::detect()?, Compose::find()?, binary()?)),
+            COMPOSE_RUNTIME => Ok(Runtime::Compose(Engine::detect()?, Compose::find()?)),
             _ => Err("there is no such runtime".to_owned()),
         }
     }
@@ -147,7 +149,7 @@ impl Runtimes {
         match self.get(&spec.runtime)? {
             Runtime::Exec => set_entry(&mut plan.launch, &spec.settings.entry)?,
             Runtime::Docker(engine, binary) => Container::add_to_plan(engine, binary, spec, plan),
-            Runtime::Compose(engine, compose, binary) => Project::add_to_plan((engine, compose), binary, spec, plan)?,
+            Runtime::Compose(engine, compose) => Project::add_to_plan(engine, compose, spec, plan)?,
             Runtime::Troy => {
                 let program = self
                     .upgrades

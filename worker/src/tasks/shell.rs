@@ -2,7 +2,7 @@
 
 mod pty;
 
-use super::docker::ContainerExec;
+use super::engine::ContainerExec;
 use super::guard::handle::LiveRun;
 use super::guard::hangup::{HangupGuard, HangupTarget};
 use super::guard::shell::{node_command, task_command};

@@ -5,7 +5,8 @@
 
 use super::account::Account;
 use super::bind_mounts::BindMounts;
-use super::docker::{Container, RegistryLogin};
+use super::docker::Container;
+use super::engine::RegistryLogin;
 use super::guard::{Cgroup, DATA_FROM_VAR, DesiredState, LaunchSpec, PauseMode, RenderedEnv, RunPlan};
 use super::journal::JournalFields;
 use super::render::{self, FileOwner};
@@ -221,6 +222,10 @@ pub(super) fn draft_plan(
         template.clone_from(program);
     }
     context.runtimes.complete_plan(&spec, &mut plan)?;
+    if let Some(project) = &mut plan.project {
+        project.dir = context.data_dir.task_dir(&spec.task);
+        project.uplink = context.uplink_addresses.list();
+    }
     if let Some(name) = &spec.settings.registry_login
         && plan.uses_engine()
     {

@@ -42,12 +42,16 @@ impl Supervisor {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
         let pid_only = request.pid_only;
-        self.scan(&request.tasks, move |task, snapshot| match snapshot {
+        let to_sample = move |task: &TaskId, snapshot: io::Result<Snapshot>| match snapshot {
             Ok(snapshot) if pid_only => UsageSample { pid: snapshot.main_pid(), ..UsageSample::default() },
             Ok(snapshot) => snapshot.usage_since(earlier.get(task).and_then(Option::as_ref)),
             Err(error) => UsageSample { error: Some(error.to_string()), ..UsageSample::default() },
-        })
-        .await
+        };
+        let mut reply = self.scan(&request.tasks, to_sample).await?;
+        for (task, sample) in reply.iter_mut().filter(|_| pid_only) {
+            sample.containers = self.containers.borrow().get(task).cloned().unwrap_or_default();
+        }
+        Ok(reply)
     }
 
     /// Takes a snapshot of each of these tasks that has a run, and converts it on the same blocking thread.
@@ -130,7 +134,7 @@ impl Snapshot {
             cpu,
             memory: counters::memory_bytes(&self.pids),
             limits: self.limits,
-            error: None,
+            ..UsageSample::default()
         }
     }
 }

@@ -7,12 +7,10 @@ use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::Ready;
 use toml::Spanned;
 
-/// Compose stops a service after those that depend on it, and waits 10 s for each by default.
-const DEFAULT_STOP_TIMEOUT_MS: u64 = 30_000;
-
-/// Returns the settings of a Compose flow that sets none. It is ready as soon as its services are.
+/// Returns the settings of a Compose flow that sets none. It is ready as soon as its services are. Packing derives
+/// its stop timeout from the project.
 pub(super) fn default_settings() -> TaskSettings {
-    TaskSettings { ready: Ready::After(0), stop_timeout_ms: Some(DEFAULT_STOP_TIMEOUT_MS), ..TaskSettings::default() }
+    TaskSettings { ready: Ready::After(0), ..TaskSettings::default() }
 }
 
 impl AppToml {

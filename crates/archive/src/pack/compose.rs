@@ -19,6 +19,9 @@ use tempfile::TempPath;
 /// For a file such as one with the mount `${CONF:-./conf}:/etc/x:ro`, which Compose 2 splits at the variable's colon.
 const UNINTERPOLATED_ADVICE: &str = "this release of Compose reads the file only with its variables filled in, which workers do; pack with Compose 5, or use the long syntax, such as `source:` and `target:` for a mount";
 
+/// A service stops after those that depend on it, and each has 10 s by default.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The temporary files of the images that were built, by archive path.
 #[derive(Default)]
 pub(super) struct BuiltImages(BTreeMap<String, TempPath>);
@@ -49,7 +52,7 @@ pub(super) fn add_projects(
     warnings: &mut Vec<String>,
 ) -> Result<BuiltImages, ArchiveError> {
     let mut images = BuiltImages::default();
-    for (name, flow) in app.flows.iter().filter(|(_, flow)| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME)) {
+    for (name, flow) in app.flows.iter_mut().filter(|(_, flow)| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME)) {
         let failed = |reason| ArchiveError::Compose { flow: name.clone(), reason };
         let project = Project::load(selection, app_name, &flow.settings).map_err(failed)?;
         let mut paths = project.packed_paths().map_err(failed)?;
@@ -60,6 +63,8 @@ pub(super) fn add_projects(
             paths.push(path.clone());
             images.0.insert(path, file);
         }
+        let default_timeout = project.default_stop_timeout();
+        flow.settings.stop_timeout_ms.get_or_insert(u64::try_from(default_timeout.as_millis()).unwrap_or(u64::MAX));
         if let Some(watched) = app.watch.get_mut(name) {
             watched.append(&mut paths);
         }
@@ -95,6 +100,9 @@ impl<'a> Project<'a> {
         };
         if entries(&project.model["services"]).next().is_none() {
             return Err("the Compose file has no services".to_owned());
+        }
+        if let Some((name, _)) = entries(&project.model["services"]).find(|(_, it)| !it["provider"].is_null()) {
+            return Err(format!("service '{name}' {}", compose::PROVIDER_REFUSAL));
         }
         Ok(project)
     }
@@ -173,16 +181,25 @@ impl<'a> Project<'a> {
         })
     }
 
+    fn grace_periods(&self) -> impl Iterator<Item = (&String, Duration)> {
+        entries(&self.model["services"]).filter_map(|(name, service)| {
+            Some((name, humantime::parse_duration(service["stop_grace_period"].as_str()?).ok()?))
+        })
+    }
+
+    /// Returns a `stop.timeout` that cuts no service's `stop_grace_period` short.
+    fn default_stop_timeout(&self) -> Duration {
+        let longest = self.grace_periods().map(|(_, grace)| grace).filter(|grace| *grace > DEFAULT_STOP_TIMEOUT).max();
+        DEFAULT_STOP_TIMEOUT.saturating_add(longest.unwrap_or_default())
+    }
+
     fn grace_period_warnings(&self) -> impl Iterator<Item = String> {
-        let timeout = Duration::from_millis(self.settings.stop_timeout_ms.unwrap_or_default());
-        entries(&self.model["services"]).filter_map(move |(name, service)| {
-            let grace = service["stop_grace_period"].as_str()?;
-            (humantime::parse_duration(grace).ok()? > timeout).then(|| {
-                format!(
-                    "service '{name}' has a stop_grace_period of {grace}, but is killed after {}; raise `stop.timeout` in app.toml",
-                    humantime::format_duration(timeout)
-                )
-            })
+        let timeout = self.settings.stop_timeout_ms.map_or(Duration::MAX, Duration::from_millis);
+        self.grace_periods().filter(move |(_, grace)| *grace > timeout).map(move |(name, grace)| {
+            let [grace, timeout] = [grace, timeout].map(humantime::format_duration);
+            format!(
+                "service '{name}' has a stop_grace_period of {grace}, but is killed after {timeout}; raise `stop.timeout` in app.toml"
+            )
         })
     }
 

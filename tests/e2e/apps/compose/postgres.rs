@@ -4,7 +4,7 @@ use crate::harness::blackhole_proxy::start_throttled_proxy;
 use crate::harness::engine::Engine;
 use crate::harness::process::{BINARY, Cli, Process, stderr, wait_feature_level, wait_for};
 use crate::harness::schedule::daily_cron_in;
-use crate::harness::secrets::wait_task;
+use crate::harness::secrets::{put, wait_task};
 use crate::harness::single::SingleNode;
 use longshore_testkit::has_executables;
 use std::collections::BTreeSet;
@@ -169,4 +169,52 @@ fn changes_and_a_replaced_machine_lose_no_row() {
     assert_stored(&cli, "bonn", &bonn.sales());
     cli.text(&["flow", "stop", "stack", "--wait"]);
     engine.wait_containers("");
+}
+
+/// The client `web` has its secret, and crashes in version 3.
+const WEB_PROJECT: &str = r#"
+  web:
+    image: postgres:test
+    init: true
+    restart: always
+    depends_on: {db: {condition: service_healthy}}
+    environment: {KEY: "${KEY}"}
+    command: sh -c 'echo version ${VERSION} key $$KEY; sleep 2; [ ${VERSION} != 3 ] && exec sleep 900'
+volumes:
+  pg:
+"#;
+
+#[test]
+#[ignore = "takes a minute; run `just test-compose-shops`"]
+fn an_open_connection_survives_changes_of_another_service_and_an_upgrade_of_the_worker() {
+    if !has_executables(&["psql", "pg_isready"]) {
+        return;
+    }
+    let Some(fleet) = super::Fleet::start() else { return };
+    fleet.engine.shell(BUILD_IMAGE);
+    let project = PROJECT.split("\n  till:").next().unwrap().to_owned() + WEB_PROJECT;
+    let app = "runtime = 'compose'\n[flows.main]\nsecrets = ['key']\nenv.KEY = '{{ secrets.key }}'\n";
+    assert!(
+        fleet.deploy(&[("app.toml", app), ("compose.yaml", &project), (".env", "VERSION=1")], &[]).status.success()
+    );
+    put(&fleet.cli, &["stack/key"], "one");
+    fleet.run(&[]);
+    fleet.wait_task(|task| task["verdict"] == "healthy");
+
+    let network = fleet.engine.shell("docker network ls -q --filter label=com.docker.compose.project");
+    let session = "while :; do echo 'select pg_backend_pid();'; sleep 0.2; done | psql -h db -At";
+    fleet.engine.shell(&format!(r#"docker run -d --name client --network {network} postgres:test sh -c "{session}""#));
+    fleet.upgrade(&[(".env", "VERSION=2")]);
+    let refusal = stderr(&fleet.deploy(&[(".env", "VERSION=3")], &["--upgrade", "--auto-rollback"]));
+    assert!(refusal.contains("service 'web' exited with code 1"), "{refusal}");
+    put(&fleet.cli, &["stack/key"], "two");
+    fleet.wait_log("version 2 key two");
+    fleet.cli.text(&["node", "upgrade", BINARY, "worker-1"]);
+
+    let answers = || fleet.engine.shell("docker logs client 2>&1");
+    let before = answers().len();
+    let all = wait_for("another answer", || Some(answers()).filter(|all| all.len() > before).ok_or_else(answers));
+    assert_eq!(all.lines().collect::<BTreeSet<_>>().len(), 1, "{all}");
+    fleet.engine.shell("docker rm -f client");
+    fleet.stop();
 }

@@ -5,7 +5,7 @@ use crate::services::RunCgroup;
 use crate::tasks::Cgroup;
 use crate::tasks::guard::RunPlan;
 use crate::tasks::machine::Run;
-use longshore_wire::task::{NodeState, TaskState, TaskStatus};
+use longshore_wire::task::{NodeState, Ready, TaskState, TaskStatus};
 
 /// How often a task's ports are checked while nothing else happens.
 const PORT_POLL_INTERVAL_MS: u64 = 10_000;
@@ -43,7 +43,20 @@ impl Task {
         if self.machine.is_finished() || spec.settings.schedule.is_some() {
             self.services.release_served_ports();
         }
-        self.services.update_providers(spec, refusal);
+        // The services of a project outlive its runs, and each takes connections for itself. The flow's own health
+        // check, and its readiness, stand for all of them.
+        let is_taken_out = self.machine.is_finished()
+            || spec.paused
+            || matches!(node_state, NodeState::Stopping | NodeState::Stopped)
+            || spec.settings.health.is_some()
+            || spec.settings.ready != Ready::After(0);
+        let served = self.project.served.as_ref();
+        self.services.update_providers(spec, &|port| match served {
+            Some(_) if is_taken_out && refusal.is_some() => refusal,
+            Some(served) if !served.contains(&port) => Some("its Compose service is not ready"),
+            Some(_) => None,
+            None => refusal,
+        });
     }
 
     /// Accepts connections from the current run, which has this plan.
@@ -65,7 +78,7 @@ impl Task {
         }
         let is_waiting = status.state == TaskState::Pending && self.machine.run().is_none();
         let obstacle = if is_waiting { self.services.check_start(self.machine.spec()).err() } else { None };
-        if let Some(problem) = obstacle.or_else(|| self.services.warning()) {
+        if let Some(problem) = obstacle.or_else(|| self.project.obstacle()).or_else(|| self.services.warning()) {
             let rest = status.message.map(|message| format!("; {message}")).unwrap_or_default();
             status.message = Some((problem + &rest).into());
         }

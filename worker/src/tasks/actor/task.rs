@@ -3,6 +3,7 @@
 use super::claim::PendingClaim;
 use super::data_watch::DataWatch;
 use super::deployment::DeploymentDriver;
+use super::project::ProjectDriver;
 use crate::descriptors;
 use crate::services::TaskServices;
 use crate::socket::{AppSocket, IntakeState, MailboxRegistration};
@@ -62,6 +63,7 @@ pub(super) struct Task {
     /// The versions of the secrets that the rendered files on disk may contain.
     rendered_secrets: BTreeMap<String, u64>,
     deployment: DeploymentDriver,
+    pub(super) project: ProjectDriver,
     pub(super) services: TaskServices,
     /// Carries lines to the guard of the current run, which writes them to the task's log.
     pub(super) log_lines: Option<mpsc::Sender<String>>,
@@ -90,6 +92,7 @@ impl Task {
             labels: context.sockets.labels().changes(),
             rendered_secrets,
             deployment: DeploymentDriver::new(context),
+            project: ProjectDriver::new(context, &id),
             services: TaskServices::new(&context.services, id.clone(), context.data_dir.task_dir(&id)),
             log_lines: None,
         }
@@ -155,9 +158,10 @@ impl Task {
         }
     }
 
-    /// Feeds the worker's state and the results of background jobs into the state machine of a deployed task.
+    /// Feeds the worker's state and the results of background jobs into the state machine.
     pub(super) fn observe(&mut self, offline_since: Option<u64>, now: u64) {
         self.deployment.feed(&mut self.machine, offline_since, now);
+        self.project.feed(&mut self.machine);
     }
 
     /// Makes the process write under the revision that the status reports. The cluster rejects writes under an earlier
@@ -177,10 +181,15 @@ impl Task {
         {
             let update = updates.borrow_and_update();
             if update.has_changed() {
+                let has_started = run.has_started();
                 run.record_guard_status(update.cause, now);
                 run.limits_warning.clone_from(&update.limits_warning);
                 if !update.is_running {
                     run.mark_not_running();
+                }
+                if let Some(report) = update.project.clone() {
+                    self.project.served = Some(report.served.clone());
+                    self.machine.record_report(report, has_started, now);
                 }
                 match update.condition.clone() {
                     Condition::Normal => {}
@@ -353,7 +362,7 @@ impl Task {
         let (archives, from, to) = (self.context.data_dir.archives_dir(), previous.digest, spec.digest);
         if from != to
             && previous.is_same_workload(spec)
-            && let Err(error) = blocking(move || crate::tasks::docker::share_images(&archives, from, to)).await
+            && let Err(error) = blocking(move || crate::tasks::engine::share_images(&archives, from, to)).await
         {
             tracing::warn!(task = %self.id(), %error, "cannot record the images of the task's new version");
         }
@@ -416,10 +425,14 @@ impl Task {
         self.save().await?;
         self.open_socket()?;
         let context = Arc::clone(&self.context);
-        let (plan, warning) = blocking(move || Ok(build_plan(&spec, &context, run_number, desired))).await??;
+        let (mut plan, warning) = blocking(move || Ok(build_plan(&spec, &context, run_number, desired))).await??;
         if let Some(run) = self.machine.run() {
             self.services.check_ports(run.spec(), plan.uid(), &plan.endpoints).map_err(SpawnError::Service)?;
         }
+        if self.project.has_containers() {
+            self.services.forget_start_warning();
+        }
+        self.project.begin_run(&self.machine, &mut plan).await?;
         self.begin_services(&plan);
         self.render_fingerprint = plan.rendered;
         if let Some(run) = self.machine.run_mut() {

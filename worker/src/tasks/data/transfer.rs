@@ -4,7 +4,7 @@ use super::DataStore;
 use super::entry::DataEntry;
 use super::staging::Staging;
 use crate::download::run_blocking;
-use crate::tasks::docker::holds_project;
+use crate::tasks::compose::holds_project;
 use crate::tasks::guard::TarJob;
 use crate::tasks::{Context, Message, Supervisor, janitor};
 use crate::users::{ActiveRequestGuard, AppUser, UnixIdentity};

@@ -1,7 +1,7 @@
 //! Adds the app's user to `/etc/passwd` and `/etc/group` of a container that has not started yet.
 
-use super::Engine;
 use crate::tasks::account::{Account, append_line};
+use crate::tasks::engine::Engine;
 use hyper::Method;
 use std::io::{Cursor, Read as _};
 

@@ -1,7 +1,6 @@
 //! Runs the command of a health check inside a running container.
 
-use super::output::OutputDecoder;
-use super::{Engine, Error};
+use crate::tasks::engine::{Engine, Error, OutputDecoder};
 use crate::tasks::guard::LaunchSpec;
 use crate::tasks::guard::check::{EXIT_CANNOT_EXECUTE, OutputTail};
 use crate::tasks::process::{pids_with_env, signal_group, signal_process};
@@ -28,7 +27,7 @@ impl super::Container {
         let program = launch.program.display().to_string();
         let marker = format!("LONGSHORE_CHECK_ID={}", Ulid::generate());
         let config = json!({
-            "WorkingDir": program.starts_with("./").then_some(super::container::APP_DIR),
+            "WorkingDir": program.starts_with("./").then_some(super::APP_DIR),
             "Cmd": std::iter::once(&program).chain(&launch.args).collect::<Vec<_>>(),
             "Env": [marker],
             "AttachStdout": true,

@@ -227,6 +227,7 @@ async fn exchange_messages(
                         cause: status.cause,
                         limits_warning: status.limits_warning.clone(),
                         condition: status.condition.clone(),
+                        project: status.project.clone(),
                     });
                     *last_status = Some(status);
                 }

@@ -4,7 +4,7 @@
 //! container engine would send it.
 
 use super::{HANGUP_SUBCOMMAND, self_command};
-use crate::tasks::docker::ContainerExec;
+use crate::tasks::engine::ContainerExec;
 use crate::tasks::process::Process;
 use serde::{Deserialize, Serialize};
 use std::io;

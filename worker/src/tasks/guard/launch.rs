@@ -2,12 +2,13 @@
 //!
 //! Its stdin is a socket to the guard. The launcher waits on it until the guard is able to kill the task, and reports
 //! failures through it. For a container the launcher keeps running, and also reports when the container has started.
-//! For a project it reports each [`super::Condition`], first `Normal` once that is ready.
+//! For a project it reads orders there, and writes reports.
 
 use super::cgroup::EnforcedLimits;
 use super::{PLAN_FILE, RUN_ID_VAR, RunOutcome, RunPlan, read_json, send_json};
 use crate::tasks::account::Account;
 use crate::tasks::bind_mounts::{BindMounts, mount_read_only};
+use crate::tasks::compose::ProjectReport;
 use crate::tasks::foreign_binary;
 use crate::tasks::process::Process;
 use crate::users::UnixIdentity;
@@ -17,6 +18,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fmt;
+use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
@@ -149,8 +151,8 @@ impl LaunchSpec {
     }
 }
 
-/// The entry point of the launcher process. Returns only if the task cannot be started, or if a container's exit code
-/// alone does not describe its outcome.
+/// The entry point of the launcher process. Returns only if the task cannot be started, or if an exit code alone does
+/// not describe its outcome.
 pub(super) fn run(dir: &Path) -> io::Result<()> {
     // This descriptor is close-on-exec, so the guard sees EOF when the exec succeeds.
     let guard = io::stdin().as_fd().try_clone_to_owned()?;
@@ -171,8 +173,12 @@ fn exec_task(dir: &Path) -> Result<Infallible, RunOutcome> {
         std::process::exit(container.run(&plan, || send_json(io::stdin(), &"started"))?);
     }
     if let Some(project) = &plan.project {
-        project.run(&plan, &|condition| send_json(io::stdin(), &condition))?;
-        std::process::exit(0);
+        // This waits for the guard to read, because no report may be lost.
+        let guard = File::from(io::stdin().as_fd().try_clone_to_owned().map_err(not_started)?);
+        let send = |report: &ProjectReport| {
+            serde_json::to_string(report).map(|line| (&guard).write_all((line + "\n").as_bytes()))
+        };
+        return Err(project.run(&plan, &|report| drop(send(report))));
     }
     // The worker has checked an executable in the archive, but only the task's user may open an installed one.
     let is_corrupt = plan.launch.is_installed && foreign_binary::is_corrupt(&plan.launch.program);

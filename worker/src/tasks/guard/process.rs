@@ -7,11 +7,12 @@ use super::{
     Condition, Deadlines, DesiredState, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, PauseMode, RenderedEnv, RunOutcome,
     RunPlan, STATUS_FILE, StopCause, WorkerMessage,
 };
-use super::{cleaner, output, read_json, self_command, send_json};
+use super::{cleaner, output, read_json, self_command, send_json, try_send_json};
 use crate::data_dir::replace_file;
 use crate::services::reserve_port;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::{BootTimer, boot_ms, millis};
+use crate::tasks::compose::{Ending, Order};
 use crate::tasks::log::LogWriter;
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
 use longshore_spawn::JoinSet;
@@ -40,6 +41,8 @@ const JOURNAL_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the remaining output. The pipes close immediately, unless the task has passed one to an
 /// unrelated process.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long after the deadline of a stop a project's launcher may still remove the containers.
+const REMOVAL_MARGIN_MS: u64 = 2000;
 /// How many times a pause repeats SIGSTOP to catch processes that were forked in the meantime.
 const MAX_PAUSE_ROUNDS: usize = 10;
 
@@ -66,6 +69,7 @@ pub(super) fn run(dir: &Path) -> io::Result<()> {
             cause: None,
             limits_warning: None,
             condition: Condition::Normal,
+            project: None,
             end: None,
         },
         desired: plan.desired,
@@ -78,6 +82,7 @@ pub(super) fn run(dir: &Path) -> io::Result<()> {
         paused: false,
         sent_signal: None,
         reported: None,
+        order: None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(guard.run());
@@ -104,8 +109,10 @@ struct Guard<'a> {
     paused: bool,
     /// The last signal sent to stop the task: SIGTERM, which stands for the configured stop signal, or SIGKILL.
     sent_signal: Option<Signal>,
-    /// The outcome that a project's launcher has sent, if it was read along with its conditions.
+    /// The outcome that a project's launcher has sent, if it was read along with its reports.
     reported: Option<RunOutcome>,
+    /// The last order sent to a project's launcher.
+    order: Option<Order>,
 }
 
 impl Guard<'_> {
@@ -126,8 +133,10 @@ impl Guard<'_> {
                     Some(RunOutcome::Exited { code, description, .. }) => {
                         RunOutcome::Exited { code, cause: self.status.cause, description }
                     }
-                    None if let Condition::Failed(description) = self.status.condition.clone() => {
-                        RunOutcome::Exited { code: Some(code), cause: self.status.cause, description }
+                    // The exit code is that of the launcher, and says nothing about the project.
+                    None if self.plan.project.is_some() => {
+                        let description = format!("its launcher has ended with code {code}");
+                        RunOutcome::Exited { code: None, cause: self.status.cause, description }
                     }
                     reported => reported.unwrap_or_else(|| self.describe_exit(code)),
                 }
@@ -227,7 +236,7 @@ impl Guard<'_> {
         let mut code = None;
         let mut oom_poll = interval(OOM_POLL_INTERVAL);
         let mut journal_poll = interval(JOURNAL_POLL_INTERVAL);
-        let mut is_launching = true;
+        let mut is_launching = self.plan.project.is_none();
         loop {
             while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                 if pid.as_raw_pid() == task {
@@ -248,12 +257,16 @@ impl Guard<'_> {
                     return Ok(code);
                 }
             }
-            let next_deadline = self.send_due_signals(task);
+            let next_deadline = if self.plan.project.is_some() {
+                self.send_order(task, &launcher)
+            } else {
+                self.send_due_signals(task)
+            };
             tokio::select! {
                 // At system shutdown the task gets SIGTERM too, and its exit code 0 must not count as completion.
                 biased;
                 _ = shutdown.recv() => {
-                    self.stop_within(millis(STOP_GRACE_PERIOD));
+                    self.stop_for_shutdown();
                     self.status.cause.get_or_insert(StopCause::Shutdown);
                     self.send_status();
                 }
@@ -269,7 +282,7 @@ impl Guard<'_> {
                     self.status.is_preparing = !has_started;
                     self.send_status();
                 }
-                Ok(Some(line)) = reports.next_line(), if !is_launching && self.plan.project.is_some() => self.handle_report(&line),
+                Ok(Some(line)) = reports.next_line(), if self.plan.project.is_some() => self.handle_report(&line),
                 accepted = listener.accept() => {
                     self.worker = accepted.ok().map(|(stream, _)| BufReader::new(stream).lines());
                     self.send_status();
@@ -281,21 +294,39 @@ impl Guard<'_> {
 
     /// Handles a line from a project's launcher.
     fn handle_report(&mut self, line: &str) {
-        let Ok(condition) = serde_json::from_str::<Condition>(line) else {
+        let Ok(report) = serde_json::from_str(line) else {
             self.reported = serde_json::from_str(line).ok();
             return;
         };
-        if let (Condition::Failed(_), Some(project)) = (&condition, &self.plan.project) {
-            self.stop_within(project.stop_timeout_ms);
-        }
-        self.status.condition = condition;
+        self.status.project = Some(report);
+        self.status.is_preparing = false;
         self.send_status();
     }
 
-    /// Stops the task without a command from the worker.
-    fn stop_within(&mut self, grace_ms: u64) {
+    /// Tells a project's launcher what is due, and returns the time of the next step.
+    fn send_order(&mut self, launcher_pid: i32, launcher: &UnixStream) -> Option<u64> {
+        let now = boot_ms();
+        let due = self.desired.stop.filter(|stop| stop.term <= now);
+        let ending =
+            due.map(|stop| if self.desired.keeps_containers { Ending::Release } else { Ending::TakeDown(stop.kill) });
+        let order = Order { paused: self.desired.paused, ending };
+        if self.order.replace(order) != Some(order) {
+            send_json(launcher, &order);
+        }
+        let Some(stop) = due else { return self.desired.stop.map(|stop| stop.term) };
+        let kill_at = stop.kill + REMOVAL_MARGIN_MS;
+        if kill_at <= now {
+            self.signal_all(launcher_pid, Signal::KILL);
+        }
+        (now < kill_at).then_some(kill_at)
+    }
+
+    /// Stops the task without a command from the worker. Docker stops a project's containers itself.
+    fn stop_for_shutdown(&mut self) {
         let term = boot_ms();
-        self.apply_desired(DesiredState { stop: Some(Deadlines { term, kill: term + grace_ms }), ..self.desired });
+        let stop = Some(Deadlines { term, kill: term + millis(STOP_GRACE_PERIOD) });
+        let keeps_containers = self.desired.keeps_containers || self.desired.stop.is_none();
+        self.apply_desired(DesiredState { stop, keeps_containers, ..self.desired });
     }
 
     fn handle_message(&mut self, message: WorkerMessage) {
@@ -316,7 +347,8 @@ impl Guard<'_> {
         self.status.lease = lease;
         self.status.lease_length = lease_length;
         let stop = desired.stop.map(|stop| stop.earliest(self.desired.stop)).or(self.desired.stop);
-        self.desired = DesiredState { lease, lease_length, stop, ..desired };
+        let keeps_containers = if desired.stop.is_some() { desired } else { self.desired }.keeps_containers;
+        self.desired = DesiredState { lease, lease_length, stop, keeps_containers, ..desired };
     }
 
     fn is_lease_expired(&self, now: u64) -> bool {
@@ -458,9 +490,8 @@ impl Guard<'_> {
     }
 
     fn send_status(&mut self) {
-        if let Some(worker) = &mut self.worker {
-            send_json(worker.get_ref().get_ref(), &self.status);
-        }
+        // A worker that has missed a status connects again, and gets the latest.
+        self.worker.take_if(|worker| !try_send_json(worker.get_ref().get_ref(), &self.status));
     }
 
     fn save_status(&self) -> io::Result<()> {
@@ -468,8 +499,8 @@ impl Guard<'_> {
     }
 }
 
-/// Waits for the launcher's result. A successful `exec` closes the socket, and a started container or project is
-/// reported as a JSON string. Anything else is an error, which is left in the socket and read when the run has exited.
+/// Waits for the launcher's result. A successful `exec` closes the socket, and a started container is reported as a
+/// JSON string. Anything else is an error, which is left in the socket and read when the run has exited.
 async fn has_started(launcher: &UnixStream, plan: &RunPlan) -> bool {
     let mut first = [0];
     let peek = || Ok(rustix::net::recv(launcher, &mut first, rustix::net::RecvFlags::PEEK)?.0);

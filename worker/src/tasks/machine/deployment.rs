@@ -7,11 +7,12 @@ use super::environment::Observations;
 use super::preparation::Preparation;
 use super::trial::RunTimers;
 use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
-use longshore_wire::data::DataSpec;
+use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::data::{DataSpec, is_default};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE, Trial, WaveWait, Window};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The additional state of a task whose latest command was a deployment. It is stored in `task.json`, so no serialized
 /// name may change.
@@ -53,6 +54,12 @@ pub(super) struct DeploymentState {
     pub(super) is_new: bool,
     /// Whether any run of the active specification has been ready.
     pub(super) has_been_ready: bool,
+    /// The services of a Compose project that were failing before a change, and so do not count against it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) excused_services: BTreeSet<String>,
+    /// Whether `task restart` has yet to replace all containers of a Compose project.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) must_replace_containers: bool,
     /// The preparation of the active specification. See [`TaskMachine::must_prepare_active`].
     #[serde(skip)]
     pub(super) preparation: Preparation,
@@ -147,7 +154,9 @@ impl TaskMachine {
         if self.spec.secrets != previous_secrets {
             self.retry_with_new_secrets(now);
         }
-        if self.deployment.as_ref().is_some_and(|state| restart_revision > state.started_revision) {
+        if let Some(state) = self.deployment.as_mut().filter(|state| restart_revision > state.started_revision) {
+            // A rollout that restarts a task to judge it anew also requests the specification again.
+            state.must_replace_containers |= self.spec.runtime == COMPOSE_RUNTIME && restart_revision > state.attempt;
             self.restart(RestartReason::Deployment, now);
         }
     }

@@ -3,10 +3,11 @@
 
 use super::delivery::Damper;
 use super::losses::TROY_RUNTIME;
+use super::project::ProjectState;
 use crate::socket::Partitions;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::millis;
-use crate::tasks::guard::{Deadlines, DesiredState, Lease, ServiceCrashes, StopCause};
+use crate::tasks::guard::{Deadlines, DesiredState, Lease, StopCause};
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::EventLosses;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
@@ -111,8 +112,8 @@ pub(crate) struct Run {
     pub(crate) render_error: Option<String>,
     /// Names the limits that the guard cannot enforce.
     pub(crate) limits_warning: Option<String>,
-    /// The crashes of services that a Compose project has outlived.
-    pub(super) crashes: ServiceCrashes,
+    /// Set once the launcher of a Compose project has reported to this worker process.
+    pub(super) project: Option<ProjectState>,
 }
 
 impl Run {
@@ -139,7 +140,7 @@ impl Run {
             throughput: Damper::default(),
             render_error: None,
             limits_warning: None,
-            crashes: ServiceCrashes::default(),
+            project: None,
         }
     }
 
@@ -157,9 +158,9 @@ impl Run {
         now.saturating_sub(self.launched_at)
     }
 
-    /// Returns when the run will have gone without a failure for `stable_run_ms`.
+    /// Returns when the run will have lasted for `stable_run_ms`.
     pub(super) fn stable_at(&self, stable_run_ms: u64) -> u64 {
-        self.launched_at.max(self.crashes.at).saturating_add(stable_run_ms)
+        self.launched_at.saturating_add(stable_run_ms)
     }
 
     /// Whether the run must not execute twice, because it is scheduled or never restarts. It is not restarted for new
@@ -175,7 +176,8 @@ impl Run {
     /// Returns the desired state to send to the run's guard.
     pub(in crate::tasks) fn desired_state(&self) -> DesiredState {
         let stop = self.pending_stop.map(|pending_stop| pending_stop.deadlines);
-        DesiredState { stop, paused: self.spec.paused, ready: self.ready, ..DesiredState::default() }
+        let keeps_containers = self.keeps_containers();
+        DesiredState { stop, paused: self.spec.paused, ready: self.ready, keeps_containers, ..DesiredState::default() }
             .with_lease(self.lease)
     }
 
@@ -331,9 +333,9 @@ impl Run {
             (_, Some(StopReason::Failure)) => (TaskState::Stopping, self.failure.as_deref()),
             (Some(_), _) | (_, Some(_)) => (TaskState::Stopping, None),
             _ if self.spec.paused => (TaskState::Paused, None),
-            _ if self.crashes.is_recovering => (TaskState::Starting, Some(&self.crashes.message)),
+            _ if let Some(state) = self.project_state() => state,
             _ if !self.has_passed() => (TaskState::Starting, self.health_wait_reason.as_deref()),
-            _ if self.ready => (TaskState::Running, None),
+            _ if self.ready => (TaskState::Running, self.project.as_ref().and_then(ProjectState::failure)),
             _ if self.spec.settings.ready == Ready::Socket => {
                 (TaskState::Starting, Some("waiting for the task to call POST /v1/ready"))
             }

@@ -6,7 +6,7 @@ use super::delivery::{Damper, Throughput};
 use super::deployment::DeploymentState;
 use super::run::{PendingStop, StopReason};
 use super::{EventLosses, Evidence, Run, RunHistory, TaskMachine, TotalLosses};
-use crate::tasks::guard::{Deadlines, ServiceCrashes, StopCause};
+use crate::tasks::guard::{Deadlines, StopCause};
 use longshore_wire::StatusMessage;
 use longshore_wire::data::is_default;
 use longshore_wire::health::HealthStatus;
@@ -150,6 +150,7 @@ impl From<TaskMachine> for StoredTask {
             lease: _,
             adoptable_revision: _,
             deployment: _,
+            remains: _,
         } = machine;
         let RunHistory {
             result,
@@ -255,7 +256,7 @@ impl From<Run> for StoredRun {
             is_check_failing: _,
             health_wait_reason: _,
             health_check_error: _,
-            crashes: _,
+            project: _,
         }: Run,
     ) -> Self {
         let pending_stop =
@@ -322,7 +323,7 @@ impl From<StoredRun> for Run {
             is_check_failing: false,
             health_wait_reason: None,
             health_check_error: None,
-            crashes: ServiceCrashes::default(),
+            project: None,
         }
     }
 }

@@ -3,12 +3,15 @@
 use super::deployment::{RestartReason, missing_secret};
 use super::preparation::Preparation;
 use super::{Run, TaskMachine};
+use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::deployment::WaveWait;
 use longshore_wire::task::TaskSpec;
 
 /// A process is stopped only for a specification that was prepared this recently. While a specification waits for its
-/// window, its image may be pruned or its archive damaged.
+/// window, its archive may be damaged.
 const MAX_PREPARATION_AGE_MS: u64 = 600_000;
+/// The same for a specification with images. No container uses them yet, so any prune removes them.
+const MAX_IMAGE_PREPARATION_AGE_MS: u64 = 2000;
 
 /// What keeps a prepared specification from becoming the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +33,7 @@ impl TaskMachine {
         // This comes first, because it discards a preparation whose archive has been lost since.
         self.update_preparations(now);
         if !self.stop_requested {
+            self.judge_project(now);
             self.advance_trial(now);
             self.advance_staged(now);
             self.replace_outdated_run(now);
@@ -51,7 +55,8 @@ impl TaskMachine {
         let state = self.deployment.as_ref()?;
         let is_window_open = state.window.is_none() || state.observed.window_state().is_some_and(|state| state.is_open);
         let cannot_start = self.run.is_none() && !self.is_finished() && !self.has_inputs(&self.spec);
-        let is_working = !state.is_new && !cannot_start && !self.verdict().is_persistent();
+        let is_broken = self.verdict().is_persistent() && !self.run.as_ref().is_some_and(Run::has_working_service);
+        let is_working = !state.is_new && !cannot_start && !is_broken;
         let waits_for_wave = match state.wave_wait {
             WaveWait::Never => false,
             WaveWait::WhileConnected => state.observed.offline_at().is_none_or(|time| now < time),
@@ -83,7 +88,9 @@ impl TaskMachine {
                 self.activate_equivalent();
             }
         } else if is_open && let Some(prepared_at) = staged.preparation.prepared_at {
-            if self.run.is_some() && now > prepared_at + MAX_PREPARATION_AGE_MS {
+            let has_images = staged.spec.runtime == COMPOSE_RUNTIME || staged.spec.settings.image.is_some();
+            let max_age_ms = if has_images { MAX_IMAGE_PREPARATION_AGE_MS } else { MAX_PREPARATION_AGE_MS };
+            if self.run.is_some() && now > prepared_at + max_age_ms {
                 staged.preparation.invalidate();
             } else {
                 self.switch(now);

@@ -70,7 +70,7 @@ impl TaskMachine {
         }
         let previous = std::mem::take(&mut state.timers);
         match run.state().0 {
-            TaskState::Running if run.is_confirmed && !run.is_orphan() => {
+            TaskState::Running if run.is_confirmed && !run.is_orphan() && !run.has_service_in_trouble() => {
                 let ready_since = previous.ready_since.unwrap_or(now);
                 state.timers.ready_since = Some(ready_since);
                 state.has_been_ready = true;

@@ -1,12 +1,13 @@
 //! Judges whether the task works. The local rollback, the window and the cluster all go by this verdict.
 
 use super::{Run, StopReason, TaskMachine};
-use crate::tasks::guard::{RunOutcome, ServiceCrashes, StopCause};
+use crate::tasks::guard::{RunOutcome, StopCause};
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, UNKNOWN_TIME_ZONE_REASON};
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, Course, Lifetime, STABLE_RUN_MS, Verdict};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// What the runs of an attempt have shown. It is stored in `task.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +21,10 @@ pub(super) struct Evidence {
     /// How often the machine or the worker has gone down before any run was healthy.
     #[serde(skip_serializing_if = "is_default")]
     interruptions: u32,
-    /// How many of the current run's [`ServiceCrashes`] have been counted, so that a restarted worker skips them.
+    /// How many failures of each service of the current run have been counted, so that a restarted worker skips them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) service_failures: BTreeMap<String, u32>,
+    /// The same for all services together, under a guard of release 0.6.0.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) service_crashes: u32,
 }
@@ -51,6 +55,7 @@ impl TaskMachine {
         let ends_itself =
             history.evidence.has_been_healthy && matches!(history.evidence.failure, Some((Cause::Exited, _)));
         let course = match history.failures {
+            _ if let Some(course) = self.run.as_ref().and_then(Run::project_course) => course,
             CRASH_LOOP_FAILURES.. if !ends_itself => Course::Persistent,
             0 => Course::Recovered,
             1 if is_ready => Course::Recovered,
@@ -75,7 +80,10 @@ impl TaskMachine {
 
     /// Says how the task differs from its specification, without having failed.
     pub(super) fn impairment(&self) -> Option<String> {
-        let of_run = self.run.iter().flat_map(|run| [run.render_error.clone(), run.limits_warning.clone()]);
+        let of_run = self.run.iter().flat_map(|run| {
+            let of_project = run.project.as_ref().and_then(|project| project.impairment.clone());
+            [run.render_error.clone(), run.limits_warning.clone(), of_project]
+        });
         let parts: Vec<String> =
             of_run.chain([self.hung_run_warning(), self.clock_warning(), self.time_zone_warning()]).flatten().collect();
         (!parts.is_empty()).then(|| parts.join("; "))
@@ -144,28 +152,6 @@ impl TaskMachine {
         };
         self.history.evidence.failure = Some(failure);
         true
-    }
-
-    /// Judges each new crash of a project's service like that of a process, although the run continues.
-    pub(in crate::tasks) fn record_crashes(&mut self, crashes: ServiceCrashes, now: u64) {
-        let is_on_trial = self.pending_trial().is_some();
-        let Some(run) = self.run.as_mut().filter(|run| run.stop_reason().is_none() && run.cause.is_none()) else {
-            return;
-        };
-        let history = &mut self.history;
-        let new = crashes.count.saturating_sub(history.evidence.service_crashes);
-        history.evidence.service_crashes = crashes.count;
-        // A scheduled run is judged by its outcome alone.
-        if new > 0 && run.spec.settings.schedule.is_none() {
-            if is_on_trial {
-                return run.fail(crashes.message, now);
-            }
-            history.failures = history.failures.saturating_add(new);
-            history.restarts = history.restarts.saturating_add(new);
-            history.message = None;
-            history.evidence.failure = Some((Cause::Crashed, crashes.message.clone()));
-        }
-        run.crashes = crashes;
     }
 
     /// Why the worker has stopped a run as failed.

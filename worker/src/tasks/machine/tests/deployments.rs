@@ -1,5 +1,6 @@
 //! Tests of deployments: staging, gates and the task file.
 
+mod projects;
 mod secrets;
 mod trials;
 

@@ -1,7 +1,6 @@
 //! Tests of the trial and the local rollback.
 
 use super::*;
-use crate::tasks::guard::ServiceCrashes;
 use crate::tasks::machine::HealthVerdict;
 use longshore_wire::deployment::Trial;
 use longshore_wire::health::{HealthCheck, Probe};
@@ -125,56 +124,21 @@ fn version_whose_machine_goes_down_three_times_is_rolled_back() {
 }
 
 impl Site {
-    /// Reports that the services of the current run have now crashed `count` times.
-    fn crash_service(&mut self, count: u32) {
-        let message = "service 'web' exited with code 3".to_owned();
-        self.machine.record_crashes(ServiceCrashes { count, message, at: self.now, is_recovering: false }, self.now);
-        self.settle();
-    }
-
     fn course(&self) -> Option<Course> {
         self.progress().verdict?.fault().map(|fault| fault.course)
     }
 }
 
 #[test]
-fn service_that_crashes_has_the_verdict_of_a_process_that_crashes() {
-    let [mut process, mut project] = [1, 1].map(|version| Site::running(deployment(version, 1)));
+fn process_that_keeps_crashing_is_a_persistent_fault_until_it_is_stable() {
+    let mut site = Site::running(deployment(1, 1));
     for (count, course) in [(1, Course::Recovered), (2, Course::Retrying), (3, Course::Persistent)] {
-        process.exit(3);
-        project.crash_service(count);
-        for site in [&mut process, &mut project] {
-            site.wait(40_000);
-            assert_eq!((site.course(), site.status().restarts), (Some(course), count));
-        }
+        site.exit(3);
+        site.wait(40_000);
+        assert_eq!((site.course(), site.status().restarts), (Some(course), count));
     }
-    for site in [&mut process, &mut project] {
-        site.wait(30_000);
-        assert_eq!(site.course(), Some(Course::Recovered));
-    }
-    assert_eq!(project.starts, [1]);
-}
-
-#[test]
-fn crash_of_a_service_is_counted_once_and_in_each_run() {
-    let mut site = Site::running(deployment(1, 1));
-    site.crash_service(1);
-    site.machine = reload(&site.machine);
-    site.crash_service(1);
-    assert_eq!(site.status().restarts, 1);
-    site.exit(1);
-    site.wait(5000);
-    site.crash_service(1);
-    assert_eq!(site.status().restarts, 3);
-}
-
-#[test]
-fn version_whose_service_crashes_on_trial_is_rolled_back() {
-    let mut site = Site::running(deployment(1, 1));
-    site.deploy(on_trial(deployment(2, 5)));
-    site.wait(5000);
-    site.crash_service(1);
-    assert_eq!((site.phase(), &site.starts[..]), (Some(Phase::RolledBack), &[1, 2, 1][..]));
+    site.wait(30_000);
+    assert_eq!(site.course(), Some(Course::Recovered));
 }
 
 const MINUTE_MS: u64 = 60_000;

@@ -5,7 +5,7 @@ use serde_json::json;
 
 /// A registry user name and password. It does not implement `Debug`, so that it cannot be logged.
 #[derive(Clone)]
-pub(in crate::tasks) struct RegistryLogin {
+pub(crate) struct RegistryLogin {
     user: String,
     password: String,
 }
@@ -13,10 +13,10 @@ pub(in crate::tasks) struct RegistryLogin {
 impl RegistryLogin {
     /// The variable that carries the login to the launcher. It is passed like a rendered variable, so it never appears
     /// in a plan on disk. The container does not receive it.
-    pub(in crate::tasks) const ENV_VAR: &str = "LONGSHORE_REGISTRY_LOGIN";
+    pub(crate) const ENV_VAR: &str = "LONGSHORE_REGISTRY_LOGIN";
 
     /// Parses `USER:PASSWORD`. The password may contain colons and newlines, as a JSON key file does.
-    pub(in crate::tasks) fn parse(value: &str) -> Option<Self> {
+    pub(crate) fn parse(value: &str) -> Option<Self> {
         let (user, password) = value.split_once(':')?;
         if user.is_empty() || password.is_empty() {
             return None;
@@ -25,7 +25,7 @@ impl RegistryLogin {
     }
 
     /// Returns the value of `X-Registry-Auth`. The engine silently ignores a login in another base64 alphabet.
-    pub(super) fn header(&self) -> String {
+    pub(crate) fn header(&self) -> String {
         BASE64_URL_SAFE.encode(json!({"username": self.user, "password": self.password}).to_string())
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the command of `longshore task exec` inside a running container.
 
 use super::output::OutputDecoder;
-use super::{Container, ENGINE_TIMEOUT, Engine, Error, block_on};
+use super::{ENGINE_TIMEOUT, Engine, Error, block_on};
 use crate::tasks::process::{Process, has_env, pids_with_argument, read_live, signal_process};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
@@ -50,16 +50,10 @@ enum ExecState {
     Exited(u8),
 }
 
-impl Container {
-    pub(in crate::tasks) async fn create_exec(&self, request: &ShellRequest) -> io::Result<Option<ContainerExec>> {
-        self.engine.create_shell(&self.name, request).await
-    }
-}
-
 impl Engine {
     /// Prepares a command with the container's user, directory and environment. Returns `None` if the container is
     /// paused or not running, as while its image is pulled.
-    pub(super) async fn create_shell(
+    pub(crate) async fn create_shell(
         &self,
         container: &str,
         request: &ShellRequest,
@@ -86,7 +80,7 @@ impl Engine {
 }
 
 impl ContainerExec {
-    pub(in crate::tasks) async fn start(&self) -> io::Result<Attachment> {
+    pub(crate) async fn start(&self) -> io::Result<Attachment> {
         let (output, input) = tokio::io::split(self.engine.start_exec(&self.id).await?);
         let output = FramedRead::new(output, OutputDecoder::default()).filter_map(|chunk| async {
             match chunk {
@@ -98,13 +92,13 @@ impl ContainerExec {
         Ok((Box::pin(input), output.boxed()))
     }
 
-    pub(in crate::tasks) async fn resize(&self, size: WindowSize) -> io::Result<()> {
+    pub(crate) async fn resize(&self, size: WindowSize) -> io::Result<()> {
         self.engine.post(&format!("/exec/{}/resize?h={}&w={}", self.id, size.rows, size.columns)).call().await?;
         Ok(())
     }
 
     /// Waits until the command's process has exited.
-    pub(in crate::tasks) async fn wait(&self) -> io::Result<()> {
+    pub(crate) async fn wait(&self) -> io::Result<()> {
         if let Some(process) = self.find_process().await? {
             process.wait_for_exit().await;
         }
@@ -112,7 +106,7 @@ impl ContainerExec {
     }
 
     /// Returns the exit code, which the engine records shortly after the exit.
-    pub(in crate::tasks) async fn exit_code(&self) -> io::Result<u8> {
+    pub(crate) async fn exit_code(&self) -> io::Result<u8> {
         let polling = async {
             loop {
                 if let ExecState::Exited(code) = self.inspect().await? {
@@ -127,7 +121,7 @@ impl ContainerExec {
     }
 
     /// Sends SIGHUP directly, because the engine cannot signal an exec. Blocks.
-    pub(in crate::tasks) fn hang_up(&self) -> io::Result<()> {
+    pub(crate) fn hang_up(&self) -> io::Result<()> {
         block_on(async {
             if let Some(process) = timeout(ENGINE_TIMEOUT, self.find_process()).await?? {
                 process.hang_up();
@@ -178,19 +172,19 @@ impl ContainerExec {
 
 impl Engine {
     /// Prepares a command in a container, and returns its id.
-    pub(super) async fn create_exec(&self, container: &str, config: Value) -> Result<String, Error> {
+    pub(crate) async fn create_exec(&self, container: &str, config: Value) -> Result<String, Error> {
         let created = self.post(&format!("/containers/{container}/exec")).json(config).call().await?;
         created["Id"].as_str().map(str::to_owned).ok_or_else(|| Error::other("the Docker engine returned no id"))
     }
 
-    pub(super) async fn start_exec(&self, id: &str) -> Result<TokioIo<Upgraded>, Error> {
+    pub(crate) async fn start_exec(&self, id: &str) -> Result<TokioIo<Upgraded>, Error> {
         // Without `Tty` in this request, Docker also frames a terminal's output.
         self.post(&format!("/exec/{id}/start")).json(json!({"Detach": false, "Tty": false})).upgrade().await
     }
 
     /// Releases a command that has exited or was killed. Podman would keep two `conmon` processes for five minutes,
     /// which only wait to do this. Docker has no such route, and nothing to release.
-    pub(super) async fn remove_exec(&self, id: &str) {
+    pub(crate) async fn remove_exec(&self, id: &str) {
         let request = self.post(&format!("/v4.0.0/libpod/exec/{id}/remove")).json(json!({"Force": true}));
         if request.timeout(REMOVE_TIMEOUT).call().await.is_ok() {
             let monitors = pids_with_argument(id).into_iter().filter(|pid| read_live(*pid, "comm") == b"conmon\n");
@@ -198,7 +192,7 @@ impl Engine {
         }
     }
 
-    pub(super) async fn inspect_exec(&self, id: &str) -> Result<Value, Error> {
+    pub(crate) async fn inspect_exec(&self, id: &str) -> Result<Value, Error> {
         self.get(&format!("/exec/{id}/json")).call().await
     }
 }

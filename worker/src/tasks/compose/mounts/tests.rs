@@ -2,6 +2,7 @@
 
 use super::*;
 use longshore_archive::{Limits, PackOptions, pack, unpack};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// A data directory, and the versions of an app that run on it.
@@ -35,13 +36,14 @@ impl Fixture {
 
     /// Redirects a service with these mounts, whose image has a `VOLUME`, and creates its directories.
     fn start(&self, app: &Path, mounts: Value) -> Result<Value, String> {
-        let mut model =
+        let model =
             json!({"services": {"db": {"volumes": mounts}}, "volumes": {"rows": {}, "nas": {"external": true}}});
-        let images = [("db".to_owned(), (String::new(), json!({"Config": {"Volumes": {"/var/lib": {}}}})))].into();
+        let mut model = Model::parse(model)?;
+        let images = [("db".to_owned(), json!({"Config": {"Volumes": {"/var/lib": {}}}}))].into();
         let env = vec![("LONGSHORE_DATA".to_owned(), self.data().into())];
         let launch = LaunchSpec { dir: app.to_owned(), env, ..LaunchSpec::default() };
-        Mounts::redirect(&mut model, &images, "p", &launch)?.create()?;
-        Ok(model)
+        Mounts::redirect(&mut model, &images, "p", &launch, Content::new(self.0.path(), "salt"))?.create()?;
+        Ok(serde_json::to_value(model).unwrap())
     }
 }
 
@@ -49,6 +51,10 @@ impl Drop for Fixture {
     fn drop(&mut self) {
         longshore_archive::remove(&self.0.path().join("archives")).unwrap();
     }
+}
+
+fn path(value: &Value) -> Option<PathBuf> {
+    value.as_str().map(PathBuf::from)
 }
 
 fn bind(source: PathBuf, read_only: bool) -> Value {
@@ -67,8 +73,9 @@ fn what_a_project_writes_is_in_the_data_directory_and_the_rest_is_the_versions()
     let found: Vec<_> =
         (0..6).map(|index| (path(&mounts[index]["source"]).unwrap(), mounts[index]["read_only"] == true)).collect();
     let in_data = |path: &str| data.join("binds").join(path);
-    let expected =
-        [in_data("data"), in_data("data/seed"), in_data("new"), app.join("conf"), app.join("page"), "/etc".into()];
+    let (conf, page) = (found[3].0.clone(), found[4].0.clone());
+    assert!(conf.join("a").is_file() && page.is_file() && !conf.starts_with(&app));
+    let expected = [in_data("data"), in_data("data/seed"), in_data("new"), conf, page, "/etc".into()];
     assert_eq!(found, Vec::from_iter(expected.into_iter().zip([false, true, false, true, true, false])));
     assert_eq!(fs::read_to_string(in_data("data/seed")).unwrap(), "1");
     let device = |key: &str| path(&model["volumes"][key]["driver_opts"]["device"]).filter(|dir| dir.is_dir());
@@ -105,4 +112,20 @@ fn a_source_that_is_a_link_or_outside_the_app_is_refused() {
     std::os::unix::fs::symlink(elsewhere.path(), fixture.data().join("volumes")).unwrap();
     assert!(fixture.start(&app, json!([])).unwrap_err().contains("'volumes' is a symbolic link"));
     assert!(!elsewhere.path().join("rows").exists());
+}
+
+#[test]
+fn read_only_content_keeps_its_path_until_it_changes() {
+    let fixture = Fixture::new();
+    let source = |files: &[(&str, &str)]| {
+        let app = fixture.version(files);
+        let model = fixture.start(&app, json!([bind(app.join("conf"), true)])).unwrap();
+        longshore_archive::remove(&app).unwrap();
+        path(&model["services"]["db"]["volumes"][0]["source"]).unwrap()
+    };
+    let first = source(&[("conf/a", "1"), ("other", "1")]);
+    assert_eq!(source(&[("conf/a", "1"), ("other", "2")]), first);
+    assert_ne!(source(&[("conf/a", "2")]), first);
+    assert_ne!(source(&[("conf/b", "1")]), first);
+    assert_eq!(fs::read_to_string(first.join("a")).unwrap(), "1");
 }

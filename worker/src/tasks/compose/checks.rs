@@ -1,10 +1,12 @@
 //! Finds the reasons for which `compose up` would fail, while the previous version still runs.
 
-use super::{PROJECT_LABEL, Predecessor, Project, path, text};
+use super::model::{Model, Service, Text};
+use super::{Predecessor, Project};
 use crate::services::RunEndpoints;
-use crate::tasks::docker::elements;
-use longshore_archive::compose::{entries, items};
+use crate::tasks::engine::{PROJECT_LABEL, elements};
+use longshore_archive::compose::{PROVIDER_REFUSAL, items};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 
@@ -17,23 +19,20 @@ struct Published {
 }
 
 impl Published {
-    fn new(ip: &Value, port: Option<u16>, protocol: &Value) -> Option<Self> {
-        let ip = ip.as_str().and_then(|ip| ip.parse().ok()).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+    fn new(ip: &str, port: Option<u16>, protocol: &str) -> Option<Self> {
+        let ip = ip.parse().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         Some(Self { ip, port: port.filter(|port| *port != 0)?, is_udp: protocol == "udp" })
     }
 
     /// Returns the fixed ports of a service. From a range, the engine chooses a free one.
-    fn of_service(service: &Value) -> impl Iterator<Item = Self> {
-        items(&service["ports"]).iter().filter_map(|port| {
-            let number = port["published"].as_str().and_then(|text| text.parse().ok());
-            Self::new(&port["host_ip"], number, &port["protocol"])
-        })
+    fn of_service(service: &Service) -> impl Iterator<Item = Self> {
+        service.ports.iter().filter_map(|port| Self::new(&port.host_ip, port.published.parse().ok(), &port.protocol))
     }
 
     fn of_container(container: &Value) -> impl Iterator<Item = Self> {
         elements(&container["Ports"]).iter().filter_map(|port| {
             let number = port["PublicPort"].as_u64().and_then(|number| number.try_into().ok());
-            Self::new(&port["IP"], number, &port["Type"])
+            Self::new(port["IP"].as_str().unwrap_or_default(), number, port["Type"].as_str()?)
         })
     }
 
@@ -49,10 +48,13 @@ impl Published {
     }
 }
 
-/// Checks the model against the flow's `serves` and `uses`.
-pub(super) fn check_services(model: &Value, endpoints: &RunEndpoints) -> Result<(), String> {
-    let services = || entries(&model["services"]);
-    if let Some((name, _)) = services().find(|(_, service)| service["network_mode"] == "host") {
+/// Checks that each service is a container, and the model against the flow's `serves` and `uses`.
+pub(super) fn check_services(model: &Model, endpoints: &RunEndpoints) -> Result<(), String> {
+    let services = || model.services.iter();
+    if let Some((name, _)) = services().find(|(_, service)| !service.get("provider").is_null()) {
+        return Err(format!("service '{name}' {PROVIDER_REFUSAL}"));
+    }
+    if let Some((name, _)) = services().find(|(_, service)| service.network_mode.as_deref() == Some("host")) {
         if endpoints.uses.is_empty() {
             return Ok(());
         }
@@ -76,30 +78,48 @@ pub(super) fn check_services(model: &Value, endpoints: &RunEndpoints) -> Result<
 }
 
 /// Checks that the machine has what the model refers to, and that its ports and names are free.
-pub(super) async fn check_machine(model: &Value, project: &Project, predecessor: Predecessor) -> Result<(), String> {
-    for kind in ["volumes", "networks"] {
-        for (key, external) in entries(&model[kind]).filter(|(_, definition)| definition["external"] == true) {
-            let name = text(&external["name"]).unwrap_or_else(|| key.clone());
+pub(super) async fn check_machine(model: &Model, project: &Project, predecessor: Predecessor) -> Result<(), String> {
+    project.check_subnets(model)?;
+    for (kind, definitions) in [("volumes", &model.volumes), ("networks", &model.networks)] {
+        for (key, name) in definitions.iter().filter(|(_, it)| it.external).map(|(key, it)| (key, &it.name.0)) {
             if project.engine.get(&format!("/{kind}/{name}")).call().await.is_err_and(|error| error.is_not_found()) {
                 return Err(format!("{kind}.{key} is external, but this machine's engine has no '{name}'"));
             }
         }
     }
-    for kind in ["secrets", "configs"] {
+    for (kind, definitions) in [("secrets", &model.secrets), ("configs", &model.configs)] {
+        let is_missing = |file: &Text| !file.as_path().exists() && !project.content().holds(file.as_path());
         if let Some((key, _)) =
-            entries(&model[kind]).find(|(_, definition)| path(&definition["file"]).is_some_and(|file| !file.exists()))
+            definitions.iter().find(|(_, definition)| definition.file.as_ref().is_some_and(is_missing))
         {
             return Err(format!("the file of {kind}.{key} does not exist"));
         }
     }
+    let mut obstacles = find_obstacles(model, project, predecessor).await?;
+    if !obstacles.is_empty() {
+        // A service that cannot start now, as while its device is unplugged, holds back no change of the others.
+        for container in project.containers().await?.iter().filter(|it| !it.state.error.is_empty()) {
+            obstacles.remove(container.service());
+        }
+    }
+    obstacles.pop_first().map_or(Ok(()), |(name, obstacle)| Err(format!("service '{name}': {obstacle}")))
+}
+
+/// Returns why each service cannot start on this machine, if it cannot.
+pub(super) async fn find_obstacles(
+    model: &Model,
+    project: &Project,
+    predecessor: Predecessor,
+) -> Result<BTreeMap<String, String>, String> {
     let listed = project.engine.get("/containers/json?all=true").call().await?;
     let (own, others): (Vec<&Value>, Vec<&Value>) =
         elements(&listed).iter().partition(|container| container["Labels"][PROJECT_LABEL] == project.name);
     let has_unknown_ports = predecessor == Predecessor::Process
         || own.iter().any(|container| container["HostConfig"]["NetworkMode"] == "host");
     let mut claimed: Vec<(&String, Published)> = Vec::new();
-    for (name, service) in entries(&model["services"]) {
-        check_service(service, &others).map_err(|reason| format!("service '{name}': {reason}"))?;
+    let mut obstacles = BTreeMap::new();
+    for (name, service) in &model.services {
+        obstacles.extend(check_service(service, project, &others).err().map(|reason| (name.clone(), reason)));
         for port in Published::of_service(service) {
             let publishes = |container: &&&Value| Published::of_container(container).any(|other| other.overlaps(port));
             let rival = claimed.iter().find(|(other, claim)| *other != name && claim.overlaps(port));
@@ -114,15 +134,15 @@ pub(super) async fn check_machine(model: &Value, project: &Project, predecessor:
                     continue;
                 }
             };
-            return Err(format!("service '{name}': port {} is in use by {holder}", port.port));
+            obstacles.insert(name.clone(), format!("port {} is in use by {holder}", port.port));
         }
     }
-    Ok(())
+    Ok(obstacles)
 }
 
 /// Checks a service's devices, mounts and name. `others` are the containers outside the project.
-fn check_service(service: &Value, others: &[&Value]) -> Result<(), String> {
-    for device in items(&service["devices"]) {
+fn check_service(service: &Service, project: &Project, others: &[&Value]) -> Result<(), String> {
+    for device in items(service.get("devices")) {
         // Older releases of Compose keep the short syntax. A device that is not a path is the engine's to resolve.
         let source = device["source"].as_str().or_else(|| device.as_str()?.split(':').next());
         if let Some(source) = source.filter(|source| source.starts_with('/') && !std::path::Path::new(source).exists())
@@ -130,11 +150,12 @@ fn check_service(service: &Value, others: &[&Value]) -> Result<(), String> {
             return Err(format!("this machine has no device {source}"));
         }
     }
-    let required = items(&service["volumes"]).iter().filter(|mount| mount["bind"]["create_host_path"] == false);
-    if let Some(source) = required.filter_map(|mount| path(&mount["source"])).find(|source| !source.exists()) {
+    let required = service.volumes.iter().filter(|mount| mount.bind["create_host_path"] == false);
+    let mut sources = required.filter_map(|mount| mount.source.as_ref().map(Text::as_path));
+    if let Some(source) = sources.find(|source| !source.exists() && !project.content().holds(source)) {
         return Err(format!("the mount source {} does not exist", source.display()));
     }
-    match service["container_name"].as_str() {
+    match service.container_name.as_deref() {
         Some(name) if others.iter().any(|container| container_name(container) == name) => {
             Err(format!("another container is named '{name}'; remove it, or the service's `container_name`"))
         }

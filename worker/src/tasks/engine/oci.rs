@@ -9,14 +9,14 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
 use std::path::Path;
 
-pub(super) const INDEX_FILE: &str = "index.json";
+pub(crate) const INDEX_FILE: &str = "index.json";
 /// The file's index may lead to an index of platforms, and that one to the image's manifest.
 const MAX_INDEX_DEPTH: usize = 2;
 /// This machine's CPU, as images name it.
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 /// Returns the image for this machine as an element of `manifest.json`.
-pub(super) fn list_images(saved: &File) -> io::Result<Vec<Value>> {
+pub(crate) fn list_images(saved: &File) -> io::Result<Vec<Value>> {
     let mut document = read_json(saved, INDEX_FILE)?;
     for _ in 0..MAX_INDEX_DEPTH {
         // An attestation has the architecture `unknown`.

@@ -7,12 +7,13 @@
 //! Every local user and every other container can connect to the gateway's address, so a client must have the address
 //! of one of the project's containers. The worker accepts the launcher by its uid.
 
-use super::Project;
-use crate::tasks::docker::{Engine, elements, query_blocking};
+use super::{Project, logs};
+use crate::tasks::engine::{Engine, elements, query_blocking};
+use crate::tasks::guard::RunPlan;
 use longshore_archive::compose::entries;
 use longshore_spawn::JoinSet;
 use rustix::net::sockopt::set_socket_linger;
-use std::io::{self, Write as _};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
@@ -32,7 +33,7 @@ impl Engine {
     }
 
     /// Returns the machine's address on the default bridge, which containers reach from any bridge network.
-    pub(super) async fn gateway(&self) -> Result<IpAddr, String> {
+    async fn gateway(&self) -> Result<IpAddr, String> {
         let needs = "`uses` needs the default bridge of a Docker engine that runs as root";
         let bridge = self.get("/networks/bridge").call().await.map_err(|error| format!("{needs}: {error}"))?;
         let gateway = elements(&bridge["IPAM"]["Config"]).iter().find_map(|range| match range["Gateway"].as_str() {
@@ -49,8 +50,19 @@ impl Engine {
     }
 }
 
-/// Relays the connections to one port, until the future is dropped.
-pub(super) async fn serve(listener: TcpListener, port: u16, project: Project) {
+impl Project {
+    /// Relays each service that the flow uses, until `relays` is dropped.
+    pub(super) async fn start_relays(&self, plan: &RunPlan, relays: &mut JoinSet<()>) -> Result<(), String> {
+        for (name, &port) in &plan.endpoints.uses {
+            let listener = TcpListener::bind((self.engine.gateway().await?, port)).await;
+            let listener = listener.map_err(|error| format!("uses.{name}: cannot listen on port {port}: {error}"))?;
+            relays.spawn(serve(listener, port, self.clone()));
+        }
+        Ok(())
+    }
+}
+
+async fn serve(listener: TcpListener, port: u16, project: Project) {
     let mut connections = JoinSet::new();
     let mut known = (Vec::new(), Instant::now());
     let mut has_warned = false;
@@ -63,21 +75,29 @@ pub(super) async fn serve(listener: TcpListener, port: u16, project: Project) {
         while connections.try_join_next().is_some() {}
         if !known.0.contains(&address.ip()) || known.1.elapsed() > ADDRESS_TTL {
             // While the engine does not respond, it starts no container that could take over an address.
-            known = (container_addresses(&project).await.unwrap_or(known.0), Instant::now());
+            known = (container_addresses(&project, address.ip()).await.unwrap_or(known.0), Instant::now());
         }
         if known.0.contains(&address.ip()) && connections.len() < MAX_CONNECTIONS {
             connections.spawn(async move { drop(relay(client, port).await) });
         } else if !std::mem::replace(&mut has_warned, true) {
             let rule = format!("only the project's containers may open up to {MAX_CONNECTIONS}");
-            let _ = writeln!(io::stderr(), "longshore: refused a connection from {address} to port {port}: {rule}");
+            logs::note(&format!("refused a connection from {address} to port {port}: {rule}"));
         }
     }
 }
 
-async fn container_addresses(project: &Project) -> Result<Vec<IpAddr>, String> {
+/// Returns the addresses of the project's containers, as far as needed to judge `client`.
+async fn container_addresses(project: &Project, client: IpAddr) -> Result<Vec<IpAddr>, String> {
+    let listed = project.engine.list("/containers/json", &[project.label()]).await?;
+    let networks = elements(&listed).iter().flat_map(|container| entries(&container["NetworkSettings"]["Networks"]));
+    let addresses: Vec<IpAddr> = networks.filter_map(|(_, it)| it["IPAddress"].as_str()?.parse().ok()).collect();
+    if addresses.contains(&client) {
+        return Ok(addresses);
+    }
+    // A container runs before the list shows it. Inspecting each one is slower, but waits for its start.
     let containers = project.containers().await?;
-    let networks = containers.iter().flat_map(|(_, container)| entries(&container["NetworkSettings"]["Networks"]));
-    Ok(networks.filter_map(|(_, network)| network["IPAddress"].as_str()?.parse().ok()).collect())
+    let endpoints = containers.iter().flat_map(|container| container.network_settings.networks.values());
+    Ok(endpoints.filter_map(|endpoint| endpoint.address.parse().ok()).collect())
 }
 
 /// Copies in both directions. Unless both finish, both ends are reset, so that neither takes a part for the whole.

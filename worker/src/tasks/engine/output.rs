@@ -13,7 +13,7 @@ const STDERR: u8 = 2;
 
 /// Yields output as it arrives, without waiting for the end of its frame.
 #[derive(Default)]
-pub(super) struct OutputDecoder {
+pub(crate) struct OutputDecoder {
     stream: u8,
     /// The bytes of the current frame that have not arrived yet.
     remaining: usize,

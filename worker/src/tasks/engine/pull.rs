@@ -1,10 +1,11 @@
 //! Pulls images for the versions of apps, and removes those that it has pulled once no version needs them.
 //!
 //! A [`Record`] in the worker's `images` directory says that an image is the worker's own. An image that the machine
-//! had before never gets one.
+//! had before never gets one. For a project, a *choice* beside it holds the id that a name stands for in one version.
 
 use super::image::{ARCHIVE_IMAGE_PREFIX, archive_tag, tags};
 use super::{Engine, Error, RegistryLogin, elements};
+use crate::budget::list_dir;
 use crate::data_dir::{create_private_dir, replace_file};
 use hyper::Method;
 use longshore_wire::Digest;
@@ -19,10 +20,11 @@ use std::time::Duration;
 /// A pull fails after this long without a progress message. The engine sends one for every 512 KiB, so this still
 /// allows a link of 10 kbit/s.
 const PULL_STALL_TIMEOUT: Duration = Duration::from_secs(600);
+const CHOICE_EXTENSION: &str = "id";
 
 /// When an image's name is resolved at its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PullPolicy {
+pub(crate) enum PullPolicy {
     Never,
     /// If the engine lacks the image.
     Missing,
@@ -46,61 +48,90 @@ struct Record {
 
 impl Record {
     fn path(archives: &Path, pin: &str) -> PathBuf {
-        archives.with_file_name("images").join(pin.rsplit(':').next().unwrap_or(pin))
+        records_dir(archives).join(pin.rsplit(':').next().unwrap_or(pin))
     }
 
     fn read_all(archives: &Path) -> Vec<Self> {
-        let files = fs::read_dir(archives.with_file_name("images")).into_iter().flatten().flatten();
+        let files = fs::read_dir(records_dir(archives)).into_iter().flatten().flatten();
         files.filter_map(|file| serde_json::from_slice(&fs::read(file.path()).ok()?).ok()).collect()
     }
 
     fn write(&self, archives: &Path) -> std::io::Result<()> {
-        create_private_dir(&archives.with_file_name("images"))?;
+        create_private_dir(&records_dir(archives))?;
         replace_file(&Self::path(archives, &self.pin), &serde_json::to_vec(self)?)
     }
 }
 
 /// A request for the image that a name stands for in one archive.
 #[derive(Clone, Copy)]
-pub(super) struct Pull<'a> {
-    pub(super) engine: &'a Engine,
-    pub(super) archive: &'a Path,
-    pub(super) name: &'a str,
-    pub(super) policy: PullPolicy,
-    pub(super) platform: Option<&'a str>,
-    pub(super) login: Option<&'a RegistryLogin>,
+pub(crate) struct Pull<'a> {
+    pub(crate) engine: &'a Engine,
+    pub(crate) archive: &'a Path,
+    pub(crate) name: &'a str,
+    pub(crate) policy: PullPolicy,
+    pub(crate) platform: Option<&'a str>,
+    pub(crate) login: Option<&'a RegistryLogin>,
     /// Counts the engine's progress messages.
-    pub(super) progress: &'a AtomicU64,
+    pub(crate) progress: &'a AtomicU64,
 }
 
 impl Pull<'_> {
-    /// Returns a name under which the engine has the image that this archive got first, even if its tag has moved.
-    pub(super) async fn pin(&self) -> Result<String, Error> {
+    /// Returns the image that this archive got first, even if its tag has moved or a prune has taken its names.
+    pub(crate) async fn pin(&self) -> Result<Value, Error> {
         let pin = self.pin_name();
-        if self.find(&pin).await?.is_some() {
-            return Ok(pin);
+        let choice = choice_path(self.archives(), &pin);
+        let image = match (self.find(&pin).await?, self.find_choice(&choice).await?) {
+            (Some(image), _) | (_, Some(image)) => image,
+            _ => self.resolve(&pin, &choice).await?,
+        };
+        let id = image["Id"].as_str().unwrap_or_default();
+        if fs::read_to_string(&choice).ok().as_deref() != Some(id) {
+            // A full disk must not keep a task from starting.
+            let _ =
+                create_private_dir(&records_dir(self.archives())).and_then(|()| replace_file(&choice, id.as_bytes()));
         }
+        // The pin keeps an image whose tag has moved. But removing it would delete one that has no other name.
+        let has_name = !tags(&image).is_empty() || !elements(&image["RepoDigests"]).is_empty();
+        if has_name && !tags(&image).contains(&pin) {
+            let (repository, tag) = pin.rsplit_once(':').unwrap_or_default();
+            self.engine.post(&format!("/images/{id}/tag")).query("repo", repository).query("tag", tag).call().await?;
+        }
+        Ok(image)
+    }
+
+    /// Gets the image for an archive whose earlier choice, if it has made one, is gone.
+    async fn resolve(&self, pin: &str, choice: &Path) -> Result<Value, Error> {
         let name = self.full_name()?;
         let mut records = Record::read_all(self.archives());
         records.retain(|record| self.archive.ends_with(&record.archive) && record.name == name);
         // A record with another pin is from `share_images`.
         let earlier = records.into_iter().max_by_key(|record| record.pin == pin);
-        let (name, image) = match earlier.and_then(|record| record.reference) {
-            Some(reference) => self.provide_as(reference, PullPolicy::Missing).await?,
-            None => self.provide_as(name, self.policy).await?,
-        };
-        // Removing the pin would delete an image that has no other name.
-        if tags(&image).is_empty() && elements(&image["RepoDigests"]).is_empty() {
-            return Ok(name);
+        if let Some(reference) = earlier.and_then(|record| record.reference) {
+            return Ok(self.provide_as(reference, PullPolicy::Missing).await?.1);
         }
-        let (repository, tag) = pin.rsplit_once(':').unwrap_or_default();
-        let request = self.engine.post(&format!("/images/{}/tag", image["Id"].as_str().unwrap_or(&name)));
-        request.query("repo", repository).query("tag", tag).call().await?;
-        Ok(pin)
+        let error = match self.provide_as(name, self.policy).await {
+            Ok((_, image)) => return Ok(image),
+            Err(error) if self.policy == PullPolicy::Always => return Err(error),
+            Err(error) => error,
+        };
+        // A prune leaves an image in use one name, which may be another version's pin.
+        let mut others = Vec::from_iter(list_choices(self.archives()).filter(|other| key_of(other) == key_of(choice)));
+        others.sort_by_cached_key(|other| other.metadata().and_then(|file| file.modified()).ok());
+        match others.last() {
+            Some(latest) => self.find_choice(latest).await?.ok_or(error),
+            None => Err(error),
+        }
+    }
+
+    async fn find_choice(&self, path: &Path) -> Result<Option<Value>, Error> {
+        match fs::read_to_string(path) {
+            Ok(id) => self.find(&id).await,
+            Err(_) => Ok(None),
+        }
     }
 
     /// Makes sure that the engine has the image, and returns its name there.
-    pub(super) async fn provide(&self) -> Result<String, Error> {
+    pub(crate) async fn provide(&self) -> Result<String, Error> {
         Ok(self.provide_as(self.full_name()?, self.policy).await?.0)
     }
 
@@ -180,6 +211,29 @@ impl Pull<'_> {
     }
 }
 
+fn records_dir(archives: &Path) -> PathBuf {
+    archives.with_file_name("images")
+}
+
+/// Returns the file with the id of the image that a pin stands for. It is named `ARCHIVE-KEY.id`.
+fn choice_path(archives: &Path, pin: &str) -> PathBuf {
+    Record::path(archives, pin).with_extension(CHOICE_EXTENSION)
+}
+
+fn list_choices(archives: &Path) -> impl Iterator<Item = PathBuf> {
+    let files = Vec::from_iter(list_dir(&records_dir(archives)));
+    files.into_iter().filter(|file| file.extension().is_some_and(|extension| extension == CHOICE_EXTENSION))
+}
+
+/// Splits the name of a choice into the archive's digest and the rest.
+fn split_choice(choice: &Path) -> Option<(&str, &str)> {
+    choice.file_name()?.to_str()?.split_once('-')
+}
+
+fn key_of(choice: &Path) -> Option<&str> {
+    split_choice(choice).map(|(_, key)| key)
+}
+
 fn is_from_archive(image: &Value) -> bool {
     let tags = tags(image);
     // Podman gives a loaded image a digest under each of its names.
@@ -199,8 +253,13 @@ fn reference_of(image: &Value, name: &str) -> Option<String> {
 }
 
 /// Gives the archive `to` the images of `from`, for a version that takes over without being prepared. Blocks.
-pub(in crate::tasks) fn share_images(archives: &Path, from: Digest, to: Digest) -> std::io::Result<()> {
+pub(crate) fn share_images(archives: &Path, from: Digest, to: Digest) -> std::io::Result<()> {
     let (from, archive) = (from.to_string(), to.to_string());
+    for choice in list_choices(archives) {
+        if let Some((_, key)) = split_choice(&choice).filter(|(digest, _)| *digest == from) {
+            replace_file(&choice.with_file_name(format!("{archive}-{key}")), &fs::read(&choice)?)?;
+        }
+    }
     let mut records = Record::read_all(archives).into_iter().filter(|record| record.archive == from);
     records.try_for_each(|record| {
         let pin = archive_tag(&archives.join(&archive), &format!("{:?} {}", record.reference, record.name));
@@ -209,7 +268,7 @@ pub(in crate::tasks) fn share_images(archives: &Path, from: Digest, to: Digest) 
 }
 
 /// Removes the pulled images that no archive in `needed` uses, and no container.
-pub(super) async fn remove_unneeded(engine: &Engine, archives: &Path, needed: &BTreeSet<Digest>) -> Result<(), Error> {
+pub(crate) async fn remove_unneeded(engine: &Engine, archives: &Path, needed: &BTreeSet<Digest>) -> Result<(), Error> {
     let is_needed = |record: &Record| needed.iter().any(|digest| digest.to_string() == record.archive);
     let (kept, unneeded): (Vec<_>, Vec<_>) = Record::read_all(archives).into_iter().partition(is_needed);
     let mut result = Ok(());
@@ -227,6 +286,11 @@ pub(super) async fn remove_unneeded(engine: &Engine, archives: &Path, needed: &B
         }
         if !archives.join(&record.archive).exists() {
             crate::reserve::remove_file(&Record::path(archives, &record.pin))?;
+        }
+    }
+    for choice in list_choices(archives) {
+        if split_choice(&choice).is_some_and(|(digest, _)| !archives.join(digest).exists()) {
+            crate::reserve::remove_file(&choice)?;
         }
     }
     result

@@ -13,10 +13,10 @@ use tokio::net::unix::pipe::Receiver;
 
 /// Images loaded from archives are named `longshore.invalid/WORKER:ARCHIVE-FILE`. No registry can have this host name
 /// (RFC 2606).
-pub(super) const ARCHIVE_IMAGE_PREFIX: &str = "longshore.invalid/";
+pub(crate) const ARCHIVE_IMAGE_PREFIX: &str = "longshore.invalid/";
 /// The file in a saved image that lists its layers and tags.
 const MANIFEST_FILE: &str = "manifest.json";
-pub(super) const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
+pub(crate) const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
 /// Other files in a saved image from which an engine would read tags.
 const TAG_FILES: [&str; 3] = ["repositories", oci::INDEX_FILE, "oci-layout"];
 /// Long enough to load the largest archive on a slow disk.
@@ -24,7 +24,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Pulls or loads the image unless the engine already has it. Returns the image's name in the engine.
 /// `progress` counts the engine's progress messages.
-pub(super) async fn ensure_present(
+pub(crate) async fn ensure_present(
     engine: &Engine,
     archive: &Path,
     image: &str,
@@ -43,7 +43,7 @@ pub(super) async fn ensure_present(
 }
 
 /// Loads a `docker save` file from an archive into the engine, unless already loaded. Returns the image's name.
-pub(super) async fn load(engine: &Engine, archive: &Path, file: &str, progress: &AtomicU64) -> Result<String, Error> {
+pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: &AtomicU64) -> Result<String, Error> {
     let name = archive_tag(archive, file);
     if engine.image(&name).await.is_ok() {
         return Ok(name);
@@ -112,7 +112,7 @@ fn tar_header(kind: tar::EntryType, size: u64) -> tar::Header {
 }
 
 /// Removes the images that were loaded from archives that are no longer in the cache directory.
-pub(super) async fn remove_unused(engine: &Engine, archives: &Path) -> Result<(), Error> {
+pub(crate) async fn remove_unused(engine: &Engine, archives: &Path) -> Result<(), Error> {
     let images = engine.get("/images/json").call().await?;
     let prefix = tag_prefix(archives);
     let mut result = Ok(());
@@ -126,7 +126,7 @@ pub(super) async fn remove_unused(engine: &Engine, archives: &Path) -> Result<()
 }
 
 /// Returns the name for an image that belongs to an archive, and is removed with it. `key` tells its images apart.
-pub(super) fn archive_tag(archive: &Path, key: &str) -> String {
+pub(crate) fn archive_tag(archive: &Path, key: &str) -> String {
     let digest = archive.file_name().unwrap_or_default();
     format!("{}{}-{}", tag_prefix(archive.parent().unwrap_or(archive)), digest.display(), short_hash(key.as_ref()))
 }
@@ -136,6 +136,6 @@ fn tag_prefix(archives: &Path) -> String {
     format!("{ARCHIVE_IMAGE_PREFIX}{}:", short_hash(archives))
 }
 
-pub(super) fn tags(image: &Value) -> Vec<String> {
+pub(crate) fn tags(image: &Value) -> Vec<String> {
     elements(&image["RepoTags"]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }

@@ -2,7 +2,7 @@
 //! answers in its own.
 
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
+use futures_util::{Stream, TryStreamExt as _};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -11,25 +11,27 @@ use hyper::upgrade::Upgraded;
 use hyper::{Method, StatusCode};
 use hyper_util::rt::TokioIo;
 use longshore_spawn::JoinSet;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncBufRead, AsyncRead};
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::{ReaderStream, StreamReader};
 
 /// How long to wait for the Docker engine to start responding to a request.
-pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The size limit of a JSON response. It fits a list of tens of thousands of images.
 const MAX_JSON_BYTES: usize = 64 << 20;
 const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
 
 /// A failed request. If the engine responded, the text is its own message.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::tasks) enum Error {
+pub(crate) enum Error {
     #[error("{message}")]
     Rejected { status: u16, message: String },
     #[error("the Docker engine is not responding ({0})")]
@@ -39,15 +41,15 @@ pub(in crate::tasks) enum Error {
 }
 
 impl Error {
-    pub(super) fn other(message: &str) -> Self {
+    pub(crate) fn other(message: &str) -> Self {
         io::Error::other(message).into()
     }
 
-    pub(super) const fn is_not_found(&self) -> bool {
+    pub(crate) const fn is_not_found(&self) -> bool {
         matches!(self, Self::Rejected { status: 404, .. })
     }
 
-    fn no_response(cause: impl ToString) -> Self {
+    pub(crate) fn no_response(cause: impl ToString) -> Self {
         Self::NoResponse(cause.to_string())
     }
 }
@@ -65,7 +67,7 @@ impl From<Error> for String {
 }
 
 /// A request that has not been sent yet.
-pub(super) struct Request {
+pub(crate) struct Request {
     socket: String,
     uri: String,
     head: hyper::http::request::Builder,
@@ -74,7 +76,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn new(socket: &str, method: Method, path: &str) -> Self {
+    pub(crate) fn new(socket: &str, method: Method, path: &str) -> Self {
         let head = hyper::Request::builder().method(method).header(HOST, "localhost");
         Self {
             socket: socket.to_owned(),
@@ -85,36 +87,36 @@ impl Request {
         }
     }
 
-    pub(super) fn query(mut self, name: &str, value: &str) -> Self {
+    pub(crate) fn query(mut self, name: &str, value: &str) -> Self {
         self.uri.push(if self.uri.contains('?') { '&' } else { '?' });
         self.uri += &serde_urlencoded::to_string([(name, value)]).expect("a pair of strings is a query");
         self
     }
 
-    pub(super) fn header(self, name: &str, value: &str) -> Self {
+    pub(crate) fn header(self, name: &str, value: &str) -> Self {
         Self { head: self.head.header(name, value), ..self }
     }
 
-    pub(super) fn timeout(self, timeout: Duration) -> Self {
+    pub(crate) fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
     /// Sets a JSON body. Fields that are `null` are left out, so that they keep the engine's defaults.
-    pub(super) fn json(self, mut body: Value) -> Self {
+    pub(crate) fn json(self, mut body: Value) -> Self {
         remove_nulls(&mut body);
         let body = Full::from(body.to_string()).map_err(|never| match never {}).boxed_unsync();
         Self { head: self.head.header(CONTENT_TYPE, "application/json"), body, ..self }
     }
 
     /// Streams a tar archive as the body.
-    pub(super) fn tar(self, archive: impl AsyncRead + Send + 'static) -> Self {
+    pub(crate) fn tar(self, archive: impl AsyncRead + Send + 'static) -> Self {
         let frames = ReaderStream::with_capacity(archive, UPLOAD_CHUNK_BYTES).map_ok(Frame::data);
         let body = StreamBody::new(frames).boxed_unsync();
         Self { head: self.head.header(CONTENT_TYPE, "application/x-tar"), body, ..self }
     }
 
     /// Sends the request, and returns the JSON response, which is `null` if the body is empty.
-    pub(super) async fn call(self) -> Result<Value, Error> {
+    pub(crate) async fn call(self) -> Result<Value, Error> {
         let body = self.send().await?.bytes(MAX_JSON_BYTES).await?;
         if body.trim_ascii().is_empty() {
             return Ok(Value::Null);
@@ -122,15 +124,22 @@ impl Request {
         serde_json::from_slice(&body).map_err(Error::no_response)
     }
 
+    /// Like [`Request::call`], for a response of a known type. A field that is `null` gets its default.
+    pub(crate) async fn call_as<T: DeserializeOwned>(self) -> Result<T, Error> {
+        let mut json = self.call().await?;
+        remove_nulls(&mut json);
+        serde_json::from_value(json).map_err(Error::no_response)
+    }
+
     /// Sends a request after which the connection carries the input and output of a process.
-    pub(super) async fn upgrade(self) -> Result<TokioIo<Upgraded>, Error> {
+    pub(crate) async fn upgrade(self) -> Result<TokioIo<Upgraded>, Error> {
         let head = self.head.header(CONNECTION, "Upgrade").header(UPGRADE, "tcp");
         let mut response = Self { head, ..self }.send().await?;
         hyper::upgrade::on(&mut response.http).await.map(TokioIo::new).map_err(Error::no_response)
     }
 
     /// Sends the request and waits for the response headers. An error status is an error.
-    pub(super) async fn send(self) -> Result<Response, Error> {
+    pub(crate) async fn send(self) -> Result<Response, Error> {
         let request = self.head.uri(self.uri).body(self.body).map_err(io::Error::other)?;
         let exchange = async {
             let unreachable = |error| Error::NoResponse(format!("{}: {error}", self.socket));
@@ -148,33 +157,47 @@ impl Request {
 }
 
 /// A response whose body has not been read yet.
-pub(super) struct Response {
+pub(crate) struct Response {
     http: hyper::Response<Incoming>,
     _connection: JoinSet<()>,
 }
 
 impl Response {
     /// Reads the whole body. Fails if it exceeds `limit` bytes.
-    pub(super) async fn bytes(mut self, limit: usize) -> Result<Bytes, Error> {
+    pub(crate) async fn bytes(mut self, limit: usize) -> Result<Bytes, Error> {
         Ok(Limited::new(self.http.body_mut(), limit).collect().await.map_err(Error::no_response)?.to_bytes())
     }
 
+    pub(crate) fn reader(self) -> impl AsyncBufRead + Send + Unpin {
+        let Self { http, _connection } = self;
+        StreamReader::new(http.into_body().into_data_stream().map_err(move |error| {
+            // The connection must live as long as the body.
+            let _ = &_connection;
+            io::Error::other(error)
+        }))
+    }
+
+    pub(crate) fn lines(self) -> impl Stream<Item = Result<String, Error>> + Send + Unpin {
+        FramedRead::new(self.reader(), LinesCodec::new_with_max_length(MAX_JSON_BYTES)).map_err(Error::no_response)
+    }
+
     /// Reads the progress messages of a pull or load to their end. The engine reports a failure in one of them, and not
-    /// in the status. Fails with the message `stalled` if none arrives for `stall_timeout`.
-    pub(super) async fn follow_progress(
-        mut self,
+    /// in the status. Fails with the message `stalled` if none has news for `stall_timeout`.
+    pub(crate) async fn follow_progress(
+        self,
         stall_timeout: Duration,
         stalled: &str,
         count: &AtomicU64,
     ) -> Result<(), Error> {
-        let body = StreamReader::new(self.http.body_mut().into_data_stream().map_err(io::Error::other));
-        let mut lines = FramedRead::new(body, LinesCodec::new_with_max_length(MAX_JSON_BYTES));
-        loop {
-            let line = timeout(stall_timeout, lines.try_next()).await.map_err(|_| Error::other(stalled))?;
-            let Some(line) = line.map_err(Error::no_response)? else { return Ok(()) };
-            check_progress(&line)?;
-            count.fetch_add(1, Ordering::Relaxed);
+        let (mut lines, mut latest) = (self.lines(), BTreeMap::new());
+        let mut deadline = Instant::now() + stall_timeout;
+        while let Some(line) = timeout_at(deadline, lines.try_next()).await.map_err(|_| Error::other(stalled))?? {
+            if has_news(&line, &mut latest)? {
+                deadline = Instant::now() + stall_timeout;
+                count.fetch_add(1, Ordering::Relaxed);
+            }
         }
+        Ok(())
     }
 
     async fn error_for_status(self) -> Result<Self, Error> {
@@ -191,19 +214,24 @@ impl Response {
     }
 }
 
-/// Fails if a line of progress messages reports an error, or is not JSON.
-fn check_progress(line: &str) -> Result<(), Error> {
+/// Whether a line of progress messages differs from the `latest` ones about its layers. With the containerd image
+/// store, the engine repeats them while nothing arrives. Fails if the line reports an error, or is not JSON.
+fn has_news(line: &str, latest: &mut BTreeMap<String, Value>) -> Result<bool, Error> {
+    let mut has_news = false;
     for progress in serde_json::Deserializer::from_slice(line.as_bytes()).into_iter::<Value>() {
         let progress = progress.map_err(Error::no_response)?;
         if let Some(message) = progress["errorDetail"]["message"].as_str().or(progress["error"].as_str()) {
             return Err(Error::other(message));
         }
+        // The field `progress` has an estimate of the time left, which changes during a stall.
+        let state = json!([progress["status"], progress["stream"], progress["progressDetail"]["current"]]);
+        has_news |= latest.insert(progress["id"].to_string(), state.clone()) != Some(state);
     }
-    Ok(())
+    Ok(has_news)
 }
 
 /// Returns the elements of a JSON array. The engine may send `null` for an empty one.
-pub(super) fn elements(array: &Value) -> &[Value] {
+pub(crate) fn elements(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -219,7 +247,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_message_that_differs_from_the_last_about_its_layer_is_progress() {
+        let mut latest = BTreeMap::new();
+        let news = [("a", 1), ("b", 1), ("a", 1), ("b", 1), ("a", 2)].map(|(id, current)| {
+            let message = json!({"status": "Downloading", "id": id, "progressDetail": {"current": current}});
+            has_news(&message.to_string(), &mut latest).unwrap()
+        });
+        assert_eq!(news, [true, true, false, false, true]);
+    }
+
+    #[test]
     fn progress_must_be_json_without_an_error() {
+        let check_progress = |line| has_news(line, &mut BTreeMap::new());
         assert!(check_progress(r#"{"status":"Pulling"}"#).is_ok() && check_progress("").is_ok());
         assert_eq!(check_progress(r#"{"status":"Pulling"}{"error":"denied"}"#).unwrap_err().to_string(), "denied");
         assert!(check_progress(r#"{"status":"Pul"#).is_err() && check_progress("<html>").is_err());

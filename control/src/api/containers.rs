@@ -1,0 +1,55 @@
+//! The containers of a task that is a Compose project. Only its worker knows them.
+
+use super::Api;
+use super::site::Site;
+use crate::workers::{Hop, WorkerRequest};
+use longshore_api::tasks::{self, Container, ServiceRestart, TaskHealth};
+use longshore_http::{Input, Problem};
+use longshore_wire::task::RestartService;
+use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
+use longshore_wire::{Code, Failure, RequestId, TaskId, class, decode, encode, level};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The worker replies within 15 s.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
+
+pub(super) async fn restart_service(api: Api, input: Input<2>) -> Result<ServiceRestart, Problem> {
+    let state = input.extension::<Site>().view(api.read_best_effort().await);
+    let [task, service] = input.path;
+    let worker = state.flows().find_task(&TaskId(task.clone()))?.node;
+    if state.nodes().node(worker).is_some_and(|node| node.supported_level() < level::RESTART_SERVICE) {
+        return Err(Failure::new(Code::Unsupported, "the task's worker needs release 0.7.0 or later").into());
+    }
+    let request = WorkerRequest {
+        worker,
+        id: RequestId::default(),
+        class: class::RESTART_SERVICE.to_owned(),
+        body: encode(&RestartService { task: TaskId(task.clone()), service: service.clone() }).into(),
+        hop: Hop::Allowed,
+        deadline: Instant::now() + RESTART_TIMEOUT,
+    };
+    let finished = decode(&api.worker_requests.send(&request).await?)
+        .map_err(|error| Failure::unknown(Code::Corrupt, format!("cannot decode the worker's response: {error}")))?;
+    Ok(ServiceRestart { task, service, finished })
+}
+
+pub(super) fn describe(container: ContainerStatus) -> Container {
+    let ContainerStatus { name, state, health, image, restarts, exit_code } = container;
+    let state = match state {
+        ContainerState::Created => tasks::ContainerState::Created,
+        ContainerState::Running => tasks::ContainerState::Running,
+        ContainerState::Paused => tasks::ContainerState::Paused,
+        ContainerState::Restarting => tasks::ContainerState::Restarting,
+        ContainerState::Exited => tasks::ContainerState::Exited,
+        ContainerState::Stopped => tasks::ContainerState::Stopped,
+        ContainerState::Missing => tasks::ContainerState::Missing,
+        ContainerState::Unknown => tasks::ContainerState::Other,
+    };
+    let health = health.map(|health| match health {
+        ContainerHealth::Starting => TaskHealth::Starting,
+        ContainerHealth::Healthy => TaskHealth::Healthy,
+        ContainerHealth::Unhealthy => TaskHealth::Unhealthy,
+    });
+    Container { name, state, health, image, restarts, exit_code }
+}

@@ -1,0 +1,106 @@
+//! Adapts a project's model to this worker.
+//!
+//! The result for a service depends only on what that service uses, never on the run or the version. So Compose's own
+//! comparison replaces only the containers for which something has changed.
+
+use super::content::Content;
+use super::judge::Rules;
+use super::model::{Model, Resource, Service};
+use super::mounts::Mounts;
+use super::{Project, checks, images, networks};
+use crate::tasks::engine::{EngineInfo, NO_SELINUX_LABEL, WORKER_LABEL, worker_id};
+use crate::tasks::guard::{LaunchSpec, RunPlan};
+use longshore_archive::compose::items;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+
+/// The label with a hash of what a service uses, and Compose would not compare.
+const INPUTS_LABEL: &str = "longshore.inputs";
+
+/// A project as Compose will run it.
+pub(super) struct Adapted {
+    pub(super) model: Model,
+    pub(super) rules: BTreeMap<String, Rules>,
+    pub(super) mounts: Mounts,
+}
+
+impl Project {
+    /// Interpolates the files, provides their images, and adapts the model. Writes nothing to the task's directory.
+    pub(super) async fn load(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, String> {
+        let launch = &plan.launch;
+        let (info, model) = tokio::join!(self.engine.info(), self.interpolate(launch));
+        let (info, mut model) = (info?, model?);
+        info.check_project()?;
+        checks::check_services(&model, &plan.endpoints)?;
+        let rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
+        let images = images::provide(&mut model, self, launch, progress).await?;
+        let (project, launch) = (self.clone(), launch.clone());
+        // Hashing the mounted content may take a while.
+        let adapt = move || {
+            let mounts = Mounts::redirect(&mut model, &images, &project.name, &launch, project.content())?;
+            project.finish(&mut model, &launch, &info);
+            Ok(Adapted { model, rules, mounts })
+        };
+        longshore_spawn::spawn_blocking(adapt).await.map_err(|error| error.to_string())?
+    }
+
+    pub(super) fn content(&self) -> Content {
+        Content::new(&self.dir, &self.salt)
+    }
+
+    /// Adds the labels, and the defaults that differ from the engine's.
+    fn finish(&self, model: &mut Model, launch: &LaunchSpec, info: &EngineInfo) {
+        let worker = worker_id(&launch.dir);
+        networks::add_labels(model, &self.name, &worker);
+        for service in model.services.values_mut() {
+            service.labels.insert(WORKER_LABEL.to_owned(), worker.clone());
+            let files = [("secrets", &model.secrets), ("configs", &model.configs)];
+            let mut inputs: Vec<String> =
+                files.iter().flat_map(|kind| self.file_inputs(service, kind, launch)).collect();
+            inputs.extend(socket_input(service, launch));
+            if !inputs.is_empty() {
+                service.labels.insert(INPUTS_LABEL.to_owned(), self.content().hash_text(&format!("{inputs:?}")));
+            }
+            // The engine's default log is unbounded. Podman lacks the driver `local`.
+            service.logging.get_or_insert_with(|| {
+                if info.has_local_log {
+                    json!({"driver": "local", "options": {"max-size": "2m", "max-file": "2"}})
+                } else {
+                    json!({"driver": "json-file", "options": {"max-size": "4m"}})
+                }
+            });
+            if info.has_selinux && !service.security_opt.iter().any(|option| option.starts_with("label")) {
+                service.security_opt.push(NO_SELINUX_LABEL.to_owned());
+            }
+        }
+    }
+
+    /// Describes the content of each of a service's `secrets` or `configs`. The path of a `file` is named after it.
+    fn file_inputs(
+        &self,
+        service: &Service,
+        (key, definitions): &(&str, &BTreeMap<String, Resource>),
+        launch: &LaunchSpec,
+    ) -> Vec<String> {
+        let used = items(service.get(key)).iter().filter_map(|item| definitions.get(item["source"].as_str()?));
+        let describe = |definition: &Resource| {
+            let value = definition.environment.as_ref().map(|name| {
+                let dotenv = || std::fs::read_to_string(launch.dir.join(self.project_dir()).join(".env")).ok();
+                launch.variables.0.get(name).cloned().or_else(dotenv)
+            });
+            json!([definition, value]).to_string()
+        };
+        used.map(describe).collect()
+    }
+}
+
+/// Each run has a new app socket, so a service that mounts that file, and not its directory, must be replaced.
+fn socket_input(service: &mut Service, launch: &LaunchSpec) -> Option<String> {
+    let socket = launch.path_in("LONGSHORE_SOCKET")?;
+    let mut mounts = service.volumes.iter_mut();
+    let mount = mounts.find(|mount| mount.source.as_ref().is_some_and(|source| source.as_path() == socket))?;
+    // At boot, the engine would otherwise create a directory in its place.
+    mount.bind["create_host_path"] = json!(false);
+    Some(format!("{:?}", socket.metadata().and_then(|socket| socket.modified()).ok()))
+}

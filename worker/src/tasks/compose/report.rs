@@ -1,0 +1,65 @@
+//! What a project's launcher tells the worker. It is sent only when it changes. Texts are for users.
+
+use longshore_wire::usage::ContainerStatus;
+use longshore_wire::verdict::Cause;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The state of a project. A worker of another release may read it, so a new field needs a default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::tasks) struct ProjectReport {
+    /// Of `compose up` itself. It is ready once the containers are up to date, even if some of them fail.
+    pub(in crate::tasks) up: Standing,
+    pub(in crate::tasks) services: BTreeMap<String, Standing>,
+    /// The ports in the flow's `serves` at which a service is ready.
+    pub(in crate::tasks) served: BTreeSet<u16>,
+    pub(in crate::tasks) containers: Vec<ContainerStatus>,
+    /// Set while the engine does not respond. The other fields are then out of date.
+    pub(in crate::tasks) engine_error: Option<String>,
+}
+
+/// How one service has fared in a run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::tasks) struct Standing {
+    pub(in crate::tasks) state: ServiceState,
+    /// Whether it works now. After a crash loop, its state remains a failure for a while longer.
+    pub(in crate::tasks) is_ready: bool,
+    /// It is cumulative, because the worker may miss a report.
+    pub(in crate::tasks) failures: u32,
+    /// The latest failure. Its message names the service.
+    pub(in crate::tasks) fault: Option<(Cause, String)>,
+}
+
+/// The states of a service, from best to worst. It has the worst of its replicas.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::tasks) enum ServiceState {
+    Completed,
+    Ready,
+    #[default]
+    Starting,
+    /// Compose has not started it, because a service that it depends on is not ready.
+    Waiting,
+    /// Someone has stopped or paused it through the engine.
+    Stopped,
+    /// The same, more than a minute ago.
+    LeftStopped,
+    /// It has failed, and has not recovered yet.
+    Failing,
+    /// It keeps failing, or nothing will start it again.
+    Failed,
+}
+
+impl ServiceState {
+    pub(in crate::tasks) fn works(self) -> bool {
+        self <= Self::Ready
+    }
+
+    pub(in crate::tasks) const fn is_stopped(self) -> bool {
+        matches!(self, Self::Stopped | Self::LeftStopped)
+    }
+
+    pub(in crate::tasks) fn is_failing(self) -> bool {
+        self >= Self::Failing
+    }
+}

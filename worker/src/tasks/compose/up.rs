@@ -1,0 +1,125 @@
+//! Brings a project's containers up to date with its model. A start, a change, a rollback and a boot all do this.
+
+use super::adapt::Adapted;
+use super::container::Status;
+use super::model::Model;
+use super::{Predecessor, Project, checks, logs};
+use crate::tasks::clock::boot_ms;
+use crate::tasks::engine::Error;
+use crate::tasks::guard::RunPlan;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::AtomicU64;
+
+/// The options of a volume that say where its data is.
+const STORAGE_OPTIONS: [&str; 3] = ["type", "o", "device"];
+
+/// The services that `up` concerns.
+pub(super) enum Scope {
+    All,
+    /// All, after the project has been taken down.
+    Anew,
+    WithDependencies(Vec<String>),
+}
+
+/// Why `up` has failed. Texts are for users.
+pub(super) struct UpError {
+    pub(super) message: String,
+    /// Whether every container matches the model, so that only a start has failed.
+    pub(super) is_up_to_date: bool,
+    /// What the machine lacks, by service.
+    pub(super) obstacles: BTreeMap<String, String>,
+}
+
+impl From<String> for UpError {
+    fn from(message: String) -> Self {
+        Self { message, is_up_to_date: false, obstacles: BTreeMap::new() }
+    }
+}
+
+impl Project {
+    /// Runs `compose up`. That replaces the containers whose definition has changed, and starts all that do not run.
+    pub(super) async fn up(&self, plan: &RunPlan, adapted: &Adapted, scope: Scope) -> Result<(), UpError> {
+        let model = &adapted.model;
+        let arguments = match &scope {
+            Scope::WithDependencies(services) => services.iter().map(String::as_str).collect(),
+            Scope::All | Scope::Anew => {
+                self.clear_outdated(plan, model, &scope).await.map_err(String::from)?;
+                vec!["--remove-orphans"]
+            }
+        };
+        adapted.mounts.create()?;
+        self.provide_networks(plan, model, &arguments).await?;
+        let started = self.call(plan, model, &[&["up", "--detach"], &arguments[..]].concat()).await;
+        self.remove_unused_content(adapted).await;
+        let Err(message) = started else { return Ok(()) };
+        let is_up_to_date = self.call(plan, model, &[&["up", "--no-start"], &arguments[..]].concat()).await.is_ok();
+        let obstacles = checks::find_obstacles(model, self, Predecessor::Project).await.unwrap_or_default();
+        Err(UpError { message, is_up_to_date, obstacles })
+    }
+
+    /// Creates a service's missing containers, and replaces those that were in their network namespace.
+    pub(super) async fn create_again(&self, plan: &RunPlan, adapted: &Adapted, name: &str) -> Result<(), String> {
+        let create = async |model: &Model| {
+            let followers = model.services.iter().filter(|(_, service)| service.shares_network_of(name));
+            let arguments = Vec::from_iter(["--no-deps", name].into_iter().chain(followers.map(|(it, _)| it.as_str())));
+            self.provide_networks(plan, model, &arguments).await?;
+            self.call(plan, model, &[&["up", "--detach"], &arguments[..]].concat()).await
+        };
+        if create(&adapted.model).await.is_ok() {
+            return Ok(());
+        }
+        // The image may have been pruned with the container.
+        create(&self.load(plan, &AtomicU64::default()).await?.model).await
+    }
+
+    /// Removes what Compose would stumble over or ignore.
+    async fn clear_outdated(&self, plan: &RunPlan, model: &Model, scope: &Scope) -> Result<(), Error> {
+        self.engine.remove_project(&self.name).await;
+        for container in self.containers().await? {
+            if container.is_hook() {
+                self.engine.delete(&format!("/containers/{}?force=true", container.id)).await?;
+            } else if container.state.status == Status::Paused {
+                self.engine.post(&format!("/containers/{}/unpause", container.id)).call().await?;
+            }
+        }
+        let outdated = [self.outdated_volumes(model).await?, self.outdated_networks(model).await?].concat();
+        if matches!(scope, Scope::Anew) || !outdated.is_empty() {
+            let deadline = boot_ms() + self.stop_timeout_ms;
+            self.stop_containers(&|| deadline, Some((plan, model))).await?;
+            self.take_down(&|| deadline).await?;
+        }
+        for path in outdated {
+            self.engine.delete(&path).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the paths of the project's volumes that mount other storage than the model says. Removing such a volume
+    /// deletes no data.
+    async fn outdated_volumes(&self, model: &Model) -> Result<Vec<String>, Error> {
+        let listed = self.engine.list("/volumes", &[self.label()]).await?;
+        let mut outdated = Vec::new();
+        for volume in crate::tasks::engine::elements(&listed["Volumes"]) {
+            let options = &volume["Options"];
+            if let Some(wanted) = model.volumes.values().find(|it| !it.external && volume["Name"] == it.name.0)
+                && volume["Driver"] == "local"
+                && options["device"].is_string()
+                && STORAGE_OPTIONS
+                    .iter()
+                    .any(|key| options[key].as_str() != wanted.driver_opts.get(*key).map(|it| &*it.0))
+            {
+                outdated.push(format!("/volumes/{}", wanted.name.0));
+            }
+        }
+        Ok(outdated)
+    }
+
+    async fn remove_unused_content(&self, adapted: &Adapted) {
+        let Ok(containers) = self.containers().await else { return };
+        let mounted: Vec<&Path> = containers.iter().flat_map(|it| &it.mounts).map(|mount| &*mount.source).collect();
+        if let Err(error) = adapted.mounts.content.remove_unused(&mounted) {
+            logs::note(&format!("cannot remove the files of an earlier version: {error}"));
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! What is different for a Compose project: its containers outlive its runs, and it is judged service by service.
+
+use super::{Run, StopReason, TaskMachine};
+use crate::tasks::compose::{Opening, ProjectReport, ServiceState, Standing};
+use crate::tasks::guard::{RunOutcome, ServiceCrashes};
+use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::task::{RestartPolicy, TaskState};
+use longshore_wire::usage::ContainerStatus;
+use longshore_wire::verdict::{Cause, Course, STABLE_RUN_MS};
+use std::collections::BTreeSet;
+
+/// The key of `compose up` itself among the failures of services.
+const UP: &str = "";
+
+/// What the engine may have of the task's project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::tasks) enum Remains {
+    Nothing,
+    Networks,
+    /// The next run goes on with them.
+    Containers,
+    /// They must go before anything else happens, for example because their data is about to be moved.
+    Unwanted,
+}
+
+/// The latest report of a project's launcher, and what it means for the task.
+#[derive(Debug, Clone)]
+pub(super) struct ProjectState {
+    report: ProjectReport,
+    /// The worst state among the services that count, and a message for users about it.
+    worst: (ServiceState, Option<String>),
+    /// Names the services that do not work, although the task has not failed for them.
+    pub(super) impairment: Option<String>,
+}
+
+impl ProjectState {
+    fn new(report: ProjectReport, excused: &BTreeSet<String>) -> Self {
+        let worst = standings(&report).filter(|(name, _)| !excused.contains(*name)).max_by_key(|(_, it)| it.state);
+        let worst = worst.map(|(name, standing)| (standing.state, describe(name, standing))).unwrap_or_default();
+        let impaired = report.services.iter().filter(|(name, standing)| match standing.state {
+            ServiceState::LeftStopped => true,
+            state => excused.contains(*name) && is_broken(state),
+        });
+        let impaired = Vec::from_iter(impaired.filter_map(|(name, standing)| describe(name, standing)));
+        Self { worst, impairment: (!impaired.is_empty()).then(|| impaired.join("; ")), report }
+    }
+
+    /// Describes a service that keeps a running project from working.
+    pub(super) fn failure(&self) -> Option<&str> {
+        if self.worst.0 > ServiceState::Starting { self.worst.1.as_deref() } else { self.impairment.as_deref() }
+    }
+}
+
+fn standings(report: &ProjectReport) -> impl Iterator<Item = (&str, &Standing)> {
+    [(UP, &report.up)].into_iter().chain(report.services.iter().map(|(name, standing)| (name.as_str(), standing)))
+}
+
+fn is_broken(state: ServiceState) -> bool {
+    state.is_failing() || state == ServiceState::Waiting
+}
+
+fn describe(name: &str, standing: &Standing) -> Option<String> {
+    match standing.state {
+        ServiceState::Completed | ServiceState::Ready => None,
+        // Each new message is an entry in the cluster's log, so an ordinary start has none.
+        ServiceState::Starting | ServiceState::Failing | ServiceState::Failed => {
+            standing.fault.as_ref().map(|(_, message)| message.clone())
+        }
+        ServiceState::Waiting => Some("a service waits for those that it depends on".to_owned()),
+        ServiceState::Stopped | ServiceState::LeftStopped => Some(format!(
+            "service '{name}' was stopped through Docker; start it with `longshore task restart --service`"
+        )),
+    }
+}
+
+impl Run {
+    pub(crate) const fn has_started(&self) -> bool {
+        self.started.is_some()
+    }
+
+    /// Whether the pending stop leaves a project's containers to the next run.
+    pub(super) fn keeps_containers(&self) -> bool {
+        let is_lasting = self.spec.runtime == COMPOSE_RUNTIME && self.spec.settings.schedule.is_none();
+        is_lasting && self.stop_reason().is_some_and(|reason| reason != StopReason::Stop)
+    }
+
+    /// Returns the state of a project that is not known to run.
+    pub(super) fn project_state(&self) -> Option<(TaskState, Option<&str>)> {
+        let project = self.project.as_ref()?;
+        match &project.report.engine_error {
+            Some(error) => Some((TaskState::Unknown, Some(error))),
+            None if !self.has_started() => Some((TaskState::Starting, project.worst.1.as_deref())),
+            None => None,
+        }
+    }
+
+    /// Returns how a project has fared since its latest failure, unless it is the flow's own health check that fails.
+    pub(super) fn project_course(&self) -> Option<Course> {
+        match self.project.as_ref()?.worst.0 {
+            ServiceState::Failed => Some(Course::Persistent),
+            ServiceState::Failing => Some(Course::Retrying),
+            _ if !self.has_passed() => None,
+            _ if !self.has_started() => Some(Course::Retrying),
+            _ => Some(Course::Recovered),
+        }
+    }
+
+    pub(super) fn has_service_in_trouble(&self) -> bool {
+        self.project.as_ref().is_some_and(|project| project.worst.0 > ServiceState::Starting)
+    }
+
+    pub(super) fn has_working_service(&self) -> bool {
+        let mut services = self.project.iter().flat_map(|project| project.report.services.values());
+        self.has_passed() && services.any(|standing| standing.state == ServiceState::Ready)
+    }
+}
+
+impl TaskMachine {
+    pub(in crate::tasks) const fn set_remains(&mut self, remains: Remains) {
+        self.remains = remains;
+    }
+
+    pub(in crate::tasks) fn has_containers(&self) -> bool {
+        matches!(self.remains, Remains::Containers | Remains::Unwanted)
+    }
+
+    /// Whether the task is leaving this worker, so that its networks go too.
+    pub(in crate::tasks) const fn is_leaving(&self) -> bool {
+        self.stop_requested
+    }
+
+    /// Whether a task without a run must wait for its project to be taken down.
+    pub(super) fn must_take_down(&self) -> bool {
+        self.has_containers_to_take_down() || (self.remains == Remains::Networks && self.stop_requested)
+    }
+
+    pub(super) fn has_containers_to_take_down(&self) -> bool {
+        match self.remains {
+            Remains::Nothing | Remains::Networks => false,
+            Remains::Containers if self.is_orphan() => self.stop_requested,
+            Remains::Containers => self.is_finished() || self.spec.settings.schedule.is_some(),
+            Remains::Unwanted => true,
+        }
+    }
+
+    /// Returns what the run that is about to start does with the project's containers.
+    pub(in crate::tasks) fn opening(&self) -> Opening {
+        let runs_once = self.spec.settings.restart == RestartPolicy::Never && self.spec.settings.schedule.is_none();
+        if self.deployment.as_ref().is_some_and(|state| state.must_replace_containers) {
+            Opening::Restart
+        } else if runs_once && self.history.restarts > 0 && self.has_containers() {
+            Opening::Watch
+        } else {
+            Opening::Up
+        }
+    }
+
+    /// Returns the policy for the end of a run. A project is not over because its launcher or its machine went down.
+    pub(super) fn restart_policy_after(&self, run: &Run, outcome: &RunOutcome) -> RestartPolicy {
+        let is_cut_off =
+            matches!(outcome, RunOutcome::Exited { code: None, .. } | RunOutcome::Exited { cause: Some(_), .. });
+        let goes_on = is_cut_off && run.stop_reason().is_none() && self.has_containers();
+        if goes_on { RestartPolicy::OnFailure } else { self.spec.settings.restart }
+    }
+
+    pub(in crate::tasks) fn containers(&self) -> &[ContainerStatus] {
+        self.run.as_ref().and_then(|run| run.project.as_ref()).map_or(&[], |project| &project.report.containers)
+    }
+
+    /// Applies a report of the project's launcher. `has_started` is whether the project has been ready in this run.
+    pub(in crate::tasks) fn record_report(&mut self, report: ProjectReport, has_started: bool, now: u64) {
+        let excused = self.deployment.as_ref().map(|state| state.excused_services.clone()).unwrap_or_default();
+        let counted = || standings(&report).filter(|(name, _)| !excused.contains(*name));
+        // A project that has worked is running after a boot, even if one of its services fails then.
+        let has_been_healthy = self.history.evidence.has_been_healthy;
+        let is_ready = counted().all(|(_, it)| it.is_ready || (has_been_healthy && is_broken(it.state)));
+        for (name, standing) in standings(&report).filter(|(_, standing)| standing.failures > 0) {
+            let seen = self.history.evidence.service_failures.insert(name.to_owned(), standing.failures);
+            let new = standing.failures.saturating_sub(seen.unwrap_or(0));
+            if let Some(fault) = standing.fault.clone().filter(|_| new > 0 && !excused.contains(name)) {
+                self.record_service_failure(fault, if name == UP { 0 } else { new }, now);
+            }
+        }
+        let Some(run) = &mut self.run else { return };
+        if !has_started && !is_ready {
+            run.mark_not_running();
+        }
+        if let Some(state) = self.deployment.as_mut().filter(|_| report.up.is_ready && run.stop_reason().is_none()) {
+            state.must_replace_containers = false;
+        }
+        let project = ProjectState::new(report, &excused);
+        if project.worst.0.is_failing() {
+            self.history.message = None;
+        }
+        run.project = Some(project);
+    }
+
+    /// Applies the crashes that a guard of release 0.6.0 has reported.
+    pub(in crate::tasks) fn record_crashes(&mut self, crashes: ServiceCrashes, now: u64) {
+        let seen = std::mem::replace(&mut self.history.evidence.service_crashes, crashes.count);
+        if crashes.count > seen {
+            self.record_service_failure((Cause::Crashed, crashes.message), crashes.count - seen, now);
+        }
+    }
+
+    /// Gives the task the verdict of a service. The run goes on, unless it is on trial.
+    fn record_service_failure(&mut self, fault: (Cause, String), restarts: u32, now: u64) {
+        let is_on_trial = self.pending_trial().is_some();
+        let Some(run) = self.run.as_mut().filter(|run| run.stop_reason().is_none() && run.cause.is_none()) else {
+            return;
+        };
+        if is_on_trial {
+            run.fail(fault.1, now);
+        } else if run.spec.settings.schedule.is_none() {
+            self.history.restarts = self.history.restarts.saturating_add(restarts);
+            self.history.evidence.failure = Some(fault);
+        }
+    }
+
+    /// Lets an excused service count again once it works.
+    pub(super) fn judge_project(&mut self, now: u64) {
+        let (Some(state), Some(run)) = (&mut self.deployment, &self.run) else { return };
+        if let Some(project) = run.project.as_ref().filter(|_| run.age(now) >= STABLE_RUN_MS) {
+            let services = &project.report.services;
+            state.excused_services.retain(|name| services.get(name).is_some_and(|it| !it.state.works()));
+        }
+    }
+
+    /// Excuses the services that fail at the end of a run, unless its specification has never worked.
+    pub(super) fn note_failing_services(&mut self, run: &Run) {
+        if let (Some(state), Some(project)) = (&mut self.deployment, &run.project)
+            && self.history.evidence.has_been_healthy
+        {
+            let failing = project.report.services.iter().filter(|(_, standing)| is_broken(standing.state));
+            state.excused_services.extend(failing.map(|(name, _)| name.clone()));
+        }
+    }
+}

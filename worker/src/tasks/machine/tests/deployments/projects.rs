@@ -1,0 +1,134 @@
+//! Tests of tasks that are Compose projects.
+
+use super::*;
+use crate::tasks::compose::{Opening, ProjectReport, ServiceState, Standing};
+use crate::tasks::guard::ServiceCrashes;
+use crate::tasks::machine::Remains;
+use ServiceState::{Failed, Failing, LeftStopped, Ready as Up};
+use longshore_wire::deployment::Trial;
+use longshore_wire::verdict::{Cause, Course, Verdict};
+
+fn project(version: u8, revision: u64) -> Deployment {
+    let mut deployment = Deployment { trial: Some(Trial { deadline_ms: 60_000 }), ..deployment(version, revision) };
+    deployment.spec.runtime = "compose".to_owned();
+    deployment
+}
+
+impl Site {
+    /// Reports the state and the number of failures of the services `db` and `printer`.
+    fn report(&mut self, db: (ServiceState, u32), printer: (ServiceState, u32)) {
+        let standing = |name: &str, (state, failures): (ServiceState, u32)| {
+            let fault = (failures > 0).then(|| (Cause::Crashed, format!("service '{name}' exited with code 3")));
+            (name.to_owned(), Standing { state, is_ready: state.works(), failures, fault })
+        };
+        let services = [standing("db", db), standing("printer", printer)].into();
+        let report = ProjectReport { up: standing("", (Up, 0)).1, services, ..ProjectReport::default() };
+        self.machine.set_remains(Remains::Containers);
+        self.machine.record_report(report, true, self.now);
+        self.settle();
+    }
+
+    fn course_and_restarts(&self) -> (Option<Course>, u32) {
+        (self.progress().verdict.unwrap().fault().map(|fault| fault.course), self.status().restarts)
+    }
+}
+
+#[test]
+fn failing_service_gives_its_verdict_to_a_task_that_keeps_running() {
+    let mut site = Site::running(project(1, 1));
+    for (state, count, course) in [(Failing, 1, Course::Retrying), (Failed, 3, Course::Persistent)] {
+        site.report((Up, 0), (state, count));
+        assert_eq!((site.course_and_restarts(), site.status().state), ((Some(course), count), TaskState::Running));
+        assert!(site.status().message.unwrap().to_string().contains("'printer'"));
+    }
+    site.deploy(in_window(project(2, 5)));
+    assert_eq!(site.phase(), Some(Phase::Staged), "a working service still waits for its window");
+    site.machine = reload(&site.machine);
+    site.report((Up, 0), (Up, 3));
+    assert_eq!((site.course_and_restarts(), &site.starts[..]), ((Some(Course::Recovered), 3), &[1][..]));
+}
+
+#[test]
+fn only_a_service_that_worked_before_counts_against_a_change() {
+    let mut site = Site::running(project(1, 1));
+    site.report((Up, 0), (Failed, 3));
+    site.deploy(project(2, 5));
+    site.report((Up, 0), (Failed, 3));
+    site.wait(1000 + MIN_READY_TIME_MS);
+    assert_eq!((site.progress().verdict, site.phase()), (Some(Verdict::Healthy), None));
+    assert!(site.progress().impairment.unwrap().to_string().contains("'printer'"));
+
+    site.deploy(project(3, 7));
+    site.report((Failing, 1), (Failed, 3));
+    assert_eq!((site.phase(), &site.starts[..]), (Some(Phase::RolledBack), &[1, 2, 3, 2][..]));
+}
+
+#[test]
+fn service_that_has_never_worked_is_not_excused_by_the_next_version() {
+    let mut site = Site::running(project(1, 1));
+    for version in [2, 3] {
+        site.deploy(Deployment { trial: None, ..project(version, version.into()) });
+        site.report((Up, 0), (Failed, 3));
+        site.wait(1000 + MIN_READY_TIME_MS);
+        assert_eq!(site.course_and_restarts(), (Some(Course::Persistent), 3));
+    }
+}
+
+#[test]
+fn service_that_is_left_stopped_impairs_the_task() {
+    let mut site = Site::running(project(1, 1));
+    site.report((LeftStopped, 0), (Up, 0));
+    assert!(site.progress().impairment.unwrap().to_string().contains("service 'db' was stopped"));
+}
+
+#[test]
+fn only_a_stop_and_task_restart_remove_the_containers() {
+    let mut site = Site::running(project(1, 1));
+    site.report((Up, 0), (Up, 0));
+    site.is_slow_to_stop = true;
+    // The first restart is a rollout's.
+    for (revision, attempt, opening) in [(3, 3, Opening::Up), (4, 3, Opening::Restart)] {
+        site.deploy(Deployment { restart_revision: revision, attempt, ..project(1, revision) });
+        assert!(site.machine.run().unwrap().desired_state().keeps_containers);
+        assert_eq!(reload(&site.machine).opening(), opening);
+        site.exit(0);
+    }
+    site.machine.stop(1000, site.now);
+    assert!(!site.machine.run().unwrap().desired_state().keeps_containers);
+
+    // The power fails before the launcher has finished.
+    site.machine = reload(&site.machine);
+    site.machine.finish_run(exited(None), 0);
+    for (remains, action) in [(Remains::Containers, Action::TakeDown), (Remains::Nothing, Action::Remove)] {
+        site.machine.set_remains(remains);
+        assert_eq!(tick(&mut site.machine, 0), Some(action));
+    }
+}
+
+#[test]
+fn project_that_must_not_run_twice_is_only_watched_after_a_boot() {
+    let mut once = project(1, 1);
+    once.spec.settings.restart = RestartPolicy::Never;
+    let mut site = Site::running(once);
+    site.report((Up, 0), (Up, 0));
+    site.machine.finish_run(exited(None), site.now);
+    site.wait(1000);
+    assert_eq!((site.machine.opening(), site.starts.len()), (Opening::Watch, 2));
+}
+
+#[test]
+fn crash_under_a_guard_of_0_6_is_counted_once_and_fails_a_trial() {
+    let crash = |site: &mut Site| {
+        let crashes = ServiceCrashes { count: 1, message: "service 'web' exited with code 3".to_owned() };
+        site.machine.record_crashes(crashes, site.now);
+        site.settle();
+    };
+    let mut site = Site::running(project(1, 1));
+    crash(&mut site);
+    site.machine = reload(&site.machine);
+    crash(&mut site);
+    assert_eq!(site.course_and_restarts(), (Some(Course::Recovered), 1));
+    site.deploy(project(2, 5));
+    crash(&mut site);
+    assert_eq!(site.phase(), Some(Phase::RolledBack));
+}

@@ -1,0 +1,55 @@
+//! The worker's side of `task restart --service`.
+
+use super::compose::ProjectRecord;
+use super::guard::handle::LiveRun;
+use super::{Supervisor, blocking};
+use crate::background::Background;
+use crate::data_dir::is_valid_task_id;
+use longshore_wire::task::RestartService;
+use longshore_wire::{Code, Failure};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// How long the reply waits for the restart, which includes the service's `stop_grace_period`.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Supervisor {
+    /// Restarts one service of a task's project. Returns whether that has finished; if not, it goes on.
+    pub(crate) async fn restart_service(
+        &self,
+        request: RestartService,
+        background: &Background,
+    ) -> Result<bool, Failure> {
+        let RestartService { task, service } = request;
+        let not_running =
+            || Failure::new(Code::NotReady, format!("task '{task}' is not running; see `longshore task show {task}`"));
+        if !is_valid_task_id(&task) {
+            return Err(not_running());
+        }
+        let dir = self.context.data_dir.task_dir(&task);
+        let found = blocking(move || Ok((LiveRun::read(&dir)?, ProjectRecord::read(&dir)))).await;
+        let project = match found.map_err(|error| Failure::new(Code::Internal, error.to_string()))? {
+            (None, _) => return Err(not_running()),
+            (Some(run), _) if run.plan.project.is_none() => {
+                return Err(Failure::new(
+                    Code::Invalid,
+                    format!("task '{task}' is no Compose project; omit --service"),
+                ));
+            }
+            (Some(_), Some(record)) => record.project,
+            // That launcher would take the restart for a crash.
+            (Some(_), None) => {
+                let message = format!("release 0.6.0 has started task '{task}'; restart the whole task once");
+                return Err(Failure::new(Code::Conflict, message));
+            }
+        };
+        let (sender, result) = oneshot::channel();
+        background.spawn_task(async move { drop(sender.send(project.restart_service(&service).await)) });
+        match timeout(REPLY_TIMEOUT, result).await {
+            Ok(Ok(restarted)) => restarted.map(|()| true),
+            Ok(Err(_)) => Err(Failure::unknown(Code::Unavailable, "this worker is stopping")),
+            Err(_) => Ok(false),
+        }
+    }
+}
