@@ -212,7 +212,7 @@ responses! {
         pub task: String,
         /// The name of the service.
         pub service: String,
-        /// False if the service was still stopping after 15 s. The restart then goes on.
+        /// False if the service was still stopping after 15 s. The restart then continues.
         pub finished: bool,
     }
 

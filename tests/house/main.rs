@@ -121,7 +121,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "worker/src",
-        "lib worker link handlers tasks services download socket status users fence data_dir descriptors budget reserve log_index background options error",
+        "lib worker link handlers tasks services download socket status users fence data_dir descriptors budget reserve log_index uplink_addresses background options error",
     ),
 ];
 /// Modules that only one other module may import, as (source directory, top-level module, permitted importer).

@@ -48,6 +48,9 @@ pub struct Deployment {
     pub attempt: u64,
     /// The task must be restarted if it was last started for an earlier revision, even if nothing else has changed.
     pub restart_revision: u64,
+    /// Whether that restart is a rollout's, which leaves the containers of a Compose project in place.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keeps_containers: bool,
     /// The version, by name, of every secret that the task's active (running), staged (next) or last good (fallback)
     /// specification may declare. It replaces the version in all three.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

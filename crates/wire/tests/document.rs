@@ -267,6 +267,7 @@ fn worker_message_fields_are_documented() {
         spec,
         attempt: 1,
         restart_revision: 1,
+        keeps_containers: true,
         secrets: [("db".to_owned(), 1)].into(),
         wave_wait: WaveWait::Always,
         window: Some(Window { cron: String::new(), length_ms: 1, time_zone: String::new() }),

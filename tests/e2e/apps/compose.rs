@@ -129,7 +129,7 @@ fn a_project_keeps_its_data_through_upgrades_rollbacks_and_a_backup() {
     fleet.wait_log("two rows 1 starts 2");
     cli.text(&["flow", "rollback", "stack", "--detach"]);
     fleet.wait_log("one rows 1 starts 3");
-    assert_eq!(cli.text(&["task", "logs", "stack"]).matches("starts 1").count(), 1, "no line is copied twice");
+    assert_eq!(cli.text(&["task", "logs", "stack"]).matches("starts 1").count(), 1, "nothing is copied twice");
     fleet.stop();
 
     let tar = fleet.engine.dir.path().join("saved.tar");

@@ -210,7 +210,7 @@ impl TaskServices {
         Ok(())
     }
 
-    /// Withdraws the warning of [`Self::check_ports`], for a run whose ports the task itself has kept.
+    /// Clears the warning of [`Self::check_ports`], for a run whose ports the task itself has kept.
     pub(crate) fn forget_start_warning(&mut self) {
         self.start_warning = None;
     }

@@ -35,7 +35,7 @@ pub(super) use report::{ProjectReport, ServiceState, Standing};
 pub(super) use seeds::holds_project;
 
 use super::engine::{ContainerExec, Engine, PROJECT_LABEL, query_blocking, short_hash};
-use super::guard::{PauseMode, RunPlan};
+use super::guard::RunPlan;
 use super::spawn::SpawnError;
 use longshore_archive::compose::Compose;
 use longshore_wire::app::is_template;
@@ -122,7 +122,6 @@ impl Project {
         let secret_variables = spec.settings.env.iter().filter(|(_, source)| may_be_secret(source));
         plan.launch.user = None;
         plan.launch.account = None;
-        plan.pause = PauseMode::Signals;
         plan.project = Some(Self {
             engine: engine.clone(),
             compose: compose.clone(),

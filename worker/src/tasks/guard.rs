@@ -278,7 +278,7 @@ pub(super) struct GuardUpdate {
     pub(super) project: Option<ProjectReport>,
 }
 
-/// What a guard of release 0.6.0 reports about its project, instead of a [`ProjectReport`]. The texts name a service.
+/// What release 0.6.0 knows about a project, in place of a [`ProjectReport`]. The texts name a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Condition {
@@ -288,6 +288,16 @@ pub(super) enum Condition {
     Restarted(ServiceCrashes),
     /// The run has failed, and the guard is stopping the other services.
     Failed(String),
+}
+
+impl Condition {
+    /// Sums up a report for a worker that has been downgraded.
+    fn of(report: &ProjectReport) -> Self {
+        let standings = || report.services.values().chain([&report.up]);
+        let worst = standings().filter_map(|it| Some((it.state, &it.fault.as_ref()?.1))).max();
+        let count = standings().map(|standing| standing.failures).sum();
+        worst.map_or(Self::Normal, |(_, message)| Self::Restarted(ServiceCrashes { count, message: message.clone() }))
+    }
 }
 
 /// The crashes of a project's services in one run. It is cumulative, because the worker may miss a report.

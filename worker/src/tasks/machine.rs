@@ -17,6 +17,7 @@ mod delivery;
 mod deployment;
 mod environment;
 mod health;
+mod history;
 mod labels;
 mod losses;
 mod orphan;
@@ -36,9 +37,10 @@ pub(super) use delivery::Throughput;
 use deployment::DeploymentState;
 pub(super) use environment::Environment;
 pub(super) use health::HealthVerdict;
+use history::RunHistory;
+pub(super) use history::backoff_ms;
 use longshore_wire::data::is_default;
 pub(super) use longshore_wire::delivery::EventLosses;
-use longshore_wire::health::HealthStatus;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
 use losses::TotalLosses;
@@ -49,11 +51,6 @@ pub(super) use run::{MAX_STOP_TIMEOUT_MS, Run, SocketActivity, stop_timeout_ms};
 use std::collections::BTreeSet;
 pub(super) use stored::StoredTask;
 use verdict::Evidence;
-
-/// The delay before the first restart. It doubles with each consecutive failure.
-const RESTART_BACKOFF_INITIAL_MS: u64 = 1000;
-/// The upper bound of the restart delay.
-const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
 
 /// An action that the supervisor must take now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,40 +84,10 @@ pub(super) struct TaskMachine {
     adoptable_revision: Option<u64>,
     /// Set if the latest command was a deployment rather than a start command.
     deployment: Option<Box<DeploymentState>>,
+    /// Whether `task restart` has yet to replace all containers of a Compose project.
+    must_replace_containers: bool,
     /// It is not stored: the supervisor passes it in.
     remains: Remains,
-}
-
-/// The accumulated results of the runs of one revision.
-#[derive(Debug, Clone, Default)]
-struct RunHistory {
-    /// The final state. Once it is set, the task does not start again.
-    result: Option<TaskState>,
-    /// For a completed task: the number of the specification update that assigned its newest partition. Partitions
-    /// assigned by later updates were not processed.
-    last_update: Option<u64>,
-    /// The number of times that this revision has been restarted.
-    restarts: u32,
-    /// Whether the next start counts as a restart.
-    is_restart: bool,
-    /// The number of consecutive failures, which determines the backoff.
-    failures: u32,
-    /// The exit code of the last run, if it is known.
-    exit_code: Option<i32>,
-    /// The status message for users, such as the reason for the last exit.
-    message: Option<String>,
-    health: HealthStatus,
-    /// The total numbers of dropped and invalid events in the finished runs.
-    losses: EventLosses,
-    /// The current restart delay.
-    backoff_ms: u64,
-    /// When the restart delay expires, in boot-clock milliseconds.
-    next_start: u64,
-    /// Whether the task cannot start until the owner resends it. See [`TaskMachine::await_resend`].
-    awaits_resend: bool,
-    /// Why the task must not start on its data. See [`TaskMachine::admit_run`].
-    data_conflict: Option<String>,
-    evidence: Evidence,
 }
 
 impl TaskMachine {
@@ -138,6 +105,7 @@ impl TaskMachine {
             lease: None,
             adoptable_revision: None,
             deployment: None,
+            must_replace_containers: false,
             remains: Remains::Nothing,
         }
     }
@@ -478,28 +446,6 @@ impl TaskMachine {
             (None, None) => (TaskState::Pending, message),
         }
     }
-}
-
-impl RunHistory {
-    /// Sets the task's final state, after which it does not start again.
-    fn finish(&mut self, result: TaskState, message: Option<String>) {
-        self.result = Some(result);
-        self.message = message;
-    }
-
-    /// Schedules a restart with exponential backoff.
-    fn schedule_restart(&mut self, reason: &str, now: u64) {
-        let backoff_ms = backoff_ms(self.failures);
-        self.failures = self.failures.saturating_add(1);
-        self.message = Some(reason.to_owned());
-        self.backoff_ms = backoff_ms;
-        self.next_start = now + backoff_ms;
-    }
-}
-
-/// Returns the delay before another attempt, given the number of consecutive failures before the latest one.
-pub(super) fn backoff_ms(earlier_failures: u32) -> u64 {
-    RESTART_BACKOFF_INITIAL_MS.saturating_mul(2_u64.saturating_pow(earlier_failures)).min(RESTART_BACKOFF_MAX_MS)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Supervisor {
-    /// Restarts one service of a task's project. Returns whether that has finished; if not, it goes on.
+    /// Restarts one service of a task's project. Returns whether that has finished; if not, it continues.
     pub(crate) async fn restart_service(
         &self,
         request: RestartService,

@@ -5,7 +5,7 @@ use crate::flows::Flows;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
-use longshore_wire::app::Flow;
+use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, NO_SECRET_VALUE, Phase, Trial, WaveWait};
 use longshore_wire::level::SAFE_CHANGES;
@@ -330,11 +330,14 @@ impl Flows {
             spec_of(&earlier)
         };
         let Terms { wave_wait, uses_window, trial } = task.terms();
+        let spec = spec_of(task)?;
         Some(Deployment {
-            spec: spec_of(task)?,
             fallbacks: task.fallback_specs(instance).filter_map(fallback).collect(),
             attempt: task.attempt(),
             restart_revision: task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision),
+            keeps_containers: spec.runtime == COMPOSE_RUNTIME
+                && task.deployment.as_ref().is_some_and(|record| record.restart_revision <= record.attempt),
+            spec,
             secrets,
             wave_wait,
             window: if uses_window { instance.window.clone() } else { None },

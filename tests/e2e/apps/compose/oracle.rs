@@ -13,6 +13,7 @@ use std::time::Duration;
 /// Each service notes its starts and its signal. The file `crash` makes it exit, and `slow` delays its health.
 const PROJECT: &str = r#"x-service: &service
   image: box:1
+  pull_policy: never
   volumes: ["${NOTES}:/notes"]
   command: |
     sh -c 'trap "touch /notes/$$NAME.closed; exit" TERM; rm -f /tmp/*; echo >> /notes/$$NAME
@@ -144,7 +145,11 @@ impl Comparison {
                 self.engine().shell("touch notes-plain/slow notes-task/slow");
                 self.crash("db");
             }
-            Mishap::Prune => drop(self.engine().shell("docker system prune --all --force --volumes")),
+            Mishap::Prune => {
+                // The image keeps only one of its names, and plain Compose needs this one.
+                let prune = "docker system prune --all --force --volumes";
+                self.engine().shell(&format!("id=$(docker images -q box:1); {prune}; docker tag $id box:1"));
+            }
             Mishap::Stop => {
                 self.on_both(service, "docker stop $id");
                 std::thread::sleep(QUIET_TIME);

@@ -187,14 +187,14 @@ impl Task {
                 if !update.is_running {
                     run.mark_not_running();
                 }
-                if let Some(report) = update.project.clone() {
-                    self.project.served = Some(report.served.clone());
-                    self.machine.record_report(report, has_started, now);
-                }
-                match update.condition.clone() {
-                    Condition::Normal => {}
-                    Condition::Restarted(crashes) => self.machine.record_crashes(crashes, now),
-                    Condition::Failed(reason) => self.machine.fail_run(reason, now),
+                match (update.project.clone(), update.condition.clone()) {
+                    (Some(report), _) => {
+                        self.project.served = Some(report.served.clone());
+                        self.machine.record_report(report, has_started, now);
+                    }
+                    (None, Condition::Normal) => {}
+                    (None, Condition::Restarted(crashes)) => self.machine.record_crashes(crashes, now),
+                    (None, Condition::Failed(reason)) => self.machine.fail_run(reason, now),
                 }
             }
         }

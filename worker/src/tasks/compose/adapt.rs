@@ -87,7 +87,7 @@ impl Project {
         let describe = |definition: &Resource| {
             let value = definition.environment.as_ref().map(|name| {
                 let dotenv = || std::fs::read_to_string(launch.dir.join(self.project_dir()).join(".env")).ok();
-                launch.variables.0.get(name).cloned().or_else(dotenv)
+                launch.variables.0.get(name).cloned().or_else(|| Some(dotenv_input(&dotenv()?, name)))
             });
             json!([definition, value]).to_string()
         };
@@ -95,12 +95,33 @@ impl Project {
     }
 }
 
+/// Returns the part of a `.env` file on which a variable's value depends. A quoted value may have more lines.
+fn dotenv_input(dotenv: &str, name: &str) -> String {
+    let lines = Vec::from_iter(dotenv.lines().filter(|line| line.contains(name)));
+    let is_open = |line: &&str| ['"', '\''].iter().any(|quote| line.matches(*quote).count() % 2 == 1);
+    let is_whole = !lines.iter().any(|line| line.contains(['$', '\\']) || is_open(line));
+    if is_whole { lines.join("\n") } else { dotenv.to_owned() }
+}
+
 /// Each run has a new app socket, so a service that mounts that file, and not its directory, must be replaced.
 fn socket_input(service: &mut Service, launch: &LaunchSpec) -> Option<String> {
-    let socket = launch.path_in("LONGSHORE_SOCKET")?;
+    let socket = launch.path_in("LONGSHORE_SOCKET").filter(|socket| socket.exists())?;
     let mut mounts = service.volumes.iter_mut();
     let mount = mounts.find(|mount| mount.source.as_ref().is_some_and(|source| source.as_path() == socket))?;
     // At boot, the engine would otherwise create a directory in its place.
     mount.bind["create_host_path"] = json!(false);
     Some(format!("{:?}", socket.metadata().and_then(|socket| socket.modified()).ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_variables_own_line_counts_unless_it_may_depend_on_others() {
+        assert_eq!(dotenv_input("TAG=1\nKEY='a b'\n", "KEY"), "KEY='a b'");
+        for dotenv in ["TAG=1\nKEY=${TAG}\n", "KEY='a\nb'\n"] {
+            assert_eq!(dotenv_input(dotenv, "KEY"), dotenv);
+        }
+    }
 }

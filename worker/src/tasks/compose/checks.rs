@@ -80,6 +80,7 @@ pub(super) fn check_services(model: &Model, endpoints: &RunEndpoints) -> Result<
 /// Checks that the machine has what the model refers to, and that its ports and names are free.
 pub(super) async fn check_machine(model: &Model, project: &Project, predecessor: Predecessor) -> Result<(), String> {
     project.check_subnets(model)?;
+    project.outdated_resources(model).await?;
     for (kind, definitions) in [("volumes", &model.volumes), ("networks", &model.networks)] {
         for (key, name) in definitions.iter().filter(|(_, it)| it.external).map(|(key, it)| (key, &it.name.0)) {
             if project.engine.get(&format!("/{kind}/{name}")).call().await.is_err_and(|error| error.is_not_found()) {
@@ -163,6 +164,6 @@ fn check_service(service: &Service, project: &Project, others: &[&Value]) -> Res
     }
 }
 
-fn container_name(container: &Value) -> &str {
+pub(super) fn container_name(container: &Value) -> &str {
     container["Names"][0].as_str().unwrap_or_default().trim_start_matches('/')
 }

@@ -145,7 +145,15 @@ impl Judge {
 
     /// Records that the containers observed so far are from before this run. Only the first call has an effect.
     pub(super) fn inherit(&mut self) {
-        self.inherited.get_or_insert_with(|| self.replicas.keys().cloned().collect());
+        if self.inherited.is_none() {
+            self.inherited = Some(self.replicas.keys().cloned().collect());
+            self.replicas.values_mut().for_each(|it| it.is_left_over = it.container.state.status == Status::Exited);
+        }
+    }
+
+    /// Records that no `up` will start the containers that had exited before this run.
+    pub(super) fn accept_exits(&mut self) {
+        self.replicas.values_mut().for_each(|replica| replica.is_left_over = false);
     }
 
     pub(super) fn has_inherited_replica(&self) -> bool {
@@ -275,7 +283,7 @@ impl Judge {
     }
 
     pub(super) fn has_exited_replica(&self) -> bool {
-        self.replicas.values().any(|replica| replica.container.state.status == Status::Exited)
+        self.replicas.values().any(|replica| replica.container.state.status == Status::Exited && !replica.is_left_over)
     }
 
     /// Whether no container runs, and none will be started again.
@@ -299,6 +307,15 @@ impl Judge {
             replicas.any(Replica::is_waiting) || (rules.is_awaited && !has_completed)
         };
         self.rules.iter().filter(is_waiting).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the ids of the containers that Docker calls unhealthy only because they were paused.
+    pub(super) fn unchecked_since_pause(&self) -> Vec<String> {
+        self.replicas
+            .iter()
+            .filter(|(_, replica)| replica.is_unchecked_since_pause())
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     pub(super) fn states(&self) -> impl Iterator<Item = ServiceState> {

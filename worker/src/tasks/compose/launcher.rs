@@ -30,7 +30,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// How often the timers are checked while a service does not work. This asks nothing of the engine.
+/// How often the timers are checked while a service does not work.
 const TICK: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
@@ -77,6 +77,7 @@ struct Launcher<'a> {
     judge: Judge,
     logs: Logs,
     adapted: Option<Rc<Adapted>>,
+    opening: Opening,
     progress: Progress,
     /// The number of times that the model could not be applied in full.
     attempts: u32,
@@ -89,6 +90,9 @@ struct Launcher<'a> {
     has_run: bool,
     /// A container that was signalled before this time was signalled by Compose, for this run or the previous one.
     applied_at: SystemTime,
+    /// When the latest reading of all containers began.
+    refreshed_at: SystemTime,
+    recheck_at: u64,
     /// The containers that have just been stopped, perhaps because the engine is shutting down.
     unconfirmed_stops: BTreeSet<String>,
 }
@@ -140,6 +144,7 @@ impl<'a> Launcher<'a> {
             judge: Judge::new(Options { restart, hides_check_output: project.has_secrets }),
             logs: Logs::new(&project.engine, &project.dir),
             adapted: None,
+            opening: project.opening,
             progress: Progress::Due(0),
             attempts: 0,
             up: Standing::default(),
@@ -148,6 +153,8 @@ impl<'a> Launcher<'a> {
             is_paused: false,
             has_run: false,
             applied_at: SystemTime::now(),
+            refreshed_at: SystemTime::UNIX_EPOCH,
+            recheck_at: 0,
             unconfirmed_stops: BTreeSet::new(),
         }
     }
@@ -199,8 +206,8 @@ impl<'a> Launcher<'a> {
             if let Some(outcome) = self.advance(boot_ms()) {
                 return Ok(outcome);
             }
-            let is_at_rest =
-                self.is_paused || (self.progress == Progress::Done && self.judge.states().all(ServiceState::works));
+            let works = self.judge.states().all(ServiceState::works) && self.judge.unchecked_since_pause().is_empty();
+            let is_at_rest = self.is_paused || (self.progress == Progress::Done && works);
             tokio::select! {
                 biased;
                 event = events.next() => self.handle(event.ok_or_else(|| Error::no_response("it has stopped"))??).await?,
@@ -212,7 +219,10 @@ impl<'a> Launcher<'a> {
                     refreshed?;
                 }
                 Ok(()) = self.orders.changed() => {}
-                () = sleep(TICK), if !is_at_rest => self.unconfirmed_stops.clear(),
+                () = sleep(TICK), if !is_at_rest => {
+                    self.unconfirmed_stops.clear();
+                    self.recheck(boot_ms()).await?;
+                }
             }
         }
     }
@@ -247,8 +257,10 @@ impl<'a> Launcher<'a> {
 
     fn start_actions(&mut self, now: u64) {
         let Self { project, plan, .. } = *self;
-        // `up` would undo what someone has stopped, and could collide with a remedy.
-        let may_apply = self.actions.is_empty() && !self.judge.states().any(ServiceState::is_stopped);
+        // `up` could collide with a remedy, would undo what someone has stopped, and fails at an unhealthy dependency.
+        let may_apply = self.actions.is_empty()
+            && !self.judge.states().any(ServiceState::is_stopped)
+            && self.judge.unchecked_since_pause().is_empty();
         match self.progress {
             Progress::Applying => return,
             Progress::Due(time) if may_apply && time <= now => {
@@ -308,10 +320,17 @@ impl<'a> Launcher<'a> {
             Finished::Load(Ok(adapted)) => {
                 self.judge.rules.clone_from(&adapted.rules);
                 self.adapted = Some(adapted.into());
-                match self.project.opening {
-                    Opening::Watch => self.finish_up(Ok(()), now),
-                    Opening::Restart if self.judge.has_inherited_replica() => self.start_up(Scope::Anew),
-                    Opening::Restart | Opening::Up => self.start_up(Scope::All),
+                // An earlier run may have failed before it created a container.
+                if !self.judge.has_inherited_replica() {
+                    self.opening = Opening::Up;
+                }
+                match self.opening {
+                    Opening::Up => self.start_up(Scope::All),
+                    Opening::Restart => self.start_up(Scope::Anew),
+                    Opening::Watch => {
+                        self.judge.accept_exits();
+                        self.finish_up(Ok(()), now);
+                    }
                 }
             }
             Finished::Up(result) => self.finish_up(result, now),
@@ -355,7 +374,7 @@ impl<'a> Launcher<'a> {
     /// Returns the outcome if every service has completed, or one has failed and the flow does not go on then.
     fn outcome(&self) -> Option<RunOutcome> {
         if self.up.is_ready && self.judge.states().all(|state| state == ServiceState::Completed) {
-            let was_cut_short = self.project.opening == Opening::Watch && !self.has_run;
+            let was_cut_short = self.opening == Opening::Watch && !self.has_run;
             return Some(if was_cut_short { exited(1, "stopped with its machine") } else { exited(0, "completed") });
         }
         let failed_service =

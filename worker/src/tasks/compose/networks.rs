@@ -1,6 +1,6 @@
 //! A project's networks. They last as long as the task, so that their subnets stay.
 //!
-//! The engine adds a route for each subnet. One that contains the address of a control node, the proxy or a name
+//! The engine adds a route for the subnet of each bridge. One that contains the address of a control node, the proxy or a name
 //! server would cut the worker off.
 
 use super::Project;
@@ -12,6 +12,7 @@ use serde_json::Value;
 
 /// The label with a hash of a network's definition. Compose before 2.31 ignores a change.
 const DEFINITION_LABEL: &str = "longshore.definition";
+const BRIDGE: &str = "bridge";
 /// Docker before 27 gives a network the next subnet each time that it is created.
 const MAX_SUBNET_ATTEMPTS: usize = 4;
 
@@ -29,7 +30,7 @@ pub(super) fn add_labels(model: &mut Model, project: &str, worker: &str) {
 impl Project {
     /// Fails if a subnet that the file names hides an address that the worker needs.
     pub(super) fn check_subnets(&self, model: &Model) -> Result<(), String> {
-        for (key, network) in &model.networks {
+        for (key, network) in model.networks.iter().filter(|(_, it)| it.driver.as_ref().is_none_or(|it| it == BRIDGE)) {
             if let Some(conflict) = network.subnets().find_map(|subnet| self.describe_conflict(subnet)) {
                 return Err(format!("networks.{key}: {conflict}; choose another subnet"));
             }
@@ -79,7 +80,8 @@ impl Project {
     /// Removes the project's networks that hide an address, and describes one of them. The engine keeps one in use.
     async fn refuse_bad_subnets(&self) -> Result<Result<(), String>, Error> {
         let mut result = Ok(());
-        for network in elements(&self.engine.list("/networks", &[self.label()]).await?) {
+        let networks = self.engine.list("/networks", &[self.label()]).await?;
+        for network in elements(&networks).iter().filter(|network| network["Driver"] == BRIDGE) {
             let mut subnets = elements(&network["IPAM"]["Config"]).iter().filter_map(|range| range["Subnet"].as_str());
             if let Some(conflict) = subnets.find_map(|subnet| self.describe_conflict(subnet))
                 && self.engine.delete(&path_of(network)).await.is_ok()
@@ -91,14 +93,19 @@ impl Project {
         Ok(result)
     }
 
-    /// Returns the paths of the project's own networks whose definition has changed.
+    /// Returns the names of the project's own networks whose definition has changed.
     pub(super) async fn outdated_networks(&self, model: &Model) -> Result<Vec<String>, Error> {
         let is_outdated = |network: &&Value| {
             let wanted = model.networks.values().find(|wanted| network["Name"] == wanted.name.0);
             let hash = wanted.and_then(|wanted| wanted.labels.get(DEFINITION_LABEL));
             hash.is_some_and(|hash| network["Labels"][DEFINITION_LABEL] != *hash)
         };
-        Ok(elements(&self.own_networks().await?).iter().filter(is_outdated).map(path_of).collect())
+        let networks = self.own_networks().await?;
+        Ok(elements(&networks)
+            .iter()
+            .filter(is_outdated)
+            .filter_map(|it| Some(it["Name"].as_str()?.to_owned()))
+            .collect())
     }
 
     /// Removes the project's own networks. The engine keeps one that a container of another project has joined.

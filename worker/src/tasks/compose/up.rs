@@ -1,12 +1,12 @@
 //! Brings a project's containers up to date with its model. A start, a change, a rollback and a boot all do this.
 
 use super::adapt::Adapted;
-use super::container::Status;
 use super::model::Model;
 use super::{Predecessor, Project, checks, logs};
 use crate::tasks::clock::boot_ms;
-use crate::tasks::engine::Error;
+use crate::tasks::engine::{Error, PROJECT_LABEL, elements};
 use crate::tasks::guard::RunPlan;
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -44,7 +44,7 @@ impl Project {
         let arguments = match &scope {
             Scope::WithDependencies(services) => services.iter().map(String::as_str).collect(),
             Scope::All | Scope::Anew => {
-                self.clear_outdated(plan, model, &scope).await.map_err(String::from)?;
+                self.clear_outdated(plan, model, &scope).await?;
                 vec!["--remove-orphans"]
             }
         };
@@ -74,16 +74,12 @@ impl Project {
     }
 
     /// Removes what Compose would stumble over or ignore.
-    async fn clear_outdated(&self, plan: &RunPlan, model: &Model, scope: &Scope) -> Result<(), Error> {
+    async fn clear_outdated(&self, plan: &RunPlan, model: &Model, scope: &Scope) -> Result<(), String> {
         self.engine.remove_project(&self.name).await;
-        for container in self.containers().await? {
-            if container.is_hook() {
-                self.engine.delete(&format!("/containers/{}?force=true", container.id)).await?;
-            } else if container.state.status == Status::Paused {
-                self.engine.post(&format!("/containers/{}/unpause", container.id)).call().await?;
-            }
+        for hook in self.containers().await?.iter().filter(|container| container.is_hook()) {
+            self.engine.delete(&format!("/containers/{}?force=true", hook.id)).await?;
         }
-        let outdated = [self.outdated_volumes(model).await?, self.outdated_networks(model).await?].concat();
+        let outdated = self.outdated_resources(model).await?;
         if matches!(scope, Scope::Anew) || !outdated.is_empty() {
             let deadline = boot_ms() + self.stop_timeout_ms;
             self.stop_containers(&|| deadline, Some((plan, model))).await?;
@@ -95,12 +91,31 @@ impl Project {
         Ok(())
     }
 
-    /// Returns the paths of the project's volumes that mount other storage than the model says. Removing such a volume
+    /// Returns the paths of the volumes and networks that must be created anew. Fails if the engine would keep one.
+    pub(super) async fn outdated_resources(&self, model: &Model) -> Result<Vec<String>, String> {
+        let mut paths = Vec::new();
+        for (kind, names) in
+            [("volume", self.outdated_volumes(model).await?), ("network", self.outdated_networks(model).await?)]
+        {
+            for name in names {
+                let request = self.engine.get("/containers/json?all=true");
+                let users = request.query("filters", &json!({kind: [name]}).to_string()).call().await?;
+                if let Some(other) = elements(&users).iter().find(|user| user["Labels"][PROJECT_LABEL] != self.name) {
+                    let other = checks::container_name(other);
+                    return Err(format!("the {kind} {name} has changed, but container '{other}' still uses it"));
+                }
+                paths.push(format!("/{kind}s/{name}"));
+            }
+        }
+        Ok(paths)
+    }
+
+    /// Returns the names of the project's volumes that mount other storage than the model says. Removing such a volume
     /// deletes no data.
     async fn outdated_volumes(&self, model: &Model) -> Result<Vec<String>, Error> {
         let listed = self.engine.list("/volumes", &[self.label()]).await?;
         let mut outdated = Vec::new();
-        for volume in crate::tasks::engine::elements(&listed["Volumes"]) {
+        for volume in elements(&listed["Volumes"]) {
             let options = &volume["Options"];
             if let Some(wanted) = model.volumes.values().find(|it| !it.external && volume["Name"] == it.name.0)
                 && volume["Driver"] == "local"
@@ -109,7 +124,7 @@ impl Project {
                     .iter()
                     .any(|key| options[key].as_str() != wanted.driver_opts.get(*key).map(|it| &*it.0))
             {
-                outdated.push(format!("/volumes/{}", wanted.name.0));
+                outdated.push(wanted.name.0.clone());
             }
         }
         Ok(outdated)

@@ -2,6 +2,8 @@
 //!
 //! While the task runs, the main thread never blocks on the disk or on the worker.
 
+mod project;
+
 use super::cgroup::EnforcedLimits;
 use super::{
     Condition, Deadlines, DesiredState, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, PauseMode, RenderedEnv, RunOutcome,
@@ -12,7 +14,7 @@ use crate::data_dir::replace_file;
 use crate::services::reserve_port;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::{BootTimer, boot_ms, millis};
-use crate::tasks::compose::{Ending, Order};
+use crate::tasks::compose::Order;
 use crate::tasks::log::LogWriter;
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
 use longshore_spawn::JoinSet;
@@ -41,8 +43,6 @@ const JOURNAL_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the remaining output. The pipes close immediately, unless the task has passed one to an
 /// unrelated process.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long after the deadline of a stop a project's launcher may still remove the containers.
-const REMOVAL_MARGIN_MS: u64 = 2000;
 /// How many times a pause repeats SIGSTOP to catch processes that were forked in the meantime.
 const MAX_PAUSE_ROUNDS: usize = 10;
 
@@ -290,35 +290,6 @@ impl Guard<'_> {
                 message = recv_message(&mut self.worker) => self.handle_message(message),
             }
         }
-    }
-
-    /// Handles a line from a project's launcher.
-    fn handle_report(&mut self, line: &str) {
-        let Ok(report) = serde_json::from_str(line) else {
-            self.reported = serde_json::from_str(line).ok();
-            return;
-        };
-        self.status.project = Some(report);
-        self.status.is_preparing = false;
-        self.send_status();
-    }
-
-    /// Tells a project's launcher what is due, and returns the time of the next step.
-    fn send_order(&mut self, launcher_pid: i32, launcher: &UnixStream) -> Option<u64> {
-        let now = boot_ms();
-        let due = self.desired.stop.filter(|stop| stop.term <= now);
-        let ending =
-            due.map(|stop| if self.desired.keeps_containers { Ending::Release } else { Ending::TakeDown(stop.kill) });
-        let order = Order { paused: self.desired.paused, ending };
-        if self.order.replace(order) != Some(order) {
-            send_json(launcher, &order);
-        }
-        let Some(stop) = due else { return self.desired.stop.map(|stop| stop.term) };
-        let kill_at = stop.kill + REMOVAL_MARGIN_MS;
-        if kill_at <= now {
-            self.signal_all(launcher_pid, Signal::KILL);
-        }
-        (now < kill_at).then_some(kill_at)
     }
 
     /// Stops the task without a command from the worker. Docker stops a project's containers itself.

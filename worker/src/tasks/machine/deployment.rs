@@ -7,7 +7,6 @@ use super::environment::Observations;
 use super::preparation::Preparation;
 use super::trial::RunTimers;
 use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
-use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::data::{DataSpec, is_default};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE, Trial, WaveWait, Window};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
@@ -57,9 +56,6 @@ pub(super) struct DeploymentState {
     /// The services of a Compose project that were failing before a change, and so do not count against it.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) excused_services: BTreeSet<String>,
-    /// Whether `task restart` has yet to replace all containers of a Compose project.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(super) must_replace_containers: bool,
     /// The preparation of the active specification. See [`TaskMachine::must_prepare_active`].
     #[serde(skip)]
     pub(super) preparation: Preparation,
@@ -148,15 +144,14 @@ impl TaskMachine {
         self.history.data_conflict = None;
         self.update_assignment(desired);
         let restart_revision = deployment.restart_revision.min(desired.revision);
-        let previous_secrets = self.spec.secrets.clone();
+        let (previous_secrets, keeps_containers) = (self.spec.secrets.clone(), deployment.keeps_containers);
         self.update_all_secrets(&deployment.secrets);
         self.stage(deployment, now);
         if self.spec.secrets != previous_secrets {
             self.retry_with_new_secrets(now);
         }
-        if let Some(state) = self.deployment.as_mut().filter(|state| restart_revision > state.started_revision) {
-            // A rollout that restarts a task to judge it anew also requests the specification again.
-            state.must_replace_containers |= self.spec.runtime == COMPOSE_RUNTIME && restart_revision > state.attempt;
+        if self.deployment.as_ref().is_some_and(|state| restart_revision > state.started_revision) {
+            self.must_replace_containers |= self.has_containers() && !keeps_containers;
             self.restart(RestartReason::Deployment, now);
         }
     }

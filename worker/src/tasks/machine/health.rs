@@ -2,6 +2,7 @@
 
 use super::{Run, TaskMachine};
 use longshore_wire::task::TaskSpec;
+use longshore_wire::verdict::Cause;
 
 /// The health of a run, as derived from the results of its checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,11 +43,13 @@ impl TaskMachine {
         if run.spec.settings.health.is_some() && !is_paused_or_stopping { Some(&run.spec) } else { None }
     }
 
-    /// Applies a health verdict to the current run. An unhealthy run is stopped as failed.
+    /// Applies a health verdict to the current run. An unhealthy run is stopped as failed, except that of a project,
+    /// where the check does not say which service has failed.
     pub(in crate::tasks) fn apply_verdict(&mut self, verdict: HealthVerdict, now: u64) {
         if self.spec_to_check().is_none() {
             return;
         }
+        let is_on_trial = self.pending_trial().is_some();
         let Some(run) = &mut self.run else { return };
         let health = &mut self.history.health;
         run.health_check_error = None;
@@ -63,6 +66,16 @@ impl TaskMachine {
             HealthVerdict::Healthy => {
                 run.passed = true;
                 health.reason = None;
+            }
+            HealthVerdict::Unhealthy(reason) if run.project.is_some() && !is_on_trial => {
+                run.passed = false;
+                // Every further check repeats the verdict, and each new reason would be an entry in the cluster's log.
+                if health.reason.is_none() {
+                    run.health_wait_reason = Some(format!("unhealthy: {reason}"));
+                    health.reason = Some(reason.clone().into());
+                    health.failures = health.failures.saturating_add(1);
+                    self.history.evidence.failure = Some((Cause::Unhealthy, reason));
+                }
             }
             HealthVerdict::Unhealthy(reason) => {
                 run.fail(format!("unhealthy: {reason}"), now);

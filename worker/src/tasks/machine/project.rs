@@ -17,7 +17,7 @@ const UP: &str = "";
 pub(in crate::tasks) enum Remains {
     Nothing,
     Networks,
-    /// The next run goes on with them.
+    /// The next run continues with them.
     Containers,
     /// They must go before anything else happens, for example because their data is about to be moved.
     Unwanted,
@@ -94,13 +94,13 @@ impl Run {
         }
     }
 
-    /// Returns how a project has fared since its latest failure, unless it is the flow's own health check that fails.
-    pub(super) fn project_course(&self) -> Option<Course> {
+    /// Returns how a project has fared since its latest failure. `is_unhealthy` is the result of the flow's own check.
+    pub(super) fn project_course(&self, is_unhealthy: bool) -> Option<Course> {
         match self.project.as_ref()?.worst.0 {
             ServiceState::Failed => Some(Course::Persistent),
             ServiceState::Failing => Some(Course::Retrying),
-            _ if !self.has_passed() => None,
-            _ if !self.has_started() => Some(Course::Retrying),
+            ServiceState::Completed | ServiceState::Ready if is_unhealthy => Some(Course::Persistent),
+            _ if !self.has_passed() || !self.has_started() => Some(Course::Retrying),
             _ => Some(Course::Recovered),
         }
     }
@@ -146,7 +146,7 @@ impl TaskMachine {
     /// Returns what the run that is about to start does with the project's containers.
     pub(in crate::tasks) fn opening(&self) -> Opening {
         let runs_once = self.spec.settings.restart == RestartPolicy::Never && self.spec.settings.schedule.is_none();
-        if self.deployment.as_ref().is_some_and(|state| state.must_replace_containers) {
+        if self.must_replace_containers {
             Opening::Restart
         } else if runs_once && self.history.restarts > 0 && self.has_containers() {
             Opening::Watch
@@ -159,8 +159,8 @@ impl TaskMachine {
     pub(super) fn restart_policy_after(&self, run: &Run, outcome: &RunOutcome) -> RestartPolicy {
         let is_cut_off =
             matches!(outcome, RunOutcome::Exited { code: None, .. } | RunOutcome::Exited { cause: Some(_), .. });
-        let goes_on = is_cut_off && run.stop_reason().is_none() && self.has_containers();
-        if goes_on { RestartPolicy::OnFailure } else { self.spec.settings.restart }
+        let continues = is_cut_off && run.stop_reason().is_none() && self.has_containers();
+        if continues { RestartPolicy::OnFailure } else { self.spec.settings.restart }
     }
 
     pub(in crate::tasks) fn containers(&self) -> &[ContainerStatus] {
@@ -185,8 +185,8 @@ impl TaskMachine {
         if !has_started && !is_ready {
             run.mark_not_running();
         }
-        if let Some(state) = self.deployment.as_mut().filter(|_| report.up.is_ready && run.stop_reason().is_none()) {
-            state.must_replace_containers = false;
+        if report.up.is_ready && run.stop_reason().is_none() {
+            self.must_replace_containers = false;
         }
         let project = ProjectState::new(report, &excused);
         if project.worst.0.is_failing() {
@@ -203,7 +203,7 @@ impl TaskMachine {
         }
     }
 
-    /// Gives the task the verdict of a service. The run goes on, unless it is on trial.
+    /// Gives the task the verdict of a service. The run continues, unless it is on trial.
     fn record_service_failure(&mut self, fault: (Cause, String), restarts: u32, now: u64) {
         let is_on_trial = self.pending_trial().is_some();
         let Some(run) = self.run.as_mut().filter(|run| run.stop_reason().is_none() && run.cause.is_none()) else {

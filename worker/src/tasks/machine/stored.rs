@@ -34,6 +34,8 @@ pub(in crate::tasks) struct StoredTask {
     /// as those releases must see it: see [`TaskMachine::take_deployment`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     deployment: Option<StoredDeployment>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    must_replace_containers: bool,
 }
 
 /// The form of `DeploymentState` in `task.json`, with the revisions that earlier releases must not see.
@@ -150,6 +152,7 @@ impl From<TaskMachine> for StoredTask {
             lease: _,
             adoptable_revision: _,
             deployment: _,
+            must_replace_containers,
             remains: _,
         } = machine;
         let RunHistory {
@@ -180,13 +183,33 @@ impl From<TaskMachine> for StoredTask {
             losses,
             evidence,
         };
-        Self { spec, stop_requested, run: run.map(Into::into), history, total_losses, since, calendar, deployment }
+        Self {
+            spec,
+            stop_requested,
+            run: run.map(Into::into),
+            history,
+            total_losses,
+            since,
+            calendar,
+            deployment,
+            must_replace_containers,
+        }
     }
 }
 
 impl From<StoredTask> for TaskMachine {
     fn from(stored: StoredTask) -> Self {
-        let StoredTask { spec, stop_requested, run, history, total_losses, since, calendar, deployment } = stored;
+        let StoredTask {
+            spec,
+            stop_requested,
+            run,
+            history,
+            total_losses,
+            since,
+            calendar,
+            deployment,
+            must_replace_containers,
+        } = stored;
         let StoredHistory {
             result,
             last_update,
@@ -219,6 +242,7 @@ impl From<StoredTask> for TaskMachine {
             total_losses,
             since,
             calendar,
+            must_replace_containers,
             ..Self::new(spec)
         };
         if let Some(StoredDeployment { revision, run_revision, state }) = deployment {

@@ -54,8 +54,9 @@ impl TaskMachine {
         // Under the policy `always`, a process that works may end itself often.
         let ends_itself =
             history.evidence.has_been_healthy && matches!(history.evidence.failure, Some((Cause::Exited, _)));
+        let of_project = self.run.as_ref().and_then(|run| run.project_course(history.health.reason.is_some()));
         let course = match history.failures {
-            _ if let Some(course) = self.run.as_ref().and_then(Run::project_course) => course,
+            _ if let Some(course) = of_project => course,
             CRASH_LOOP_FAILURES.. if !ends_itself => Course::Persistent,
             0 => Course::Recovered,
             1 if is_ready => Course::Recovered,

@@ -27,6 +27,7 @@ impl Fixture {
             spec,
             attempt: 1,
             restart_revision: 0,
+            keeps_containers: false,
             secrets,
             wave_wait: WaveWait::Never,
             window: None,

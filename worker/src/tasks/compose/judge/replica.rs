@@ -81,6 +81,8 @@ pub(in crate::tasks::compose) struct Replica {
     restart: Option<Restart>,
     /// Whether it is unhealthy or down, and that has been counted.
     is_counted: bool,
+    /// Whether it had exited before this run, and `up` has yet to start it.
+    pub(super) is_left_over: bool,
     restarts: u32,
 }
 
@@ -95,6 +97,7 @@ impl Replica {
             last_exit_code: state.exit_code,
             restart: has_crashed.then_some(Restart { code: state.exit_code, uptime_ms: 0 }),
             is_counted: false,
+            is_left_over: false,
             restarts: container.restart_count,
             container,
         }
@@ -112,6 +115,7 @@ impl Replica {
             self.has_been_healthy = false;
             self.interference = Interference::None;
             self.is_counted = false;
+            self.is_left_over = false;
         }
         if has_started || new.state.status != old.state.status {
             self.since = now;
@@ -147,11 +151,18 @@ impl Replica {
     }
 
     pub(super) fn is_waiting(&self) -> bool {
-        self.container.state.status == Status::Created && self.container.state.error.is_empty()
+        (self.container.state.status == Status::Created || self.is_left_over) && self.container.state.error.is_empty()
     }
 
     pub(super) fn awaits_first_check(&self) -> bool {
         self.container.state.status == Status::Running && self.container.state.health.status == HealthStatus::Starting
+    }
+
+    /// Docker calls a container unhealthy from a pause until a check passes. If they fail, it sends no further event.
+    pub(super) fn is_unchecked_since_pause(&self) -> bool {
+        let (state, retries) = (&self.container.state, self.container.config.healthcheck.retries);
+        (state.status, state.health.status) == (Status::Running, HealthStatus::Unhealthy)
+            && state.health.failing_streak < if retries == 0 { DEFAULT_HEALTH_RETRIES } else { retries }
     }
 
     /// Whether a container that works has done so by more than having just started.
@@ -180,6 +191,7 @@ impl Replica {
                 Finding::Down(format!("cannot start: {}", state.error))
             }
             Status::Created => Finding::Waiting,
+            Status::Exited if self.is_left_over => Finding::Waiting,
             Status::Exited if age_ms < settle_ms => Finding::Starting,
             Status::Exited if state.exit_code == 0 && rules.is_awaited => Finding::Completed,
             Status::Exited if self.was_interrupted() => Finding::Down("was interrupted".to_owned()),
@@ -198,9 +210,8 @@ impl Replica {
         let (health, check) = (&self.container.state.health, &self.container.config.healthcheck);
         let or_default = |nanos: u64| if nanos == 0 { DEFAULT_HEALTH_TIME_MS } else { nanos / 1_000_000 };
         let first_check_ms = or_default(check.interval) + or_default(check.timeout) + or_default(check.start_interval);
-        let retries = if check.retries == 0 { DEFAULT_HEALTH_RETRIES } else { check.retries };
         match health.status {
-            HealthStatus::Unhealthy if health.failing_streak >= retries => {
+            HealthStatus::Unhealthy if !self.is_unchecked_since_pause() => {
                 let last_line = health.log.last().and_then(|check| check.output.trim().lines().next_back());
                 match last_line {
                     Some(line) if !options.hides_check_output => Finding::Unhealthy(format!("is unhealthy: {line}")),
@@ -210,7 +221,6 @@ impl Replica {
             HealthStatus::Starting if health.log.is_empty() && uptime_ms > first_check_ms => Finding::Unhealthy(
                 "has a health check that the engine has never run; Podman needs systemd for that".to_owned(),
             ),
-            // Docker also calls a container unhealthy from a pause until its next check.
             _ if self.has_been_healthy => Finding::Ready,
             HealthStatus::Unchecked if uptime_ms >= SETTLE_MS => Finding::Ready,
             _ => Finding::Starting,

@@ -71,6 +71,32 @@ impl Project {
     }
 }
 
+#[test]
+fn container_from_before_a_boot_waits_for_up_whatever_its_exit_code() {
+    let mut project = Project::ready(json!({"mailer": {}}));
+    project.describe("mailer", 0, exited(0));
+    project.judge.inherited = None;
+    project.judge.inherit();
+    project.wait(2000);
+    assert_eq!(
+        (project.standing("mailer").0, project.judge.waiting_services()),
+        (ServiceState::Waiting, vec!["mailer".into()])
+    );
+    project.describe("mailer", 1, exited(0));
+    project.wait(2000);
+    assert!(project.judge.waiting_services().is_empty());
+}
+
+#[test]
+fn container_that_was_paused_is_ready_until_its_checks_have_failed() {
+    let mut project = Project::ready(json!({"db": {"healthcheck": {}}}));
+    project.set("db", checked("healthy"));
+    project.set("db", json!({"Status": "running", "Health": {"Status": "unhealthy", "FailingStreak": 2}}));
+    assert_eq!((project.standing("db").0, project.judge.unchecked_since_pause().len()), (ServiceState::Ready, 1));
+    project.set("db", checked("unhealthy"));
+    assert_eq!((project.healed(), project.judge.unchecked_since_pause().len()), (vec!["db".into()], 0));
+}
+
 fn exited(code: i32) -> Value {
     json!({"Status": "exited", "ExitCode": code})
 }

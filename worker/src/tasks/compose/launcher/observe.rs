@@ -12,12 +12,14 @@ use std::time::{Duration, SystemTime};
 
 /// How far back the events are read at the start of a run. The previous run may have begun to stop a container.
 const REPLAY: Duration = Duration::from_secs(3600);
+const RECHECK_INTERVAL_MS: u64 = 1000;
 const SIGKILL: i32 = 9;
 
 impl Launcher<'_> {
     /// Subscribes to the events, and then reads every container, so that no change is missed.
     pub(super) async fn connect(&mut self) -> Result<BoxStream<'static, Result<Event, Error>>, Error> {
-        let replay = if self.judge.replicas.is_empty() { REPLAY } else { Duration::ZERO };
+        let is_first = self.judge.replicas.is_empty();
+        let replay = if is_first { REPLAY } else { Duration::ZERO };
         let events = self.project.events(SystemTime::now() - replay).await?;
         let were_up = self.judge.replicas.values().filter(|replica| replica.container.is_up());
         let mut affected: BTreeSet<String> = were_up.map(|replica| replica.container.id.clone()).collect();
@@ -29,7 +31,9 @@ impl Launcher<'_> {
                 replica.record_interruption();
             }
         }
-        // The engine may have restarted containers that were paused.
+        // The previous run may have ended during a pause, and the engine may have restarted containers that were paused.
+        self.is_paused |=
+            is_first && self.judge.replicas.values().any(|it| it.container.state.status == Status::Paused);
         self.is_paused &= !self.orders.borrow().paused;
         Ok(events)
     }
@@ -43,7 +47,9 @@ impl Launcher<'_> {
 
     /// Reads all containers.
     pub(super) async fn refresh(&mut self) -> Result<(), Error> {
+        let began = SystemTime::now();
         let containers = self.project.containers().await?;
+        self.refreshed_at = began;
         let mut gone: BTreeSet<String> = self.judge.replicas.keys().cloned().collect();
         for container in containers {
             gone.remove(&container.id);
@@ -69,11 +75,10 @@ impl Launcher<'_> {
 
     pub(super) async fn handle(&mut self, event: Event) -> Result<(), Error> {
         let id = &event.actor.id;
-        let is_past = event.time() < self.applied_at;
         if let Some(replica) = self.judge.replicas.get_mut(id) {
             let is_of_this_start = replica.container.started_at().is_none_or(|start| start <= event.time());
             let is_recent = event.time().elapsed().unwrap_or_default() <= replica.container.grace() + super::TICK;
-            let is_own = is_past || self.progress == Progress::Applying;
+            let is_own = event.time() < self.applied_at || self.progress == Progress::Applying;
             match event.action {
                 Action::Die => replica.record_exit(event.number("exitCode").unwrap_or(1)),
                 _ if !is_of_this_start => {}
@@ -90,11 +95,27 @@ impl Launcher<'_> {
                 Action::Other => {}
             }
         }
-        // Everything has been read since a past event, unless the clock was set back.
-        if !is_past || self.applied_at > SystemTime::now() {
-            match self.project.engine.inspect(id).await? {
-                Some(container) => self.observe(container),
-                None => self.forget(id),
+        // Everything has been read since an earlier event, unless the clock was set back.
+        if event.time() >= self.refreshed_at || self.refreshed_at > SystemTime::now() {
+            self.inspect(id).await?;
+        }
+        Ok(())
+    }
+
+    async fn inspect(&mut self, id: &str) -> Result<(), Error> {
+        match self.project.engine.inspect(id).await? {
+            Some(container) => self.observe(container),
+            None => self.forget(id),
+        }
+        Ok(())
+    }
+
+    /// Reads the containers whose next health check may cause no event.
+    pub(super) async fn recheck(&mut self, now: u64) -> Result<(), Error> {
+        if now >= self.recheck_at {
+            self.recheck_at = now + RECHECK_INTERVAL_MS;
+            for id in self.judge.unchecked_since_pause() {
+                self.inspect(&id).await?;
             }
         }
         Ok(())
@@ -103,9 +124,13 @@ impl Launcher<'_> {
     /// Pauses or resumes the containers as the guard has ordered.
     pub(super) async fn apply_pause(&mut self) -> Result<(), Error> {
         let is_wanted = self.orders.borrow_and_update().paused;
-        // Compose cannot go on with paused containers.
-        if is_wanted == self.is_paused || self.progress == Progress::Applying {
+        if is_wanted == self.is_paused {
             return Ok(());
+        }
+        // Compose cannot go on with paused containers.
+        if self.progress == Progress::Applying {
+            self.actions.clear();
+            self.progress = Progress::Due(0);
         }
         let action = if is_wanted { "pause" } else { "unpause" };
         for id in self.judge.replicas.keys() {

@@ -38,6 +38,7 @@ fn deployment(version: u8, revision: u64) -> Deployment {
         spec,
         attempt: revision,
         restart_revision: 0,
+        keeps_containers: false,
         secrets,
         wave_wait: WaveWait::Never,
         window: None,

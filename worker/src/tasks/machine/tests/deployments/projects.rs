@@ -3,9 +3,10 @@
 use super::*;
 use crate::tasks::compose::{Opening, ProjectReport, ServiceState, Standing};
 use crate::tasks::guard::ServiceCrashes;
-use crate::tasks::machine::Remains;
+use crate::tasks::machine::{HealthVerdict, Remains};
 use ServiceState::{Failed, Failing, LeftStopped, Ready as Up};
 use longshore_wire::deployment::Trial;
+use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::verdict::{Cause, Course, Verdict};
 
 fn project(version: u8, revision: u64) -> Deployment {
@@ -75,6 +76,28 @@ fn service_that_has_never_worked_is_not_excused_by_the_next_version() {
 }
 
 #[test]
+fn failing_check_of_the_flow_gives_the_verdict_and_restarts_nothing() {
+    let mut checked = project(1, 1);
+    let probe = Probe::Tcp("127.0.0.1:80".into());
+    checked.spec.settings.health =
+        Some(HealthCheck { probe, interval_ms: 1000, timeout_ms: 1000, failures: 3, start_timeout_ms: None });
+    let mut site = Site::new(checked);
+    site.wait(1000);
+    site.machine.apply_verdict(HealthVerdict::Healthy, site.now);
+    site.wait(MIN_READY_TIME_MS);
+    for (db, check, course) in [
+        (ServiceState::Stopped, HealthVerdict::Unhealthy("refused".into()), Course::Retrying),
+        (Up, HealthVerdict::Unhealthy("refused".into()), Course::Persistent),
+        (Up, HealthVerdict::Healthy, Course::Recovered),
+    ] {
+        site.report((db, 0), (Up, 0));
+        site.machine.apply_verdict(check, site.now);
+        site.wait(60_000);
+        assert_eq!((site.course_and_restarts(), &site.starts[..]), ((Some(course), 0), &[1][..]));
+    }
+}
+
+#[test]
 fn service_that_is_left_stopped_impairs_the_task() {
     let mut site = Site::running(project(1, 1));
     site.report((LeftStopped, 0), (Up, 0));
@@ -86,9 +109,8 @@ fn only_a_stop_and_task_restart_remove_the_containers() {
     let mut site = Site::running(project(1, 1));
     site.report((Up, 0), (Up, 0));
     site.is_slow_to_stop = true;
-    // The first restart is a rollout's.
-    for (revision, attempt, opening) in [(3, 3, Opening::Up), (4, 3, Opening::Restart)] {
-        site.deploy(Deployment { restart_revision: revision, attempt, ..project(1, revision) });
+    for (revision, keeps_containers, opening) in [(3, true, Opening::Up), (4, false, Opening::Restart)] {
+        site.deploy(Deployment { restart_revision: revision, keeps_containers, ..project(1, revision) });
         assert!(site.machine.run().unwrap().desired_state().keeps_containers);
         assert_eq!(reload(&site.machine).opening(), opening);
         site.exit(0);

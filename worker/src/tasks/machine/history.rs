@@ -1,0 +1,64 @@
+//! What the runs of one revision have left behind, and the delay before the next.
+
+use super::{EventLosses, Evidence};
+use longshore_wire::health::HealthStatus;
+use longshore_wire::task::TaskState;
+
+/// The delay before the first restart. It doubles with each consecutive failure.
+const RESTART_BACKOFF_INITIAL_MS: u64 = 1000;
+/// The upper bound of the restart delay.
+const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
+
+/// The accumulated results of the runs of one revision.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RunHistory {
+    /// The final state. Once it is set, the task does not start again.
+    pub(super) result: Option<TaskState>,
+    /// For a completed task: the number of the specification update that assigned its newest partition. Partitions
+    /// assigned by later updates were not processed.
+    pub(super) last_update: Option<u64>,
+    /// The number of times that this revision has been restarted.
+    pub(super) restarts: u32,
+    /// Whether the next start counts as a restart.
+    pub(super) is_restart: bool,
+    /// The number of consecutive failures, which determines the backoff.
+    pub(super) failures: u32,
+    /// The exit code of the last run, if it is known.
+    pub(super) exit_code: Option<i32>,
+    /// The status message for users, such as the reason for the last exit.
+    pub(super) message: Option<String>,
+    pub(super) health: HealthStatus,
+    /// The total numbers of dropped and invalid events in the finished runs.
+    pub(super) losses: EventLosses,
+    /// The current restart delay.
+    pub(super) backoff_ms: u64,
+    /// When the restart delay expires, in boot-clock milliseconds.
+    pub(super) next_start: u64,
+    /// Whether the task cannot start until the owner resends it. See [`super::TaskMachine::await_resend`].
+    pub(super) awaits_resend: bool,
+    /// Why the task must not start on its data. See [`super::TaskMachine::admit_run`].
+    pub(super) data_conflict: Option<String>,
+    pub(super) evidence: Evidence,
+}
+
+impl RunHistory {
+    /// Sets the task's final state, after which it does not start again.
+    pub(super) fn finish(&mut self, result: TaskState, message: Option<String>) {
+        self.result = Some(result);
+        self.message = message;
+    }
+
+    /// Schedules a restart with exponential backoff.
+    pub(super) fn schedule_restart(&mut self, reason: &str, now: u64) {
+        let backoff_ms = backoff_ms(self.failures);
+        self.failures = self.failures.saturating_add(1);
+        self.message = Some(reason.to_owned());
+        self.backoff_ms = backoff_ms;
+        self.next_start = now + backoff_ms;
+    }
+}
+
+/// Returns the delay before another attempt, given the number of consecutive failures before the latest one.
+pub(in crate::tasks) fn backoff_ms(earlier_failures: u32) -> u64 {
+    RESTART_BACKOFF_INITIAL_MS.saturating_mul(2_u64.saturating_pow(earlier_failures)).min(RESTART_BACKOFF_MAX_MS)
+}
