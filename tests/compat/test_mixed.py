@@ -305,7 +305,9 @@ class Upgrades(unittest.TestCase):
             control.restart(NEW)
             cluster.wait_voters(3)
 
-    @unittest.skipUnless(OLD_LEVEL >= COMPOSE_LEVEL and engine.IS_AVAILABLE, "needs Compose in both releases, and Docker")
+    @unittest.skipUnless(
+        OLD_LEVEL >= COMPOSE_LEVEL and engine.IS_AVAILABLE, "needs Compose in both releases, and Docker"
+    )
     def test_downgrade_and_upgrade_keep_a_compose_project_running(self):
         def install(binary):
             before = process("db"), process("web")

@@ -54,7 +54,13 @@ pub(super) async fn update(
         dry_run.unset_args.clear();
         dry_run.rollout = StartRollout::default();
     }
-    let mut plan = match client.call(instances::UPDATE, [entry.name]).body(&dry_run).await {
+    let mut planned = client.call(instances::UPDATE, [entry.name]).body(&dry_run).await;
+    if version.is_none() && planned.as_ref().is_err_and(|error| error.code() == Code::Conflict) {
+        // After a failed rollout a change must name its version, as the real one will.
+        dry_run.version = Some(instance.version);
+        planned = client.call(instances::UPDATE, [entry.name]).body(&dry_run).await;
+    }
+    let mut plan = match planned {
         Ok(planned) => planned.plan,
         Err(error) if error.code() == Code::Forbidden => None,
         Err(error) => return Err(error.into()),

@@ -82,6 +82,18 @@ fn a_number_with_16_digits_arrives_exactly_and_converges() {
 }
 
 #[test]
+fn a_corrected_app_is_applied_after_a_failed_rollout() {
+    let cluster = Cluster::start(1, Reachability::All);
+    let (cli, dir) = (cluster.cli(0), cluster.dir.path());
+    fs::write(dir.join("apply.toml"), "[flows.till]\napp = 'till'\n").unwrap();
+    for (script, code) in [("exec sleep 900", 0), ("exit 3", 5), ("exec sleep 901", 0)] {
+        apps::write(&dir.join("till"), "till", script);
+        run(&cli, &format!("apply -f {} --min-ready 1s", dir.display()), code);
+    }
+    assert_eq!(cli.json(&["flow", "show", "till"])["version"], 3);
+}
+
+#[test]
 fn a_file_of_an_app_is_not_taken_for_an_apply_file() {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in [("compose.yaml", "services: {}\n"), ("app.toml", "[flows.main]\nentry = ['x']\n")] {

@@ -94,13 +94,15 @@ impl Engine {
         self.start_again();
     }
 
-    /// Kills the engine and its containers, and starts it again.
+    /// Kills the engine, its containers and their shims, discards what it would keep in `/run`, and starts it again.
     pub(crate) fn cut_power(&mut self) {
         let pids = self.shell("docker ps -q | xargs -r docker inspect -f '{{.State.Pid}}' | grep -vx 0 | xargs");
         self.signal(Signal::KILL);
         self.process.wait().unwrap();
         self.shell(&format!(
-            "kill -9 {pids} $(cat exec/containerd/containerd.pid) || :; rm -f pid exec/containerd/containerd.pid"
+            "shims=$(for pid in {pids}; do awk '/^PPid/ && $2 > 1 {{ print $2 }}' /proc/$pid/status; done || :)
+            kill -9 $(cat exec/containerd/containerd.pid) $shims {pids} || :
+            umount -l exec/netns/* || :; rm -rf pid exec"
         ));
         self.start_again();
     }

@@ -22,7 +22,9 @@ pub(crate) fn run(data: &[u8]) {
 /// Every line of a log is named and bounded.
 fn read_log(mut log: &[u8], is_terminal: bool) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let mut partial = Vec::new();
     while let Ok(Some((_, text))) = runtime.block_on(message::read_message(&mut log, is_terminal)) {
+        let text = message::join_character(&mut partial, &text);
         for line in message::to_lines("db | ", &text).split_inclusive(|byte| *byte == b'\n') {
             assert!(line.starts_with(b"db | ") && line.ends_with(b"\n") && line.len() < message::MAX_LINE_BYTES + 10);
         }

@@ -149,7 +149,8 @@ fn a_changed_definition_is_applied_and_neither_a_failed_hook_nor_a_prune_holds_a
     fleet.upgrade(&[("compose.yaml", &project("2m", "pull_policy: never"))]);
     assert!(fleet.read("web", "/proc/mounts").contains("size=2048k"));
     fleet.engine.wait_containers("running");
-    fleet.stop();
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+    assert!(fleet.engine.shell("docker volume ls -q").ends_with("_scratch"), "a volume with its own storage stays");
 }
 
 #[test]
@@ -167,4 +168,28 @@ fn the_dashboard_lists_the_services_and_restarts_one() {
     page.wait_texts("dialog", &[]);
     assert!(fleet.process("web") != web && fleet.process("db") == db);
     fleet.stop();
+}
+
+#[test]
+fn a_container_name_may_move_and_a_rollback_may_interrupt_a_slow_stop() {
+    let Some(fleet) = Fleet::start() else { return };
+    let project = |service: &str, version: u8| {
+        format!(
+            r#"services:
+  {service}:
+    image: box:1
+    container_name: fixed
+    command: sh -c 'trap "echo closing; sleep 5; exit" TERM; echo open {version}; while :; do sleep 0.2; done'
+"#
+        )
+    };
+    fleet.run(&[("compose.yaml", &project("old", 1).replace("sleep 5; ", ""))]);
+    fleet.upgrade(&[("compose.yaml", &project("db", 2))]);
+    let before = fleet.process("db");
+    assert!(fleet.deploy(&[("compose.yaml", &project("db", 3))], &["--upgrade", "--detach"]).status.success());
+    fleet.wait_log("db | closing");
+    fleet.cli.text(&["flow", "rollback", "stack", "--min-ready=1s"]);
+    assert_ne!(fleet.process("db"), before, "the process that was closing does not count as ready");
+    assert_eq!(fleet.engine.shell("docker ps -a --format '{{.Names}}'; docker logs -n 1 fixed"), "fixed\nopen 2");
+    assert_eq!(fleet.wait_task(|task| task["version"] == 2)["restarts"], 0);
 }

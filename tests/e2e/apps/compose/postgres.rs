@@ -1,5 +1,6 @@
 //! Real PostgreSQL in a project on two sites, through a bad version, a good one in a window, and a replaced machine.
 
+use crate::harness::binaries::{EXEC_REAL_BINARY, fake_release};
 use crate::harness::blackhole_proxy::start_throttled_proxy;
 use crate::harness::engine::Engine;
 use crate::harness::process::{BINARY, Cli, Process, stderr, wait_feature_level, wait_for};
@@ -209,7 +210,8 @@ fn an_open_connection_survives_changes_of_another_service_and_an_upgrade_of_the_
     assert!(refusal.contains("service 'web' exited with code 1"), "{refusal}");
     put(&fleet.cli, &["stack/key"], "two");
     fleet.wait_log("version 2 key two");
-    fleet.cli.text(&["node", "upgrade", BINARY, "worker-1"]);
+    let release = fake_release(fleet.single.dir.path(), "release", 99, EXEC_REAL_BINARY);
+    assert!(fleet.cli.text(&["node", "upgrade", &release, "worker-1"]).contains("runs release 9.0.0"));
 
     let answers = || fleet.engine.shell("docker logs client 2>&1");
     let before = answers().len();

@@ -20,7 +20,7 @@ const DEFAULT_GRACE_SECS: u64 = 10;
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Container {
     pub(super) id: String,
-    pub(super) name: String,
+    name: String,
     pub(super) state: State,
     /// How often the engine has applied the restart policy since the container was last started by a command.
     pub(super) restart_count: u32,
@@ -109,6 +109,7 @@ pub(super) struct Healthcheck {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct HostConfig {
     pub(super) network_mode: String,
+    ipc_mode: String,
     pub(super) restart_policy: RestartPolicy,
     /// By `PORT/PROTOCOL` in the container.
     port_bindings: BTreeMap<String, Vec<PortBinding>>,
@@ -159,6 +160,10 @@ pub(super) struct Endpoint {
 impl Container {
     fn label(&self, name: &str) -> Option<&str> {
         self.config.labels.get(name).map(String::as_str)
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
     }
 
     pub(super) fn service(&self) -> &str {
@@ -236,12 +241,12 @@ impl Project {
         Ok(containers)
     }
 
-    /// Restarts a container, and then those that are in its network namespace, because it gets a new one.
+    /// Restarts a container, and then those that are in its network or IPC namespace, because it gets new ones.
     pub(super) async fn restart_container(&self, container: &Container) -> Result<(), Error> {
         self.engine.stop_for("restart", &container.id, container.grace()).await?;
         let mode = format!("container:{}", container.id);
         for other in self.containers().await? {
-            if other.is_up() && other.host_config.network_mode == mode {
+            if other.is_up() && [&other.host_config.network_mode, &other.host_config.ipc_mode].contains(&&mode) {
                 self.engine.stop_for("restart", &other.id, other.grace()).await?;
             }
         }

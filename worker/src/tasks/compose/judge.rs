@@ -241,7 +241,8 @@ impl Judge {
                     Policy::No => self.may_restart(),
                     // Docker gives up on a container that it cannot start, as while a device is missing.
                     Policy::Always => true,
-                    Policy::OnFailure => replica.was_interrupted() || !replica.container.state.error.is_empty(),
+                    // After any signal from the engine, Docker no longer applies the policy.
+                    Policy::OnFailure => replica.was_signalled() || !replica.container.state.error.is_empty(),
                 },
                 _ => false,
             };
@@ -339,7 +340,7 @@ impl Judge {
             report.services.insert(name.clone(), history.standing.clone());
             let rules = self.rules.get(name).cloned().unwrap_or_default();
             let mut replicas = Vec::from_iter(self.replicas.values().filter(|it| it.container.service() == name));
-            replicas.sort_by_key(|replica| &replica.container.name);
+            replicas.sort_by_key(|replica| replica.container.name());
             for replica in &replicas {
                 report.containers.push(replica.describe(&rules));
                 if replica.finding(&rules, self.options, now) == Finding::Ready {

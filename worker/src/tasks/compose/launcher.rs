@@ -15,7 +15,7 @@ use crate::tasks::clock::boot_ms;
 use crate::tasks::engine::{Error, block_on};
 use crate::tasks::guard::{RunOutcome, RunPlan};
 use crate::tasks::machine::backoff_ms;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use longshore_spawn::JoinSet;
@@ -286,8 +286,16 @@ impl<'a> Launcher<'a> {
     fn start_up(&mut self, scope: Scope) {
         let (Self { project, plan, .. }, Some(adapted)) = (&*self, self.adapted.clone()) else { return };
         let (project, plan) = (*project, *plan);
+        // The previous run's Compose may have begun to stop a container, and `up` would take that for one that works.
+        let stopping =
+            self.judge.replicas.values().filter(|replica| replica.was_interrupted() && replica.container.is_up());
+        let stopping = Vec::from_iter(stopping.map(|replica| replica.container.clone()));
+        let up = async move {
+            join_all(stopping.iter().map(|it| project.engine.stop_for("stop", &it.id, it.grace()))).await;
+            Finished::Up(project.up(plan, &adapted, scope).await)
+        };
         self.progress = Progress::Applying;
-        self.actions.push(async move { Finished::Up(project.up(plan, &adapted, scope).await) }.boxed_local());
+        self.actions.push(up.boxed_local());
     }
 
     fn start_remedy(&mut self, service: String, remedy: Remedy) {

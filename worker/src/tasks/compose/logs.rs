@@ -11,7 +11,7 @@ use crate::tasks::blocking;
 use crate::tasks::engine::{Engine, Error};
 use longshore_spawn::JoinSet;
 use longshore_wire::log::service_prefix;
-use message::{STDERR, read_message, to_lines};
+use message::{STDERR, join_character, read_message, to_lines};
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -26,8 +26,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait for the last lines of containers that have stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time of the last line that has been copied, by container id.
-type Positions = BTreeMap<String, SystemTime>;
+/// By container id: the time of the last message that has been copied, and how many had that time. Podman gives only
+/// whole seconds.
+type Positions = BTreeMap<String, (SystemTime, u32)>;
 
 pub(super) struct Logs {
     engine: Engine,
@@ -66,10 +67,10 @@ impl Logs {
         }
         let (waker, mut wakes) = watch::channel(());
         self.wakers.insert(container.id.clone(), waker);
-        let mut position = self.earlier.get(&container.id).copied().unwrap_or(SystemTime::UNIX_EPOCH);
-        if position > SystemTime::now() {
+        let mut position = self.earlier.get(&container.id).copied().unwrap_or((SystemTime::UNIX_EPOCH, 0));
+        if position.0 > SystemTime::now() {
             // The machine has booted with an earlier time.
-            position = container.started_at().unwrap_or(SystemTime::UNIX_EPOCH).min(SystemTime::now());
+            position = (container.started_at().unwrap_or(SystemTime::UNIX_EPOCH).min(SystemTime::now()), 0);
         }
         self.positions.send_modify(|positions| {
             positions.insert(container.id.clone(), position);
@@ -111,17 +112,22 @@ async fn save(path: PathBuf, positions: Positions) {
 }
 
 async fn copy(engine: &Engine, container: &Container, positions: &watch::Sender<Positions>) -> Result<(), Error> {
-    let Some(position) = positions.borrow().get(&container.id).copied() else { return Ok(()) };
+    let Some((since, mut repeats)) = positions.borrow().get(&container.id).copied() else { return Ok(()) };
     let request = engine.get(&format!("/containers/{}/logs?follow=1&stdout=1&stderr=1&timestamps=1", container.id));
-    let mut log = request.query("since", &timestamp(position + Duration::from_nanos(1))).send().await?.reader();
+    let mut log = request.query("since", &timestamp(since)).send().await?.reader();
     let prefix = service_prefix(container.service());
+    let mut partial = [Vec::new(), Vec::new()];
     while let Some((stream, message)) = read_message(&mut log, container.config.tty).await? {
         let (time, text) = split_time(&message);
-        let lines = to_lines(&prefix, text);
+        if time == Some(since) && repeats > 0 {
+            repeats -= 1;
+            continue;
+        }
+        let lines = to_lines(&prefix, &join_character(&mut partial[usize::from(stream == STDERR)], text));
         if stream == STDERR { io::stderr().write_all(&lines) } else { io::stdout().write_all(&lines) }?;
         positions.send_modify(|positions| {
             if let Some((position, time)) = positions.get_mut(&container.id).zip(time) {
-                *position = time.max(*position);
+                *position = if time == position.0 { (time, position.1 + 1) } else { (time, 1).max(*position) };
             }
         });
     }
@@ -154,6 +160,17 @@ mod tests {
         let split = String::from_utf8(to_lines("db | ", long.as_bytes())).unwrap();
         assert_eq!(split.lines().map(|line| &line["db | ".len()..]).collect::<String>(), long);
         assert_eq!(split.lines().count(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_line_that_the_engine_has_split_keeps_its_characters_and_gets_no_time() {
+        let (line, time) = ("€".repeat(6000) + "\n", &b"1970-01-01T00:00:01Z "[..]);
+        let log = Vec::from_iter(line.as_bytes().chunks(16 * 1024).flat_map(|part| [time, part].concat()));
+        let (mut log, mut partial, mut copied) = (&log[..], Vec::new(), String::new());
+        while let Some((_, message)) = read_message(&mut log, true).await.unwrap() {
+            copied += &String::from_utf8(join_character(&mut partial, split_time(&message).1)).unwrap();
+        }
+        assert_eq!(copied, line);
     }
 
     #[tokio::test]

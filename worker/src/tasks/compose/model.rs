@@ -159,9 +159,10 @@ impl Service {
         self.get("scale").as_u64().or(self.get("deploy")["replicas"].as_u64()).unwrap_or(1)
     }
 
-    /// Whether the service is in the network namespace of the service `name`.
-    pub(super) fn shares_network_of(&self, name: &str) -> bool {
-        self.network_mode.as_ref().and_then(|mode| mode.strip_prefix("service:")) == Some(name)
+    /// Whether the service is in a namespace of the service `name`.
+    pub(super) fn shares_namespace_of(&self, name: &str) -> bool {
+        let modes = [self.network_mode.as_deref(), self.get("ipc").as_str(), self.get("pid").as_str()];
+        modes.into_iter().flatten().any(|mode| mode.strip_prefix("service:") == Some(name))
     }
 
     /// Removes the keys that have had their effect, and rewrites those that Compose prints but cannot read.

@@ -51,17 +51,17 @@ impl Project {
         adapted.mounts.create()?;
         self.provide_networks(plan, model, &arguments).await?;
         let started = self.call(plan, model, &[&["up", "--detach"], &arguments[..]].concat()).await;
-        self.remove_unused_content(adapted).await;
+        self.tidy(adapted).await;
         let Err(message) = started else { return Ok(()) };
         let is_up_to_date = self.call(plan, model, &[&["up", "--no-start"], &arguments[..]].concat()).await.is_ok();
         let obstacles = checks::find_obstacles(model, self, Predecessor::Project).await.unwrap_or_default();
         Err(UpError { message, is_up_to_date, obstacles })
     }
 
-    /// Creates a service's missing containers, and replaces those that were in their network namespace.
+    /// Creates a service's missing containers, and replaces those that were in their namespaces.
     pub(super) async fn create_again(&self, plan: &RunPlan, adapted: &Adapted, name: &str) -> Result<(), String> {
         let create = async |model: &Model| {
-            let followers = model.services.iter().filter(|(_, service)| service.shares_network_of(name));
+            let followers = model.services.iter().filter(|(_, service)| service.shares_namespace_of(name));
             let arguments = Vec::from_iter(["--no-deps", name].into_iter().chain(followers.map(|(it, _)| it.as_str())));
             self.provide_networks(plan, model, &arguments).await?;
             self.call(plan, model, &[&["up", "--detach"], &arguments[..]].concat()).await
@@ -76,10 +76,15 @@ impl Project {
     /// Removes what Compose would stumble over or ignore.
     async fn clear_outdated(&self, plan: &RunPlan, model: &Model, scope: &Scope) -> Result<(), String> {
         self.engine.remove_project(&self.name).await;
-        for hook in self.containers().await?.iter().filter(|container| container.is_hook()) {
-            self.engine.delete(&format!("/containers/{}?force=true", hook.id)).await?;
-        }
         let outdated = self.outdated_resources(model).await?;
+        for container in self.containers().await? {
+            let mut others = model.services.iter().filter(|(name, _)| *name != container.service());
+            if container.is_hook() || others.any(|(_, other)| other.container_name.as_deref() == Some(container.name()))
+            {
+                self.engine.stop_for("stop", &container.id, container.grace()).await?;
+                self.engine.delete(&format!("/containers/{}?force=true", container.id)).await?;
+            }
+        }
         if matches!(scope, Scope::Anew) || !outdated.is_empty() {
             let deadline = boot_ms() + self.stop_timeout_ms;
             self.stop_containers(&|| deadline, Some((plan, model))).await?;
@@ -130,8 +135,17 @@ impl Project {
         Ok(outdated)
     }
 
-    async fn remove_unused_content(&self, adapted: &Adapted) {
+    /// Renames the containers whose replacement Compose has not finished, and removes the content that none mounts.
+    async fn tidy(&self, adapted: &Adapted) {
         let Ok(containers) = self.containers().await else { return };
+        for container in &containers {
+            let fixed = adapted.model.services.get(container.service()).and_then(|it| it.container_name.as_deref());
+            if let Some(name) = fixed.filter(|name| container.is_replica() && *name != container.name()) {
+                // The engine refuses while the replaced container has that name.
+                let _ =
+                    self.engine.post(&format!("/containers/{}/rename", container.id)).query("name", name).call().await;
+            }
+        }
         let mounted: Vec<&Path> = containers.iter().flat_map(|it| &it.mounts).map(|mount| &*mount.source).collect();
         if let Err(error) = adapted.mounts.content.remove_unused(&mounted) {
             logs::note(&format!("cannot remove the files of an earlier version: {error}"));

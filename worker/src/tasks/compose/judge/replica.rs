@@ -146,7 +146,11 @@ impl Replica {
         self.interference = Interference::Interrupted;
     }
 
-    pub(super) fn was_interrupted(&self) -> bool {
+    pub(super) fn was_signalled(&self) -> bool {
+        self.interference != Interference::None
+    }
+
+    pub(in crate::tasks::compose) fn was_interrupted(&self) -> bool {
         self.interference == Interference::Interrupted
     }
 

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 /// How far back the events are read at the start of a run. The previous run may have begun to stop a container.
 const REPLAY: Duration = Duration::from_secs(3600);
 const RECHECK_INTERVAL_MS: u64 = 1000;
+const SIGHUP: i32 = 1;
 const SIGKILL: i32 = 9;
 
 impl Launcher<'_> {
@@ -82,6 +83,7 @@ impl Launcher<'_> {
             match event.action {
                 Action::Die => replica.record_exit(event.number("exitCode").unwrap_or(1)),
                 _ if !is_of_this_start => {}
+                Action::Kill if event.number("signal") == Some(SIGHUP) => replica.record_signal(),
                 Action::Kill | Action::Stop if is_own => {
                     if is_recent {
                         replica.record_interruption();

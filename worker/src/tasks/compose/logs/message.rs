@@ -5,7 +5,8 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 
 /// A longer line becomes several. With its prefix it must fit into one record of the task's log.
 pub(super) const MAX_LINE_BYTES: usize = 15 * 1024;
-/// Far more than the 16 KiB at which engines split a line.
+/// Docker splits a line into messages of this size, and gives each a time.
+const PART_BYTES: u64 = 16 * 1024;
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 pub(super) const STDERR: u8 = 2;
 
@@ -17,12 +18,21 @@ pub(super) async fn read_message(
     let mut message = Vec::new();
     let Some(&first) = log.fill_buf().await?.first() else { return Ok(None) };
     if is_terminal && first > STDERR {
-        log.take(MAX_MESSAGE_BYTES).read_until(b'\n', &mut message).await?;
+        (&mut *log).take(MAX_MESSAGE_BYTES).read_until(b' ', &mut message).await?;
+        log.take(PART_BYTES).read_until(b'\n', &mut message).await?;
     } else {
         let length = log.read_u64().await? & u64::from(u32::MAX);
         log.take(length.min(MAX_MESSAGE_BYTES)).read_to_end(&mut message).await?;
     }
     Ok(Some((first, message)))
+}
+
+/// Returns `text` after what the previous message has left in `partial`, and leaves there a character that is cut off.
+pub(super) fn join_character(partial: &mut Vec<u8>, text: &[u8]) -> Vec<u8> {
+    let mut joined = [partial, text].concat();
+    let cut_off = joined.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+    *partial = joined.split_off(joined.len() - cut_off);
+    joined
 }
 
 /// Converts a message to whole lines, so that those of different services do not mix.
