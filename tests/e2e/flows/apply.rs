@@ -86,8 +86,9 @@ fn a_corrected_app_is_applied_after_a_failed_rollout() {
     let cluster = Cluster::start(1, Reachability::All);
     let (cli, dir) = (cluster.cli(0), cluster.dir.path());
     fs::write(dir.join("apply.toml"), "[flows.till]\napp = 'till'\n").unwrap();
-    for (script, code) in [("exec sleep 900", 0), ("exit 3", 5), ("exec sleep 901", 0)] {
-        apps::write(&dir.join("till"), "till", script);
+    apps::write(&dir.join("till"), "till", "");
+    for (script, code) in [("exec sleep 900", 0), ("exit 3", 1), ("exec sleep 901", 0)] {
+        fs::write(dir.join("till/run.sh"), format!("#!/bin/sh\n{script}\n")).unwrap();
         run(&cli, &format!("apply -f {} --min-ready 1s", dir.display()), code);
     }
     assert_eq!(cli.json(&["flow", "show", "till"])["version"], 3);

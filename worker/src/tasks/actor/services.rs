@@ -44,12 +44,12 @@ impl Task {
             self.services.release_served_ports();
         }
         // The services of a project outlive its runs, and each takes connections for itself. The flow's own health
-        // check, and its readiness, stand for all of them.
+        // check, and its readiness, stand for all of them, unless one service is known to be the cause.
+        let has_own_check = spec.settings.health.is_some() || spec.settings.ready != Ready::After(0);
         let is_taken_out = self.machine.is_finished()
             || spec.paused
             || matches!(node_state, NodeState::Stopping | NodeState::Stopped)
-            || spec.settings.health.is_some()
-            || spec.settings.ready != Ready::After(0);
+            || (has_own_check && !self.machine.run().is_some_and(Run::has_service_in_trouble));
         let served = self.project.served.as_ref();
         self.services.update_providers(spec, &|port| match served {
             Some(_) if is_taken_out && refusal.is_some() => refusal,

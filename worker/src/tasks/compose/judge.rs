@@ -189,7 +189,9 @@ impl Judge {
             let finding = replica.finding(&rules, self.options, now);
             count += 1;
             has_recovered &= finding.state().works() && replica.has_proved_itself(now);
-            if !self.has_opened && self.inherited.as_ref().is_some_and(|inherited| inherited.contains(id)) {
+            let is_inherited = self.inherited.as_ref().is_some_and(|inherited| inherited.contains(id));
+            history.standing.is_replaced |= !is_inherited;
+            if !self.has_opened && is_inherited {
                 state = state.max(ServiceState::Starting);
             } else {
                 state = state.max(finding.state());

@@ -371,7 +371,7 @@ impl<'a> Launcher<'a> {
         if !is_blocked {
             let failures = self.up.failures + 1;
             let state = if failures >= CRASH_LOOP_FAILURES { ServiceState::Failed } else { ServiceState::Failing };
-            self.up = Standing { state, is_ready: false, failures, fault: Some((Cause::Crashed, message)) };
+            self.up = Standing { state, failures, fault: Some((Cause::Crashed, message)), ..Standing::default() };
         }
         // `up` starts every container that has exited.
         if self.judge.may_restart() || !self.judge.has_exited_replica() {

@@ -24,6 +24,8 @@ pub(in crate::tasks) struct Standing {
     pub(in crate::tasks) state: ServiceState,
     /// Whether it works now. After a crash loop, its state remains a failure for a while longer.
     pub(in crate::tasks) is_ready: bool,
+    /// Whether it has a container that the previous run had not.
+    pub(in crate::tasks) is_replaced: bool,
     /// It is cumulative, because the worker may miss a report.
     pub(in crate::tasks) failures: u32,
     /// The latest failure. Its message names the service.

@@ -39,9 +39,11 @@ impl ProjectState {
         let worst = worst.map(|(name, standing)| (standing.state, describe(name, standing))).unwrap_or_default();
         let impaired = report.services.iter().filter(|(name, standing)| match standing.state {
             ServiceState::LeftStopped => true,
-            state => excused.contains(*name) && is_broken(state),
+            state => excused.contains(*name) && !state.works(),
         });
-        let impaired = Vec::from_iter(impaired.filter_map(|(name, standing)| describe(name, standing)));
+        let unrecovered = |name| format!("service '{name}' has not recovered yet");
+        let impaired =
+            Vec::from_iter(impaired.map(|(name, it)| describe(name, it).unwrap_or_else(|| unrecovered(name))));
         Self { worst, impairment: (!impaired.is_empty()).then(|| impaired.join("; ")), report }
     }
 
@@ -105,7 +107,7 @@ impl Run {
         }
     }
 
-    pub(super) fn has_service_in_trouble(&self) -> bool {
+    pub(in crate::tasks) fn has_service_in_trouble(&self) -> bool {
         self.project.as_ref().is_some_and(|project| project.worst.0 > ServiceState::Starting)
     }
 
@@ -169,6 +171,12 @@ impl TaskMachine {
 
     /// Applies a report of the project's launcher. `has_started` is whether the project has been ready in this run.
     pub(in crate::tasks) fn record_report(&mut self, report: ProjectReport, has_started: bool, now: u64) {
+        if let Some(state) = self.deployment.as_mut().filter(|state| state.last_good.is_none()) {
+            // Nothing has worked here yet, so a change of a service is an attempt to repair it.
+            state
+                .excused_services
+                .retain(|name| report.services.get(name).is_none_or(|standing| !standing.is_replaced));
+        }
         let excused = self.deployment.as_ref().map(|state| state.excused_services.clone()).unwrap_or_default();
         let counted = || standings(&report).filter(|(name, _)| !excused.contains(*name));
         // A project that has worked is running after a boot, even if one of its services fails then.
@@ -178,7 +186,9 @@ impl TaskMachine {
             let seen = self.history.evidence.service_failures.insert(name.to_owned(), standing.failures);
             let new = standing.failures.saturating_sub(seen.unwrap_or(0));
             if let Some(fault) = standing.fault.clone().filter(|_| new > 0 && !excused.contains(name)) {
-                self.record_service_failure(fault, if name == UP { 0 } else { new }, now);
+                let stays_down =
+                    self.spec.settings.restart == RestartPolicy::Never && standing.state == ServiceState::Failed;
+                self.record_service_failure(fault, if name == UP || stays_down { 0 } else { new }, now);
             }
         }
         let Some(run) = &mut self.run else { return };
@@ -226,10 +236,11 @@ impl TaskMachine {
         }
     }
 
-    /// Excuses the services that fail at the end of a run, unless its specification has never worked.
+    /// Excuses the services that fail at the end of a run, unless a change has broken them.
     pub(super) fn note_failing_services(&mut self, run: &Run) {
+        let is_changed = !run.spec.is_same_workload(&self.spec) && run.has_working_service();
         if let (Some(state), Some(project)) = (&mut self.deployment, &run.project)
-            && self.history.evidence.has_been_healthy
+            && (self.history.evidence.has_been_healthy || (is_changed && state.last_good.is_none()))
         {
             let failing = project.report.services.iter().filter(|(_, standing)| is_broken(standing.state));
             state.excused_services.extend(failing.map(|(name, _)| name.clone()));

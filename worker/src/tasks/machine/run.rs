@@ -334,7 +334,10 @@ impl Run {
             (Some(_), _) | (_, Some(_)) => (TaskState::Stopping, None),
             _ if self.spec.paused => (TaskState::Paused, None),
             _ if let Some(state) = self.project_state() => state,
-            _ if !self.has_passed() => (TaskState::Starting, self.health_wait_reason.as_deref()),
+            _ if !self.has_passed() => {
+                let of_service = self.project.as_ref().and_then(ProjectState::failure);
+                (TaskState::Starting, of_service.or(self.health_wait_reason.as_deref()))
+            }
             _ if self.ready => (TaskState::Running, self.project.as_ref().and_then(ProjectState::failure)),
             _ if self.spec.settings.ready == Ready::Socket => {
                 (TaskState::Starting, Some("waiting for the task to call POST /v1/ready"))

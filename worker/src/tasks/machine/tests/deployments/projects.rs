@@ -18,9 +18,13 @@ fn project(version: u8, revision: u64) -> Deployment {
 impl Site {
     /// Reports the state and the number of failures of the services `db` and `printer`.
     fn report(&mut self, db: (ServiceState, u32), printer: (ServiceState, u32)) {
+        self.report_replaced(db, printer, false);
+    }
+
+    fn report_replaced(&mut self, db: (ServiceState, u32), printer: (ServiceState, u32), is_replaced: bool) {
         let standing = |name: &str, (state, failures): (ServiceState, u32)| {
             let fault = (failures > 0).then(|| (Cause::Crashed, format!("service '{name}' exited with code 3")));
-            (name.to_owned(), Standing { state, is_ready: state.works(), failures, fault })
+            (name.to_owned(), Standing { state, is_ready: state.works(), failures, fault, is_replaced })
         };
         let services = [standing("db", db), standing("printer", printer)].into();
         let report = ProjectReport { up: standing("", (Up, 0)).1, services, ..ProjectReport::default() };
@@ -72,6 +76,21 @@ fn service_that_has_never_worked_is_not_excused_by_the_next_version() {
         site.report((Up, 0), (Failed, 3));
         site.wait(1000 + MIN_READY_TIME_MS);
         assert_eq!(site.course_and_restarts(), (Some(Course::Persistent), 3));
+    }
+}
+
+#[test]
+fn service_that_has_failed_from_the_start_counts_only_against_a_change_of_itself() {
+    for (is_replaced, is_healthy) in [(false, true), (true, false)] {
+        let mut site = Site::new(project(1, 1));
+        site.wait(1000);
+        site.report((Up, 0), (Failed, 3));
+        site.deploy(Deployment { trial: None, ..project(2, 5) });
+        site.report_replaced((Up, 0), (ServiceState::Starting, 0), is_replaced);
+        assert_eq!(site.progress().impairment.is_some(), is_healthy);
+        site.report_replaced((Up, 0), (Failed, 3), is_replaced);
+        site.wait(1000 + MIN_READY_TIME_MS);
+        assert_eq!(site.progress().verdict == Some(Verdict::Healthy), is_healthy);
     }
 }
 
