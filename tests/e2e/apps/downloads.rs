@@ -188,13 +188,15 @@ fn a_late_engine_is_detected_and_a_container_without_its_image_is_never_ready() 
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
     cli.text(&["flow", "start", "box"]);
 
-    // A mock engine that responds 404 to everything, but holds a container removal open until the test releases it.
+    // A mock engine that responds 404 to all but `/info`, and holds a container removal open until the test releases it.
     let (engine, (removals, removal)) = (UnixListener::bind(socket).unwrap(), mpsc::sync_channel(1));
     std::thread::spawn(move || {
         for mut client in engine.incoming().flatten() {
             let mut request = [0; 4096];
             let is_removal = client.read(&mut request).is_ok() && request.starts_with(b"DELETE");
-            if !is_removal || removals.try_send(client.try_clone().unwrap()).is_err() {
+            if request.windows(6).any(|part| part == b"/info ") {
+                let _ = client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}");
+            } else if !is_removal || removals.try_send(client.try_clone().unwrap()).is_err() {
                 let _ = client.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
             }
         }

@@ -3,7 +3,7 @@
 //! The task's directories belong to real users, and have the worker's SELinux label. A container can use them only if
 //! its ids are the machine's, and SELinux leaves it as unconfined as an app's plain processes.
 
-use super::{Engine, Error, elements, query_blocking};
+use super::{Engine, elements, query_blocking};
 use serde_json::{Value, json};
 
 pub(crate) const NO_SELINUX_LABEL: &str = "label=disable";
@@ -20,8 +20,9 @@ pub(crate) struct EngineInfo {
 }
 
 impl Engine {
-    pub(crate) async fn info(&self) -> Result<EngineInfo, Error> {
-        let info = self.get("/info").call().await?;
+    pub(crate) async fn info(&self) -> Result<EngineInfo, String> {
+        let info =
+            self.get("/info").call().await.map_err(|error| format!("cannot query the Docker engine: {error}"))?;
         let options = || elements(&info["SecurityOptions"]).iter().filter_map(Value::as_str);
         let has = |name| options().any(|option| option.split(',').next() == Some(name));
         Ok(EngineInfo {
