@@ -136,10 +136,12 @@ impl TestNode {
             stream.write_all(message.as_bytes()).await?;
             stream.write_all(body).await
         };
-        // Ignore write errors: a server that rejects the request early need not read the rest.
+        // A server that rejects the request early need not read the rest. The write then fails, or the read is reset
+        // after the response.
         let _ = sent.await;
         let mut response = Vec::new();
-        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.unwrap().unwrap();
+        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.unwrap();
+        assert!(read.is_ok() || !response.is_empty(), "{read:?}");
         let end = response.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
         let body = response.split_off(end + 4);
         let head = String::from_utf8(response).unwrap();

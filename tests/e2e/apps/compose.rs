@@ -207,6 +207,10 @@ fn bad_input_is_named_while_the_old_version_keeps_running() {
         ("{image: '127.0.0.1:5000/none:1'}", "cannot get the image '127.0.0.1:5000/none:1'"),
         ("{image: 'box:1', command: sh, devices: [/dev/longshore-none]}", "no device /dev/longshore-none"),
         ("{image: 'box:1', command: sh, ports: ['8099:80']}", "port 8099 is in use by container 'other'"),
+        (
+            "{image: 'box:1', command: sh}\nnetworks: {default: {ipam: {config: [{subnet: 127.0.0.0/8}]}}}",
+            "would hide 127.",
+        ),
         ("{image: 'box:1', ports: ['${PASSWORD}:80']}", "${PASSWORD}"),
     ] {
         let output = fleet.deploy(&[("compose.yaml", &project(lines))], &["--upgrade"]);
