@@ -64,6 +64,13 @@ pub struct Store {
     pub has_stray_tail: bool,
 }
 
+impl Drop for Store {
+    /// Closing the file would not release the lock while a child that another thread has just forked shares it.
+    fn drop(&mut self) {
+        let _ = self.checkpoint.unlock();
+    }
+}
+
 impl Store {
     pub fn open(directory: &Path, options: Options) -> io::Result<Self> {
         let missing_dirs = Vec::from_iter(directory.ancestors().take_while(|path| !path.exists()));
@@ -453,5 +460,16 @@ mod tests {
         assert_eq!(numbers(&mut store), [1, 2, 3]);
         store.acknowledge(4).unwrap();
         assert_eq!((store.total_bytes(), fs::read_dir(dir.path()).unwrap().count()), (0, 1));
+    }
+
+    #[test]
+    fn a_descriptor_that_a_forked_child_shares_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Store::open(dir.path(), Options { chunk_size: 64, keep_delivered: false, preallocate: false });
+        let store = open().unwrap();
+        let _inherited = store.checkpoint.try_clone().unwrap();
+        assert!(open().is_err());
+        drop(store);
+        assert!(open().is_ok());
     }
 }
