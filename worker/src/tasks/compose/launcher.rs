@@ -379,7 +379,7 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Returns the outcome if every service has completed, or one has failed and the flow does not go on then.
+    /// Returns the outcome if every service has completed, or one has failed and the flow does not restart it.
     fn outcome(&self) -> Option<RunOutcome> {
         if self.up.is_ready && self.judge.states().all(|state| state == ServiceState::Completed) {
             let was_cut_short = self.opening == Opening::Watch && !self.has_run;

@@ -50,7 +50,7 @@ impl ProjectRecord {
         replace_file(&self.project.dir.join(FILE_NAME), &serde_json::to_vec(self)?)
     }
 
-    /// Whether a run of `spec` would go on with these containers, on the same data.
+    /// Whether a run of `spec` would reuse these containers, on the same data.
     pub(in crate::tasks) fn fits(&self, spec: &TaskSpec) -> bool {
         spec.runtime == COMPOSE_RUNTIME
             && (&self.app, self.app_removed, &self.group) == (&spec.app, spec.data.app_removed, &spec.data.group)

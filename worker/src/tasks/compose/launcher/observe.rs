@@ -129,7 +129,7 @@ impl Launcher<'_> {
         if is_wanted == self.is_paused {
             return Ok(());
         }
-        // Compose cannot go on with paused containers.
+        // `compose up` fails on paused containers.
         if self.progress == Progress::Applying {
             self.actions.clear();
             self.progress = Progress::Due(0);
