@@ -10,14 +10,63 @@ routes! {
     /// Lists the apps.
     LIST: GET "/v1/apps", Read, (ReadQuery, ()) -> Json<Vec<App>>;
     /// Deploys an archive.
-    DEPLOY: PUT "/v1/apps", Operate, ((), Upload) -> Json<Deployed>, accepts("application/x-tar");
+    DEPLOY: PUT "/v1/apps", Operate, (DeployQuery, Upload) -> Json<Deployed>, accepts("application/x-tar");
     /// Shows an app's manifest and versions. The header `Prefer: return=minimal` leaves `files` empty.
     SHOW: GET "/v1/apps/{app}", Read, (ReadQuery, ()) -> Json<AppDetails>;
+    /// Asks workers for the Compose projects that were started by hand, which a flow of the app could `adopt`.
+    PROJECTS: GET "/v1/apps/{app}/projects", Read, (ProjectQuery, ()) -> Json<Vec<WorkerProjects>>;
     /// Removes an app.
     REMOVE: DELETE "/v1/apps/{app}", Operate, (RemoveAppQuery, ()) -> Json<AppRemoved>;
 }
 
+requests! {
+    /// Selects the workers to ask for their projects.
+    pub struct ProjectQuery {
+        /// The instance that would adopt. Neither it nor the app has to exist.
+        pub instance: String,
+        /// Only the workers that match this selector.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+    }
+}
+
 responses! {
+    /// The Compose projects on one worker that were started by hand.
+    pub struct WorkerProjects {
+        /// The worker's node id.
+        pub node: String,
+        /// The names of the projects.
+        pub projects: Vec<String>,
+        /// Whether the instance has data on the worker, so that it adopts nothing.
+        pub has_data: bool,
+        /// Why the worker has not answered.
+        pub error: Option<String>,
+    }
+
+    /// What is recorded with a new version. It needs feature level 11. Unknown parameters are ignored, as by earlier
+    /// releases.
+    pub struct DeployQuery {
+        /// The git commit from which the app was packed.
+        pub commit: Option<String>,
+        /// Whether the app's directory differed from that commit.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dirty: bool,
+        /// One line of up to 200 characters.
+        pub note: Option<String>,
+        /// The version's `mounts`, as JSON.
+        pub mounts: Option<String>,
+    }
+
+    /// Where a version came from.
+    pub struct VersionSource {
+        /// The git commit from which the app was packed.
+        pub commit: Option<String>,
+        /// Whether the app's directory differed from that commit.
+        pub dirty: bool,
+        /// The note with which the version was deployed.
+        pub note: Option<String>,
+    }
+
     /// Options for removing an app. Unknown parameters are ignored, for compatibility with release 0.1.0.
     pub struct RemoveAppQuery {
         /// Whether to delete the app's data on the workers instead of setting it aside.
@@ -122,6 +171,9 @@ responses! {
         /// The name of the secret that holds the login for the image's registry.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub registry_login: Option<String>,
+        /// In place of `registry_login`: the name of the secret for each registry, by host.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub registry_logins: BTreeMap<String, String>,
         /// How long a task may take to exit after the stop signal, in milliseconds.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,
@@ -153,6 +205,9 @@ responses! {
         /// The instance of the app, or its flow, whose data the tasks read.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub data_from: Option<String>,
+        /// The template of the name of the hand-run Compose project that the tasks take over.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub adopt: Option<String>,
     }
 
     /// A health check. Exactly one of `http`, `tcp` and `command` is set.
@@ -250,6 +305,13 @@ responses! {
         pub workloads: BTreeMap<String, String>,
         /// Set if a rollout of this version failed or was rolled back.
         pub warning: Option<VersionWarning>,
+        /// The version's commit and note, if it has either.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub source: Option<VersionSource>,
+        /// For each Compose flow, where its project keeps data, each place with its `name` if it is a volume that has one.
+        /// Absent for a version that was deployed as an archive.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub mounts: BTreeMap<String, BTreeMap<String, Option<String>>>,
     }
 
     /// The result of removing an app.

@@ -91,6 +91,9 @@ responses! {
         pub changed_files: u64,
         /// The number of symbolic links whose target is absolute, or above the directory.
         pub external_links: u64,
+        /// The volumes and directories that a Compose project writes outside its data directory, which are not included.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub omitted: Vec<String>,
     }
 
     /// A data directory that was loaded from a tar.

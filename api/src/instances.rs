@@ -12,7 +12,7 @@ pub use rollouts::{
     Window,
 };
 
-use crate::apps::{DataPolicy, Reservation, VersionWarning};
+use crate::apps::{DataPolicy, Reservation, VersionSource, VersionWarning};
 use crate::tasks::{Blockage, Task};
 use crate::{Consistency, Empty, ReadQuery, Summary};
 use serde::{Deserialize, Serialize};
@@ -177,6 +177,9 @@ responses! {
         pub app: String,
         /// The app version that new tasks run.
         pub version: u32,
+        /// The commit and the note of that version, if it has either.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub source: Option<VersionSource>,
         /// The name of the flow that the instance runs.
         pub flow: String,
         /// How many workers the instance runs on: `all`, `one`, a number, or `partitions:…`.

@@ -1,5 +1,6 @@
 //! Tasks. A task is one copy of an instance on one worker.
 
+use crate::apps::VersionSource;
 use crate::nodes::NodeState;
 use crate::topics::OutboxBacklog;
 use crate::{Consistency, ReadQuery, Summary};
@@ -120,7 +121,7 @@ responses! {
         pub since: Option<u64>,
         /// Why the task is not in its desired state.
         pub reason: Option<String>,
-        /// A warning that is set if the task started without its previous data.
+        /// Set if the task started without its previous data, or with that of an adopted project.
         pub data_note: Option<String>,
         /// The number of times that the worker has restarted the task.
         pub restarts: u32,
@@ -164,6 +165,9 @@ responses! {
         pub schedule: Option<TaskSchedule>,
         /// The app version that the task runs.
         pub version: u32,
+        /// The commit and the note of that version, if it has either.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub source: Option<VersionSource>,
         /// The number of the instance's specification that is assigned to the task.
         pub specification: Option<u32>,
         /// The app version that the task should run. Releases before 0.5 omit this.

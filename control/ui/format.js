@@ -73,3 +73,12 @@ export const formatTime = (time) => new Date(time).toLocaleTimeString("sv");
 /** @param {string} text A program's output, which may contain ANSI escape sequences. */
 // eslint-disable-next-line no-control-regex
 export const stripAnsi = (text) => text.replace(/\x1b\[[0-9;?]*[A-Za-z]/g, "");
+
+/**
+ * Formats a version's commit and note, as in `3f2a9c1-dirty: new prices`.
+ * @param {{commit?: string | null, dirty: boolean, note?: string | null} | null} [source]
+ */
+export function formatSource(source) {
+  const commit = source?.commit && `${source.commit.slice(0, 7)}${source.dirty ? "-dirty" : ""}`;
+  return [commit, source?.note].filter(Boolean).join(": ");
+}

@@ -3,6 +3,7 @@
 use super::ReadOptions;
 use super::rollout::RolloutOptions;
 use clap::{Args, Subcommand, ValueEnum};
+use longshore_wire::version::VersionDetails;
 use std::path::PathBuf;
 
 /// The subcommands of `longshore app`.
@@ -96,6 +97,9 @@ pub(crate) struct Deploy {
     /// Name of the app, when deploying a directory [default: the name in app.toml]
     #[arg(long)]
     pub(crate) name: Option<String>,
+    /// Text to store with a new version, beside its git commit
+    #[arg(long, value_name = "TEXT", value_parser = parse_note)]
+    pub(crate) note: Option<String>,
 }
 
 /// The positional command-line argument that names an app.
@@ -103,4 +107,9 @@ pub(crate) struct Deploy {
 pub(crate) struct AppName {
     /// Name of the app
     pub(crate) app: String,
+}
+
+pub(super) fn parse_note(text: &str) -> Result<String, String> {
+    let note = text.trim().to_owned();
+    VersionDetails { note: Some(note.clone()), ..VersionDetails::default() }.check().map(|()| note)
 }

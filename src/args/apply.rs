@@ -16,6 +16,9 @@ pub(crate) struct Apply {
     /// Stop instances that were applied under this file's name and are no longer listed. Data and topics are retained
     #[arg(long)]
     pub(crate) prune: bool,
+    /// Text to store with a new version, beside its git commit
+    #[arg(long, value_name = "TEXT", value_parser = super::app::parse_note)]
+    pub(crate) note: Option<String>,
     #[command(flatten)]
     pub(crate) waves: RolloutOptions,
 }

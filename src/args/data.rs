@@ -87,6 +87,9 @@ pub(crate) struct LoadData {
     pub(crate) node: String,
     /// Tar to read, plain or compressed with gzip, xz or zstd; `-` for standard input
     pub(crate) file: PathBuf,
+    /// Refuse a tar whose newest file is older than this, such as 2d
+    #[arg(long, value_name = "DURATION", value_parser = super::parse_duration)]
+    pub(crate) max_age: Option<std::time::Duration>,
     #[command(flatten)]
     pub(crate) options: TransferOptions,
 }

@@ -2,6 +2,7 @@
 
 mod dry_run;
 mod new;
+pub(super) mod source;
 
 use super::{Remote, flow, service};
 use crate::args::app::{App, AppName, Deploy, Pack};
@@ -17,6 +18,7 @@ use longshore_archive::template::outdated_archive_warnings;
 use longshore_archive::{Limits, PackOptions, PackPhase, PackProgress, PackReport};
 use longshore_wire::Digest;
 use longshore_wire::app::{LARGE_FORMAT, LINKS_FORMAT, Manifest};
+use longshore_wire::version::VersionDetails;
 use serde::Serialize;
 use serde_json::Value;
 use std::fs::File;
@@ -206,39 +208,50 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 
 /// Uploads an archive, or a directory after packing it.
 pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
-    let mut archive = open_archive(args).await?;
+    let (mut archive, details) = open_archive(args).await?;
     // The upload reports an invalid archive.
     if let Ok(manifest) = longshore_archive::peek(&archive, &Limits::default()) {
         service::warnings::print_for_deploy(client, &manifest).await;
     }
     archive.rewind().with_context(|| format!("cannot read {}", args.path.display()))?;
-    upload(client, archive, &args.path).await
+    let earlier = if args.note.is_some() { client.call(apps::LIST, []).await? } else { Vec::new() };
+    let deployed = upload(client, archive, &args.path, details).await?;
+    if earlier.iter().any(|it| (&it.app, it.version) == (&deployed.app, deployed.version)) {
+        source::warn_of_unstored_note(&deployed.app);
+    }
+    Ok(deployed)
 }
 
 /// Opens an archive, or packs a directory into a temporary file.
-async fn open_archive(args: &Deploy) -> anyhow::Result<File> {
+async fn open_archive(args: &Deploy) -> anyhow::Result<(File, VersionDetails)> {
     let display_path = args.path.display();
     let is_dir = std::fs::metadata(&args.path).with_context(|| format!("cannot read {display_path}"))?.is_dir();
-    let archive = if is_dir {
+    let (archive, details) = if is_dir {
         let dir = args.path.clone();
         let name = args.name.clone();
         let packing = longshore_spawn::spawn_blocking(move || {
             let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
-            pack_into(&dir, name, &mut file)?;
+            let details = source::read_commit(&dir);
+            let mounts = pack_into(&dir, name, &mut file)?.mounts;
             file.rewind()?;
-            Ok::<_, anyhow::Error>(file)
+            Ok::<_, anyhow::Error>((file, VersionDetails { mounts, ..details }))
         });
         packing.await??
     } else if args.name.is_some() {
         return Err(CliError::usage("--name works only with a directory; an archive already has a name").into());
     } else {
-        File::open(&args.path).with_context(|| format!("cannot read {display_path}"))?
+        (File::open(&args.path).with_context(|| format!("cannot read {display_path}"))?, VersionDetails::default())
     };
-    Ok(archive)
+    Ok((archive, VersionDetails { note: args.note.clone(), ..details }))
 }
 
 /// Uploads an archive. `source` is the path that the user gave, and appears only in messages.
-pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) -> anyhow::Result<Deployed> {
+pub(super) async fn upload(
+    client: &Client,
+    mut archive: File,
+    source: &Path,
+    details: VersionDetails,
+) -> anyhow::Result<Deployed> {
     let display_path = source.display();
     longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {display_path}"))?;
     archive.rewind()?;
@@ -248,8 +261,10 @@ pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) ->
     }
 
     let bytes = archive.metadata()?.len();
+    let query = source::to_query(client, details).await?;
     let progress = Progress::new(format!("deploying {display_path}"), bytes);
-    let call = client.call(apps::DEPLOY, []).upload(progress_reader(archive.try_clone()?, progress), bytes);
+    let call =
+        client.call(apps::DEPLOY, []).query(&query).upload(progress_reader(archive.try_clone()?, progress), bytes);
     let result = call.await;
     // A cluster with control nodes of an older release may be below the feature level of the archive's format.
     let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);
@@ -334,13 +349,15 @@ async fn show(remote: &Remote, app: &str, read_options: ReadOptions) -> anyhow::
         if !app.requests.is_empty() {
             output::line(&format!("requests {}\n", output::sanitize(&cell(&app.requests.keys().collect::<Vec<_>>()))))?;
         }
-        let mut versions = Table::new(&["VERSION", "INSTALLED", "SIZE", "SHA256"], remote.wide());
+        let source_column = if app.versions.iter().any(|it| it.source.is_some()) { "SOURCE" } else { "(SOURCE)" };
+        let mut versions = Table::new(&["VERSION", "INSTALLED", "SIZE", "SHA256", source_column], remote.wide());
         for installed in &app.versions {
             versions.add_row(vec![
                 cell(&installed.version),
                 output::format_timestamp(installed.installed),
                 format_size(installed.size),
                 cell(&installed.sha256),
+                cell(&source::format_source(installed.source.as_ref())),
             ]);
         }
         versions.print()

@@ -11,6 +11,7 @@ mod data_from;
 mod file;
 mod plan;
 mod preview;
+mod projects;
 mod report;
 
 pub(crate) use apps::Apps;
@@ -79,7 +80,7 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
             )
             .into());
     }
-    check_feature_level(client, required_level(file, &args.waves)).await?;
+    check_feature_level(client, required_level(file, &args.waves).max(apps.adoption_level())).await?;
     apps.find_versions(client).await?;
     let plan = Plan::build(client, file, &apps, args).await?;
     remote.print(&plan.report, Report::print)?;
@@ -93,7 +94,7 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
         output::message("dry run: nothing was changed");
         return Ok(());
     }
-    let versions = apps.deploy(client, &plan.deploy).await?;
+    let versions = apps.deploy(client, &plan.deploy, args.note.as_ref()).await?;
     for step in plan.topics {
         match step {
             TopicStep::Create(name, topic) => client.call(topics::CREATE, [&name]).body(&topic).await?,
@@ -174,19 +175,20 @@ async fn check_feature_level(client: &Client, required: u32) -> anyhow::Result<(
 
 /// Waits for every instance, even after one has failed, and warns about the tasks that are left behind.
 async fn wait_for_instances(client: &Client, watched: Vec<Watched>, waves: &RolloutOptions) -> anyhow::Result<()> {
-    let timeout = waves.storable.deadline.unwrap_or(client.timeout());
-    let mut deadline = Instant::now() + timeout;
+    let mut since_change = Instant::now();
     let mut failures = Failures::default();
     for Watched { mut instance, rollout } in watched {
         let mut result = Ok(());
         if !waves.detach {
             if let Some((rollout, since)) = rollout {
                 result = follow(client, &mut instance, rollout, since).await;
-                deadline = Instant::now() + timeout;
+                since_change = Instant::now();
             }
             // A rollout that waits for promotion or its window has gone as far as `apply` takes it.
             if result.is_ok() && progress::suspended_rollout(&instance).is_none() {
-                result = wait_for_tasks(client, &mut instance, deadline).await;
+                let stored = instance.rollout_options.as_ref().and_then(|it| it.deadline_ms).map(Duration::from_millis);
+                let timeout = waves.storable.deadline.or(stored).unwrap_or(client.timeout());
+                result = wait_for_tasks(client, &mut instance, since_change + timeout).await;
             }
         }
         warnings::print_after_change(&instance);
@@ -199,6 +201,7 @@ async fn wait_for_instances(client: &Client, watched: Vec<Watched>, waves: &Roll
 async fn wait_for_tasks(client: &Client, instance: &mut Instance, deadline: Instant) -> anyhow::Result<()> {
     *instance = wait::until_settled_on_connected_workers(client, instance.clone(), deadline).await?;
     warn_if_incomplete(instance);
+    warnings::print_task_notes(instance);
     let failed = instance.tasks.iter().filter(|task| task.change_failure.is_some() && !wait::is_offline(task)).count();
     if failed == 0 || instance.wanted == InstanceState::Stopped {
         return Ok(());

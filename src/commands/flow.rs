@@ -58,7 +58,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             }
             if args.wait {
                 instance = wait::until_settled(&remote.api, instance).await?;
-                warn(warnings::describe_running_with_reason(&instance).as_deref());
+                warnings::print_task_notes(&instance);
             }
             remote.print(&instance, |instance| print_action(instance, "started"))
         }

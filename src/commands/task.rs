@@ -3,6 +3,7 @@
 pub(crate) mod logs;
 mod top;
 
+use super::app::source::format_source;
 use super::flow::delivery::{describe_left_behind, format_backlog, task_before_stop};
 use super::flow::warn;
 use super::{Remote, node};
@@ -86,6 +87,7 @@ fn print_details(task: &Task) -> anyhow::Result<()> {
         fields["blocked"] = format!("since {}: {}", output::format_timestamp(blocked.since), blocked.cause).into();
         fields["advice"] = blocked.advice.as_str().into();
     }
+    fields["source"] = format_source(task.source.as_ref()).into();
     fields["outbox"] = describe_outboxes(task).into();
     fields["last_dropped"] = task.last_dropped.map(output::format_timestamp).into();
     for (name, count) in [("dropped", task.dropped), ("invalid", task.invalid)] {
@@ -197,6 +199,7 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
         "EXIT",
         "AGE",
         "VERSION",
+        "(SOURCE)",
         wanted,
         partitions_column,
         backlog,
@@ -214,6 +217,7 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
             cell(&task.exit_code),
             cell(&task.blocked.as_ref().map(|blocked| blocked.since).or(task.since).map(output::format_age)),
             cell(&task.version),
+            cell(&format_source(task.source.as_ref())),
             cell(&task.wanted_version),
             format_partitions(task),
             cell(&backlog_of(task)),

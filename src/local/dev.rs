@@ -181,12 +181,17 @@ fn print_banner(args: &Dev, nodes: &DevCluster) {
 
 /// Packs, deploys and starts the app, first stopping the instance from a previous run. Returns the instance name.
 async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<String> {
-    let deployed = app::deploy(client, &Deploy { path: dir.to_owned(), name: None }).await?;
+    let deployed = app::deploy(client, &Deploy { path: dir.to_owned(), name: None, note: None }).await?;
     let app = deployed.app;
     topics::create_declared(client, &app).await?;
     let flows = client.call(longshore_api::apps::SHOW, [&app]).await?.flows;
-    let declared =
-        flows.values().flat_map(|flow| secrets::declared_secrets(&app, &flow.secrets, flow.registry_login.as_ref()));
+    let declared = flows.values().flat_map(|flow| {
+        secrets::declared_secrets(
+            &app,
+            &flow.secrets,
+            flow.registry_login.iter().chain(flow.registry_logins.values()).collect(),
+        )
+    });
     secrets::put(client, args, declared.collect()).await?;
     // The workers share one machine, on which a second copy of a project would find its ports taken.
     let is_project = flows.get("main").is_some_and(|flow| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME));

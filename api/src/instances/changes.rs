@@ -28,7 +28,7 @@ responses! {
         /// For each service, the workers whose task no longer shares a site with any of its current providers, sorted.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub separated: BTreeMap<String, Vec<String>>,
-        /// A sentence for each stored rollout option that does not apply to the change.
+        /// A sentence for each stored rollout option that does not apply to the change, and for data that it leaves behind.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub warnings: Vec<String>,
     }

@@ -9,24 +9,31 @@ use super::{Api, Routes};
 use crate::resources::upload::UPLOAD_MEMORY_BYTES;
 use axum::body::Body;
 use futures_util::TryStreamExt;
-use longshore_api::apps::{self, App, AppDetails, AppRemoved, Deployed, RemoveAppQuery, RemovedData};
+use longshore_api::apps::{self, App, AppDetails, AppRemoved, DeployQuery, Deployed, RemoveAppQuery, RemovedData};
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::{Command, Reply};
 use longshore_wire::app::LARGE_FORMAT;
 use longshore_wire::data::RETENTION_DAYS;
 use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails};
 use longshore_wire::{Code, Failure};
 use std::io;
 use tokio_util::io::StreamReader;
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.add(apps::LIST, list).add(apps::DEPLOY, deploy).add(apps::SHOW, show).add(apps::REMOVE, remove)
+    routes
+        .add(apps::LIST, list)
+        .add(apps::DEPLOY, deploy)
+        .add(apps::SHOW, show)
+        .add(apps::PROJECTS, super::containers::list_projects)
+        .add(apps::REMOVE, remove)
 }
 
 /// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
-async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem> {
+async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed, Problem> {
     let connection = input.extension::<ClientConnection>();
+    let details = parse_details(input.query).map_err(Problem::invalid)?;
     let body = input.body;
     connection.reserve(UPLOAD_MEMORY_BYTES)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
@@ -38,7 +45,7 @@ async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem
     if api.group.state().level() >= SAFE_CHANGES || manifest.format == LARGE_FORMAT {
         manifest.omit_files();
     }
-    let install = Command::InstallApp { manifest, digest, size };
+    let install = Command::InstallApp { manifest, digest, size, details };
     // Check the feature level before replicating: an older control node would reject the archive as invalid.
     if api.group.state().check_command(&install).is_err()
         && let Err(failure) = api.read_best_effort().await.check_command(&install)
@@ -56,6 +63,18 @@ async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem
             Err(Failure::unknown(Code::Internal, format!("unexpected reply to an app installation: {other:?}")).into())
         }
     }
+}
+
+fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Result<VersionDetails, String> {
+    let mounts = match mounts {
+        Some(json) if json.len() > MAX_MOUNTS_BYTES => {
+            return Err(format!("mounts: more than {MAX_MOUNTS_BYTES} bytes"));
+        }
+        Some(json) => serde_json::from_str(&json).map_err(|error| format!("mounts: {error}"))?,
+        None => Default::default(),
+    };
+    let details = VersionDetails { commit, dirty, note, mounts };
+    details.check().map(|()| details)
 }
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<App>, Problem> {

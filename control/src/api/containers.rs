@@ -1,10 +1,12 @@
-//! The containers of a task that is a Compose project. Only its worker knows them.
+//! The containers and projects of a worker's engine. Only that worker knows them.
 
 use super::Api;
 use super::site::Site;
 use crate::workers::{Hop, WorkerRequest};
+use longshore_api::apps::{ProjectQuery, WorkerProjects};
 use longshore_api::tasks::{self, Container, ServiceRestart, TaskHealth};
 use longshore_http::{Input, Problem};
+use longshore_wire::adoption::{ProjectsReply, ProjectsRequest};
 use longshore_wire::task::RestartService;
 use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
 use longshore_wire::{Code, Failure, RequestId, TaskId, class, decode, encode, level};
@@ -32,6 +34,25 @@ pub(super) async fn restart_service(api: Api, input: Input<2>) -> Result<Service
     let finished = decode(&api.worker_requests.send(&request).await?)
         .map_err(|error| Failure::unknown(Code::Corrupt, format!("cannot decode the worker's response: {error}")))?;
     Ok(ServiceRestart { task, service, finished })
+}
+
+pub(super) async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Result<Vec<WorkerProjects>, Problem> {
+    let ([app], ProjectQuery { instance, selector }) = (input.path, input.query);
+    let state = api.read_best_effort().await;
+    let selector = selector.map(|text| super::read::parse_selector(&text, &state)).transpose()?;
+    let mut workers = Vec::from_iter(state.nodes().workers());
+    workers.retain(|node| selector.as_ref().is_none_or(|it| it.matches(node, state.nodes().node_state(node))));
+    let workers = workers.iter().map(|node| node.id).collect();
+    let replies = api.usage.projects(workers, &ProjectsRequest { app, instance }).await;
+    let describe = |(node, reply): (longshore_wire::NodeId, Result<ProjectsReply, Failure>)| {
+        let error = reply.as_ref().err().map(|failure| match failure.code {
+            Code::NotFound | Code::Unsupported => "the worker needs release 0.7.0 or later".to_owned(),
+            _ => super::usage::explain(failure).1,
+        });
+        let ProjectsReply { projects, has_data } = reply.unwrap_or_default();
+        WorkerProjects { node: node.to_string(), projects: Vec::from_iter(projects), has_data, error }
+    };
+    Ok(replies.into_iter().map(describe).collect())
 }
 
 pub(super) fn describe(container: ContainerStatus) -> Container {

@@ -1,5 +1,6 @@
 //! `/v1/tasks`: lists, describes, restarts and stops tasks.
 
+use super::apps::describe::version_source;
 use super::site::Site;
 use super::verdicts;
 use super::{Api, Context, Routes, changes, containers, delivery, outbox, summary};
@@ -237,7 +238,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         state: api_task_state(view.state),
         since: view.since_ms,
         reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
-        data_note: task.data_note.clone(),
+        data_note: task.data_note.clone().or_else(|| Some(task.reported_data_note()?.text.to_string())),
         restarts: status.map_or(0, |status| status.restarts),
         pid: None,
         containers: Vec::new(),
@@ -255,6 +256,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         drop_cause: losses.cause.map(|cause| cause.to_string()),
         schedule: describe_schedule(state, task),
         version: task.running_version(),
+        source: state.flows().version_details(&task.app, task.running_version()).and_then(version_source),
         wanted_version: Some(task.version),
         specification: Some(task.spec()),
         change: task.change().map(describe_change),

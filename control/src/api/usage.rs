@@ -84,7 +84,7 @@ fn sorter(order: UsageOrder) -> Result<fn(&mut [TaskUsage]), Problem> {
 }
 
 /// Classifies and describes a worker's failure. The usual texts omit its name, so that clients can group by them.
-fn explain(failure: &Failure) -> (UnansweredCause, String) {
+pub(super) fn explain(failure: &Failure) -> (UnansweredCause, String) {
     let (cause, detail) = match failure.code {
         Code::NotConnected => (UnansweredCause::Offline, "the worker is not connected"),
         Code::Timeout => (UnansweredCause::Timeout, "the worker did not respond in time"),

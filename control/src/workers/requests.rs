@@ -143,7 +143,7 @@ impl WorkerRequest {
 
 /// Whether requests of this class can safely be sent again even if they may have arrived.
 fn is_idempotent(class: &str) -> bool {
-    [class::MORE, class::STOP, class::LOGS, class::USAGE].contains(&class)
+    [class::MORE, class::STOP, class::LOGS, class::USAGE, class::PROJECTS].contains(&class)
 }
 
 /// Whether a request must wait until the session has capacity for it. Large requests between control nodes do, so that

@@ -1,8 +1,11 @@
-//! Asks workers for the resource usage of their tasks. Nothing is cached or replicated.
+//! Asks workers for the resource usage of their tasks, and for the projects beside them. Nothing is cached or replicated.
 
 use super::requests::{WorkerRequest, WorkerRequests};
 use super::route::Hop;
-use futures_util::{StreamExt as _, stream};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use longshore_wire::adoption::{MAX_PROJECTS, ProjectsReply, ProjectsRequest, check_project_name};
 use longshore_wire::usage::{UsageReply, UsageRequest, UsageSample};
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, class, decode, encode};
 use std::collections::BTreeMap;
@@ -39,16 +42,45 @@ impl UsageCollector {
         &self,
         tasks: BTreeMap<NodeId, Vec<TaskId>>,
     ) -> BTreeMap<NodeId, Result<UsageReply, Failure>> {
+        let measure = |(worker, tasks)| {
+            (worker, self.request(worker, UsageRequest { tasks, pid_only: false }, WORKER_TIMEOUT).boxed())
+        };
+        self.send_all(tasks.into_iter().map(measure).collect()).await
+    }
+
+    /// Asks each worker for its hand-run projects. Every worker has an entry in the result.
+    pub(crate) async fn projects(
+        &self,
+        workers: Vec<NodeId>,
+        request: &ProjectsRequest,
+    ) -> BTreeMap<NodeId, Result<ProjectsReply, Failure>> {
+        let ask = |worker| async move {
+            let body = self.send(worker, class::PROJECTS, encode(request), WORKER_TIMEOUT).await?;
+            let ProjectsReply { projects, has_data } = decode(&body).map_err(undecodable)?;
+            let valid = projects.into_iter().filter(|name| check_project_name(name).is_ok());
+            Ok(ProjectsReply { projects: valid.take(MAX_PROJECTS).collect(), has_data })
+        };
+        self.send_all(workers.into_iter().map(|worker| (worker, ask(worker).boxed())).collect()).await
+    }
+
+    /// Runs one request for each worker, a limited number at a time.
+    async fn send_all<T: Send>(
+        &self,
+        requests: Vec<(NodeId, BoxFuture<'_, Result<T, Failure>>)>,
+    ) -> BTreeMap<NodeId, Result<T, Failure>> {
         let start_deadline = Instant::now() + START_TIMEOUT;
-        let replies = stream::iter(tasks).map(|(worker, tasks)| async move {
-            let permit = timeout_at(start_deadline, self.permits.acquire()).await;
-            if permit.is_err() || Instant::now() > start_deadline {
-                let message = "the control node was waiting for too many other workers; select fewer, or try again";
-                return (worker, Err(Failure::new(Code::Busy, message)));
-            }
-            (worker, self.request(worker, UsageRequest { tasks, pid_only: false }, WORKER_TIMEOUT).await)
-        });
-        replies.buffer_unordered(MAX_REQUESTS_PER_COLLECTION).collect().await
+        let mut replies = Vec::new();
+        for (worker, request) in requests {
+            replies.push(async move {
+                let permit = timeout_at(start_deadline, self.permits.acquire()).await;
+                if permit.is_err() || Instant::now() > start_deadline {
+                    let message = "the control node was waiting for too many other workers; select fewer, or try again";
+                    return (worker, Err(Failure::new(Code::Busy, message)));
+                }
+                (worker, request.await)
+            });
+        }
+        stream::iter(replies).buffer_unordered(MAX_REQUESTS_PER_COLLECTION).collect().await
     }
 
     /// Returns the current pid and the containers of a task, if it has a process and its worker responds.
@@ -57,17 +89,21 @@ impl UsageCollector {
         self.request(worker, request, PID_TIMEOUT).await.ok()?.remove(task)
     }
 
-    async fn request(&self, worker: NodeId, usage: UsageRequest, timeout: Duration) -> Result<UsageReply, Failure> {
+    async fn send(&self, worker: NodeId, class: &str, body: Vec<u8>, timeout: Duration) -> Result<Bytes, Failure> {
         let request = WorkerRequest {
             worker,
             id: RequestId::default(),
-            class: class::USAGE.to_owned(),
-            body: encode(&usage).into(),
+            class: class.to_owned(),
+            body: body.into(),
             hop: Hop::Allowed,
             deadline: Instant::now() + timeout,
         };
-        let mut reply: UsageReply = decode(&self.requests.send(&request).await?)
-            .map_err(|error| Failure::new(Code::Corrupt, format!("cannot decode the worker's response: {error}")))?;
+        self.requests.send(&request).await
+    }
+
+    async fn request(&self, worker: NodeId, usage: UsageRequest, timeout: Duration) -> Result<UsageReply, Failure> {
+        let body = self.send(worker, class::USAGE, encode(&usage), timeout).await?;
+        let mut reply: UsageReply = decode(&body).map_err(undecodable)?;
         // Thousands of replies are held at once, so a worker must not determine the size of its own.
         reply.retain(|task, _| usage.tasks.contains(task));
         for error in reply.values_mut().filter_map(|sample| sample.error.as_mut()) {
@@ -78,4 +114,8 @@ impl UsageCollector {
         }
         Ok(reply)
     }
+}
+
+fn undecodable(error: impl std::fmt::Display) -> Failure {
+    Failure::new(Code::Corrupt, format!("cannot decode the worker's response: {error}"))
 }

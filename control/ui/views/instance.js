@@ -2,7 +2,7 @@
 
 import { Action } from "../actions.js";
 import { get, isSiteLimited } from "../api.js";
-import { formatCount, formatExactDuration, humanize, toSentence } from "../format.js";
+import { formatCount, formatExactDuration, formatSource, humanize, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, Panel, definitionList, detail, relativeTime, renderLive, table } from "../parts.js";
@@ -79,6 +79,7 @@ function versionTable(instance, tasks, app) {
   const numbers = [...new Set([instance.version, ...Object.keys(tasks.counts).map(Number), ...newest])].sort((a, b) => b - a);
   return table(numbers, { key: (version) => version, empty: "" }, [
     ["Version", (version) => html`${version}${detail(humanize(deployed.get(version)?.warning ?? ""))}`],
+    ["Source", (version) => formatSource(deployed.get(version)?.source)],
     ["Deployed", (version) => relativeTime(deployed.get(version)?.installed)],
     ["Tasks", (version) => {
       /** @type {Counts} */

@@ -3,7 +3,7 @@
 import { useEffect } from "preact/hooks";
 import { Action } from "../actions.js";
 import { get, getPage, hasScope, write } from "../api.js";
-import { formatDateTime, formatSize, humanize } from "../format.js";
+import { formatDateTime, formatSize, formatSource, humanize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, PAGE_SIZE, Pager, Panel, Select, detail, relativeTime, renderLive, table } from "../parts.js";
@@ -107,8 +107,8 @@ function changeStatus({ version, wanted_version: wanted, change, change_failure:
 }
 
 /** @param {Task} task */
-const versionCell = ({ version, wanted_version: wanted }) =>
-  (wanted && wanted !== version ? html`${version}${detail(`wants ${wanted}`)}` : version);
+const versionCell = ({ version, source, wanted_version: wanted }) =>
+  html`${version}${detail(formatSource(source))}${wanted && wanted !== version ? detail(`wants ${wanted}`) : ""}`;
 
 /**
  * Whether a task's `reason` only repeats its `change`. It says more for a task that is down, has older secret values,

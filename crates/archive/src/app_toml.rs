@@ -111,8 +111,10 @@ struct RawFlow {
     /// The secrets that the flow's tasks receive, as `NAME` or `APP/NAME`.
     #[serde(default)]
     secrets: Vec<Spanned<String>>,
-    /// The name of the secret that holds the container registry's login.
-    registry_login: Option<Spanned<String>>,
+    /// The name of the secret that holds the container registry's login, or a table of those names by registry.
+    registry_login: Option<Spanned<toml::Value>>,
+    /// The template of the name of the hand-run Compose project to take over.
+    adopt: Option<Spanned<String>>,
     /// The user that the flow's tasks run as.
     user: Option<Spanned<String>>,
     /// When a started task counts as ready: `"socket"`, or a duration.
@@ -355,6 +357,7 @@ impl Source<'_> {
         let own_runtime = raw.runtime.take().map(|runtime| self.runtime(runtime)).transpose()?;
         let runtime = own_runtime.as_deref().unwrap_or(app_runtime);
         self.check_runtime_keys(offset, runtime, &raw)?;
+        let adopt = self.adopt(runtime, &raw)?;
         let is_compose = runtime == COMPOSE_RUNTIME;
         let defaults = if is_compose { compose::default_settings() } else { TaskSettings::default() };
         let mut args = BTreeMap::new();
@@ -376,10 +379,13 @@ impl Source<'_> {
         let ready =
             |text: &str| if text == "socket" { Ok(Ready::Socket) } else { parse_duration_ms(text).map(Ready::After) };
         let single_word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
-        let secrets = self.secrets(raw.secrets, raw.registry_login.as_ref(), runtime, raw.image.as_ref())?;
+        let logins = self.logins(raw.registry_login, runtime, raw.image.as_ref())?;
+        let secrets = self.secrets(raw.secrets.into_iter().chain(logins.secrets).collect())?;
         let topics = self.topics(raw.topics)?;
         let settings = TaskSettings {
-            registry_login: raw.registry_login.map(Spanned::into_inner),
+            registry_login: logins.only,
+            registry_logins: logins.by_registry,
+            adopt,
             entry: self.entry(raw.entry)?,
             health: raw.health.map(|health| self.health(offset, health)).transpose()?,
             schedule: raw.schedule.map(|schedule| self.schedule(offset, schedule, &raw.restart)).transpose()?,

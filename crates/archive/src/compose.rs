@@ -159,6 +159,13 @@ pub fn built_image_path(flow: &str, service: &str) -> String {
     format!("{BUILT_IMAGES_DIR}{flow}/{service}.tar")
 }
 
+/// Whether a path of the machine is the system's, such as Docker's socket, and so holds no data of a project.
+pub fn is_system_path(path: &Path) -> bool {
+    ["/dev", "/etc/localtime", "/etc/timezone", "/proc", "/run", "/sys", "/tmp/.X11-unix", "/var/run"]
+        .iter()
+        .any(|dir| path.starts_with(dir))
+}
+
 /// Returns the entries of a map in a model. An absent one has none.
 pub fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
     map.as_object().into_iter().flat_map(Map::iter)

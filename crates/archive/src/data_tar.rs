@@ -16,7 +16,7 @@ mod unpack;
 
 pub use compression::decompress;
 pub use pack::{pack, pack_with_owners};
-pub use read::check;
+pub use read::{Summary, check};
 pub use unpack::{unpack, unpack_with_owners};
 
 use crate::space::{Space, Usage};

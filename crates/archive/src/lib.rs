@@ -24,6 +24,7 @@ mod pack;
 mod path;
 mod probe;
 mod read;
+pub mod registry;
 mod service;
 mod sniff;
 pub mod space;

@@ -9,12 +9,14 @@ use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
 use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};
 use collect::Selection;
-use compose::BuiltImages;
+use compose::{BuiltImages, Projects};
 use longshore_wire::Digest;
 use longshore_wire::app::{
     FileEntry, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MAX_SMALL_MANIFEST_BYTES, Manifest, check_name,
 };
 use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::version::DataMounts;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
@@ -46,6 +48,8 @@ pub struct PackReport {
     pub warnings: Vec<String>,
     /// Other messages for the user: when each scheduled flow would run.
     pub notes: Vec<String>,
+    /// Where the project of each Compose flow keeps data.
+    pub mounts: BTreeMap<String, DataMounts>,
 }
 
 /// A step of packing.
@@ -134,7 +138,7 @@ pub fn pack_with_progress(
     let limits = Limits::default();
 
     let selection = Selection::new(dir, &name, &app.include)?;
-    let images = compose::add_projects(&selection, &name, &mut app, &mut warnings)?;
+    let Projects { images, mounts, used_paths } = compose::add_projects(&selection, &name, &mut app, &mut warnings)?;
     let mut files = selection.collect(&limits, on_progress)?;
     files.extend(images.entries()?);
     // A module under a symlinked directory replaces the file that its path resolves to.
@@ -161,8 +165,8 @@ pub fn pack_with_progress(
             &limits,
         ));
     }
-    warnings.extend(warnings::find(&selection, &manifest));
-    Ok(PackReport { manifest, digest, size, warnings, notes })
+    warnings.extend(warnings::find(&selection, &manifest, &used_paths));
+    Ok(PackReport { manifest, digest, size, warnings, notes, mounts })
 }
 
 fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
@@ -203,6 +207,7 @@ fn check_syntax(dir: &Path, app: &mut AppToml) -> Result<Vec<String>, ArchiveErr
             env: &flow.settings.env,
             files: &flow.settings.files,
             serves: &flow.settings.serves,
+            adopt: flow.settings.adopt.as_deref(),
             syntax_level: SAFE_CHANGES,
         };
         let secrets: Vec<&str> = flow.secrets.iter().map(|declared| template::secret_name(declared)).collect();

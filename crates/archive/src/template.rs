@@ -62,6 +62,8 @@ pub struct Templates<'a> {
     pub files: &'a BTreeMap<String, String>,
     /// The services whose ports are rendered.
     pub serves: &'a BTreeMap<String, ServedPort>,
+    /// The name of the project to adopt.
+    pub adopt: Option<&'a str>,
     /// The flow's [`syntax_level`](longshore_wire::settings::TaskSettings::syntax_level).
     pub syntax_level: u32,
 }
@@ -132,6 +134,9 @@ pub struct Rendered {
     /// The port of each service, by its name in `serves`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, u16>,
+    /// The project to adopt, unless its template yields nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopt: Option<String>,
     /// Tells the user that a value is wrong because of the release that packed the app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -155,6 +160,8 @@ enum Template<'a> {
     File { name: &'a str, path: &'a str },
     /// A service and the text of its port, which need not be a template.
     Port { name: &'a str, source: &'a str },
+    /// The name of the project to adopt, which need not be a template.
+    Adopt(&'a str),
 }
 
 /// An error in a single template, with the line in the template's source if known.
@@ -223,6 +230,12 @@ impl<'a> Templates<'a> {
                     return Ok(());
                 }
                 Template::Port { name, .. } => return Ok(rendered.add_port(name, &text)?),
+                Template::Adopt(_) if text.is_empty() => return Ok(()),
+                Template::Adopt(_) => {
+                    longshore_wire::adoption::check_project_name(&text)?;
+                    rendered.adopt = Some(text);
+                    return Ok(());
+                }
                 Template::Executable(_) => {
                     rendered.program = Some(text);
                     return Ok(());
@@ -252,6 +265,7 @@ impl<'a> Templates<'a> {
             .chain(env)
             .chain(files)
             .chain(ports)
+            .chain(self.adopt.map(Template::Adopt))
     }
 
     /// Calls `visit` with the source of each template, and stops at the first error.
@@ -280,6 +294,7 @@ impl<'a> Templates<'a> {
         match template {
             Template::Executable(source)
             | Template::Probe(source)
+            | Template::Adopt(source)
             | Template::Variable { source, .. }
             | Template::Port { source, .. } => Ok(source.to_owned()),
             Template::File { path, .. } => {
@@ -295,6 +310,7 @@ impl<'a> Templates<'a> {
             (Template::File { name, .. }, None) => vec!["flows", self.flow, "files", name],
             (Template::Variable { name, .. }, _) => vec!["flows", self.flow, "env", name],
             (Template::Port { name, .. }, _) => vec!["flows", self.flow, "serves", name],
+            (Template::Adopt(_), _) => vec!["flows", self.flow, "adopt"],
             (Template::Probe(_), _) => vec!["flows", self.flow, "health"],
             (Template::Executable(_), _) => vec!["flows", self.flow, "entry"],
         };

@@ -149,6 +149,7 @@ fn templates_see_a_secret_of_another_app_by_its_name() {
     let settings = &manifest.flows["main"].settings;
     let (env, files) = (&settings.env, &settings.files);
     let templates = Templates {
+        adopt: None,
         syntax_level: 0,
         dir: app.0.path(),
         flow: "main",

@@ -21,6 +21,7 @@ fn render(lines: &str, inputs: &Inputs) -> Result<Rendered, String> {
     let manifest = pack_flow(lines).unwrap();
     let settings = &manifest.flows["main"].settings;
     let templates = Templates {
+        adopt: None,
         dir: Path::new("/nonexistent"),
         flow: "main",
         executable: None,

@@ -212,6 +212,8 @@ pub enum Command {
         digest: Digest,
         /// The archive's size in bytes.
         size: u64,
+        #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+        details: longshore_wire::version::VersionDetails,
     },
     /// Removes an app with all its versions and stopped instances.
     RemoveApp { app: String },

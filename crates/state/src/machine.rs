@@ -220,8 +220,8 @@ impl State {
                 Arc::make_mut(&mut self.dedup).set_capacity(*outcomes);
                 Ok(Reply::Done)
             }
-            Command::InstallApp { manifest, digest, size } => {
-                self.flows.install_app(ctx, manifest, StoredArchive { digest: *digest, size: *size })
+            Command::InstallApp { manifest, digest, size, details } => {
+                self.flows.install_app(ctx, manifest, StoredArchive { digest: *digest, size: *size }, details)
             }
             Command::RemoveApp { app } => self.flows.remove_app_keeping_data(ctx, app),
             Command::PurgeApp { app } => self.flows.purge_app(ctx, app),

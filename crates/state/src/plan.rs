@@ -103,6 +103,7 @@ impl State {
                 }
             }
             plan.warnings.extend(after.flows.min_ready_warning(Some(earlier), instance, &plan.start));
+            plan.warnings.extend(after.flows.left_behind_warning(instance, plan.from_version, plan.to_version));
             let staying =
                 self.flows.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());

@@ -119,7 +119,12 @@ impl Cluster {
         let flows = json!({"main": {"entry": ["./run"], "args": {}, setting: value}});
         let manifest =
             json!({"format": 1, "name": app, "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
-        self.commit(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
+        self.commit(Command::InstallApp {
+            manifest: serde_json::from_value(manifest).unwrap(),
+            digest,
+            size: 1,
+            details: Default::default(),
+        });
     }
 
     fn deploy_shop(&mut self, allow: &[&str]) {

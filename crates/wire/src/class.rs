@@ -103,6 +103,9 @@ pub const LOGS: &str = "logs";
 pub const USAGE: &str = "usage";
 /// Restarts one service of a Compose project. [`RestartService`](crate::task::RestartService) → whether that has finished.
 pub const RESTART_SERVICE: &str = "restart_service";
+/// Lists the Compose projects that were started by hand. [`ProjectsRequest`](crate::adoption::ProjectsRequest) →
+/// [`ProjectsReply`](crate::adoption::ProjectsReply).
+pub const PROJECTS: &str = "projects";
 /// A TCP connection to a port of the worker's machine. [`Forward`](crate::worker::Forward).
 pub const FORWARD: &str = "forward";
 /// An interactive command on a worker. [`ShellRequest`](crate::shell::ShellRequest); see [`crate::shell`].
@@ -151,7 +154,7 @@ pub const STOP: &str = "stop";
 
 /// Whether only control nodes may send this class to a worker.
 pub fn requires_control_role(class: &str) -> bool {
-    [ASK, MORE, STOP, LOGS, USAGE, RESTART_SERVICE].contains(&class)
+    [ASK, MORE, STOP, LOGS, USAGE, RESTART_SERVICE, PROJECTS].contains(&class)
 }
 
 /// A connection carried inside a stream. A worker sends the [`NodeId`](crate::NodeId) of the control node to reach.

@@ -1,7 +1,7 @@
 //! Apps' data directories on workers: retention policies, and the operations that operators run on them.
 
-use crate::Labels;
 use crate::outbox::OutboxBacklog;
+use crate::{Labels, StatusMessage};
 use serde::{Deserialize, Serialize};
 
 /// How long an app's data is retained after `app remove`.
@@ -54,6 +54,15 @@ pub struct DataContents {
     /// The task's revision at that start, or 0 if the revision had already run on the directory.
     #[serde(skip_serializing_if = "is_default")]
     pub empty_start_revision: u64,
+}
+
+/// What a worker says about the data with which a task's current run has started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataNote {
+    pub text: StatusMessage,
+    /// Whether the task has started empty beside data that seems to be meant for it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_loss: bool,
 }
 
 /// The removal of an app by an operator, as it affects the app's data on workers.

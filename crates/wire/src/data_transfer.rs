@@ -76,6 +76,9 @@ pub struct Export {
     /// Whether the instance had a task on the worker.
     pub in_use: bool,
     pub tar: PackedTar,
+    /// What a Compose project writes outside its data directory.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
 }
 
 /// The result of packing a data directory.

@@ -15,7 +15,7 @@
 
 use crate::StatusMessage;
 use crate::codec::deserialize_known_variant;
-use crate::data::{DataContents, is_default};
+use crate::data::{DataContents, DataNote, is_default};
 use crate::task::TaskSpec;
 use crate::verdict::Verdict;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -137,6 +137,8 @@ pub struct DeploymentStatus {
     /// Set once the worker has looked into the task's data directory. Workers before 0.6.0 send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<DataContents>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_note: Option<DataNote>,
     /// [`Verdict::is_persistent`], for control nodes below feature level 10.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_failing: bool,
@@ -153,7 +155,7 @@ pub struct Change {
     /// Set in [`Phase::Downloading`] once the download has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download: Option<Download>,
-    /// In [`Phase::Preparing`]: a number that increases while the pull of an image makes progress.
+    /// In [`Phase::Preparing`]: a number that increases while a pull or an adoption makes progress.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pull_progress: u64,
     /// In [`Phase::Staged`] and [`Phase::Due`]: when the window next opens, in Unix milliseconds.

@@ -43,6 +43,8 @@ pub const BACKUPS: u32 = PLANNED_ROLLOUTS;
 pub const MIN_READY: u32 = 11;
 /// The feature level that adds `task restart --service`.
 pub const RESTART_SERVICE: u32 = MIN_READY;
+/// The feature level that adds `adopt`, a login for each registry, and the details of a version.
+pub const ADOPTION: u32 = MIN_READY;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = MIN_READY;
 

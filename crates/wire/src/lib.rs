@@ -3,6 +3,7 @@
 //! Both sides of every protocol share these types and their encoding. The crate performs no I/O, reads no clock, and
 //! generates no random numbers.
 
+pub mod adoption;
 pub mod app;
 pub mod class;
 pub mod client;
@@ -47,6 +48,7 @@ pub mod upgrade;
 pub mod uri;
 pub mod usage;
 pub mod verdict;
+pub mod version;
 pub mod worker;
 
 pub use codec::{DecodeError, decode, decode_all, decode_exact, encode, encode_into};

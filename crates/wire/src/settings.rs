@@ -59,12 +59,21 @@ pub struct TaskSettings {
     pub keys: KeyScope,
     /// The instance of the same app whose data the task may read. A flow may also name that instance's flow.
     pub data_from: Option<String>,
+    /// For the runtime `compose`: the template of the name of the hand-run project to take over.
+    pub adopt: Option<String>,
+    /// In place of `registry_login`: the name of the secret for each registry, by host.
+    pub registry_logins: BTreeMap<String, String>,
 }
 
 impl TaskSettings {
     /// Whether a right on a declared topic is granted.
     pub fn allows(&self, topic: &str, right: TopicRight) -> bool {
         self.topic_rights.get(topic).is_none_or(|rights| rights.contains(&right))
+    }
+
+    /// Iterates over the names of the secrets that hold the login for a registry.
+    pub fn login_secrets(&self) -> impl Iterator<Item = &String> {
+        self.registry_login.iter().chain(self.registry_logins.values())
     }
 
     /// The lowest feature level that supports these settings. A new field does not compile until it is handled here.
@@ -93,6 +102,8 @@ impl TaskSettings {
             topic_rights,
             keys,
             data_from,
+            adopt,
+            registry_logins,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -107,6 +118,7 @@ impl TaskSettings {
             (!compose.is_empty(), level::COMPOSE),
             (!topic_rights.is_empty() || !is_default(keys), level::RIGHTS),
             (data_from.is_some(), level::BACKUPS),
+            (adopt.is_some() || !registry_logins.is_empty(), level::ADOPTION),
             (schedule.as_ref().is_some_and(|schedule| schedule.overdue_ms.is_some()), level::BACKUPS),
             (!serves.is_empty() || !uses.is_empty(), level::SAFE_CHANGES),
         ])
@@ -229,6 +241,10 @@ impl_flat_serde! {
             keys: KeyScope,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             data_from: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            adopt: Option<String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            registry_logins: BTreeMap<String, String>,
         }
     }
 }
@@ -319,6 +335,10 @@ impl_flat_serde! {
             keys: KeyScope,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             data_from: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            adopt: Option<String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            registry_logins: BTreeMap<String, String>,
         }
     }
 }

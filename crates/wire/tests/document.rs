@@ -237,6 +237,8 @@ fn worker_message_fields_are_documented() {
         topic_rights: [(String::new(), Default::default())].into(),
         keys: longshore_wire::rights::KeyScope::Site,
         data_from: Some(String::new()),
+        adopt: Some(String::new()),
+        registry_logins: [(String::new(), String::new())].into(),
         serves: [(String::new(), services::served_port())].into(),
         uses: [(String::new(), services::upstream())].into(),
     };
@@ -344,6 +346,8 @@ fn command_and_stream_fields_are_documented() {
     );
     let restart = longshore_wire::task::RestartService { task: TaskId("a-1".into()), service: "web".into() };
     assert_fields_documented("### RestartService", &restart);
+    let projects = longshore_wire::adoption::ProjectsRequest { app: String::new(), instance: String::new() };
+    assert_fields_documented("### Projects", &projects);
     assert_fields_documented("### Task usage", &UsageRequest { tasks: Vec::new(), pid_only: false });
     assert_fields_documented("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
     assert_fields_documented("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });

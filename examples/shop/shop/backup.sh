@@ -1,11 +1,20 @@
 #!/bin/sh
-# Sends the newest dump to head office, unless it is there already. Fails until the shop has a dump and a repository.
+# Sends the newest dump to head office, unless it is there already. Fails if the dump is stale or empty.
 set -eu
 cd "$LONGSHORE_DATA_FROM"
-written=$(stat -c %y dump.sql)
+dump=dump.sql
+fail() {
+    echo "$dump $1" >&2
+    exit 1
+}
+[ -n "$(find "$dump" -mmin -2160)" ] || fail "is missing, or older than 36 hours"
+written=$(stat -c %y "$dump")
 if [ "$written" = "$(cat "$LONGSHORE_DATA/sent" 2>/dev/null)" ]; then
     echo "no new dump"
     exit
 fi
-restic backup --host "$LONGSHORE_NODE" dump.sql
+# This reads the whole file. If restic cannot, it still saves a snapshot, which would be the latest.
+grep -q '^-- PostgreSQL database dump complete' "$dump" || fail "is incomplete or unreadable"
+grep -q '^COPY ' "$dump" || fail "has no tables"
+restic backup --host "$LONGSHORE_NODE" "$dump"
 echo "$written" >"$LONGSHORE_DATA/sent"

@@ -12,6 +12,7 @@ use longshore_api::instances::{self, Instance, InstancePlan, StartRollout};
 use longshore_api::{Client, apps};
 use longshore_archive::Limits;
 use longshore_wire::app::Manifest;
+use longshore_wire::version::VersionDetails;
 use serde::Serialize;
 use std::io::BufReader;
 
@@ -30,7 +31,8 @@ struct DryRun {
 /// Packs the app and prints the plan. `upgrade` has the rollout options if `--upgrade` is set.
 pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&RolloutOptions>) -> anyhow::Result<()> {
     let client = &remote.api;
-    let archive = longshore_archive::inspect(BufReader::new(open_archive(source).await?), &Limits::default())
+    let (file, details) = open_archive(source).await?;
+    let archive = longshore_archive::inspect(BufReader::new(file), &Limits::default())
         .with_context(|| format!("{} is not a valid archive", source.path.display()))?;
     let app = archive.manifest.name.clone();
     let sha256 = archive.digest.to_string();
@@ -43,7 +45,7 @@ pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&Rollo
             let request = StartRollout { to: version, dry_run: true, ..options::to_request(waves) };
             plans.extend(match version {
                 Some(_) => client.call(instances::UPGRADE, [&instance.instance]).body(&request).await?.plan,
-                None => Some(plan_new_version(client, &instance, &archive.manifest, &request).await?),
+                None => Some(plan_new_version(client, &instance, (&archive.manifest, &details), &request).await?),
             });
             warnings::print_withdrawn_secrets(&instance);
         }
@@ -66,7 +68,7 @@ pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&Rollo
 async fn plan_new_version(
     client: &Client,
     instance: &Instance,
-    manifest: &Manifest,
+    (manifest, details): (&Manifest, &VersionDetails),
     request: &StartRollout,
 ) -> anyhow::Result<InstancePlan> {
     if !manifest.flows.contains_key(&instance.flow) {
@@ -79,6 +81,6 @@ async fn plan_new_version(
     }
     let args = instance.base_specification().map(|base| base.args.clone()).unwrap_or_default();
     let mut plan = plan::without_changes(instance);
-    plan::add_new_archive(client, &mut plan, instance, (manifest, &args)).await?;
+    plan::add_new_archive(client, &mut plan, instance, (manifest, details), &args).await?;
     Ok(plan)
 }

@@ -1,6 +1,7 @@
 //! The apps that an apply file refers to: packs each once, validates the flows, and finds or deploys the versions.
 
 use super::file::{ApplyFile, Flow};
+use crate::commands::app::source::{read_commit, warn_of_unstored_note};
 use crate::commands::app::{details_without_files, pack_into, upload};
 use crate::commands::flow::arguments::describe_mistyped;
 use crate::commands::flow::warn;
@@ -12,6 +13,8 @@ use longshore_archive::{Limits, toml_to_json};
 use longshore_control::PlacementSpec;
 use longshore_wire::app::{self, Manifest};
 use longshore_wire::data::DataPolicy;
+use longshore_wire::level::{ADOPTION, FIRST};
+use longshore_wire::version::VersionDetails;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -36,6 +39,7 @@ pub(super) struct Archive {
     path: PathBuf,
     pub(super) manifest: Manifest,
     pub(super) sha256: String,
+    pub(super) details: VersionDetails,
     /// The deployed versions of the app that have the same SHA-256 as this archive.
     pub(super) versions: BTreeSet<u32>,
 }
@@ -100,6 +104,11 @@ impl Apps {
             .map(|resolved| (self.archives[resolved.archive].manifest.name.as_str(), &resolved.declared))
     }
 
+    /// Returns the feature level that `adopt` needs if a flow has it, because a dry run then asks the workers.
+    pub(super) fn adoption_level(&self) -> u32 {
+        if self.flows().any(|(_, flow)| flow.settings.adopt.is_some()) { ADOPTION } else { FIRST }
+    }
+
     /// Looks up which deployed versions are identical to each archive.
     pub(super) async fn find_versions(&mut self, client: &Client) -> anyhow::Result<()> {
         let deployed: BTreeSet<String> =
@@ -113,14 +122,23 @@ impl Apps {
     }
 
     /// Deploys the archives whose indexes are in `new`. Returns the newest version of every archive, by index.
-    pub(super) async fn deploy(&self, client: &Client, new: &[usize]) -> anyhow::Result<BTreeMap<usize, u32>> {
+    pub(super) async fn deploy(
+        &self,
+        client: &Client,
+        new: &[usize],
+        note: Option<&String>,
+    ) -> anyhow::Result<BTreeMap<usize, u32>> {
         let deployed =
             self.archives.iter().enumerate().filter_map(|(index, entry)| Some((index, *entry.versions.last()?)));
         let mut versions: BTreeMap<usize, u32> = deployed.collect();
+        if note.is_some() && new.is_empty() {
+            self.archives.iter().for_each(|archive| warn_of_unstored_note(&archive.manifest.name));
+        }
         for index in new {
-            let Archive { source, path, .. } = &self.archives[*index];
+            let Archive { source, path, details, .. } = &self.archives[*index];
             let archive = fs::File::open(path).with_context(|| format!("cannot read {}", source.display()))?;
-            versions.insert(*index, upload(client, archive, source).await?.version);
+            let details = VersionDetails { note: note.cloned(), ..details.clone() };
+            versions.insert(*index, upload(client, archive, source, details).await?.version);
         }
         Ok(versions)
     }
@@ -129,19 +147,29 @@ impl Apps {
 impl Archive {
     /// Reads the manifest of an archive file, or packs a directory into `temp_path`.
     fn read(source: &Path, temp_path: PathBuf) -> anyhow::Result<Self> {
+        let mut details = VersionDetails::default();
         let (path, manifest, digest) = if source.is_dir() {
+            details = read_commit(source);
             let report = pack_into(
                 source,
                 None,
                 &mut fs::File::create(&temp_path).context("cannot create the temporary app archive")?,
             )?;
+            details.mounts = report.mounts;
             (temp_path, report.manifest, report.digest)
         } else {
             let archive = longshore_archive::inspect(BufReader::new(fs::File::open(source)?), &Limits::default())
                 .with_context(|| format!("{} is not a valid archive", source.display()))?;
             (source.to_owned(), archive.manifest, archive.digest)
         };
-        Ok(Self { source: source.to_owned(), path, manifest, sha256: digest.to_string(), versions: BTreeSet::new() })
+        Ok(Self {
+            source: source.to_owned(),
+            path,
+            manifest,
+            sha256: digest.to_string(),
+            details,
+            versions: BTreeSet::new(),
+        })
     }
 }
 

@@ -3,14 +3,14 @@
 use super::apps::{Apps, Archive, ResolvedFlow};
 use super::data_from::start_order;
 use super::file::{ApplyFile, Flow};
-use super::preview;
 use super::report::{
     Change, FieldChange, Report, WaitingRollout, changed_fields, compare_args, compare_options, compare_windows,
     field_change,
 };
+use super::{preview, projects};
 use crate::args::apply::Apply;
 use crate::args::rollout::RolloutOptions;
-use crate::commands::flow::plan::describe_ended_tasks;
+use crate::commands::flow::plan::{assigned_workers, describe_ended_tasks};
 use crate::commands::flow::{options, progress};
 use crate::commands::service::warnings::ServiceCatalog;
 use crate::error::{CliError, Exit};
@@ -93,15 +93,22 @@ impl Plan {
         plan.compare_topics(file, &topics)?;
         plan.check_secrets(client, apps).await?;
         plan.check_services(client, file, apps).await;
+        plan.warnings.extend(projects::shared_name_warnings(file, apps));
         for name in start_order(file, apps, &live)? {
             let entry = FlowEntry { file, apps, name, flow: &file.flows[name], resolved: &apps.resolved[name] };
             plan.check_topics(&entry, &topics)?;
+            let mut workers = live.get(name).map(assigned_workers).unwrap_or_default();
             match live.remove(name) {
                 Some(instance) => {
                     plan.plan_update(client, &entry, &instance, args).await?;
                     plan.existing.push(instance);
                 }
                 None => plan.plan_start(client, &entry).await?,
+            }
+            if args.dry_run {
+                let planned = plan.report.changes.iter().filter(|change| change.name == *name).flat_map(|it| &it.plan);
+                workers.extend(planned.flat_map(|planned| planned.start.clone()));
+                plan.report.adoptions.extend(projects::preview_adoption(client, &entry, &workers).await?);
             }
         }
         let owned = live.into_values().filter(|instance| instance.owner.is_some() && instance.owner == file.name);

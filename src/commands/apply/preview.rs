@@ -68,7 +68,8 @@ pub(super) async fn update(
     if let Some(plan) = &mut plan
         && version.is_none()
     {
-        plan::add_new_archive(client, plan, instance, (&archive.manifest, &entry.resolved.args)).await?;
+        plan::add_new_archive(client, plan, instance, (&archive.manifest, &archive.details), &entry.resolved.args)
+            .await?;
     }
     Ok(plan)
 }

@@ -18,6 +18,9 @@ pub(super) struct Report {
     pub(super) unchanged: usize,
     /// The unchanged instances whose rollout waits for `flow promote` or for its maintenance window.
     pub(super) waiting: Vec<WaitingRollout>,
+    /// Only a dry run asks the workers for these.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) adoptions: Vec<super::projects::Adoption>,
 }
 
 /// One printed entry of the plan: an `action`, such as `start`, on a resource of some `kind`, such as `instance`.
@@ -74,6 +77,7 @@ impl Report {
             let state = if *waits_for == "window" { "is waiting for its window" } else { "is waiting for promotion" };
             output::line(&output::sanitize(&format!("the rollout of {instance} {state}")))?;
         }
+        self.adoptions.iter().try_for_each(|adoption| output::line(&adoption.describe()))?;
         let changes = match self.changes.len() {
             0 => "no changes".to_owned(),
             count => output::format_count(count, "change"),

@@ -10,6 +10,7 @@ use longshore_api::Client;
 use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout, Window};
 use longshore_api::nodes::{self, NodeQuery, NodeState};
 use longshore_wire::app::Manifest;
+use longshore_wire::version::{VersionDetails, left_behind_warning};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -164,7 +165,8 @@ pub(in crate::commands) async fn add_new_archive(
     client: &Client,
     plan: &mut InstancePlan,
     instance: &Instance,
-    (manifest, args): (&Manifest, &BTreeMap<String, Value>),
+    (manifest, details): (&Manifest, &VersionDetails),
+    args: &BTreeMap<String, Value>,
 ) -> anyhow::Result<()> {
     let app = details_without_files(client, &instance.app).await?;
     let new_workload = longshore_archive::workload_digest(manifest, &instance.flow).map(|digest| digest.to_string());
@@ -177,6 +179,12 @@ pub(in crate::commands) async fn add_new_archive(
         new_workload.is_some() && version.workloads.get(&instance.flow) == new_workload.as_ref() && old_args == new_args
     };
     plan.to_version = app.version + 1;
+    let current = app.versions.iter().find(|entry| entry.version == instance.version);
+    if let Some((before, after)) =
+        current.and_then(|it| it.mounts.get(&instance.flow)).zip(details.mounts.get(&instance.flow))
+    {
+        plan.warnings.extend(left_behind_warning(&instance.instance, before, after));
+    }
     for task in instance.tasks.iter().filter(|task| task.assigned) {
         let worker = task::worker_name(task);
         let spec = instance.specifications.iter().find(|spec| Some(spec.number) == task.specification);

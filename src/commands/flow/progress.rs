@@ -141,6 +141,9 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     {
         text += &format!(", {downloads}");
     }
+    if let Some(step) = describe_preparation(instance) {
+        text += &format!(", {step}");
+    }
     if away != 0 && state == RolloutState::Held {
         text += &format!(", {away} not connected");
     } else if away != 0 && state != RolloutState::Failed {
@@ -170,6 +173,15 @@ pub(super) fn describe_downloads(instance: &Instance) -> Option<String> {
             format!("{} downloading ({}: {download})", tasks.len(), task::worker_name(task))
         }
         _ => format!("{} downloading", tasks.len()),
+    })
+}
+
+/// Describes the step of a project that is still being prepared, such as the copy of its adoption.
+pub(super) fn describe_preparation(instance: &Instance) -> Option<String> {
+    let starting = instance.tasks.iter().filter(|task| task.state == TaskState::Starting);
+    let mut preparing = starting.filter(|task| task::phase(task) == Some(ChangePhase::Preparing));
+    preparing.find_map(|task| {
+        Some(format!("{}: {}", task::worker_name(task), display_text(task.change.as_ref()?.reason.as_ref()?)))
     })
 }
 

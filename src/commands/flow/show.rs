@@ -5,6 +5,7 @@ use super::{
     delivery, describe_pending_groups, display_text, format_on, lease_length, options, schedule, specifications,
     warnings,
 };
+use crate::commands::app::source::format_source;
 use crate::commands::{Remote, task};
 use crate::output::{self, Table, cell, format_count};
 use longshore_api::apps::Reservation;
@@ -99,6 +100,9 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
         ("wanted", display_text(&instance.wanted)),
         ("tasks", task::summarize(instance)),
     ];
+    if let Some(source) = format_source(instance.source.as_ref()) {
+        rows.insert(3, ("source", display_text(&source)));
+    }
     rows.extend(instance.reserve.as_ref().map(|reserve| ("reserve", format_reservation(reserve))));
     rows.extend(lease_length(instance).map(|length| ("lease", length.to_string())));
     rows.extend(schedule::schedule_rows(instance));

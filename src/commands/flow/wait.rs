@@ -24,7 +24,7 @@ const PENDING_NOTE_DELAY: Duration = Duration::from_secs(1);
 enum Scope {
     /// All tasks, until a fixed deadline.
     AllWorkers,
-    /// The tasks on connected workers. A download that advances extends the deadline.
+    /// The tasks on connected workers. A download or a copy that advances extends the deadline.
     ConnectedWorkers,
 }
 
@@ -128,8 +128,8 @@ async fn poll_until_settled(
         // Only a download that has reported bytes is shown, since most finish at once.
         let has_download =
             instance.tasks.iter().any(|task| task::download(task).is_some_and(|download| download.bytes > 0));
-        if has_download
-            && let Some(downloads) = progress::describe_downloads(&instance)
+        let downloads = if has_download { progress::describe_downloads(&instance) } else { None };
+        if let Some(downloads) = downloads.or_else(|| progress::describe_preparation(&instance))
             && last_downloads.as_ref() != Some(&downloads)
         {
             output::message(&format!("{name}: {downloads}"));

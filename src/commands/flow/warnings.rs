@@ -5,13 +5,14 @@ use super::{display_text, wait, warn};
 use crate::commands::app::details_without_files;
 use crate::commands::task;
 use crate::legacy;
-use crate::output::{format_count, format_names};
+use crate::output::{self, format_count, format_names};
 use longshore_api::apps::VersionWarning;
 use longshore_api::instances::{
     Instance, OutdatedSecret, Protection, Rollout, RolloutState, SkipReason, SkippedWorkers,
 };
 use longshore_api::tasks::{Task, TaskState, Verdict};
 use longshore_api::{Client, topics};
+use std::collections::BTreeMap;
 
 /// Returns the instance's warnings as pairs of heading and text.
 pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
@@ -209,9 +210,22 @@ pub(super) fn describe_already_failing(instance: &Instance, rollout: &Rollout) -
     Some(format!("{} {verb} already failing before the rollout: {details}", format_count(rollout.excused, "task")))
 }
 
+/// Prints what the tasks say about their data, and warns of one that runs but reports a problem.
+pub(in crate::commands) fn print_task_notes(instance: &Instance) {
+    let mut by_note: BTreeMap<&String, Vec<String>> = BTreeMap::new();
+    for task in instance.tasks.iter().filter(|task| task.assigned) {
+        task.data_note.iter().for_each(|note| by_note.entry(note).or_default().push(task::worker_name(task)));
+    }
+    for (note, workers) in by_note {
+        output::message(&output::sanitize(&format!("{} on {}: {note}", instance.instance, format_names(&workers))));
+    }
+    warn(describe_running_with_reason(instance).as_deref());
+}
+
 /// Describes the first task that runs but reports a problem, such as a template with a wrong value.
-pub(super) fn describe_running_with_reason(instance: &Instance) -> Option<String> {
-    let task = instance.tasks.iter().find(|task| task.state == TaskState::Running && task.reason.is_some())?;
+fn describe_running_with_reason(instance: &Instance) -> Option<String> {
+    let is_settled = |task: &&Task| task.state == TaskState::Running && task.change.is_none();
+    let task = instance.tasks.iter().filter(is_settled).find(|task| task.reason.is_some())?;
     Some(format!("task {}: {}", name_task(task), task.reason.as_ref()?))
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn launch(
     }
     let declared = apps
         .flows()
-        .flat_map(|(app, flow)| secrets::declared_secrets(app, &flow.secrets, flow.settings.registry_login.as_ref()));
+        .flat_map(|(app, flow)| secrets::declared_secrets(app, &flow.secrets, flow.settings.login_secrets().collect()));
     secrets::put(client, args, declared.collect()).await?;
     let mut waves = RolloutOptions::default();
     waves.storable.batch = Some("100%".to_owned());

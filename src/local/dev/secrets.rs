@@ -23,13 +23,13 @@ pub(super) struct DeclaredSecret {
 pub(super) fn declared_secrets<'a>(
     app: &str,
     names: impl IntoIterator<Item = &'a String>,
-    login: Option<&String>,
+    logins: Vec<&'a String>,
 ) -> Vec<DeclaredSecret> {
     let secret = |declared: &String| {
         let (app, name) = split_declared(app, declared);
-        DeclaredSecret { app: app.to_owned(), name: name.to_owned(), is_login: Some(declared) == login }
+        DeclaredSecret { app: app.to_owned(), name: name.to_owned(), is_login: logins.contains(&declared) }
     };
-    names.into_iter().map(secret).chain(login.map(secret)).collect()
+    names.into_iter().chain(logins.iter().copied()).map(secret).collect()
 }
 
 /// Stores the values from `--secret`, and a random value for every other secret that has none from a previous run.

@@ -1,11 +1,13 @@
 //! The `compose` runtime, tested with Docker Compose and a private engine.
 
+mod adoption;
 mod availability;
 mod benchmark;
 mod data_from;
 mod images;
 mod oracle;
 mod postgres;
+mod versions;
 
 use crate::harness::apps::wait_logs;
 use crate::harness::engine::Engine;
@@ -14,6 +16,7 @@ use crate::harness::secrets::{assert_nowhere, put, wait_task};
 use crate::harness::single::{PeerIdentity, SingleNode};
 use serde_json::Value;
 use std::fs;
+use std::path::PathBuf;
 use std::process::{Command, Output};
 
 /// A database that counts its starts in a volume, and a server that waits for it and counts in `./data`.
@@ -63,13 +66,33 @@ impl Fleet {
         Some(Self { worker, single, engine, cli })
     }
 
-    /// Writes files into the directory of the app `stack`, and deploys it with these options.
-    fn deploy(&self, files: &[(&str, &str)], options: &[&str]) -> Output {
-        let dir = self.engine.dir.path().join("stack");
+    /// Writes files into a subdirectory of the engine's directory, and returns its path.
+    fn write(&self, dir: &str, files: &[(&str, &str)]) -> PathBuf {
+        let dir = self.engine.dir.path().join(dir);
         for (path, content) in files {
             fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
             fs::write(dir.join(path), content).unwrap();
         }
+        dir
+    }
+
+    /// Writes files of the app `stack`, and applies it. Returns whether that has succeeded, and all its output.
+    fn apply(&self, files: &[(&str, &str)], options: &[&str]) -> (bool, String) {
+        self.write("stack", files);
+        let fleet = "[flows.stack]\napp = './stack'\nrollout = { min_ready = '1s', deadline = '90s' }\n";
+        let file = self.write(".", &[("fleet.toml", fleet)]).join("fleet.toml");
+        let output = self.cli.run(&[&["apply", "-f", file.to_str().unwrap()], options].concat());
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output))
+    }
+
+    /// Runs a shell command in the container of a service.
+    fn exec(&self, service: &str, line: &str) -> String {
+        self.engine.shell(&format!("docker exec {} sh -c '{line}'", self.container(service)))
+    }
+
+    /// Writes files into the directory of the app `stack`, and deploys it with these options.
+    fn deploy(&self, files: &[(&str, &str)], options: &[&str]) -> Output {
+        let dir = self.write("stack", files);
         let mut command = Command::new(BINARY);
         command.args(["--api", &self.cli.api, "app", "deploy"]).arg(dir).args(options);
         command.env("DOCKER_HOST", &self.engine.host).output().unwrap()
@@ -111,6 +134,13 @@ impl Fleet {
         let left = self.engine.shell(&format!("docker ps -aq; docker volume ls -q; {networks}"));
         assert_eq!(left, "");
     }
+}
+
+/// Asserts the success of an `apply`, and parts of its output.
+#[track_caller]
+fn assert_applied((has_succeeded, output): (bool, String), should_succeed: bool, parts: &[&str]) -> String {
+    assert!(has_succeeded == should_succeed && parts.iter().all(|part| output.contains(part)), "{parts:?}: {output}");
+    output
 }
 
 #[test]
@@ -219,8 +249,9 @@ fn bad_input_is_named_while_the_old_version_keeps_running() {
         let is_named = text.contains(expected) || (expected == "${PASSWORD}" && text.contains("ports[0]"));
         assert!(!output.status.success() && is_named && !text.contains("hunter2"), "{lines}: {text}");
     }
+    fleet.exec("a", "echo site > /data/seed");
     let output = fleet.deploy(&[("compose.yaml", &good), ("data/seed", "2")], &["--upgrade"]);
-    assert!(!output.status.success() && format!("{output:?}").contains("add `:ro`"), "{output:?}");
+    assert!(!output.status.success() && format!("{output:?}").contains("changed 'data/seed'"), "{output:?}");
     assert_eq!(fleet.container("a"), container);
     assert_nowhere(&fleet.single.dir.path().join("worker-1.log"), b"hunter2");
 

@@ -55,6 +55,11 @@ impl Engine {
         ));
     }
 
+    /// Creates the images `postgres:test` and `postgres:16` from this machine's PostgreSQL.
+    pub(crate) fn import_postgres(&self) {
+        self.shell(include_str!("postgres-image.sh"));
+    }
+
     fn spawn(enter: &str, options: &str) -> Option<Self> {
         if !has_root() || !has_executables(&["docker", "dockerd", "unshare"]) {
             return None;
@@ -91,6 +96,14 @@ impl Engine {
     /// Stops the engine, which stops its containers, and starts it again.
     pub(crate) fn restart(&mut self) {
         self.signal(Signal::TERM);
+        self.start_again();
+    }
+
+    /// Starts the engine again without its images, on a file system of this size.
+    pub(crate) fn move_to_small_disk(&mut self, size: &str) {
+        self.signal(Signal::TERM);
+        self.process.wait().unwrap();
+        self.shell(&format!("mount -t tmpfs -o size={size} tmpfs data"));
         self.start_again();
     }
 
@@ -180,6 +193,6 @@ impl Drop for Engine {
             self.signal(Signal::TERM);
         }
         let _ = self.process.wait();
-        let _ = self.try_shell("umount exec/netns/default");
+        let _ = self.try_shell("umount exec/netns/default data");
     }
 }

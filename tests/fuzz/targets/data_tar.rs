@@ -13,7 +13,7 @@ const MAGIC_FIELD: Range<usize> = 257..262;
 /// Any input is rejected, or unpacked without a change outside its directory.
 pub(crate) fn run(data: &[u8]) {
     let tar = with_valid_checksums(data);
-    let Ok(..=MAX_UNPACKED_BYTES) = check(tar.as_slice()) else { return };
+    let Ok(..=MAX_UNPACKED_BYTES) = check(tar.as_slice()).map(|summary| summary.bytes) else { return };
     let dir = tempfile::tempdir().expect("the disk is writable");
     let root = dir.path().join("root");
     let other = dir.path().join("other");

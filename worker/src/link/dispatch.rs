@@ -80,6 +80,13 @@ impl SessionHandler for ControlSessionHandler {
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
+            class::PROJECTS => match decode(&request.body) {
+                Ok(query) => {
+                    let tasks = self.dispatcher.tasks.clone();
+                    request.spawn(async move { Ok(encode(&tasks.list_projects(query).await?).into()) });
+                }
+                Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
+            },
             // A request addressed to this worker by id is for the handlers, and may come from a client. All other
             // requests come from the owner.
             _ if request.worker.is_some() => self.dispatcher.handlers.handle_request(request),

@@ -10,29 +10,36 @@
 //! The model holds secrets, so it stays in memory, and Compose reads it from a pipe.
 
 mod adapt;
+mod adoption;
 mod checks;
 mod cli;
 mod container;
 mod content;
+mod data_record;
 mod down;
 mod events;
+mod first_start;
+mod hand_run;
 mod images;
 mod judge;
 mod launcher;
 mod logs;
 mod model;
 mod mounts;
+mod neighbours;
 mod networks;
 mod record;
 mod relay;
 mod report;
 mod seeds;
 mod up;
+mod volumes;
 
+pub(super) use adoption::Adoption;
+pub(super) use data_record::DataRecord;
 pub(super) use launcher::{Ending, Order};
 pub(super) use record::{ProjectRecord, take_down_project};
-pub(super) use report::{ProjectReport, ServiceState, Standing};
-pub(super) use seeds::holds_project;
+pub(super) use report::{AdoptionReport, AdoptionStep, ProjectReport, ServiceState, Standing};
 
 use super::engine::{ContainerExec, Engine, PROJECT_LABEL, query_blocking, short_hash};
 use super::guard::RunPlan;
@@ -81,6 +88,9 @@ pub(super) struct Project {
     /// Keys the hashes of content. They appear in paths that every user can read, and must not reveal a secret.
     #[serde(default)]
     salt: String,
+    /// The hand-run project to take over if the task has no data.
+    #[serde(default)]
+    pub(super) adopt: Option<String>,
 }
 
 /// What a run first does with the containers that it finds.
@@ -137,6 +147,7 @@ impl Project {
             uplink: Vec::new(),
             dir: PathBuf::new(),
             salt: String::new(),
+            adopt: None,
         });
         Ok(())
     }
@@ -150,11 +161,24 @@ impl Project {
     ) -> Result<(), String> {
         let validate = async {
             let adapted = self.load(plan, progress).await?;
+            if let Some(conflicts) = &adapted.mounts.conflicts {
+                return Err(format!("{conflicts}; make the two equal, or add `:ro` to the mount to use the app's"));
+            }
             // This comes after the images, because a pull can take hours.
-            checks::check_machine(&adapted.model, self, predecessor).await?;
-            self.call(plan, &adapted.model, &["config", "--quiet"]).await
+            self.check_start(plan, &adapted, predecessor).await
         };
         Box::pin(validate).await.map_err(|reason| self.redact(&plan.launch, reason))
+    }
+
+    async fn check_start(
+        &self,
+        plan: &RunPlan,
+        adapted: &adapt::Adapted,
+        predecessor: Predecessor,
+    ) -> Result<(), String> {
+        let adopted = self.adoptee(&adapted.mounts.data)?;
+        checks::check_machine(&adapted.model, self, predecessor, adopted.as_deref()).await?;
+        self.call(plan, &adapted.model, &["config", "--quiet"]).await
     }
 
     /// The filter that selects what Compose has created for this project.

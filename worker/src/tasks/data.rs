@@ -74,6 +74,7 @@ impl DataStore {
     /// Moves the instance's data into the task's directory, or creates an empty data directory. Returns the app's Unix
     /// user. No other task of the instance may be running.
     pub(super) fn prepare(&self, workload: &Workload) -> io::Result<Option<AppUser>> {
+        self.set_aside_undone(&self.data_dir.task_dir(&workload.task), &workload.app)?;
         let _lock = self.lock();
         let target = DataEntry { parent: self.data_dir.task_dir(&workload.task), app: workload.app.clone() };
         let mut record = Record {
@@ -126,6 +127,12 @@ impl DataStore {
         let Some(entry) = entries.into_iter().max_by_key(DataEntry::last_used) else { return Ok(None) };
         let record = entry.read_record()?;
         Ok(if record.is_of_other_group(&spec.data.group) { None } else { record.lineage })
+    }
+
+    /// Whether an instance has current data with any file.
+    pub(super) fn has_files(&self, app: &str, instance: &str) -> io::Result<bool> {
+        let is_current = |entry: &&DataEntry| entry.app == app && entry.copy_id().is_none();
+        Ok(self.scan(Some(instance))?.iter().filter(is_current).any(|entry| entry.has_files().unwrap_or(false)))
     }
 
     /// Returns the archives of the last and the last good version of each instance's current data.

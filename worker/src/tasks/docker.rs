@@ -115,7 +115,9 @@ impl Container {
 
     /// Pulls or loads the image unless the engine has it, and returns its name.
     async fn provide_image(&self, launch: &LaunchSpec, progress: &AtomicU64) -> Result<String, String> {
-        let login = launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
+        let find = |host| RegistryLogin::find(&launch.variables.0, host);
+        let host = longshore_archive::registry::host_of(&self.image);
+        let login = find(Some(&host)).or_else(|| find(None));
         let image = ensure_image(&self.engine, &launch.dir, &self.image, login.as_ref(), progress).await;
         image.map_err(|error| format!("cannot get the image '{}': {error}", self.image))
     }
@@ -235,7 +237,7 @@ impl Container {
             "PATH" | "LANG" | "LC_ALL" | "LC_CTYPE" => None,
             _ => Some(format!("{name}={}", value.display())),
         });
-        let rendered = launch.variables.0.iter().filter(|(name, _)| *name != RegistryLogin::ENV_VAR);
+        let rendered = launch.variables.0.iter().filter(|(name, _)| !RegistryLogin::is_variable(name));
         let env = env.chain(rendered.map(|(name, value)| format!("{name}={value}")));
         json!({
             "Image": image,

@@ -1,7 +1,9 @@
 //! The machine's Docker engine, as the runtimes `docker` and `compose` both use it: requests, images, commands in
 //! containers, and the removal of what runs have left.
 
+mod choice;
 mod client;
+mod display_name;
 mod exec;
 mod image;
 mod info;
@@ -9,6 +11,8 @@ mod login;
 mod oci;
 mod output;
 mod pull;
+mod pull_error;
+mod space;
 
 pub(super) use client::{ENGINE_TIMEOUT, Error, elements};
 pub(super) use exec::ContainerExec;
@@ -169,7 +173,8 @@ impl Engine {
         let _ = self.remove_stopped(archives, &["dead"]).await;
         let pulled = pull::remove_unneeded(self, archives, needed).await;
         let images = image::remove_unused(self, archives).await;
-        runs.and(containers).and(pulled).and(images)
+        let names = self.remove_display_names(&choice::needed_ids(archives, needed)).await;
+        runs.and(containers).and(pulled).and(images).and(names)
     }
 
     /// Removes the containers of releases before 0.6, which name no run, if they have been in one of these states for

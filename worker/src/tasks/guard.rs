@@ -179,6 +179,9 @@ pub(super) struct DesiredState {
     /// Whether the stop ends only the run of a project, and not its containers.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) keeps_containers: bool,
+    /// While a project adopts another: whether the task is healthy, once that is known.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) is_healthy: Option<bool>,
 }
 
 /// A lease that permits an exclusive task to run, granted by the control node that owns this worker.

@@ -418,6 +418,10 @@ impl TaskMachine {
                 if run.is_health_unknown() && matches!(state, TaskState::Starting | TaskState::Running) {
                     return (TaskState::Unknown, run.health_check_error.clone());
                 }
+                // An adoption may still be undone, so nobody may take the task for one that works.
+                if let (TaskState::Running, Some(adoption)) = (state, run.adoption()) {
+                    return (TaskState::Starting, Some(reason.map_or_else(|| adoption.to_string(), str::to_owned)));
+                }
                 // Until a restarted task is ready, the exit of its last run is the more useful message.
                 if state == TaskState::Starting
                     && self.history.restarts > 0

@@ -1,10 +1,11 @@
-//! The worker's side of `task restart --service`.
+//! Serves the requests about Compose projects: `task restart --service`, and the dry run of `adopt`.
 
 use super::compose::ProjectRecord;
 use super::guard::handle::LiveRun;
 use super::{Supervisor, blocking};
 use crate::background::Background;
 use crate::data_dir::is_valid_task_id;
+use longshore_wire::adoption::{ProjectsReply, ProjectsRequest};
 use longshore_wire::task::RestartService;
 use longshore_wire::{Code, Failure};
 use std::time::Duration;
@@ -15,6 +16,17 @@ use tokio::time::timeout;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Supervisor {
+    pub(crate) async fn list_projects(&self, request: ProjectsRequest) -> Result<ProjectsReply, Failure> {
+        let engine = self.context.runtimes.compose_engine();
+        let engine = engine.ok_or_else(|| Failure::new(Code::Conflict, "the worker lacks the runtime 'compose'"))?;
+        let internal = |error: std::io::Error| Failure::new(Code::Internal, error.to_string());
+        let projects = engine.hand_run_projects().await.map_err(|error| internal(error.into()))?;
+        let context = std::sync::Arc::clone(&self.context);
+        let has_data =
+            blocking(move || context.data.has_files(&request.app, &request.instance)).await.map_err(internal)?;
+        Ok(ProjectsReply { projects, has_data })
+    }
+
     /// Restarts one service of a task's project. Returns whether that has finished; if not, it continues.
     pub(crate) async fn restart_service(
         &self,

@@ -188,6 +188,10 @@ impl Runtimes {
         self.allowed.iter().any(|(name, _)| name == COMPOSE_RUNTIME)
     }
 
+    pub(super) fn compose_engine(&self) -> Option<&Engine> {
+        if let Ok(Runtime::Compose(engine, _)) = self.get(COMPOSE_RUNTIME) { Some(engine) } else { None }
+    }
+
     /// Removes unused resources that runtimes store outside the data directory: containers and images. Besides those
     /// of tasks, the pulled images of the `retained` archives stay.
     pub(super) async fn sweep(&self, data_dir: &DataDir, retained: Vec<Digest>) {

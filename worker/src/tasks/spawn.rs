@@ -224,18 +224,26 @@ pub(super) fn draft_plan(
     context.runtimes.complete_plan(&spec, &mut plan)?;
     if let Some(project) = &mut plan.project {
         project.dir = context.data_dir.task_dir(&spec.task);
+        project.adopt.clone_from(&rendered.adopt);
         project.uplink = context.uplink_addresses.list();
     }
-    if let Some(name) = &spec.settings.registry_login
-        && plan.uses_engine()
-    {
-        let value = secrets::values(&context.data_dir.task_dir(&spec.task), &spec)?.remove(name).unwrap_or_default();
-        let (app, name) = split_declared(&spec.app, name);
-        RegistryLogin::parse(&value).ok_or_else(|| SpawnError::InvalidLogin(format!("{app}/{name}")))?;
-        plan.launch.variables.0.insert(RegistryLogin::ENV_VAR.to_owned(), value);
+    if plan.uses_engine() {
+        add_logins(&spec, context, &mut plan.launch)?;
     }
     plan.launch.bind_mounts = bind_mounts_for(&plan.launch, context);
     Ok(plan)
+}
+
+/// Passes the flow's registry logins to the launcher. Blocks.
+fn add_logins(spec: &TaskSpec, context: &Context, launch: &mut LaunchSpec) -> Result<(), SpawnError> {
+    let by_host = spec.settings.registry_logins.iter().map(|(host, name)| (Some(host.as_str()), name));
+    for (host, name) in by_host.chain(spec.settings.registry_login.iter().map(|name| (None, name))) {
+        let value = secrets::values(&context.data_dir.task_dir(&spec.task), spec)?.remove(name).unwrap_or_default();
+        let (app, name) = split_declared(&spec.app, name);
+        RegistryLogin::parse(&value).ok_or_else(|| SpawnError::InvalidLogin(format!("{app}/{name}")))?;
+        launch.variables.0.insert(RegistryLogin::variable(host), value);
+    }
+    Ok(())
 }
 
 /// Builds the launch settings of a health check command. They are those of the task's current run, whose plan is read

@@ -12,6 +12,7 @@ use longshore_wire::rights::KeyScope;
 use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
+use longshore_wire::version::VersionDetails;
 
 /// Describes the newest version of an app for the app list. Returns `None` if the app has no versions.
 pub(super) fn app(app: &App) -> Option<api::App> {
@@ -66,7 +67,15 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
         args: version.manifest.flows.iter().map(|(name, flow)| (name.clone(), flow.args.clone())).collect(),
         workloads: version.manifest.flows.keys().filter_map(workload).collect(),
         warning: version.warning.map(version_warning),
+        source: version_source(&version.details),
+        mounts: version.details.mounts.clone(),
     }
+}
+
+pub(in crate::api) fn version_source(details: &VersionDetails) -> Option<api::VersionSource> {
+    let source =
+        api::VersionSource { commit: details.commit.clone(), dirty: details.dirty, note: details.note.clone() };
+    (source.commit.is_some() || source.note.is_some()).then_some(source)
 }
 
 /// Converts a flow definition to the API's type.
@@ -95,6 +104,8 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         topic_rights,
         keys,
         data_from,
+        adopt,
+        registry_logins,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
@@ -111,6 +122,8 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         runtime,
         compose,
         data_from,
+        adopt,
+        registry_logins,
         entry,
         args,
         restart,

@@ -1,7 +1,7 @@
 //! Converts stored instances to the API's types.
 
 use super::{options, progress, safety};
-use crate::api::apps::describe::{data_policy, reservation, version_warning};
+use crate::api::apps::describe::{data_policy, reservation, version_source, version_warning};
 use crate::api::site::Site;
 use crate::api::{Context, delivery, tasks};
 use crate::clock::now_ms;
@@ -28,6 +28,7 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         instance: instance.name.clone(),
         app: instance.app.clone(),
         version: instance.version,
+        source: state.flows().version_details(&instance.app, instance.version).and_then(version_source),
         flow: instance.flow.clone(),
         on: instance.on.describe(instance.topic.as_deref()),
         per: instance.per.clone(),
@@ -89,6 +90,7 @@ pub(super) fn redact_for_site(site: &Site, cluster: &State, full: api::Instance)
         instance: full.instance,
         app: full.app,
         version: full.version,
+        source: full.source,
         flow: full.flow,
         on: full.on,
         per: full.per,

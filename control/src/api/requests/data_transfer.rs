@@ -193,7 +193,7 @@ fn run_job(
     }))
 }
 
-fn describe_export(Export { id, app, in_use, tar }: Export) -> DataExport {
+fn describe_export(Export { id, app, in_use, tar, omitted }: Export) -> DataExport {
     DataExport {
         id: id.to_string(),
         app,
@@ -202,6 +202,7 @@ fn describe_export(Export { id, app, in_use, tar }: Export) -> DataExport {
         in_use,
         changed_files: tar.changed_files,
         external_links: tar.external_links,
+        omitted,
     }
 }
 

@@ -2,7 +2,9 @@
 
 use super::{AppToml, RawFlow, Source};
 use crate::{ArchiveError, watch};
+use longshore_wire::adoption::check_project_name;
 use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
+use longshore_wire::data::DataPolicy;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::Ready;
 use toml::Spanned;
@@ -42,6 +44,24 @@ impl Source<'_> {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Validates a flow's `adopt`. A template is checked later, with the others.
+    pub(super) fn adopt(&self, runtime: &str, raw: &RawFlow) -> Result<Option<String>, ArchiveError> {
+        let Some(adopt) = &raw.adopt else { return Ok(None) };
+        let name = adopt.get_ref();
+        let checked = if runtime != COMPOSE_RUNTIME {
+            Err("`adopt` needs runtime = \"compose\"".to_owned())
+        } else if raw.schedule.is_some() {
+            Err("a scheduled flow cannot adopt a project".to_owned())
+        } else if raw.data == DataPolicy::Scratch {
+            Err("adopted data would be deleted under data = \"scratch\"; remove one of the two".to_owned())
+        } else if name.contains('{') {
+            Ok(())
+        } else {
+            check_project_name(name)
+        };
+        checked.map(|()| Some(name.clone())).map_err(|reason| self.error_at(adopt.span().start, reason))
     }
 
     /// Converts a flow's `compose` key to archive paths.

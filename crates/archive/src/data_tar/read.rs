@@ -32,19 +32,33 @@ pub(super) enum Kind {
     Fifo,
 }
 
-/// Reads a whole tar without unpacking it. Returns the size of its files in bytes.
+/// What a tar holds.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The size of its files.
+    pub bytes: u64,
+    /// When the newest file was modified, in Unix seconds. `None` if the tar has only directories.
+    pub newest: Option<i64>,
+    /// Whether it has a comment, as those of `data save` do.
+    pub has_comment: bool,
+}
+
+/// Reads a whole tar without unpacking it.
 ///
 /// # Errors
 /// Fails if the input is not a complete tar, or has an entry that is invalid by itself.
-pub fn check(input: impl Read) -> Result<u64, TarError> {
-    let mut total_bytes = 0_u64;
-    for_each_entry(input, |_, kind, _, _| {
+pub fn check(input: impl Read) -> Result<Summary, TarError> {
+    let mut summary = Summary::default();
+    let comment = for_each_entry(input, |_, kind, modified, _| {
         if let Kind::File(bytes) | Kind::Sparse(SparseMap { data_bytes: bytes, .. }) = kind {
-            total_bytes = total_bytes.saturating_add(bytes);
+            summary.bytes = summary.bytes.saturating_add(bytes);
+        }
+        if !matches!(kind, Kind::Dir) {
+            summary.newest = summary.newest.max(Some(modified.tv_sec));
         }
         Ok(())
     })?;
-    Ok(total_bytes)
+    Ok(Summary { has_comment: comment.is_some(), ..summary })
 }
 
 /// Calls `visit` with each entry, its relative path and its modification time, except for the root directory. Returns

@@ -206,7 +206,7 @@ fn size_of_metadata_is_limited_but_not_that_of_content() {
         let rest = raw_tar(&[(Regular, "b", "")]);
         check(header.as_bytes().chain(io::repeat(b'a').take(size)).chain(&rest[..]))
     };
-    assert_eq!(check_large(Regular).unwrap(), size + 3);
+    assert_eq!(check_large(Regular).unwrap().bytes, size + 3);
     for kind in [EntryType::GNULongName, EntryType::XHeader] {
         assert!(matches!(check_large(kind), Err(TarError::Corrupt(_))), "{kind:?}");
     }
@@ -224,7 +224,7 @@ fn truncation_is_detected_at_any_length() {
     let mut xz = lzma_rust2::XzWriter::new(Vec::new(), lzma_rust2::XzOptions::with_preset(0)).unwrap();
     xz.write_all(&tar).unwrap();
     for compressed in [gzip.finish().unwrap(), xz.finish().unwrap(), zstd::encode_all(&tar[..], 0).unwrap()] {
-        assert_eq!(check(&compressed[..]).unwrap(), 6);
+        assert_eq!(check(&compressed[..]).unwrap().bytes, 6);
         let two_frames_and_padding = [&compressed[..], &compressed, &[0; 512]].concat();
         let mut content = Vec::new();
         io::copy(&mut decompress(&two_frames_and_padding[..]).unwrap(), &mut content).unwrap();

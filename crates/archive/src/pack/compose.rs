@@ -1,13 +1,16 @@
 //! Checks an app's Compose projects, and builds their images. Only a project with `build` needs a Docker engine.
 
+mod data;
+
 use super::collect::Selection;
 use crate::app_toml::AppToml;
 use crate::compose::{self, Compose, Config, entries, items};
-use crate::{ArchiveError, Hashing, watch};
+use crate::{ArchiveError, Hashing, registry, watch};
 use longshore_wire::app::{COMPOSE_RUNTIME, FileEntry};
 use longshore_wire::settings::TaskSettings;
+use longshore_wire::version::DataMounts;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -44,24 +47,37 @@ impl BuiltImages {
     }
 }
 
+/// What packing has made of an app's Compose projects.
+#[derive(Default)]
+pub(super) struct Projects {
+    pub(super) images: BuiltImages,
+    /// By flow.
+    pub(super) mounts: BTreeMap<String, DataMounts>,
+    /// The archive paths that the projects refer to.
+    pub(super) used_paths: Vec<String>,
+}
+
 /// Checks and builds the project of each Compose flow. A flow with `watch` also watches what its project refers to.
 pub(super) fn add_projects(
     selection: &Selection,
     app_name: &str,
     app: &mut AppToml,
     warnings: &mut Vec<String>,
-) -> Result<BuiltImages, ArchiveError> {
-    let mut images = BuiltImages::default();
+) -> Result<Projects, ArchiveError> {
+    let mut projects = Projects::default();
     for (name, flow) in app.flows.iter_mut().filter(|(_, flow)| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME)) {
         let failed = |reason| ArchiveError::Compose { flow: name.clone(), reason };
         let project = Project::load(selection, app_name, &flow.settings).map_err(failed)?;
         let mut paths = project.packed_paths().map_err(failed)?;
         let found = project.check_variables().map_err(failed)?.into_iter().chain(project.grace_period_warnings());
+        let found = found.chain(project.login_warnings()).chain(project.ignored_seed_warning());
+        projects.mounts.insert(name.clone(), project.data_mounts());
+        projects.used_paths.extend(paths.iter().cloned());
         warnings.extend(found.map(|warning| format!("flow '{name}': {warning}")));
         for (service, file) in project.build().map_err(failed)? {
             let path = compose::built_image_path(name, &service);
             paths.push(path.clone());
-            images.0.insert(path, file);
+            projects.images.0.insert(path, file);
         }
         let default_timeout = project.default_stop_timeout();
         flow.settings.stop_timeout_ms.get_or_insert(u64::try_from(default_timeout.as_millis()).unwrap_or(u64::MAX));
@@ -69,7 +85,7 @@ pub(super) fn add_projects(
             watched.append(&mut paths);
         }
     }
-    Ok(images)
+    Ok(projects)
 }
 
 /// A flow's project. Errors are messages for users.
@@ -130,10 +146,37 @@ impl<'a> Project<'a> {
     /// Returns a warning.
     fn check_variables(&self) -> Result<Option<String>, String> {
         let has_templates = self.literal_variables().count() < self.settings.env.len();
-        if has_templates || self.model.to_string().contains("LONGSHORE_") {
+        let reads_worker_file = self.env_files().any(|file| file.starts_with(['/', '~']));
+        if has_templates || reads_worker_file || self.model.to_string().contains("LONGSHORE_") {
             return Ok(None);
         }
         Ok(interpolate(&|| Ok(self.config_command()))?.describe_unset())
+    }
+
+    fn env_files(&self) -> impl Iterator<Item = &str> {
+        let files = entries(&self.model["services"]).flat_map(|(_, service)| items(&service["env_file"]));
+        files.filter_map(|file| file["path"].as_str().or(file.as_str()))
+    }
+
+    /// Warns of a login that could be meant for several registries, or is for none that the project uses.
+    fn login_warnings(&self) -> Vec<String> {
+        let pulled = entries(&self.model["services"]).filter(|(_, service)| service["build"].is_null());
+        let images = Vec::from_iter(pulled.filter_map(|(_, service)| service["image"].as_str()));
+        let is_known =
+            |image: &&str| !image.starts_with('$') && !image.split_once('/').is_some_and(|it| it.0.contains('$'));
+        let hosts: BTreeSet<String> = images.iter().copied().filter(is_known).map(registry::host_of).collect();
+        let mut warnings = Vec::new();
+        if let Some(secret) = self.settings.registry_login.as_ref().filter(|_| hosts.len() > 1) {
+            let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(" or ");
+            warnings.push(format!(
+                "`registry_login` could be for {hosts}; name its registry, as in registry_login = {{ \"HOST\" = \"{secret}\" }}"
+            ));
+        }
+        if images.iter().all(is_known) {
+            let unused = self.settings.registry_logins.keys().filter(|host| !hosts.contains(*host));
+            warnings.extend(unused.map(|host| format!("`registry_login` names {host}, but no image is from there")));
+        }
+        warnings
     }
 
     /// Returns the archive paths of the files and directories that the project refers to. Fails if a worker would lack
@@ -147,9 +190,8 @@ impl<'a> Project<'a> {
         for (_, service) in entries(&self.model["services"]) {
             let binds = items(&service["volumes"]).iter().filter(|mount| mount["type"] == "bind");
             sources.extend(binds.filter_map(|mount| mount["source"].as_str()));
-            sources
-                .extend(items(&service["env_file"]).iter().filter_map(|file| file["path"].as_str().or(file.as_str())));
         }
+        sources.extend(self.env_files());
         let files = entries(&self.model["secrets"]).chain(entries(&self.model["configs"]));
         sources.extend(files.filter_map(|(_, definition)| definition["file"].as_str()));
 
@@ -161,6 +203,8 @@ impl<'a> Project<'a> {
             paths.push(self.archive_path(source)?);
         }
         paths.retain(|path| self.selection.root.join(path).exists());
+        // A writable bind that is left out starts empty, as if it did not exist here.
+        paths.retain(|path| self.selection.includes(path.as_ref()) || !self.is_data_dir(path));
         match paths.iter().find(|path| !self.selection.includes(path.as_ref())) {
             Some(path) => Err(format!("the project uses '{path}', which is not packed; add it to `include`")),
             None => Ok(paths),

@@ -22,14 +22,14 @@ const SECRET_FILE_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "
 /// File name suffixes that mark a `.env` file as a sample without real secrets.
 const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
 
-/// Returns all warnings about the files that are being packed.
-pub(super) fn find(selection: &Selection, manifest: &Manifest) -> Vec<String> {
+/// Returns all warnings about the files that are being packed. `used_paths` are those that a Compose file names.
+pub(super) fn find(selection: &Selection, manifest: &Manifest, used_paths: &[String]) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = manifest.files.iter().collect();
     files.sort_by_key(|file| path::parents(&file.path).count());
     let kinds = [
         excluded_file_warnings(selection),
-        private_file_warnings(selection, manifest, &files),
+        private_file_warnings(selection, manifest, &files, used_paths),
         shebang_warnings(&selection.root, &files),
         dangling_link_warnings(&files),
         bytecode_warnings(&selection.root, &files),
@@ -74,7 +74,12 @@ fn excluded_file_warnings(selection: &Selection) -> Vec<String> {
 }
 
 /// Warns about packed files whose name or permissions suggest that they contain secrets.
-fn private_file_warnings(selection: &Selection, manifest: &Manifest, files: &[&FileEntry]) -> Vec<String> {
+fn private_file_warnings(
+    selection: &Selection,
+    manifest: &Manifest,
+    files: &[&FileEntry],
+    used_paths: &[String],
+) -> Vec<String> {
     let is_private =
         |path: &str| selection.root.join(path).metadata().is_ok_and(|file| file.permissions().mode() & 0o177 == 0);
     // Under umask 077 every file is private, so the mode is no signal.
@@ -84,6 +89,7 @@ fn private_file_warnings(selection: &Selection, manifest: &Manifest, files: &[&F
         manifest.flows.values().filter_map(|flow| flow.settings.image.as_ref()?.strip_prefix("./")).collect();
     let paths = files.iter().map(|file| file.path.as_str()).filter(|path| !images.contains(path));
     paths
+        .filter(|path| !used_paths.iter().any(|used| used == path))
         .filter(|path| !selection.include.iter().any(|included| included == Path::new(path)))
         .filter(|path| has_secret_name(path) || (is_mode_significant && is_private(path)))
         .map(|path| {

@@ -95,6 +95,7 @@ pub(crate) fn check_templates(
         let secrets_ban = match template {
             Template::Executable(_) => Some("other users can see a command line; pass the secret in `env` or `files`"),
             Template::Probe(_) => Some("health checks are visible in status reports; pass the secret in `env`"),
+            Template::Adopt(_) => Some("a project's name is visible in status reports"),
             Template::Port { .. } => Some("other users can see a port"),
             Template::Variable { .. } | Template::File { .. } => None,
         };

@@ -92,6 +92,7 @@ pub fn outdated_archive_warnings(
     }
     let warnings = flows.iter().flat_map(|(name, flow @ Flow { settings, args, .. }, files)| {
         let templates = Templates {
+            adopt: None,
             dir: scratch_dir,
             flow: name,
             executable: settings
@@ -137,6 +138,7 @@ mod tests {
         let (report, _) = pack_template(dir.path(), &format!("{{{{ {expression} }}}}"));
         let settings = &report.manifest.flows["main"].settings;
         let templates = Templates {
+            adopt: None,
             dir: dir.path(),
             flow: "main",
             executable: None,

@@ -26,6 +26,7 @@ fn render_at_level(source: impl AsRef<[u8]>, syntax_level: u32) -> Result<String
         ..Inputs::default()
     };
     let templates = Templates {
+        adopt: None,
         dir: dir.path(),
         flow: "main",
         executable: None,

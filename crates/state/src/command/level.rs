@@ -96,7 +96,9 @@ impl Command {
                     FIRST
                 }
             }
-            Self::InstallApp { manifest, digest: _, size: _ } => manifest.level(),
+            Self::InstallApp { manifest, digest: _, size: _, details } => {
+                manifest.level().max(if is_default(details) { FIRST } else { longshore_wire::level::ADOPTION })
+            }
             Self::Audited { who: _, command } => command.level().max(TOPICS),
             Self::RecordEvent { who: _, time_ms: _, event: _ } => TOPICS,
             Self::Fenced { task: _, fence: _, write } => write.level(),

@@ -19,6 +19,7 @@ use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::DesiredNodeState;
+use longshore_wire::version::{VersionDetails, describe_source};
 use longshore_wire::{NodeId, TaskId};
 use std::collections::BTreeSet;
 
@@ -104,9 +105,12 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             NewEvent::action("admission.rekeyed", "replaced the ticket key".to_owned())
         }
 
-        Command::InstallApp { manifest, digest, .. } => {
-            let event = object_event("app.deployed", &format!("deployed version {version} of"), "app", &manifest.name);
-            event.with("version", version).with("sha256", digest)
+        Command::InstallApp { manifest, digest, details, .. } => {
+            let VersionDetails { commit, dirty, note, .. } = details;
+            let source = describe_source(commit.as_deref(), *dirty, note.as_deref()).map(|text| format!(" ({text})"));
+            let text = format!("deployed version {version} of app {}{}", manifest.name, source.unwrap_or_default());
+            let event = NewEvent::action("app.deployed", text).with("app", &manifest.name).with("version", version);
+            event.with("sha256", digest).with("commit", commit).with("dirty", dirty.then_some(true)).with("note", note)
         }
         Command::RemoveApp { app } => object_event("app.removed", "removed", "app", app),
         Command::PurgeApp { app } => object_event("app.purged", "purged", "app", app),

@@ -1,12 +1,13 @@
 //! Apps and their versions. The state stores only digests and manifests, never the archives themselves.
 
 use crate::flows::Flows;
-use crate::flows::record::{App, AppVersion, DesiredInstanceState};
+use crate::flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{LARGE_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::job::handler;
 use longshore_wire::level::FIRST;
+use longshore_wire::version::{VersionDetails, left_behind_warning};
 use longshore_wire::{Code, Digest, Failure};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +35,13 @@ pub(crate) struct StoredArchive {
 
 impl Flows {
     /// Adds a new version of an app and prunes unused ones. Redeploying the newest archive creates no version.
-    pub(crate) fn install_app(&mut self, ctx: ApplyContext, manifest: &Manifest, archive: StoredArchive) -> Outcome {
+    pub(crate) fn install_app(
+        &mut self,
+        ctx: ApplyContext,
+        manifest: &Manifest,
+        archive: StoredArchive,
+        details: &VersionDetails,
+    ) -> Outcome {
         check_manifest(manifest)?;
         let StoredArchive { digest, size } = archive;
         let name = &manifest.name;
@@ -46,11 +53,22 @@ impl Flows {
         let version = newest.map_or(1, |newest| self.version_after(newest));
         let mut app = existing.cloned().unwrap_or_else(|| App { name: name.clone(), versions: Default::default() });
         let manifest = Arc::new(manifest.clone());
+        let (installed_ms, details) = (ctx.now_ms, details.clone());
         app.versions
-            .insert(version, AppVersion { version, manifest, digest, size, installed_ms: ctx.now_ms, warning: None });
+            .insert(version, AppVersion { version, manifest, digest, size, installed_ms, warning: None, details });
         self.apps.insert(name.clone(), Arc::new(app));
         self.drop_versions(ctx, name)?;
         Ok(Reply::Installed { app: name.clone(), version })
+    }
+
+    pub fn version_details(&self, app: &str, version: u32) -> Option<&VersionDetails> {
+        Some(&self.app(app)?.versions.get(&version)?.details)
+    }
+
+    /// Warns of the data that an instance mounts in the version `from`, but not in `to`.
+    pub(crate) fn left_behind_warning(&self, instance: &Instance, from: u32, to: u32) -> Option<String> {
+        let mounts = |version| self.version_details(&instance.app, version)?.mounts.get(&instance.flow);
+        left_behind_warning(&instance.name, mounts(from)?, mounts(to)?)
     }
 
     /// The number of an app's next version. After a restore it skips one for each second of lost history, because
@@ -228,7 +246,7 @@ mod tests {
         for version in 1..=20_u8 {
             let ctx = ApplyContext { index: version.into(), now_ms: 0, reply_budget: 0 };
             let archive = StoredArchive { digest: Digest([version; 32]), size: 1 };
-            state.flows.install_app(ctx, &manifest(), archive).unwrap();
+            state.flows.install_app(ctx, &manifest(), archive, &VersionDetails::default()).unwrap();
         }
         let versions = |state: &State| state.flows.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
         assert_eq!(versions(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
@@ -236,7 +254,12 @@ mod tests {
         for digest in [21, 22] {
             state
                 .flows
-                .install_app(ctx, &manifest(), StoredArchive { digest: Digest([digest; 32]), size: MAX_UNUSED_BYTES })
+                .install_app(
+                    ctx,
+                    &manifest(),
+                    StoredArchive { digest: Digest([digest; 32]), size: MAX_UNUSED_BYTES },
+                    &VersionDetails::default(),
+                )
                 .unwrap();
         }
         assert_eq!(versions(&state), [1, 3, 21, 22]);

@@ -46,6 +46,8 @@ pub struct AppVersion {
     /// Set if an upgrade to this version failed or was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<VersionWarning>,
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub details: longshore_wire::version::VersionDetails,
 }
 
 /// The desired state of an instance, as set by an operator.

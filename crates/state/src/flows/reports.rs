@@ -213,6 +213,9 @@ impl Flows {
                     change.pull_progress = 0;
                 }
             }
+            if self.level() < longshore_wire::level::ADOPTION {
+                reported.data_note = None;
+            }
             let secrets = std::mem::take(&mut reported.secrets).into_iter();
             let valid = secrets.filter(|(declared, _)| declared.len() <= MAX_DECLARED_SECRET_BYTES);
             reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect();

@@ -88,6 +88,19 @@ impl State {
                 let text = "started with an empty data directory, although it had data before";
                 self.record_task_loss(ctx, before, DATA_LOST, (&new.instance, new.node), text);
             }
+            if let Some(new) = new.filter(|new| new.reported_data_note() != old.reported_data_note()) {
+                self.track_data_note(ctx, before, new);
+            }
+        }
+    }
+
+    /// Records a loss that a task's worker has noted. A restarted worker repeats its note, which is no new incident.
+    fn track_data_note(&mut self, ctx: ApplyContext, before: &Flows, task: &Task) {
+        let Some(note) = task.reported_data_note().filter(|note| note.is_loss) else { return };
+        let key = IncidentKey::new(IncidentKind::DataLost, &task.instance, Some(task.node));
+        let started_ms = self.flows.instance(&task.instance).map_or(0, |instance| instance.started_ms);
+        if self.incidents.get(&key).is_none_or(|incident| incident.time_ms < started_ms) {
+            self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), &note.text.to_string());
         }
     }
 

@@ -76,7 +76,10 @@ pub(crate) fn populated_state() -> State {
         propose(&mut state, Command::RegisterWorker(worker));
     }
     propose(&mut state, Command::RemoveNode { node: node(4) });
-    propose(&mut state, Command::InstallApp { manifest: manifest(), digest: Digest([7; 32]), size: 10 });
+    propose(
+        &mut state,
+        Command::InstallApp { manifest: manifest(), digest: Digest([7; 32]), size: 10, details: Default::default() },
+    );
     let instance = "greeter".to_owned();
     let spec = InstanceSpec {
         instance: instance.clone(),

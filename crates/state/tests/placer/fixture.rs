@@ -48,7 +48,12 @@ impl Fixture {
         let flows = json!({"main": flow});
         let manifest =
             json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
-        self.run(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
+        self.run(Command::InstallApp {
+            manifest: serde_json::from_value(manifest).unwrap(),
+            digest,
+            size: 1,
+            details: Default::default(),
+        });
     }
 
     /// Commits a command, and lets the placer and the workers react.

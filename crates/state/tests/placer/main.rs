@@ -56,7 +56,12 @@ fn cluster(workers: usize) -> State {
         let flows = json!({"main": {"entry": ["./run"], "args": {}}});
         let manifest =
             json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
-        commands.push(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
+        commands.push(Command::InstallApp {
+            manifest: serde_json::from_value(manifest).unwrap(),
+            digest,
+            size: 1,
+            details: Default::default(),
+        });
     }
     commands.extend((0..workers).flat_map(|worker| [register(worker), connected(worker, NodeState::Ready)]));
     for command in commands {

@@ -21,7 +21,12 @@ fn shops() -> Fixture {
     let digest = Digest([7; 32]);
     let manifest =
         json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
-    fixture.run(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
+    fixture.run(Command::InstallApp {
+        manifest: serde_json::from_value(manifest).unwrap(),
+        digest,
+        size: 1,
+        details: Default::default(),
+    });
     fixture.run(start("till", "all", ""));
     fixture
 }

@@ -15,7 +15,12 @@ use serde_json::{Value, json};
 fn start_flows(fixture: &mut Fixture, digest: Digest, flows: &Value) {
     let manifest =
         json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
-    fixture.run(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
+    fixture.run(Command::InstallApp {
+        manifest: serde_json::from_value(manifest).unwrap(),
+        digest,
+        size: 1,
+        details: Default::default(),
+    });
     for name in flows.as_object().unwrap().keys() {
         let selector = if name == "office" { "name=w2" } else { "" }.to_owned();
         let (instance, flow, on) = (name.clone(), name.clone(), "all".parse().unwrap());

@@ -15,7 +15,12 @@ fn deploy(topic: &str) -> Command {
     let digest = Digest([topic.as_bytes()[0]; 32]);
     let manifest =
         json!({"format": 1, "name": "app", "sha256": digest, "runtime": "exec", "flows": flows, "files": []});
-    Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 }
+    Command::InstallApp {
+        manifest: serde_json::from_value(manifest).unwrap(),
+        digest,
+        size: 1,
+        details: Default::default(),
+    }
 }
 
 /// Commits a command, and then the placer's resulting plan.

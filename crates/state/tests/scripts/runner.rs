@@ -416,7 +416,7 @@ fn install(app: &str, line: &Line) -> Command {
         files: vec![],
     };
     let digest = Digest([u8::try_from(line.number("digest", 1)).unwrap(); 32]);
-    Command::InstallApp { manifest, digest, size: 100 }
+    Command::InstallApp { manifest, digest, size: 100, details: Default::default() }
 }
 
 /// `start INSTANCE app=A [flow=main] [on=all] [where=SELECTOR] [lost=wait] [lease=MS] [paused=yes] [arg.NAME=VALUE]…`

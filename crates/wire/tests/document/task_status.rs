@@ -25,6 +25,7 @@ fn deployment_status_fields_are_documented() {
         impairment: Some(String::new().into()),
         lacks_time_zone: true,
         data: Some(Default::default()),
+        data_note: Some(longshore_wire::data::DataNote { text: String::new().into(), is_loss: true }),
         is_failing: true,
         change: Some(change),
     };

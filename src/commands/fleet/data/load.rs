@@ -18,6 +18,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Seek as _};
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 use ulid::Ulid;
 
 /// The JSON output of `longshore data load`.
@@ -32,10 +33,29 @@ struct Loaded<'a> {
     size: u64,
 }
 
+/// Refuses what a failed backup leaves: a tar without files, unless `data save` has found none, and a stale one.
+fn check_backup(summary: &data_tar::Summary, max_age: Option<Duration>) -> Result<(), CliError> {
+    let newest_ms = summary.newest.map(|seconds| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));
+    let age = |newest_ms| UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(Duration::from_millis(newest_ms));
+    match newest_ms {
+        None if !summary.has_comment || max_age.is_some() => {
+            Err(CliError::usage("the tar has no files; use an earlier backup"))
+        }
+        Some(newest_ms) if max_age.is_some_and(|max_age| age(newest_ms) > max_age) => {
+            let time = output::format_timestamp(newest_ms);
+            Err(CliError::usage(format!(
+                "its newest file is from {time}; if there is no later backup, raise --max-age"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(super) async fn load(remote: &Remote, args: &LoadData) -> anyhow::Result<()> {
     let name = if args.file == Path::new("-") { "standard input".to_owned() } else { args.file.display().to_string() };
     let tar = open(&args.file).with_context(|| format!("cannot read {name}"))?;
     let checked = data_tar::check(&tar).map_err(|error| CliError::from(Failure::from(error)));
+    let checked = checked.and_then(|summary| check_backup(&summary, args.max_age).map(|()| summary.bytes));
     let size = checked.with_context(|| format!("cannot load {name}"))?;
     let instance = &args.instance;
     let request = data_transfer::LoadData {

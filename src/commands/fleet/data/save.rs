@@ -133,6 +133,9 @@ fn warnings(export: &DataExport, instance: &str, node: &str) -> Vec<String> {
         let files = count(export.changed_files, "file");
         warnings.push(format!("{files} changed during the save, so the copy may be inconsistent"));
     }
+    if !export.omitted.is_empty() {
+        warnings.push(format!("the copy omits what the project writes elsewhere: {}", export.omitted.join(", ")));
+    }
     if export.external_links > 0 {
         let links = count(export.external_links, "symbolic link");
         warnings.push(format!(

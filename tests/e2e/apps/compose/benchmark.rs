@@ -24,8 +24,12 @@ fn family(pid: &str) -> Vec<String> {
 
 /// Returns the private memory of a process, in KiB. Its code is shared with the worker.
 fn memory_kib(pid: &String) -> u64 {
-    let sizes = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap();
-    sizes.lines().find_map(|line| line.strip_prefix("Pss_Anon:")?.split_whitespace().next()?.parse().ok()).unwrap()
+    try_memory_kib(pid).unwrap()
+}
+
+fn try_memory_kib(pid: &String) -> Option<u64> {
+    let sizes = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+    sizes.lines().find_map(|line| line.strip_prefix("Pss_Anon:")?.split_whitespace().next()?.parse().ok())
 }
 
 /// Returns the percentage of one core that these processes use while nothing happens.
@@ -116,4 +120,46 @@ fn idle_services_cost_about_as_much_as_with_plain_compose() {
         "{IDLE_SERVICES} idle services, engine and worker: {plain:.2} % of a core plain, {as_task:.2} % as a task"
     );
     assert!(as_task < plain + 0.5);
+}
+
+#[test]
+#[ignore = "a benchmark; run `just bench-compose`"]
+fn a_large_volume_is_adopted_about_as_fast_as_it_is_copied() {
+    let Some(fleet) = Fleet::start() else { return };
+    let project =
+        "services:\n  db: {image: 'box:1', init: true, command: sleep 900, volumes: ['rows:/db']}\nvolumes:\n  rows:\n";
+    fleet.start_by_hand(project);
+    let volume = fleet.engine.shell("docker volume inspect -f '{{.Mountpoint}}' stack_rows");
+    fleet.engine.shell(&format!("cd {volume}; head -c 1G /dev/urandom | split -a 5 -b 21475; sync"));
+    let timed = |line: &str| {
+        let start = Instant::now();
+        fleet.engine.shell(line);
+        start.elapsed()
+    };
+    let (copied, synced) = (timed(&format!("cp -a {volume} copy")), timed("sync -f copy"));
+
+    let worker = fleet.worker.pid().to_string();
+    let memory = || family(&worker).iter().filter_map(try_memory_kib).sum::<u64>();
+    let before = memory();
+    let app = ("app.toml", "runtime = 'compose'\n[flows.main]\nadopt = 'stack'\n");
+    assert!(fleet.apply(&[app, ("compose.yaml", project)], &["--detach"]).0);
+    let task = fleet.wait_task(|_| true)["task"].as_str().unwrap().to_owned();
+    let record = fleet.single.dir.path().join("worker-1/tasks").join(task).join("adoption.json");
+    let (mut stopped_at, mut peak) = (None, 0);
+    while !fs::read_to_string(&record).is_ok_and(|record| record.contains("trial")) {
+        if record.exists() {
+            stopped_at.get_or_insert_with(Instant::now);
+            peak = peak.max(memory());
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let adopted = stopped_at.unwrap().elapsed();
+    println!(
+        "cp -a: {copied:?}, and {synced:?} to sync; stop, copy and sync: {adopted:?}, with {} KiB more",
+        peak - before
+    );
+    fleet.wait_task(|task| task["state"] == "running");
+    assert_eq!(fleet.exec("db", "ls /db | wc -l"), "50000");
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+    assert!(adopted < (copied + synced).mul_f64(1.5) && peak - before < 30 << 10);
 }

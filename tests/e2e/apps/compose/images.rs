@@ -1,6 +1,6 @@
 //! Tags are resolved once for each version, and pulled images are removed again.
 
-use super::Fleet;
+use super::{Fleet, assert_applied};
 use crate::apps::docker::registry as private;
 use crate::harness::middleboxes::Middlebox;
 use crate::harness::process::wait_for;
@@ -99,7 +99,7 @@ fn a_secret_is_the_login_for_a_private_image() {
         return;
     }
     let Some(fleet) = Fleet::start() else { return };
-    let _registry = private::move_to_registry(&fleet.engine, "box:1");
+    let registry = private::move_to_registry(&fleet.engine, "box:1");
     let command = "sh -c 'env; echo pulled; exec sleep 900'";
     let project = format!("services:\n  web:\n    image: {}\n    init: true\n    command: {command}\n", private::IMAGE);
     let app = "runtime = 'compose'\n[flows.main]\nregistry_login = 'pull'\n";
@@ -109,6 +109,41 @@ fn a_secret_is_the_login_for_a_private_image() {
     fleet.wait_task(|task| task["reason"].to_string().contains("authentication required"));
     put(&fleet.cli, &["stack/pull"], private::LOGIN);
     assert!(!fleet.wait_log("web | pulled").contains(private::LOGIN));
+
+    // The engine has the tag, but a refusal fails the change. Only a registry that is away does not.
+    let anonymous = ("app.toml", "runtime = 'compose'\n");
+    assert_applied(fleet.apply(&[anonymous], &[]), false, &["if it is private, set `registry_login`"]);
+    let by_host = |host: &str| app.replace("'pull'", &format!("{{ '{host}' = 'pull' }}"));
+    assert_applied(
+        fleet.apply(&[("app.toml", &by_host("ghcr.io"))], &[]),
+        false,
+        &["no image is from there", "no basic auth"],
+    );
+    assert_applied(fleet.apply(&[("app.toml", &by_host("127.0.0.1:5000"))], &[]), true, &[]);
+    drop(registry);
+    assert_applied(fleet.apply(&[("notes", "")], &[]), true, &["because 127.0.0.1:5000 was unreachable"]);
     fleet.stop();
     assert_nowhere(fleet.single.dir.path(), private::LOGIN.as_bytes());
+}
+
+#[test]
+fn a_pull_that_would_fill_the_disk_is_cancelled_and_not_repeated_until_there_is_room() {
+    if !has_executables(&["docker-registry", "nsenter", "mount"]) {
+        return;
+    }
+    let Some(mut fleet) = Fleet::start() else { return };
+    let registry = start_registry(&fleet);
+    fleet.engine.shell(&format!("head -c 90M /dev/zero > root/large; tar -c -C root . | docker import - {IMAGE}"));
+    wait_for("the registry", || fleet.engine.try_shell(&format!("docker push {IMAGE}")));
+    drop(registry);
+    fleet.engine.move_to_small_disk("64m");
+    let _registry = start_registry(&fleet);
+    wait_for("the registry", || fleet.engine.try_shell("grep -q listening registry.log"));
+
+    let project = format!("services:\n  web: {{image: '{IMAGE}', init: true, command: sleep 900}}\n");
+    assert_applied(fleet.apply(&[("compose.yaml", &project)], &[]), false, &["no space"]);
+    assert_eq!(fleet.engine.shell("grep -c '\"GET /v2/web/manifests' registry.log"), "1");
+    fleet.engine.shell("mount -o remount,size=400m data");
+    fleet.wait_task(|task| task["state"] == "running");
+    fleet.stop();
 }

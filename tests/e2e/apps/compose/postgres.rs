@@ -1,5 +1,7 @@
 //! Real PostgreSQL in a project on two sites, through a bad version, a good one in a window, and a replaced machine.
 
+mod adoption;
+
 use crate::harness::binaries::{EXEC_REAL_BINARY, fake_release};
 use crate::harness::blackhole_proxy::start_throttled_proxy;
 use crate::harness::engine::Engine;
@@ -15,15 +17,6 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-
-/// Builds `postgres:test` from `box:1` and the files of Debian's packages.
-const BUILD_IMAGE: &str = r#"pg=$(ls -d /usr/lib/postgresql/* | tail -1); cd root
-mkdir -p etc var/lib/pg var/run/postgresql; echo postgres:x:999:999::/:/bin/sh > etc/passwd
-programs="$pg/bin/postgres $pg/bin/initdb $pg/bin/psql $pg/bin/pg_isready"
-cp -a --parents $programs $pg/lib/plpgsql.so $pg/lib/dict_snowball.so /usr/share/postgresql /usr/share/zoneinfo .
-ldd $programs | grep -o '/[^ ]* (' | cut -d' ' -f1 | sort -u | xargs cp --parents --dereference -t .
-chmod -R a+rX .; chmod 1777 tmp var/run/postgresql; chown 999:999 var/lib/pg
-tar -c . | docker import -c "ENV PATH=/bin:$pg/bin PGDATA=/var/lib/pg/data PGUSER=postgres" -c 'USER 999:999' - postgres:test"#;
 
 /// The till prints each row that the database has acknowledged, as `sold|VERSION|ID`.
 const PROJECT: &str = r#"services:
@@ -112,7 +105,7 @@ fn changes_and_a_replaced_machine_lose_no_row() {
         return;
     }
     let Some(engine) = Engine::for_compose("unshare --net") else { return };
-    engine.shell(BUILD_IMAGE);
+    engine.import_postgres();
     let single = SingleNode::start();
     let cli = single.cli();
     wait_feature_level(&cli);
@@ -192,7 +185,7 @@ fn an_open_connection_survives_changes_of_another_service_and_an_upgrade_of_the_
         return;
     }
     let Some(fleet) = super::Fleet::start() else { return };
-    fleet.engine.shell(BUILD_IMAGE);
+    fleet.engine.import_postgres();
     let project = PROJECT.split("\n  till:").next().unwrap().to_owned() + WEB_PROJECT;
     let app = "runtime = 'compose'\n[flows.main]\nsecrets = ['key']\nenv.KEY = '{{ secrets.key }}'\n";
     assert!(

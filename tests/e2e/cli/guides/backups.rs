@@ -8,6 +8,10 @@ use std::fs;
 /// Responds with the number of the shop's sales. A request with a body records one first.
 const TILL: &str = "curl -fsS http://127.0.0.1:8183/sales";
 
+fn first_compose_block(blocks: &[(String, Vec<String>)]) -> usize {
+    blocks.iter().position(|(_, lines)| lines.iter().any(|line| line.contains("worker.runtimes"))).unwrap()
+}
+
 /// Checks that the login of `bonn` works only for its own repository, and that `ulm` can only add to its own.
 fn check_logins(machine: &Machine) {
     let snapshot = machine.retry("find prod/data/worker-1 -path '*/ulm/snapshots/*' -type f -printf %f");
@@ -35,7 +39,8 @@ fn a_spare_sells_with_the_last_backup_after_four_commands() {
     }
     let Some(mut machine) = Machine::with_cluster() else { return };
     let blocks = code_blocks("guides/backups.md");
-    let [(_, excerpt), (_, password), .., spare, (_, restore)] = &blocks[..] else { panic!("{blocks:?}") };
+    let blocks = &blocks[..first_compose_block(&blocks)];
+    let [(_, excerpt), (_, password), .., spare, (_, restore)] = blocks else { panic!("{blocks:?}") };
     let example = fs::read_to_string(machine.dir.path().join("examples/shop/shop/app.toml")).unwrap();
     assert!(excerpt.iter().all(|line| example.contains(line)), "the example differs from {excerpt:?}");
     for line in password {
@@ -68,4 +73,34 @@ fn a_spare_sells_with_the_last_backup_after_four_commands() {
     machine.retry("longshore task logs backup | grep 'snapshot .* saved'");
     machine.retry("longshore status");
     machine.retry("longshore flow stop db --wait");
+}
+
+#[test]
+fn a_projects_database_is_restored_and_a_bad_dump_is_neither_sent_nor_loaded() {
+    if !has_executables(&["psql", "pg_dump", "openssl", "restic", "rclone"]) {
+        return;
+    }
+    let Some(mut machine) = Machine::with_cluster() else { return };
+    let Some(engine) = super::compose::add_engine(&machine) else { return };
+    engine.import_postgres();
+    let blocks = code_blocks("guides/backups.md");
+    machine.follow_blocks(&blocks[1..2]);
+    machine.follow_blocks(&blocks[first_compose_block(&blocks)..]);
+
+    let dump = machine.retry("find shop-7 -path '*/tasks/*' -name dump.sql");
+    for (damage, reason) in [("touch -d yesterday", "older than"), ("truncate -s -200", "incomplete")] {
+        machine.retry(&format!("{damage} {dump}"));
+        assert_eq!(machine.run("longshore flow run backup --wait").status.code(), Some(1), "{damage}");
+        machine.retry(&format!("longshore task logs backup | grep '{reason}'"));
+        machine.retry("longshore status | grep backup");
+    }
+    machine.retry("longshore flow stop shop --wait");
+    machine.retry("mkdir -p failed/volumes/dumps");
+    for (make, refusal) in
+        [("true", "has no files"), ("touch -d 'last week' failed/volumes/dumps/dump.sql", "raise --max-age")]
+    {
+        machine.retry(make);
+        let load = machine.run("tar -c -C failed . | longshore data load shop shop-7 - --max-age 2d");
+        assert!(!load.status.success() && stderr(&load).contains(refusal), "{load:?}");
+    }
 }

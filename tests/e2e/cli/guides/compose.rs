@@ -9,10 +9,16 @@ use std::os::unix::fs::symlink;
 /// Starts a machine whose default Docker socket leads to an engine in its network namespace.
 fn start() -> Option<(Engine, Machine)> {
     let machine = Machine::new()?;
+    Some((add_engine(&machine)?, machine))
+}
+
+pub(super) fn add_engine(machine: &Machine) -> Option<Engine> {
     let pid = machine.namespace_holder.id();
     let engine = Engine::for_compose(&format!("nsenter --net --target {pid}"))?;
     symlink(engine.dir.path().join("docker.sock"), format!("/proc/{pid}/root/run/docker.sock")).unwrap();
-    Some((engine, machine))
+    // The guides say `docker compose`, which needs the program as a plugin.
+    machine.retry(r#"sh -c 'p=$(command -v docker-compose) || exit 0; mkdir -p .docker/cli-plugins; ln -s "$p" .docker/cli-plugins'"#);
+    Some(engine)
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -21,7 +21,7 @@ pub(super) struct ProjectDriver {
     /// Whether the worker is stopping all its tasks.
     is_abandoned: bool,
     take_down: Option<(watch::Receiver<Progress>, JoinSet<()>)>,
-    wakeup: Arc<Notify>,
+    context: Arc<Context>,
 }
 
 /// How far taking a project down has got.
@@ -35,9 +35,9 @@ enum Progress {
 }
 
 impl ProjectDriver {
-    pub(super) fn new(context: &Context, task: &TaskId) -> Self {
+    pub(super) fn new(context: &Arc<Context>, task: &TaskId) -> Self {
         let record = ProjectRecord::read(&context.data_dir.task_dir(task));
-        Self { record, served: None, is_abandoned: false, take_down: None, wakeup: context.sockets.supervisor_wakeup() }
+        Self { record, served: None, is_abandoned: false, take_down: None, context: Arc::clone(context) }
     }
 
     pub(super) fn has_containers(&self) -> bool {
@@ -93,18 +93,15 @@ impl ProjectDriver {
     pub(super) fn take_down(&mut self, machine: &TaskMachine) {
         let (None, Some(record)) = (&self.take_down, self.record.clone()) else { return };
         let keeps_networks = self.is_wanted_by(machine) && !machine.is_leaving();
-        let ((sender, progress), wakeup) = (watch::channel(Progress::Running), Arc::clone(&self.wakeup));
+        let ((sender, progress), context) = (watch::channel(Progress::Running), Arc::clone(&self.context));
         let mut attempts = JoinSet::new();
         attempts.spawn(async move {
             loop {
-                let result = match keeps_networks {
-                    true => record.take_down().await.map(|left| Some(Box::new(left))),
-                    false => record.remove().await.map(|()| None),
-                };
+                let result = take_down(&record, keeps_networks, &context).await;
                 let is_done = result.is_ok();
                 let retrying = |error| Progress::Retrying(format!("cannot take the project down yet: {error}"));
                 sender.send_replace(result.map_or_else(retrying, Progress::Done));
-                wakeup.notify_one();
+                context.sockets.supervisor_wakeup().notify_one();
                 if is_done {
                     return;
                 }
@@ -114,4 +111,16 @@ impl ProjectDriver {
         self.served = None;
         self.take_down = Some((progress, attempts));
     }
+}
+
+/// Returns the record of what is left.
+async fn take_down(
+    record: &ProjectRecord,
+    keeps_networks: bool,
+    context: &Arc<Context>,
+) -> io::Result<Option<Box<ProjectRecord>>> {
+    let left = record.take_down().await?;
+    let (context, dir, app) = (Arc::clone(context), left.project.dir.clone(), left.app.clone());
+    blocking(move || context.data.set_aside_undone(&dir, &app)).await?;
+    if keeps_networks { Ok(Some(Box::new(left))) } else { left.remove().await.map(|()| None) }
 }

@@ -7,7 +7,8 @@ use super::content::Content;
 use super::judge::Rules;
 use super::model::{Model, Resource, Service};
 use super::mounts::Mounts;
-use super::{Project, checks, images, networks};
+use super::neighbours::VOLUME_NAMES_LABEL;
+use super::{Project, checks, images, networks, volumes};
 use crate::tasks::engine::{EngineInfo, NO_SELINUX_LABEL, WORKER_LABEL, worker_id};
 use crate::tasks::guard::{LaunchSpec, RunPlan};
 use longshore_archive::compose::items;
@@ -23,6 +24,8 @@ pub(super) struct Adapted {
     pub(super) model: Model,
     pub(super) rules: BTreeMap<String, Rules>,
     pub(super) mounts: Mounts,
+    /// How it differs from what its files say.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Project {
@@ -34,13 +37,18 @@ impl Project {
         info.check_project()?;
         checks::check_services(&model, &plan.endpoints)?;
         let rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
-        let images = images::provide(&mut model, self, launch, progress).await?;
+        let (images, mut warnings) = images::provide(&mut model, self, launch, progress).await?;
+        let containers = self.engine.list_projects().await?;
         let (project, launch) = (self.clone(), launch.clone());
         // Hashing the mounted content may take a while.
         let adapt = move || {
-            let mounts = Mounts::redirect(&mut model, &images, &project.name, &launch, project.content())?;
-            project.finish(&mut model, &launch, &info);
-            Ok(Adapted { model, rules, mounts })
+            let earlier_keys = volumes::earlier_keys(&model, &project.name, &containers);
+            let mounts =
+                Mounts::redirect(&mut model, &images, (&project.name, &earlier_keys), &launch, project.content())?;
+            warnings.extend(project.shared_name_warnings(&mounts.volumes.names, &containers));
+            warnings.extend(mounts.conflicts.iter().map(|conflicts| format!("{conflicts}, so the worker's stays")));
+            project.finish(&mut model, &mounts, &launch, &info);
+            Ok(Adapted { model, rules, mounts, warnings })
         };
         longshore_spawn::spawn_blocking(adapt).await.map_err(|error| error.to_string())?
     }
@@ -50,15 +58,21 @@ impl Project {
     }
 
     /// Adds the labels, and the defaults that differ from the engine's.
-    fn finish(&self, model: &mut Model, launch: &LaunchSpec, info: &EngineInfo) {
+    fn finish(&self, model: &mut Model, mounts: &Mounts, launch: &LaunchSpec, info: &EngineInfo) {
         let worker = worker_id(&launch.dir);
         networks::add_labels(model, &self.name, &worker);
-        for service in model.services.values_mut() {
+        let seeds = Vec::from_iter(model.services.values().map(|service| seed_inputs(model, service, mounts)));
+        for (service, seeds) in model.services.values_mut().zip(seeds) {
             service.labels.insert(WORKER_LABEL.to_owned(), worker.clone());
+            let names = service.volumes.iter().filter_map(|mount| mounts.volumes.names.get(&mount.source.as_ref()?.0));
+            let names = Vec::from_iter(names.map(String::as_str)).join(",");
+            if !names.is_empty() {
+                service.labels.insert(VOLUME_NAMES_LABEL.to_owned(), names);
+            }
             let files = [("secrets", &model.secrets), ("configs", &model.configs)];
             let mut inputs: Vec<String> =
                 files.iter().flat_map(|kind| self.file_inputs(service, kind, launch)).collect();
-            inputs.extend(socket_input(service, launch));
+            inputs.extend(seeds.into_iter().chain(socket_input(service, launch)));
             if !inputs.is_empty() {
                 service.labels.insert(INPUTS_LABEL.to_owned(), self.content().hash_text(&format!("{inputs:?}")));
             }
@@ -93,6 +107,13 @@ impl Project {
         };
         used.map(describe).collect()
     }
+}
+
+/// Describes the version's files in a service's writable binds, whose paths stay the same.
+fn seed_inputs(model: &Model, service: &Service, mounts: &Mounts) -> Vec<String> {
+    let binds = service.volumes.iter().filter_map(|mount| mounts.in_app(model.path_of(mount)?));
+    let files = binds.flat_map(|bind| mounts.seeds.files_in(bind));
+    files.map(|(_, file)| format!("{} {} {}", file.path, file.sha256, file.executable)).collect()
 }
 
 /// Returns the part of a `.env` file on which a variable's value depends. A quoted value may have more lines.

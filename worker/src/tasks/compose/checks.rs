@@ -3,12 +3,33 @@
 use super::model::{Model, Service, Text};
 use super::{Predecessor, Project};
 use crate::services::RunEndpoints;
-use crate::tasks::engine::{PROJECT_LABEL, elements};
+use crate::tasks::engine::{PROJECT_LABEL, WORKER_LABEL, elements};
 use longshore_archive::compose::{PROVIDER_REFUSAL, items};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
+
+/// Why a service cannot start.
+pub(super) struct Obstacle {
+    pub(super) reason: String,
+    /// Whether a hand-run project is in its way.
+    pub(super) is_adoptable: bool,
+}
+
+impl Obstacle {
+    /// Adds the project of the container that is in the way, if that was started by hand.
+    fn new(reason: String, container: Option<&Value>) -> Self {
+        let labels = container.map(|container| &container["Labels"]).filter(|labels| labels[WORKER_LABEL].is_null());
+        match labels.and_then(|labels| labels[PROJECT_LABEL].as_str()) {
+            Some(project) => {
+                let advice = format!("to take it over with its data, set adopt = \"{project}\" in app.toml");
+                Self { reason: format!("{reason} of project '{project}'; {advice}"), is_adoptable: true }
+            }
+            None => Self { reason, is_adoptable: false },
+        }
+    }
+}
 
 /// A port of the machine that a container publishes.
 #[derive(Clone, Copy)]
@@ -77,8 +98,15 @@ pub(super) fn check_services(model: &Model, endpoints: &RunEndpoints) -> Result<
     Ok(())
 }
 
-/// Checks that the machine has what the model refers to, and that its ports and names are free.
-pub(super) async fn check_machine(model: &Model, project: &Project, predecessor: Predecessor) -> Result<(), String> {
+/// Checks that the machine has what the model refers to, and that its ports and names are free, or belong to the
+/// project that is `adopted`.
+pub(super) async fn check_machine(
+    model: &Model,
+    project: &Project,
+    predecessor: Predecessor,
+    adopted: Option<&str>,
+) -> Result<(), String> {
+    project.check_writers(model, adopted).await?;
     project.check_subnets(model)?;
     project.outdated_resources(model).await?;
     for (kind, definitions) in [("volumes", &model.volumes), ("networks", &model.networks)] {
@@ -96,14 +124,14 @@ pub(super) async fn check_machine(model: &Model, project: &Project, predecessor:
             return Err(format!("the file of {kind}.{key} does not exist"));
         }
     }
-    let mut obstacles = find_obstacles(model, project, predecessor).await?;
+    let mut obstacles = find_obstacles(model, project, predecessor, adopted).await?;
     if !obstacles.is_empty() {
         // A service that cannot start now, as while its device is unplugged, holds back no change of the others.
         for container in project.containers().await?.iter().filter(|it| !it.state.error.is_empty()) {
             obstacles.remove(container.service());
         }
     }
-    obstacles.pop_first().map_or(Ok(()), |(name, obstacle)| Err(format!("service '{name}': {obstacle}")))
+    obstacles.pop_first().map_or(Ok(()), |(name, obstacle)| Err(format!("service '{name}': {}", obstacle.reason)))
 }
 
 /// Returns why each service cannot start on this machine, if it cannot.
@@ -111,20 +139,30 @@ pub(super) async fn find_obstacles(
     model: &Model,
     project: &Project,
     predecessor: Predecessor,
-) -> Result<BTreeMap<String, String>, String> {
+    adopted: Option<&str>,
+) -> Result<BTreeMap<String, Obstacle>, String> {
     let listed = project.engine.get("/containers/json?all=true").call().await?;
+    let is_own = |name: &str| name == project.name || Some(name) == adopted;
     let (own, others): (Vec<&Value>, Vec<&Value>) =
-        elements(&listed).iter().partition(|container| container["Labels"][PROJECT_LABEL] == project.name);
+        elements(&listed).iter().partition(|container| container["Labels"][PROJECT_LABEL].as_str().is_some_and(is_own));
     let has_unknown_ports = predecessor == Predecessor::Process
         || own.iter().any(|container| container["HostConfig"]["NetworkMode"] == "host");
     let mut claimed: Vec<(&String, Published)> = Vec::new();
     let mut obstacles = BTreeMap::new();
     for (name, service) in &model.services {
-        obstacles.extend(check_service(service, project, &others).err().map(|reason| (name.clone(), reason)));
+        obstacles
+            .extend(check_service(service, project).err().map(|reason| (name.clone(), Obstacle::new(reason, None))));
+        if let Some(other) =
+            others.iter().find(|other| service.container_name.as_deref() == Some(container_name(other)))
+        {
+            let reason = format!("its `container_name` is in use by container '{}'", container_name(other));
+            obstacles.insert(name.clone(), Obstacle::new(reason, Some(other)));
+        }
         for port in Published::of_service(service) {
             let publishes = |container: &&&Value| Published::of_container(container).any(|other| other.overlaps(port));
             let rival = claimed.iter().find(|(other, claim)| *other != name && claim.overlaps(port));
-            let holder = match (rival, others.iter().find(publishes)) {
+            let container = others.iter().find(publishes).copied().filter(|_| rival.is_none());
+            let holder = match (rival, container) {
                 (Some((other, _)), _) => format!("service '{other}'"),
                 (_, Some(container)) => format!("container '{}'", container_name(container)),
                 _ if !has_unknown_ports && own.iter().find(publishes).is_none() && port.is_bound() => {
@@ -135,14 +173,15 @@ pub(super) async fn find_obstacles(
                     continue;
                 }
             };
-            obstacles.insert(name.clone(), format!("port {} is in use by {holder}", port.port));
+            obstacles
+                .insert(name.clone(), Obstacle::new(format!("port {} is in use by {holder}", port.port), container));
         }
     }
     Ok(obstacles)
 }
 
-/// Checks a service's devices, mounts and name. `others` are the containers outside the project.
-fn check_service(service: &Service, project: &Project, others: &[&Value]) -> Result<(), String> {
+/// Checks a service's devices and mounts.
+fn check_service(service: &Service, project: &Project) -> Result<(), String> {
     for device in items(service.get("devices")) {
         // Older releases of Compose keep the short syntax. A device that is not a path is the engine's to resolve.
         let source = device["source"].as_str().or_else(|| device.as_str()?.split(':').next());
@@ -156,12 +195,7 @@ fn check_service(service: &Service, project: &Project, others: &[&Value]) -> Res
     if let Some(source) = sources.find(|source| !source.exists() && !project.content().holds(source)) {
         return Err(format!("the mount source {} does not exist", source.display()));
     }
-    match service.container_name.as_deref() {
-        Some(name) if others.iter().any(|container| container_name(container) == name) => {
-            Err(format!("another container is named '{name}'; remove it, or the service's `container_name`"))
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 pub(super) fn container_name(container: &Value) -> &str {

@@ -59,7 +59,7 @@ impl Project {
     }
 
     fn command(&self, launch: &LaunchSpec) -> Command {
-        let rendered = launch.variables.0.iter().filter(|(name, _)| *name != RegistryLogin::ENV_VAR);
+        let rendered = launch.variables.0.iter().filter(|(name, _)| !RegistryLogin::is_variable(name));
         let mut variables: Vec<(OsString, OsString)> =
             launch.env.iter().map(|(name, value)| (name.into(), value.clone())).collect();
         variables.extend(rendered.map(|(name, value)| (name.into(), value.into())));

@@ -3,12 +3,12 @@
 use super::Project;
 use super::model::Labels;
 use crate::tasks::engine::{ENGINE_TIMEOUT, Engine, Error, elements};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-const SERVICE_LABEL: &str = "com.docker.compose.service";
+pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// `False` for the replicas of a service, and `True` for a container of `compose run`. That of a hook lacks it.
 const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 /// Lists `SERVICE:CONDITION:RESTART`, separated by commas.
@@ -115,17 +115,19 @@ pub(super) struct HostConfig {
     port_bindings: BTreeMap<String, Vec<PortBinding>>,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct RestartPolicy {
     pub(super) name: Policy,
+    maximum_retry_count: u32,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Policy {
-    #[serde(alias = "unless-stopped")]
+    /// The engine also starts it at boot after it has been stopped.
     Always,
+    UnlessStopped,
     OnFailure,
     #[default]
     #[serde(other)]
@@ -141,7 +143,12 @@ struct PortBinding {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct MountPoint {
+    /// That of a volume; empty for a bind.
+    pub(super) name: String,
     pub(super) source: PathBuf,
+    pub(super) destination: PathBuf,
+    #[serde(rename = "RW")]
+    pub(super) is_writable: bool,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -158,7 +165,7 @@ pub(super) struct Endpoint {
 }
 
 impl Container {
-    fn label(&self, name: &str) -> Option<&str> {
+    pub(super) fn label(&self, name: &str) -> Option<&str> {
         self.config.labels.get(name).map(String::as_str)
     }
 
@@ -184,9 +191,19 @@ impl Container {
         matches!(self.state.status, Status::Running | Status::Paused)
     }
 
+    /// Whether the container has processes, or is between two starts.
+    pub(super) const fn may_run(&self) -> bool {
+        !matches!(self.state.status, Status::Created | Status::Exited)
+    }
+
     /// Whether its service depended on `service` when the container was created.
     pub(super) fn depends_on(&self, service: &str) -> bool {
         self.label(DEPENDENCIES_LABEL).unwrap_or_default().split(',').any(|it| it.split(':').next() == Some(service))
+    }
+
+    pub(super) fn awaits_health_of(&self, service: &str) -> bool {
+        let prefix = format!("{service}:service_healthy");
+        self.label(DEPENDENCIES_LABEL).unwrap_or_default().split(',').any(|it| it.starts_with(&prefix))
     }
 
     /// Whether a TCP port of the machine may lead to this container.
@@ -220,6 +237,10 @@ impl Engine {
             Err(error) if error.is_not_found() => Ok(None),
             container => container.map(Some),
         }
+    }
+
+    pub(super) async fn rename(&self, id: &str, name: &str) -> Result<(), Error> {
+        self.post(&format!("/containers/{id}/rename")).query("name", name).call().await.map(drop)
     }
 
     /// Asks for an action that first stops a container, which gets `grace` to exit.

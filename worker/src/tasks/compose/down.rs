@@ -41,7 +41,7 @@ impl Project {
             if container.state.status == Status::Paused {
                 self.engine.post(&format!("/containers/{}/unpause", container.id)).call().await?;
             }
-            if !matches!(container.state.status, Status::Created | Status::Exited) {
+            if container.may_run() {
                 groups.entry(container.service().to_owned()).or_default().containers.push(container);
             }
         }

@@ -1,10 +1,11 @@
-//! Provides a project's images, and makes the model refer to them by id, which no prune can take from a container.
+//! Provides a project's images, and makes the model refer to them by their ids, whatever has become of their tags.
 
 use super::Project;
 use super::model::{Model, Service, Text};
 use crate::tasks::engine::{Pull, PullPolicy, RegistryLogin, load_image};
 use crate::tasks::guard::LaunchSpec;
 use longshore_archive::compose::built_image_path;
+use longshore_archive::registry::{self, DOCKER_HUB};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
@@ -12,17 +13,18 @@ use std::sync::atomic::AtomicU64;
 /// The engine's description of each service's image.
 pub(super) type Images = BTreeMap<String, Value>;
 
+/// Also returns warnings.
 pub(super) async fn provide(
     model: &mut Model,
     project: &Project,
     launch: &LaunchSpec,
     progress: &AtomicU64,
-) -> Result<Images, String> {
+) -> Result<(Images, Vec<String>), String> {
     let (engine, archive) = (&project.engine, &launch.dir);
-    let login = launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
-    let login_registry = if login.is_some() { login_registry(model)? } else { None };
+    let only_login =
+        RegistryLogin::find(&launch.variables.0, None).map(|login| assign_login(login, model)).transpose()?;
     let builders = builders(model);
-    let mut images = Images::new();
+    let (mut images, mut warnings) = (Images::new(), BTreeSet::new());
     for (name, service) in &mut model.services {
         let policy = match service.pull_policy.as_str() {
             "never" => PullPolicy::Never,
@@ -31,6 +33,7 @@ pub(super) async fn provide(
             _ => PullPolicy::Refresh,
         };
         let platform = service.platform.clone();
+        let readable = if service.image.0.is_empty() { format!("{name}:built") } else { service.image.0.clone() };
         let mut provided = Vec::new();
         for wanted in references(service) {
             let image = match builders.get(&image_key(name, wanted)) {
@@ -44,9 +47,16 @@ pub(super) async fn provide(
                     async { engine.image(&load_image(engine, archive, &file, progress).await?).await }.await
                 }
                 None => {
-                    let login = login.as_ref().filter(|_| registry_of(&wanted.0) == login_registry.as_deref());
+                    let host = registry::host_of(&wanted.0);
+                    let own = RegistryLogin::find(&launch.variables.0, Some(&host));
+                    let login = own.as_ref().or(only_login.as_ref().filter(|it| it.0 == host).map(|it| &it.1));
                     let platform = platform.as_deref();
-                    Pull { engine, archive, name: &wanted.0, policy, platform, login, progress }.pin().await
+                    let pinned =
+                        Pull { engine, archive, name: &wanted.0, policy, platform, login, progress }.pin().await;
+                    if pinned.as_ref().is_ok_and(|it| it.is_fallback) {
+                        warnings.insert(format!("it runs an earlier '{}', because {host} was unreachable", wanted.0));
+                    }
+                    pinned.map(|it| it.image)
                 }
             };
             let image =
@@ -56,10 +66,11 @@ pub(super) async fn provide(
         }
         let image = provided.swap_remove(0);
         check_image(name, service, &image)?;
+        service.image = Text(engine.add_display_name(&image, &readable).await?);
         service.pull_policy = "never".to_owned();
         images.insert(name.clone(), image);
     }
-    Ok(images)
+    Ok((images, Vec::from_iter(warnings)))
 }
 
 /// Returns the name of a service's own image, and then those of its hooks and mounts.
@@ -80,22 +91,19 @@ fn builders(model: &Model) -> BTreeMap<String, String> {
     building.map(|(name, service)| (image_key(name, &service.image), name.clone())).collect()
 }
 
-/// Returns the registry that gets the flow's login: the only one that the images name, or else `None` for Docker Hub.
-fn login_registry(model: &Model) -> Result<Option<String>, String> {
+/// Finds the registry for a login that names none: the only one that the images name, or else Docker Hub.
+fn assign_login(mut login: RegistryLogin, model: &Model) -> Result<(String, RegistryLogin), String> {
     let builders = builders(model);
-    let pulled = model.services.values().filter(|service| !builders.contains_key(&service.image.0));
-    let mut registries: BTreeSet<&str> = pulled.filter_map(|service| registry_of(&service.image.0)).collect();
-    if registries.len() > 1 {
-        let names = Vec::from_iter(registries).join(", ");
-        return Err(format!("`registry_login` is for one registry, but the images are from {names}"));
+    let pulled = model.services.values().filter(|it| it.build.is_none() && !builders.contains_key(&it.image.0));
+    let mut hosts: BTreeSet<String> = pulled.map(|service| registry::host_of(&service.image.0)).collect();
+    login.may_be_for_other = hosts.remove(DOCKER_HUB) && !hosts.is_empty();
+    if hosts.len() > 1 {
+        let hosts = Vec::from_iter(hosts).join(", ");
+        return Err(format!(
+            "the images are from {hosts}; name the login's registry, as in registry_login = {{ \"HOST\" = \"SECRET\" }}"
+        ));
     }
-    Ok(registries.pop_first().map(str::to_owned))
-}
-
-/// Returns the host in an image's name, or `None` for Docker Hub.
-fn registry_of(image: &str) -> Option<&str> {
-    let (first, _) = image.split_once('/')?;
-    ((first.contains(['.', ':']) || first == "localhost") && first != "docker.io").then_some(first)
+    Ok((hosts.pop_first().unwrap_or_else(|| DOCKER_HUB.to_owned()), login))
 }
 
 /// Checks that a service can run its image.
@@ -124,10 +132,11 @@ mod tests {
     fn a_login_goes_to_one_registry_only() {
         let registry = |images: [&str; 2]| {
             let model = json!({"services": {"a": {"image": images[0]}, "b": {"image": images[1]}}});
-            login_registry(&Model::parse(model).unwrap())
+            let assigned = assign_login(RegistryLogin::parse("a:b").unwrap(), &Model::parse(model).unwrap());
+            assigned.map(|(host, login)| (host, login.may_be_for_other))
         };
-        assert_eq!(registry(["postgres:16", "r.example:5000/web"]), Ok(Some("r.example:5000".to_owned())));
-        assert_eq!(registry(["docker.io/library/postgres", "team/web"]), Ok(None));
+        assert_eq!(registry(["postgres:16", "r.example:5000/web"]), Ok(("r.example:5000".to_owned(), true)));
+        assert_eq!(registry(["docker.io/library/postgres", "team/web"]), Ok(("docker.io".to_owned(), false)));
         assert!(registry(["a.example/db", "b.example/web"]).unwrap_err().contains("a.example, b.example"));
     }
 }

@@ -242,7 +242,7 @@ impl Judge {
                 Finding::Down(_) => match replica.container.host_config.restart_policy.name {
                     Policy::No => self.may_restart(),
                     // Docker gives up on a container that it cannot start, as while a device is missing.
-                    Policy::Always => true,
+                    Policy::Always | Policy::UnlessStopped => true,
                     // After any signal from the engine, Docker no longer applies the policy.
                     Policy::OnFailure => replica.was_signalled() || !replica.container.state.error.is_empty(),
                 },

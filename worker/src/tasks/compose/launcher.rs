@@ -3,12 +3,13 @@
 //! The launcher may exit at any moment without harm to a container. Compose itself runs only briefly: attached, it
 //! would take 35 MiB for each project.
 
+mod adopt;
 mod observe;
 
 use super::adapt::Adapted;
 use super::judge::{Judge, Options, Remedy};
 use super::logs::{self, Logs};
-use super::report::{ProjectReport, ServiceState, Standing};
+use super::report::{AdoptionReport, ProjectReport, ServiceState, Standing};
 use super::up::{Scope, UpError};
 use super::{Opening, Project};
 use crate::tasks::clock::boot_ms;
@@ -19,9 +20,11 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use longshore_spawn::JoinSet;
+use longshore_wire::data::DataNote;
 use longshore_wire::task::RestartPolicy;
 use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause};
 use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
@@ -39,6 +42,9 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 pub(in crate::tasks) struct Order {
     pub(in crate::tasks) paused: bool,
     pub(in crate::tasks) ending: Option<Ending>,
+    /// During an adoption: the worker's verdict on the task, once it has one.
+    #[serde(default)]
+    pub(in crate::tasks) is_healthy: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +57,8 @@ pub(in crate::tasks) enum Ending {
 
 /// The result of something that the launcher has started.
 enum Finished {
-    Load(Result<Box<Adapted>, String>),
+    Load(Result<(Box<Adapted>, Option<DataNote>), String>),
+    Adoption(Result<(), String>),
     Up(Result<(), UpError>),
     Remedy { service: String, result: Result<(), String> },
 }
@@ -95,6 +102,9 @@ struct Launcher<'a> {
     recheck_at: u64,
     /// The containers that have just been stopped, perhaps because the engine is shutting down.
     unconfirmed_stops: BTreeSet<String>,
+    /// The action that loads the model sets this as it proceeds.
+    adoption: Rc<RefCell<Option<AdoptionReport>>>,
+    data_note: Option<DataNote>,
 }
 
 impl Project {
@@ -103,7 +113,7 @@ impl Project {
         let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run = async {
             let mut background = JoinSet::new();
-            let (sender, orders) = watch::channel(Order { paused: plan.desired.paused, ending: None });
+            let (sender, orders) = watch::channel(Order { paused: plan.desired.paused, ..Order::default() });
             background.spawn(read_orders(sender));
             match self.start_relays(plan, &mut background).await {
                 Ok(()) => Launcher::new(self, plan, orders, send_report).run().await,
@@ -156,12 +166,14 @@ impl<'a> Launcher<'a> {
             refreshed_at: SystemTime::UNIX_EPOCH,
             recheck_at: 0,
             unconfirmed_stops: BTreeSet::new(),
+            adoption: Rc::default(),
+            data_note: None,
         }
     }
 
     async fn run(mut self) -> RunOutcome {
         let mut orders = self.orders.clone();
-        let (outcome, is_taken_down) = tokio::select! {
+        let (mut outcome, is_taken_down) = tokio::select! {
             biased;
             order = orders.wait_for(|order| order.ending.is_some()) => match order.ok().and_then(|order| order.ending) {
                 Some(Ending::TakeDown(_)) => (exited(0, "stopped"), true),
@@ -180,8 +192,11 @@ impl<'a> Launcher<'a> {
             let stopped = self.project.stop_containers(&deadline, hooks).await;
             self.logs.drain().await;
             // The worker repeats this until it succeeds.
-            if let Err(error) = async { stopped.and(self.project.take_down(&deadline).await) }.await {
-                logs::note(&format!("cannot take the project down yet: {error}"));
+            match stopped.and(self.project.take_down(&deadline).await) {
+                // The guard kills a launcher that misses the deadline of an order, so the worker then undoes an adoption.
+                Ok(()) if orders.borrow().ending.is_some() => {}
+                Ok(()) => outcome = self.end_adoption(outcome).await,
+                Err(error) => logs::note(&format!("cannot take the project down yet: {error}")),
             }
         }
         self.logs.save_positions().await;
@@ -237,8 +252,19 @@ impl<'a> Launcher<'a> {
             logs::note(&self.redact(format!("service '{service}' {text}")));
         }
         let ports = Vec::from_iter(self.plan.endpoints.serves.values().copied());
-        self.report(ProjectReport { up: self.up.clone(), ..self.judge.report(&ports, now) });
-        if self.is_paused || !self.actions.is_empty() { None } else { self.outcome() }
+        let (adoption, data_note) = (self.adoption.borrow().clone(), self.data_note.clone());
+        let warnings = self.adapted.as_ref().map(|adapted| adapted.warnings.clone()).unwrap_or_default();
+        self.report(ProjectReport {
+            up: self.up.clone(),
+            adoption,
+            data_note,
+            warnings,
+            ..self.judge.report(&ports, now)
+        });
+        if self.is_paused {
+            return None;
+        }
+        self.judge_adoption().or_else(|| if self.actions.is_empty() { self.outcome() } else { None })
     }
 
     fn report(&mut self, mut report: ProjectReport) {
@@ -265,7 +291,13 @@ impl<'a> Launcher<'a> {
             Progress::Applying => return,
             Progress::Due(time) if may_apply && time <= now => {
                 self.progress = Progress::Applying;
-                let load = async move { project.load(plan, &AtomicU64::default()).await.map(Box::new) };
+                let adoption = Rc::clone(&self.adoption);
+                let load = async move {
+                    let mut adapted = Box::new(project.load(plan, &AtomicU64::default()).await?);
+                    let note =
+                        project.open_data(plan, &mut adapted, &|report| drop(adoption.replace(Some(report)))).await?;
+                    Ok((adapted, note))
+                };
                 return self.actions.push(load.map(Finished::Load).boxed_local());
             }
             Progress::Blocked(time) if may_apply && (time <= now || !self.judge.has_troubled_service(now)) => {
@@ -325,7 +357,11 @@ impl<'a> Launcher<'a> {
                 return Some(RunOutcome::NotStarted { reason: self.redact(reason), permanent: false });
             }
             Finished::Load(Err(reason)) => self.finish_up(Err(reason.into()), now),
-            Finished::Load(Ok(adapted)) => {
+            Finished::Adoption(result) => self.finish_adoption(result),
+            Finished::Load(Ok((adapted, note))) => {
+                if self.data_note.is_none() {
+                    self.set_data_note(note);
+                }
                 self.judge.rules.clone_from(&adapted.rules);
                 self.adapted = Some(adapted.into());
                 // An earlier run may have failed before it created a container.

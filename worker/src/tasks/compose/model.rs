@@ -142,6 +142,24 @@ impl Model {
         Ok(model)
     }
 
+    /// Iterates over the mounts of all services, each with the name of its service.
+    pub(super) fn mounts(&self) -> impl Iterator<Item = (&str, &Mount)> + Clone {
+        self.services.iter().flat_map(|(name, service)| service.volumes.iter().map(move |mount| (name.as_str(), mount)))
+    }
+
+    /// Returns the definition of the named volume of a mount.
+    pub(super) fn volume_of(&self, mount: &Mount) -> Option<&Resource> {
+        self.volumes.get(&mount.source.as_ref().filter(|_| mount.kind == "volume")?.0)
+    }
+
+    /// Returns the path on the machine that a mount binds, directly or through a volume.
+    pub(super) fn path_of<'a>(&'a self, mount: &'a Mount) -> Option<&'a Path> {
+        match mount.kind.as_str() {
+            "bind" => mount.source.as_ref().map(Text::as_path),
+            _ => self.volume_of(mount)?.bound_device(),
+        }
+    }
+
     /// Whether another service waits for this one to complete.
     pub(super) fn is_awaited(&self, name: &str) -> bool {
         let mut dependencies = self.services.values().filter_map(|service| service.depends_on.get(name));
@@ -191,6 +209,11 @@ impl Mount {
 }
 
 impl Resource {
+    /// Whether a volume's definition says where its data is.
+    pub(super) fn has_own_storage(&self) -> bool {
+        self.driver.as_ref().is_some_and(|driver| driver != "local") || !self.driver_opts.is_empty()
+    }
+
     /// Returns the directory that a volume binds, if that is how it is defined.
     pub(super) fn bound_device(&self) -> Option<&Path> {
         let is_bind = self.driver_opts.get("o")?.0.split(',').any(|option| option == "bind");

@@ -1,21 +1,24 @@
 //! Moves everything that a project writes into the task's data directory, and what it reads to [`Content`].
 //!
 //! ```text
-//! volumes/NAME                 a named volume
+//! volumes/KEY                  a named volume
 //! anonymous/SERVICE/TARGET     an anonymous volume, or a VOLUME of the image
-//! binds/PATH                   a directory of the app that is bound writable
+//! binds/PATH                   a file or directory of the app that is bound writable
 //! ```
 //!
 //! The engine follows links as root, and containers can create them, so no source may lead through one.
 
 use super::content::{Content, Method};
+use super::data_record::DataRecord;
 use super::images::Images;
 use super::model::{Model, Mount, Resource, Text};
-use super::seeds::{Seeds, Writer};
+use super::seeds::{Seeds, Writer, name_paths};
+use super::volumes::{VOLUMES_DIR, Volumes};
+use crate::budget::list_dir;
 use crate::tasks::engine::{WORKER_LABEL, short_hash, worker_id};
 use crate::tasks::guard::LaunchSpec;
-use longshore_archive::compose::{entries, items};
-use std::collections::BTreeMap;
+use longshore_archive::compose::{entries, is_system_path, items};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt as _;
@@ -23,18 +26,23 @@ use std::path::{Path, PathBuf};
 
 /// The subdirectory of the data directory that holds the writable copies of the app's directories.
 pub(super) const BINDS_DIR: &str = "binds";
+const ANONYMOUS_DIR: &str = "anonymous";
 
 /// The directories that a project's model refers to.
 pub(super) struct Mounts {
     project: String,
     app: PathBuf,
-    data: PathBuf,
+    pub(super) data: PathBuf,
     /// The directory of the rendered files, if the flow has any.
     rendered: Option<PathBuf>,
     /// The sources in the data directory, relative to it.
     sources: Vec<PathBuf>,
-    /// The app's directories that are bound writable, relative to the app.
-    writable: BTreeMap<PathBuf, Writer>,
+    pub(super) seeds: Seeds,
+    pub(super) volumes: Volumes,
+    /// What the project writes outside the data directory.
+    omitted: Vec<String>,
+    /// Names the files that both the version and the site have changed.
+    pub(super) conflicts: Option<String>,
     pub(super) content: Content,
 }
 
@@ -43,20 +51,24 @@ impl Mounts {
     pub(super) fn redirect(
         model: &mut Model,
         images: &Images,
-        project: &str,
+        (project, earlier_keys): (&str, &BTreeMap<String, String>),
         launch: &LaunchSpec,
         content: Content,
     ) -> Result<Self, String> {
+        let data = launch.path_in("LONGSHORE_DATA").ok_or("the task has no data directory")?;
+        let record = DataRecord::read(data)?.unwrap_or_default();
         let mut mounts = Self {
             project: project.to_owned(),
             app: launch.dir.clone(),
-            data: launch.path_in("LONGSHORE_DATA").ok_or("the task has no data directory")?.to_owned(),
+            data: data.to_owned(),
             rendered: launch.path_in("LONGSHORE_CONFIG").map(Path::to_owned),
             sources: Vec::new(),
-            writable: BTreeMap::new(),
+            seeds: Seeds::read(&launch.dir, data, find_writable(model, images, &launch.dir))?,
+            volumes: Volumes::assign(model, project, (data, &record), earlier_keys),
+            omitted: Vec::new(),
+            conflicts: None,
             content,
         };
-        mounts.find_writable(model, images);
         for (key, volume) in &mut model.volumes {
             mounts.redirect_volume(volume, key)?;
         }
@@ -86,52 +98,68 @@ impl Mounts {
             }
         }
         mounts.sources.iter().try_for_each(|source| reject_links(&mounts.data, source))?;
-        mounts.seeds()?.check()?;
+        mounts.conflicts = mounts.seeds.describe_conflicts(&record)?;
+        mounts.omitted = mounts.find_omitted(model, launch);
         Ok(mounts)
     }
 
-    /// Seeds and creates the sources that do not exist yet. Blocks.
+    /// Brings the writable binds up to date, and creates the sources that do not exist yet. Blocks.
     pub(super) fn create(&self) -> Result<(), String> {
         self.content.create().map_err(|error| format!("cannot copy the mounted files: {error}"))?;
-        self.seeds()?.plant()?;
+        let mut record = DataRecord::read(&self.data)?.unwrap_or_default();
+        self.seeds.apply(&mut record)?;
+        self.volumes.note(&mut record);
+        record.omitted.clone_from(&self.omitted);
+        record.store(&self.data)?;
         self.sources.iter().try_for_each(|source| create_dirs(&self.data, source, &Writer::ROOT))
     }
 
-    fn seeds(&self) -> Result<Seeds<'_>, String> {
-        Seeds::read(&self.app, &self.data, &self.writable)
+    /// Returns the path relative to the app, if `path` is in the site's copy of a writable bind.
+    pub(super) fn in_app<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        path.strip_prefix(self.data.join(BINDS_DIR)).ok()
     }
 
-    fn find_writable(&mut self, model: &Model, images: &Images) {
-        for (name, service) in &model.services {
-            let of_image = || images.get(name)?["Config"]["User"].as_str();
-            let user = service.user.as_ref().map(|user| &*user.0).or_else(of_image).unwrap_or_default();
-            for mount in service.volumes.iter().filter(|mount| !mount.read_only) {
-                let source = match (mount.kind.as_str(), &mount.source) {
-                    ("bind", Some(source)) => Some(source.as_path()),
-                    ("volume", Some(key)) => model.volumes.get(&key.0).and_then(Resource::bound_device),
-                    _ => None,
-                };
-                if let Some(source) = source.filter(|source| !source.is_file())
-                    && let Ok(relative) = source.strip_prefix(&self.app)
-                {
-                    let writer = self.writable.entry(relative.to_owned()).or_insert(Writer::ROOT);
-                    *writer = writer.and(Writer::parse(user));
-                }
-            }
-        }
+    /// Names the volumes in the data directory that have files, but are not mounted. Blocks.
+    pub(super) fn describe_left_behind(&self) -> Option<String> {
+        let anonymous = list_dir(&self.data.join(ANONYMOUS_DIR)).flat_map(|service| list_dir(&service));
+        let with_files =
+            list_dir(&self.data.join(VOLUMES_DIR)).chain(anonymous).filter(|dir| list_dir(dir).next().is_some());
+        let left: BTreeSet<PathBuf> =
+            with_files.filter_map(|dir| Some(dir.strip_prefix(&self.data).ok()?.to_owned())).collect();
+        let left = left
+            .iter()
+            .filter(|dir| !self.sources.iter().any(|source| source.starts_with(dir) || dir.starts_with(source)));
+        name_paths(left.map(PathBuf::as_path))
+            .map(|paths| format!("keeps {paths} in its data directory, which it no longer mounts"))
+    }
+
+    fn find_omitted(&self, model: &Model, launch: &LaunchSpec) -> Vec<String> {
+        let socket = launch.path_in("LONGSHORE_SOCKET");
+        let is_elsewhere = |path: &Path| {
+            let is_own = path.starts_with(&self.data)
+                || self.content.holds(path)
+                || socket.is_some_and(|it| it.starts_with(path));
+            !is_own && !is_system_path(path)
+        };
+        let writable = model.mounts().map(|(_, mount)| mount).filter(|mount| !mount.read_only);
+        let omitted = writable.filter_map(|mount| match model.path_of(mount) {
+            Some(path) => is_elsewhere(path).then(|| path.display().to_string()),
+            None => model.volume_of(mount).map(|volume| format!("volume {}", volume.name.0)),
+        });
+        Vec::from_iter(BTreeSet::from_iter(omitted))
     }
 
     /// Redirects a named volume, unless it is external or has storage of its own.
     fn redirect_volume(&mut self, volume: &mut Resource, key: &str) -> Result<(), String> {
-        let has_own_storage =
-            volume.driver.as_ref().is_some_and(|driver| driver != "local") || !volume.driver_opts.is_empty();
         match volume.bound_device().filter(|device| device.starts_with(&self.app)) {
             Some(device) => {
                 let device = self.locate(device)?;
                 volume.driver_opts.insert("device".to_owned(), device.as_path().into());
             }
-            None if has_own_storage || volume.external => return Ok(()),
-            None => volume.driver_opts = self.bind_options(Path::new("volumes").join(key)),
+            None => match self.volumes.dirs.get(key) {
+                Some(dir) => volume.driver_opts = self.bind_options(Path::new(VOLUMES_DIR).join(dir)),
+                None => return Ok(()),
+            },
         }
         self.claim(volume, key);
         Ok(())
@@ -142,7 +170,7 @@ impl Mounts {
         let target = mount.target.0.trim_end_matches('/').replace('%', "%25").replace('/', "%2F");
         let key = format!("{service}.anonymous.{}", short_hash(target.as_ref()));
         let mut volume = Resource::default();
-        volume.driver_opts = self.bind_options(Path::new("anonymous").join(service).join(target));
+        volume.driver_opts = self.bind_options(Path::new(ANONYMOUS_DIR).join(service).join(target));
         self.claim(&mut volume, &key);
         mount.source = Some(Text(key.clone()));
         (key, volume)
@@ -164,10 +192,7 @@ impl Mounts {
 
     fn redirect_bind(&mut self, mount: &mut Mount) -> Result<(), String> {
         let Some(source) = &mut mount.source else { return Ok(()) };
-        let located = self.locate(source.as_path())?;
-        // Root in a container could otherwise change the cached archive.
-        mount.read_only |= source.as_path().starts_with(&self.app) && self.content.holds(&located);
-        *source = located.as_path().into();
+        *source = self.locate(source.as_path())?.as_path().into();
         Ok(())
     }
 
@@ -176,7 +201,7 @@ impl Mounts {
         if let Ok(relative) = source.strip_prefix(&self.app) {
             reject_links(&self.app, relative)?;
             // A reader of a writable directory must see what was written.
-            if !source.exists() || self.writable.keys().any(|dir| relative.starts_with(dir)) {
+            if !source.exists() || self.seeds.binds.keys().any(|dir| relative.starts_with(dir)) {
                 let copy = Path::new(BINDS_DIR).join(relative).components().collect::<PathBuf>();
                 self.sources.push(copy.clone());
                 return Ok(self.data.join(copy));
@@ -200,6 +225,20 @@ impl Mounts {
         let copy = source.canonicalize().and_then(|source| self.content.add(&source, method));
         copy.map(Some).map_err(|error| format!("cannot read {}: {error}", source.display()))
     }
+}
+
+/// Returns the app's files and directories that are bound writable, relative to the app.
+fn find_writable(model: &Model, images: &Images, app: &Path) -> BTreeMap<PathBuf, Writer> {
+    let mut writable = BTreeMap::new();
+    for (name, mount) in model.mounts().filter(|(_, mount)| !mount.read_only) {
+        if let Some(relative) = model.path_of(mount).and_then(|source| source.strip_prefix(app).ok()) {
+            let of_image = || images.get(name)?["Config"]["User"].as_str();
+            let user = model.services[name].user.as_ref().map(|user| &*user.0).or_else(of_image).unwrap_or_default();
+            let writer = writable.entry(relative.to_owned()).or_insert(Writer::ROOT);
+            *writer = writer.and(Writer::parse(user));
+        }
+    }
+    writable
 }
 
 /// Returns an anonymous volume for each `VOLUME` of a service's image at which nothing is mounted.

@@ -38,6 +38,26 @@ impl Project {
         Ok(())
     }
 
+    /// Fails if the file fixes a subnet that a network of the project `other` has. That network is never removed.
+    pub(super) async fn check_subnets_beside(&self, model: &Model, other: &str) -> Result<(), String> {
+        let overlaps = |first: &str, second: &str| match (first.parse::<IpNet>(), second.parse::<IpNet>()) {
+            (Ok(first), Ok(second)) => first.contains(&second) || second.contains(&first),
+            _ => false,
+        };
+        for old in elements(&self.engine.list("/networks", &[self.other(other).label()]).await?) {
+            let taken = || elements(&old["IPAM"]["Config"]).iter().filter_map(|range| range["Subnet"].as_str());
+            for (key, network) in model.networks.iter().filter(|(_, it)| old["Name"] != it.name.0) {
+                if let Some(subnet) = network.subnets().find(|subnet| taken().any(|other| overlaps(subnet, other))) {
+                    let name = &old["Name"];
+                    return Err(format!(
+                        "networks.{key}: its network {name} has the subnet {subnet}; set `name: {name}` to keep using that"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn describe_conflict(&self, subnet: &str) -> Option<String> {
         let range: IpNet = subnet.parse().ok()?;
         let address = self.uplink.iter().find(|address| range.contains(*address))?;

@@ -20,7 +20,7 @@ const FILE_NAME: &str = "project.json";
 pub(in crate::tasks) struct ProjectRecord {
     pub(in crate::tasks) project: Project,
     /// These three determine which data is in the task's data directory.
-    app: String,
+    pub(in crate::tasks) app: String,
     app_removed: u64,
     group: Labels,
     /// If not, only networks are left.
@@ -56,7 +56,7 @@ impl ProjectRecord {
             && (&self.app, self.app_removed, &self.group) == (&spec.app, spec.data.app_removed, &spec.data.group)
     }
 
-    /// Stops and removes the containers. Returns the record of what is left.
+    /// Stops and removes the containers, and undoes an unfinished adoption. Returns the record of what is left.
     pub(in crate::tasks) async fn take_down(&self) -> io::Result<Self> {
         let record = Self { has_containers: false, ..self.clone() };
         if !self.has_containers {
@@ -64,6 +64,7 @@ impl ProjectRecord {
         }
         let deadline = boot_ms() + self.project.stop_timeout_ms;
         self.project.take_down(&|| deadline).await?;
+        self.project.end_adoption().await?;
         blocking(move || record.write().map(|()| record)).await
     }
 

@@ -1,9 +1,12 @@
 //! What a project's launcher tells the worker. It is sent only when it changes. Texts are for users.
 
+use longshore_wire::data::DataNote;
+use longshore_wire::deployment::Download;
 use longshore_wire::usage::ContainerStatus;
 use longshore_wire::verdict::Cause;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 /// The state of a project. A worker of another release may read it, so a new field needs a default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +19,48 @@ pub(in crate::tasks) struct ProjectReport {
     pub(in crate::tasks) containers: Vec<ContainerStatus>,
     /// Set while the engine does not respond. The other fields are then out of date.
     pub(in crate::tasks) engine_error: Option<String>,
+    /// Set until an adoption has ended.
+    #[serde(default)]
+    pub(in crate::tasks) adoption: Option<AdoptionReport>,
+    #[serde(default)]
+    pub(in crate::tasks) data_note: Option<DataNote>,
+    /// How the project differs from what its files say.
+    #[serde(default)]
+    pub(in crate::tasks) warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::tasks) struct AdoptionReport {
+    pub(in crate::tasks) project: String,
+    pub(in crate::tasks) step: AdoptionStep,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::tasks) enum AdoptionStep {
+    Checking,
+    Stopping,
+    Copying {
+        bytes: u64,
+        size: u64,
+    },
+    /// The new project has yet to stay healthy for `min_ready`.
+    Trial,
+    Completing,
+}
+
+impl fmt::Display for AdoptionReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "adopting '{}': ", self.project)?;
+        match self.step {
+            AdoptionStep::Checking => f.write_str("measuring its data"),
+            AdoptionStep::Stopping => f.write_str("stopping it"),
+            AdoptionStep::Copying { bytes, size } => {
+                write!(f, "copied {}", Download { bytes, size, bytes_per_second: 0 })
+            }
+            AdoptionStep::Trial | AdoptionStep::Completing => f.write_str("waiting for min_ready"),
+        }
+    }
 }
 
 /// How one service has fared in a run.

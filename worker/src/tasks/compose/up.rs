@@ -54,7 +54,8 @@ impl Project {
         self.tidy(adapted).await;
         let Err(message) = started else { return Ok(()) };
         let is_up_to_date = self.call(plan, model, &[&["up", "--no-start"], &arguments[..]].concat()).await.is_ok();
-        let obstacles = checks::find_obstacles(model, self, Predecessor::Project).await.unwrap_or_default();
+        let obstacles = checks::find_obstacles(model, self, Predecessor::Project, None).await.unwrap_or_default();
+        let obstacles = obstacles.into_iter().map(|(service, obstacle)| (service, obstacle.reason)).collect();
         Err(UpError { message, is_up_to_date, obstacles })
     }
 
@@ -142,8 +143,7 @@ impl Project {
             let fixed = adapted.model.services.get(container.service()).and_then(|it| it.container_name.as_deref());
             if let Some(name) = fixed.filter(|name| container.is_replica() && *name != container.name()) {
                 // The engine refuses while the replaced container has that name.
-                let _ =
-                    self.engine.post(&format!("/containers/{}/rename", container.id)).query("name", name).call().await;
+                let _ = self.engine.rename(&container.id, name).await;
             }
         }
         let mounted: Vec<&Path> = containers.iter().flat_map(|it| &it.mounts).map(|mount| &*mount.source).collect();

@@ -9,16 +9,17 @@ use super::commands::in_use_failure;
 use super::entry::{DataEntry, LoadReceipt, Record, list_dir};
 use super::transfer::transfer_failure;
 use crate::data_dir::{DataDir, create_private_dir};
+use crate::tasks::compose::Adoption;
 use crate::tasks::lineage::Lineage;
 use crate::tasks::request;
 use crate::users::AppUser;
 use longshore_archive::space::Usage;
 use longshore_wire::app::check_name;
-use longshore_wire::data::{DataFilter, DataPolicy};
+use longshore_wire::data::{DataContents, DataFilter, DataPolicy};
 use longshore_wire::data_transfer::{DataLoad, Loaded};
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, Labels};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
 /// A directory that is being filled. It belongs to the app, which cannot reach it yet. It is discarded on drop.
@@ -107,6 +108,26 @@ impl DataStore {
             let message = format!("{error}; the previous data may have been set aside, see `longshore data list`");
             Failure::unknown(Code::Internal, message)
         })
+    }
+
+    /// Sets aside the copy of an adoption that has been undone, if there is one. The next start is then as empty as the
+    /// first, and no loss.
+    pub(in crate::tasks) fn set_aside_undone(&self, task_dir: &Path, app: &str) -> io::Result<()> {
+        if !Adoption::is_undone(task_dir)? {
+            return Ok(());
+        }
+        let _lock = self.lock();
+        let entry = DataEntry { parent: task_dir.to_owned(), app: app.to_owned() };
+        let record = entry.read_record()?;
+        if entry.has_files().unwrap_or(false) {
+            // A task of the same group would otherwise return to the copy by itself.
+            entry.write_record(&Record { group: Labels::default(), ..record.clone() })?;
+            self.displace(&entry)?;
+        }
+        self.users.create_data_dir(&entry.path(), app, None)?;
+        let contents = record.contents.map(|contents| DataContents { has_files: false, ..contents });
+        entry.write_record(&Record { contents, lineage: None, ..record })?;
+        Adoption::forget(task_dir)
     }
 
     /// Sets a directory aside, even a `scratch` one. Returns the id of the copy, unless the directory was empty.

@@ -4,7 +4,7 @@ use super::DataStore;
 use super::entry::DataEntry;
 use super::staging::Staging;
 use crate::download::run_blocking;
-use crate::tasks::compose::holds_project;
+use crate::tasks::compose::DataRecord;
 use crate::tasks::guard::TarJob;
 use crate::tasks::{Context, Message, Supervisor, janitor};
 use crate::users::{ActiveRequestGuard, AppUser, UnixIdentity};
@@ -30,8 +30,8 @@ impl Supervisor {
                 let app_user = context.users.find(&entry.app).map_err(transfer_failure)?;
                 // A user that this worker does not allow has not written the files.
                 let run_as = request.user.filter(|name| context.allowed_users.contains(name));
-                let keep_owners =
-                    context.runtimes.allows_compose() && (request.keep_owners || holds_project(&entry.path()));
+                let keep_owners = context.runtimes.allows_compose()
+                    && (request.keep_owners || DataRecord::find(&entry.path()).is_some());
                 let user = identity(app_user, run_as.as_deref())?;
                 let job = TarJob { dir: entry.path(), tar, user, keep_owners };
                 let process = AppProcess::track(&supervisor, &entry.app);
@@ -39,13 +39,15 @@ impl Supervisor {
                 Ok((entry, in_use, job, process, lineage))
             })
             .await?;
-        let tar = job.pack(lineage.and_then(|lineage| serde_json::to_string(&lineage).ok())).await?;
+        // Even without a lineage, the comment tells an empty directory from a failed backup.
+        let tar = job.pack(serde_json::to_string(&lineage).ok()).await?;
         self.with_context(move |context| {
             drop(process);
             if !entry.path().exists() {
                 return Err(Failure::new(Code::Conflict, "the data was moved or deleted while it was being saved"));
             }
-            Ok(Export { id, in_use: was_in_use || context.data.may_change(&entry), app: entry.app, tar })
+            let omitted = DataRecord::find(&entry.path()).unwrap_or_default().omitted;
+            Ok(Export { id, in_use: was_in_use || context.data.may_change(&entry), app: entry.app, tar, omitted })
         })
         .await
     }

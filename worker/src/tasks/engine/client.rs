@@ -191,7 +191,10 @@ impl Response {
     ) -> Result<(), Error> {
         let (mut lines, mut latest) = (self.lines(), BTreeMap::new());
         let mut deadline = Instant::now() + stall_timeout;
-        while let Some(line) = timeout_at(deadline, lines.try_next()).await.map_err(|_| Error::other(stalled))?? {
+        while let Some(line) = timeout_at(deadline, lines.try_next())
+            .await
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, stalled))??
+        {
             if has_news(&line, &mut latest)? {
                 deadline = Instant::now() + stall_timeout;
                 count.fetch_add(1, Ordering::Relaxed);
@@ -236,9 +239,13 @@ pub(crate) fn elements(array: &Value) -> &[Value] {
 }
 
 fn remove_nulls(value: &mut Value) {
-    if let Value::Object(fields) = value {
-        fields.retain(|_, value| !value.is_null());
-        fields.values_mut().for_each(remove_nulls);
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
     }
 }
 

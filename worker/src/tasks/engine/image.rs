@@ -1,7 +1,7 @@
 //! Provides a flow's image to the engine, by pulling it from a registry or loading it from a file in the archive.
 
 use super::pull::{Pull, PullPolicy};
-use super::{Engine, Error, RegistryLogin, elements, oci, short_hash};
+use super::{Engine, Error, RegistryLogin, choice, elements, oci, short_hash};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::fs::File;
@@ -54,8 +54,9 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     let request =
         engine.post("/images/load?quiet=false").tar(Receiver::from_owned_fd(reader.into())?).timeout(LOAD_TIMEOUT);
     let retag_task = longshore_spawn::spawn_blocking(move || retag(&saved, &new_name, writer));
-    let loaded =
-        async { request.send().await?.follow_progress(LOAD_TIMEOUT, "the load has stalled", progress).await }.await;
+    let load = async { request.send().await?.follow_progress(LOAD_TIMEOUT, "the load has stalled", progress).await };
+    let marker = choice::no_space_path(archive.parent().unwrap_or(archive), &name);
+    let loaded = engine.within_budget(&marker, Box::pin(load)).await;
     match retag_task.await.map_err(io::Error::other)? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(Error::other(&format!("{error}; write the file with `docker save`, and do not compress it")))

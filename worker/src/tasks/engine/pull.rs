@@ -1,11 +1,12 @@
 //! Pulls images for the versions of apps, and removes those that it has pulled once no version needs them.
 //!
 //! A [`Record`] in the worker's `images` directory says that an image is the worker's own. An image that the machine
-//! had before never gets one. For a project, a *choice* beside it holds the id that a name stands for in one version.
+//! had before never gets one. For a project, a [`Choice`] beside it holds the id that a name stands for in one version.
 
+use super::choice::{self, Choice, record_path, records_dir};
 use super::image::{ARCHIVE_IMAGE_PREFIX, archive_tag, tags};
-use super::{Engine, Error, RegistryLogin, elements};
-use crate::budget::list_dir;
+use super::pull_error::PullError;
+use super::{Engine, Error, RegistryLogin, display_name, elements};
 use crate::data_dir::{create_private_dir, replace_file};
 use hyper::Method;
 use longshore_wire::Digest;
@@ -13,14 +14,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 /// A pull fails after this long without a progress message. The engine sends one for every 512 KiB, so this still
 /// allows a link of 10 kbit/s.
 const PULL_STALL_TIMEOUT: Duration = Duration::from_secs(600);
-const CHOICE_EXTENSION: &str = "id";
 
 /// When an image's name is resolved at its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) enum PullPolicy {
     Never,
     /// If the engine lacks the image.
     Missing,
-    /// Also if the worker itself has pulled it before, unless the registry is then unavailable.
+    /// Also if the worker itself has pulled it before, unless the registry is then unreachable.
     Refresh,
     Always,
 }
@@ -47,10 +47,6 @@ struct Record {
 }
 
 impl Record {
-    fn path(archives: &Path, pin: &str) -> PathBuf {
-        records_dir(archives).join(pin.rsplit(':').next().unwrap_or(pin))
-    }
-
     fn read_all(archives: &Path) -> Vec<Self> {
         let files = fs::read_dir(records_dir(archives)).into_iter().flatten().flatten();
         files.filter_map(|file| serde_json::from_slice(&fs::read(file.path()).ok()?).ok()).collect()
@@ -58,7 +54,7 @@ impl Record {
 
     fn write(&self, archives: &Path) -> std::io::Result<()> {
         create_private_dir(&records_dir(archives))?;
-        replace_file(&Self::path(archives, &self.pin), &serde_json::to_vec(self)?)
+        replace_file(&record_path(archives, &self.pin), &serde_json::to_vec(self)?)
     }
 }
 
@@ -75,20 +71,31 @@ pub(crate) struct Pull<'a> {
     pub(crate) progress: &'a AtomicU64,
 }
 
+/// An image, as the engine describes it.
+pub(crate) struct Provided {
+    pub(crate) image: Value,
+    /// Whether it is an earlier one, because the registry was unreachable.
+    pub(crate) is_fallback: bool,
+}
+
 impl Pull<'_> {
     /// Returns the image that this archive got first, even if its tag has moved or a prune has taken its names.
-    pub(crate) async fn pin(&self) -> Result<Value, Error> {
+    pub(crate) async fn pin(&self) -> Result<Provided, Error> {
         let pin = self.pin_name();
-        let choice = choice_path(self.archives(), &pin);
-        let image = match (self.find(&pin).await?, self.find_choice(&choice).await?) {
-            (Some(image), _) | (_, Some(image)) => image,
-            _ => self.resolve(&pin, &choice).await?,
+        let path = choice::choice_path(self.archives(), &pin);
+        let earlier = Choice::read(&path);
+        let Provided { image, is_fallback } = match (self.find(&pin).await?, self.find_choice(earlier.as_ref()).await?)
+        {
+            (Some(image), _) | (_, Some(image)) => {
+                Provided { image, is_fallback: earlier.as_ref().is_some_and(|it| it.is_fallback) }
+            }
+            _ => self.resolve(&pin, &path).await?,
         };
         let id = image["Id"].as_str().unwrap_or_default();
-        if fs::read_to_string(&choice).ok().as_deref() != Some(id) {
+        let choice = Choice { id: id.to_owned(), is_fallback };
+        if earlier.as_ref() != Some(&choice) {
             // A full disk must not keep a task from starting.
-            let _ =
-                create_private_dir(&records_dir(self.archives())).and_then(|()| replace_file(&choice, id.as_bytes()));
+            let _ = choice.write(&path);
         }
         // The pin keeps an image whose tag has moved. But removing it would delete one that has no other name.
         let has_name = !tags(&image).is_empty() || !elements(&image["RepoDigests"]).is_empty();
@@ -96,92 +103,117 @@ impl Pull<'_> {
             let (repository, tag) = pin.rsplit_once(':').unwrap_or_default();
             self.engine.post(&format!("/images/{id}/tag")).query("repo", repository).query("tag", tag).call().await?;
         }
-        Ok(image)
+        Ok(Provided { image, is_fallback })
     }
 
     /// Gets the image for an archive whose earlier choice, if it has made one, is gone.
-    async fn resolve(&self, pin: &str, choice: &Path) -> Result<Value, Error> {
+    async fn resolve(&self, pin: &str, choice: &Path) -> Result<Provided, Error> {
         let name = self.full_name()?;
-        let mut records = Record::read_all(self.archives());
-        records.retain(|record| self.archive.ends_with(&record.archive) && record.name == name);
+        let records = Record::read_all(self.archives());
+        let own = records.iter().filter(|record| self.archive.ends_with(&record.archive) && record.name == name);
         // A record with another pin is from `share_images`.
-        let earlier = records.into_iter().max_by_key(|record| record.pin == pin);
-        if let Some(reference) = earlier.and_then(|record| record.reference) {
-            return Ok(self.provide_as(reference, PullPolicy::Missing).await?.1);
+        if let Some(reference) = own.max_by_key(|record| record.pin == pin).and_then(|it| it.reference.as_ref()) {
+            return self.provide_as(reference, PullPolicy::Missing).await;
         }
-        let error = match self.provide_as(name, self.policy).await {
-            Ok((_, image)) => return Ok(image),
-            Err(error) if self.policy == PullPolicy::Always => return Err(error),
-            Err(error) => error,
+        let error = match self.provide_as(&name, self.policy).await {
+            Err(error) if self.policy != PullPolicy::Always => error,
+            result => return result,
         };
         // A prune leaves an image in use one name, which may be another version's pin.
-        let mut others = Vec::from_iter(list_choices(self.archives()).filter(|other| key_of(other) == key_of(choice)));
-        others.sort_by_cached_key(|other| other.metadata().and_then(|file| file.modified()).ok());
-        match others.last() {
-            Some(latest) => self.find_choice(latest).await?.ok_or(error),
-            None => Err(error),
+        let Some(image) = self.find_choice(Choice::latest_like(self.archives(), choice).as_ref()).await? else {
+            return Err(error);
+        };
+        let is_fallback = self.policy == PullPolicy::Refresh && !name.contains('@') && is_recorded(&records, &image);
+        if is_fallback && PullError::of(&error) != PullError::Unreachable {
+            return Err(error);
         }
+        Ok(Provided { image, is_fallback })
     }
 
-    async fn find_choice(&self, path: &Path) -> Result<Option<Value>, Error> {
-        match fs::read_to_string(path) {
-            Ok(id) => self.find(&id).await,
-            Err(_) => Ok(None),
+    async fn find_choice(&self, choice: Option<&Choice>) -> Result<Option<Value>, Error> {
+        match choice {
+            Some(choice) => self.find(&choice.id).await,
+            None => Ok(None),
         }
     }
 
     /// Makes sure that the engine has the image, and returns its name there.
     pub(crate) async fn provide(&self) -> Result<String, Error> {
-        Ok(self.provide_as(self.full_name()?, self.policy).await?.0)
+        let name = self.full_name()?;
+        self.provide_as(&name, self.policy).await.map(|_| name)
     }
 
-    async fn provide_as(&self, name: String, policy: PullPolicy) -> Result<(String, Value), Error> {
+    async fn provide_as(&self, name: &str, policy: PullPolicy) -> Result<Provided, Error> {
         let records = Record::read_all(self.archives());
-        let is_recorded = |image: &Value| records.iter().any(|record| image["Id"].as_str() == record.id.as_deref());
-        let existing = self.find(&name).await?;
-        let is_foreign = existing.as_ref().is_some_and(|image| !is_recorded(image));
+        let existing = self.find(name).await?;
+        let is_foreign = existing.as_ref().is_some_and(|image| !is_recorded(&records, image));
+        let mut is_fallback = false;
         let (image, is_new) = match (existing, policy) {
             (Some(image), _) if is_from_archive(&image) => {
                 return Err(Error::other("the image was loaded from a different app archive and cannot be used"));
             }
             (None, PullPolicy::Never) => return Err(Error::other("this machine lacks it, and `pull_policy` is never")),
-            (None, _) | (_, PullPolicy::Always) => self.download(&name).await?,
-            (Some(image), PullPolicy::Refresh) if !is_foreign && !name.contains('@') => {
-                self.download(&name).await.unwrap_or((image, false))
-            }
+            (None, _) | (_, PullPolicy::Always) => self.download(name).await?,
+            (Some(image), PullPolicy::Refresh) if !is_foreign && !name.contains('@') => match self.download(name).await
+            {
+                Err(error) if PullError::of(&error) == PullError::Unreachable => {
+                    is_fallback = true;
+                    (image, false)
+                }
+                downloaded => downloaded?,
+            },
             (Some(image), _) => (image, false),
         };
-        if !is_foreign && (is_new || is_recorded(&image)) {
+        if !is_foreign && (is_new || is_recorded(&records, &image)) {
             let record = Record {
                 archive: self.archive.file_name().unwrap_or_default().display().to_string(),
                 name: self.full_name()?,
                 pin: self.pin_name(),
                 id: image["Id"].as_str().map(str::to_owned),
-                reference: reference_of(&image, &name),
+                reference: reference_of(&image, name),
             };
             if !records.contains(&record) {
                 // A full disk must not keep a task from starting. The image then stays on the machine.
                 let _ = record.write(self.archives());
             }
         }
-        Ok((name, image))
+        Ok(Provided { image, is_fallback })
     }
 
     /// Pulls an image. Also returns whether the engine did not have it before, under any name.
     async fn download(&self, name: &str) -> Result<(Value, bool), Error> {
         let before = self.engine.get("/images/json").call().await?;
+        let is_unauthorized =
+            |result: &Result<(), Error>| result.as_ref().is_err_and(|it| PullError::of(it) == PullError::Unauthorized);
+        let mut pulled = self.send(name, self.login.filter(|login| !login.may_be_for_other)).await;
+        if is_unauthorized(&pulled) && self.login.is_some_and(|login| login.may_be_for_other) {
+            pulled = self.send(name, self.login).await;
+        }
+        if is_unauthorized(&pulled) {
+            let advice = if self.login.is_some() {
+                "check the secret of `registry_login`"
+            } else {
+                "if it is private, set `registry_login`"
+            };
+            pulled = pulled.map_err(|error| Error::other(&format!("{advice}: {error}")));
+        }
+        pulled?;
+        let image = self.engine.image(name).await?;
+        let is_new = !elements(&before).iter().any(|other| other["Id"] == image["Id"]);
+        Ok((image, is_new))
+    }
+
+    async fn send(&self, name: &str, login: Option<&RegistryLogin>) -> Result<(), Error> {
         let mut request = self.engine.post("/images/create").query("fromImage", name);
         if let Some(platform) = self.platform {
             request = request.query("platform", platform);
         }
-        if let Some(login) = self.login {
+        if let Some(login) = login {
             request = request.header("x-registry-auth", &login.header());
         }
         let stalled = "the pull has stalled; check this machine's connection to the registry";
-        request.send().await?.follow_progress(PULL_STALL_TIMEOUT, stalled, self.progress).await?;
-        let image = self.engine.image(name).await?;
-        let is_new = !elements(&before).iter().any(|other| other["Id"] == image["Id"]);
-        Ok((image, is_new))
+        let pull = async { request.send().await?.follow_progress(PULL_STALL_TIMEOUT, stalled, self.progress).await };
+        self.engine.within_budget(&choice::no_space_path(self.archives(), &self.pin_name()), Box::pin(pull)).await
     }
 
     async fn find(&self, name: &str) -> Result<Option<Value>, Error> {
@@ -211,27 +243,8 @@ impl Pull<'_> {
     }
 }
 
-fn records_dir(archives: &Path) -> PathBuf {
-    archives.with_file_name("images")
-}
-
-/// Returns the file with the id of the image that a pin stands for. It is named `ARCHIVE-KEY.id`.
-fn choice_path(archives: &Path, pin: &str) -> PathBuf {
-    Record::path(archives, pin).with_extension(CHOICE_EXTENSION)
-}
-
-fn list_choices(archives: &Path) -> impl Iterator<Item = PathBuf> {
-    let files = Vec::from_iter(list_dir(&records_dir(archives)));
-    files.into_iter().filter(|file| file.extension().is_some_and(|extension| extension == CHOICE_EXTENSION))
-}
-
-/// Splits the name of a choice into the archive's digest and the rest.
-fn split_choice(choice: &Path) -> Option<(&str, &str)> {
-    choice.file_name()?.to_str()?.split_once('-')
-}
-
-fn key_of(choice: &Path) -> Option<&str> {
-    split_choice(choice).map(|(_, key)| key)
+fn is_recorded(records: &[Record], image: &Value) -> bool {
+    records.iter().any(|record| image["Id"].as_str() == record.id.as_deref())
 }
 
 fn is_from_archive(image: &Value) -> bool {
@@ -239,7 +252,8 @@ fn is_from_archive(image: &Value) -> bool {
     // Podman gives a loaded image a digest under each of its names.
     let mut names =
         tags.iter().map(String::as_str).chain(elements(&image["RepoDigests"]).iter().filter_map(Value::as_str));
-    !tags.is_empty() && names.all(|name| name.starts_with(ARCHIVE_IMAGE_PREFIX))
+    !tags.is_empty()
+        && names.all(|name| name.starts_with(ARCHIVE_IMAGE_PREFIX) || name.starts_with(display_name::PREFIX))
 }
 
 /// Returns the `REPOSITORY@DIGEST` of an image in the repository of `name`. The engine may abbreviate either.
@@ -255,11 +269,7 @@ fn reference_of(image: &Value, name: &str) -> Option<String> {
 /// Gives the archive `to` the images of `from`, for a version that takes over without being prepared. Blocks.
 pub(crate) fn share_images(archives: &Path, from: Digest, to: Digest) -> std::io::Result<()> {
     let (from, archive) = (from.to_string(), to.to_string());
-    for choice in list_choices(archives) {
-        if let Some((_, key)) = split_choice(&choice).filter(|(digest, _)| *digest == from) {
-            replace_file(&choice.with_file_name(format!("{archive}-{key}")), &fs::read(&choice)?)?;
-        }
-    }
+    choice::share(archives, &from, &archive)?;
     let mut records = Record::read_all(archives).into_iter().filter(|record| record.archive == from);
     records.try_for_each(|record| {
         let pin = archive_tag(&archives.join(&archive), &format!("{:?} {}", record.reference, record.name));
@@ -285,14 +295,10 @@ pub(crate) async fn remove_unneeded(engine: &Engine, archives: &Path, needed: &B
             record.write(archives)?;
         }
         if !archives.join(&record.archive).exists() {
-            crate::reserve::remove_file(&Record::path(archives, &record.pin))?;
+            crate::reserve::remove_file(&record_path(archives, &record.pin))?;
         }
     }
-    for choice in list_choices(archives) {
-        if split_choice(&choice).is_some_and(|(digest, _)| !archives.join(digest).exists()) {
-            crate::reserve::remove_file(&choice)?;
-        }
-    }
+    choice::remove_orphans(archives)?;
     result
 }
 

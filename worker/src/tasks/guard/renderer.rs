@@ -76,12 +76,22 @@ impl RenderJob {
         let TaskSpec {
             flow,
             runtime,
-            settings: TaskSettings { entry, env, files, health, syntax_level, serves, .. },
+            settings: TaskSettings { entry, env, files, health, syntax_level, serves, adopt, .. },
             ..
         } = &self.spec;
         let program = if runtime == "exec" { entry.first().map(String::as_str) } else { None };
         let probe = health.as_ref().map(|health| &health.probe);
-        Templates { dir: &self.dir, flow, executable: program, probe, env, files, serves, syntax_level: *syntax_level }
+        Templates {
+            dir: &self.dir,
+            flow,
+            executable: program,
+            probe,
+            env,
+            files,
+            serves,
+            adopt: adopt.as_deref(),
+            syntax_level: *syntax_level,
+        }
     }
 }
 

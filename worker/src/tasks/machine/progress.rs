@@ -27,6 +27,7 @@ impl TaskMachine {
             impairment: self.impairment().map(Into::into),
             lacks_time_zone: !longshore_archive::is_local_time_zone_known(),
             data: None,
+            data_note: self.run.as_ref().and_then(Run::data_note),
             change: self.change(state, now),
         }))
     }
@@ -69,7 +70,8 @@ impl TaskMachine {
             Some(run) => run.is_orphan(),
             None => self.is_unprepared_schedule() || (!self.is_finished() && !state.observed.has_archive(&self.spec)),
         };
-        is_waiting.then(|| preparation_change(state, &self.spec, &state.preparation))
+        let change = is_waiting.then(|| preparation_change(state, &self.spec, &state.preparation));
+        change.or_else(|| self.run.as_ref()?.adoption_change())
     }
 
     /// Describes the progress of the desired specification that has not replaced the active one yet.

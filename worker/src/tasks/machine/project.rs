@@ -1,9 +1,11 @@
 //! What is different for a Compose project: its containers outlive its runs, and it is judged service by service.
 
 use super::{Run, StopReason, TaskMachine};
-use crate::tasks::compose::{Opening, ProjectReport, ServiceState, Standing};
+use crate::tasks::compose::{AdoptionReport, AdoptionStep, Opening, ProjectReport, ServiceState, Standing};
 use crate::tasks::guard::{RunOutcome, ServiceCrashes};
 use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::data::DataNote;
+use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::task::{RestartPolicy, TaskState};
 use longshore_wire::usage::ContainerStatus;
 use longshore_wire::verdict::{Cause, Course, STABLE_RUN_MS};
@@ -31,6 +33,8 @@ pub(super) struct ProjectState {
     worst: (ServiceState, Option<String>),
     /// Names the services that do not work, although the task has not failed for them.
     pub(super) impairment: Option<String>,
+    /// During an adoption: whether the task is healthy, once that is known.
+    pub(super) adoption_verdict: Option<bool>,
 }
 
 impl ProjectState {
@@ -42,14 +46,14 @@ impl ProjectState {
             state => excused.contains(*name) && !state.works(),
         });
         let unrecovered = |name| format!("service '{name}' has not recovered yet");
-        let impaired =
-            Vec::from_iter(impaired.map(|(name, it)| describe(name, it).unwrap_or_else(|| unrecovered(name))));
-        Self { worst, impairment: (!impaired.is_empty()).then(|| impaired.join("; ")), report }
+        let impaired = impaired.map(|(name, it)| describe(name, it).unwrap_or_else(|| unrecovered(name)));
+        let impaired = Vec::from_iter(impaired.chain(report.warnings.iter().cloned()));
+        Self { worst, impairment: (!impaired.is_empty()).then(|| impaired.join("; ")), adoption_verdict: None, report }
     }
 
     /// Describes a service that keeps a running project from working.
     pub(super) fn failure(&self) -> Option<&str> {
-        if self.worst.0 > ServiceState::Starting { self.worst.1.as_deref() } else { self.impairment.as_deref() }
+        self.worst.1.as_deref().filter(|_| self.worst.0 > ServiceState::Starting)
     }
 }
 
@@ -105,6 +109,25 @@ impl Run {
             _ if !self.has_passed() || !self.has_started() => Some(Course::Retrying),
             _ => Some(Course::Recovered),
         }
+    }
+
+    pub(super) fn adoption(&self) -> Option<&AdoptionReport> {
+        self.project.as_ref()?.report.adoption.as_ref()
+    }
+
+    /// Describes an adoption until the new project starts, so that a rollout waits as long as it makes progress.
+    pub(super) fn adoption_change(&self) -> Option<Change> {
+        let adoption = self.adoption()?;
+        let pull_progress = match adoption.step {
+            AdoptionStep::Checking | AdoptionStep::Stopping => 1,
+            AdoptionStep::Copying { bytes, .. } => bytes + 2,
+            AdoptionStep::Trial | AdoptionStep::Completing => return None,
+        };
+        Some(Change { reason: Some(adoption.to_string().into()), pull_progress, ..Phase::Preparing.into() })
+    }
+
+    pub(super) fn data_note(&self) -> Option<DataNote> {
+        self.project.as_ref()?.report.data_note.clone()
     }
 
     pub(in crate::tasks) fn has_service_in_trouble(&self) -> bool {
@@ -224,6 +247,18 @@ impl TaskMachine {
         } else if run.spec.settings.schedule.is_none() {
             self.history.restarts = self.history.restarts.saturating_add(restarts);
             self.history.evidence.failure = Some(fault);
+        }
+    }
+
+    /// Tells an adopting project what its launcher cannot know: `min_ready`, and the flow's own health check.
+    pub(super) fn judge_adoption(&mut self) {
+        let verdict = if self.history.health.reason.is_some() {
+            Some(false)
+        } else {
+            self.history.evidence.has_been_healthy.then_some(true)
+        };
+        if let Some(project) = self.run.as_mut().and_then(|run| run.project.as_mut()) {
+            project.adoption_verdict = project.report.adoption.as_ref().and(verdict);
         }
     }
 

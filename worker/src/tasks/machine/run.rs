@@ -177,8 +177,16 @@ impl Run {
     pub(in crate::tasks) fn desired_state(&self) -> DesiredState {
         let stop = self.pending_stop.map(|pending_stop| pending_stop.deadlines);
         let keeps_containers = self.keeps_containers();
-        DesiredState { stop, paused: self.spec.paused, ready: self.ready, keeps_containers, ..DesiredState::default() }
-            .with_lease(self.lease)
+        let is_healthy = self.project.as_ref().and_then(|project| project.adoption_verdict);
+        DesiredState {
+            stop,
+            paused: self.spec.paused,
+            ready: self.ready,
+            keeps_containers,
+            is_healthy,
+            ..DesiredState::default()
+        }
+        .with_lease(self.lease)
     }
 
     /// Returns the partitions that the task is told to keep and to release.

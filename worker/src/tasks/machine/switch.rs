@@ -35,6 +35,7 @@ impl TaskMachine {
         if !self.stop_requested {
             self.judge_project(now);
             self.advance_trial(now);
+            self.judge_adoption();
             self.advance_staged(now);
             self.replace_outdated_run(now);
             self.update_preparations(now);

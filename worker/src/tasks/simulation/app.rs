@@ -137,7 +137,7 @@ impl App {
             requests: BTreeMap::new(),
             files: Vec::new(),
         };
-        Command::InstallApp { manifest, digest, size: 1 }
+        Command::InstallApp { manifest, digest, size: 1, details: Default::default() }
     }
 
     /// The version of the newest value of a secret for a worker whose [`SITE_LABEL`] is `site`.

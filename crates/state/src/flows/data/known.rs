@@ -7,7 +7,7 @@ use crate::flows::Flows;
 use crate::flows::options::WhenLost;
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
-use longshore_wire::data::{DataContents, DataPolicy, is_default};
+use longshore_wire::data::{DataContents, DataNote, DataPolicy, is_default};
 use longshore_wire::level::INCIDENTS;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Labels, NodeId};
@@ -35,6 +35,10 @@ pub(crate) struct KnownData {
 impl Task {
     pub(crate) fn data_contents(&self) -> Option<DataContents> {
         self.status.as_ref()?.deployment.as_ref()?.data
+    }
+
+    pub fn reported_data_note(&self) -> Option<&DataNote> {
+        self.status.as_ref()?.deployment.as_ref()?.data_note.as_ref()
     }
 }
 

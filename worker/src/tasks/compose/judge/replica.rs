@@ -199,7 +199,11 @@ impl Replica {
             Status::Exited if age_ms < settle_ms => Finding::Starting,
             Status::Exited if state.exit_code == 0 && rules.is_awaited => Finding::Completed,
             Status::Exited if self.was_interrupted() => Finding::Down("was interrupted".to_owned()),
-            Status::Exited if state.exit_code == 0 && !rules.is_server && self.policy() != Policy::Always => {
+            Status::Exited
+                if state.exit_code == 0
+                    && !rules.is_server
+                    && matches!(self.policy(), Policy::No | Policy::OnFailure) =>
+            {
                 Finding::Completed
             }
             Status::Exited => Finding::Down(self.describe_exit(state.exit_code)),

@@ -42,7 +42,14 @@ impl Fixture {
         let images = [("db".to_owned(), json!({"Config": {"Volumes": {"/var/lib": {}}}}))].into();
         let env = vec![("LONGSHORE_DATA".to_owned(), self.data().into())];
         let launch = LaunchSpec { dir: app.to_owned(), env, ..LaunchSpec::default() };
-        Mounts::redirect(&mut model, &images, "p", &launch, Content::new(self.0.path(), "salt"))?.create()?;
+        let mounts = Mounts::redirect(
+            &mut model,
+            &images,
+            ("p", &BTreeMap::new()),
+            &launch,
+            Content::new(self.0.path(), "salt"),
+        )?;
+        mounts.conflicts.clone().map_or_else(|| mounts.create(), Err)?;
         Ok(serde_json::to_value(model).unwrap())
     }
 }
@@ -73,10 +80,10 @@ fn what_a_project_writes_is_in_the_data_directory_and_the_rest_is_the_versions()
     let found: Vec<_> =
         (0..6).map(|index| (path(&mounts[index]["source"]).unwrap(), mounts[index]["read_only"] == true)).collect();
     let in_data = |path: &str| data.join("binds").join(path);
-    let (conf, page) = (found[3].0.clone(), found[4].0.clone());
+    let (conf, page) = (found[3].0.clone(), in_data("page"));
     assert!(conf.join("a").is_file() && page.is_file() && !conf.starts_with(&app));
     let expected = [in_data("data"), in_data("data/seed"), in_data("new"), conf, page, "/etc".into()];
-    assert_eq!(found, Vec::from_iter(expected.into_iter().zip([false, true, false, true, true, false])));
+    assert_eq!(found, Vec::from_iter(expected.into_iter().zip([false, true, false, true, false, false])));
     assert_eq!(fs::read_to_string(in_data("data/seed")).unwrap(), "1");
     let device = |key: &str| path(&model["volumes"][key]["driver_opts"]["device"]).filter(|dir| dir.is_dir());
     assert_eq!((device("rows"), device("nas")), (Some(data.join("volumes/rows")), None));
@@ -84,22 +91,48 @@ fn what_a_project_writes_is_in_the_data_directory_and_the_rest_is_the_versions()
 }
 
 #[test]
-fn a_directory_is_seeded_once_and_a_changed_seed_is_refused() {
+fn a_change_arrives_unless_the_site_has_changed_the_same_file() {
     let fixture = Fixture::new();
-    let start = |files: &[(&str, &str)], dir: &str| {
+    let start = |files: &[(&str, &str)]| {
         let app = fixture.version(files);
-        fixture.start(&app, json!([bind(app.join(dir), false)]))
+        fixture.start(&app, json!([bind(app.join("conf"), false)])).map(drop)
     };
-    start(&[("data/a/seed", "1")], "data/a").unwrap();
-    let seed = fixture.data().join("binds/data/a/seed");
-    fs::remove_file(&seed).unwrap();
-    start(&[("data/a/seed", "1"), ("data/more", "1")], "data").unwrap();
-    assert!(!seed.exists() && fixture.data().join("binds/data/more").exists());
-    for changed in [&[("data/a/seed", "2"), ("data/more", "1")][..], &[("data/more", "1")]] {
-        let error = start(changed, "data").unwrap_err();
-        assert!(error.contains("'data/a/seed' has changed") && error.contains(":ro"), "{error}");
+    let site = |name: &str| fixture.data().join("binds/conf").join(name);
+    let contents = || ["a", "b", "c", "d", "own"].map(|name| fs::read_to_string(site(name)).unwrap_or_default());
+    start(&[("conf/a", "1"), ("conf/b", "1"), ("conf/c", "1")]).unwrap();
+    fs::set_permissions(site("a"), Permissions::from_mode(0o640)).unwrap();
+    fs::write(site("b"), "site").unwrap();
+    fs::write(site("own"), "site").unwrap();
+    start(&[("conf/a", "2"), ("conf/b", "1"), ("conf/d", "2")]).unwrap();
+    assert_eq!(contents(), ["2", "site", "", "2", "site"]);
+    assert_eq!(site("a").metadata().unwrap().permissions().mode() & 0o777, 0o640);
+
+    for (files, named) in
+        [(&[("conf/b", "3")][..], "b"), (&[("conf/a", "3")], "b"), (&[("conf/b", "1"), ("conf/own", "3")], "own")]
+    {
+        assert!(start(files).unwrap_err().ends_with(&format!("changed 'conf/{named}'")), "{files:?}");
     }
-    start(&[], "data").unwrap();
+    // A version without files there leaves the directory to the services.
+    start(&[]).unwrap();
+    assert_eq!(contents(), ["2", "site", "", "2", "site"]);
+    start(&[("conf/a", "3"), ("conf/b", "site")]).unwrap();
+    assert_eq!(contents(), ["3", "site", "", "", "site"]);
+}
+
+#[test]
+fn a_bound_file_keeps_what_the_site_writes_and_replaces_the_directory_of_a_missing_one() {
+    let fixture = Fixture::new();
+    let start = |files: &[(&str, &str)]| {
+        let app = fixture.version(files);
+        fixture.start(&app, json!([bind(app.join("acme.json"), false)])).unwrap();
+    };
+    let store = fixture.data().join("binds/acme.json");
+    start(&[]);
+    start(&[("acme.json", "")]);
+    assert_eq!(store.metadata().unwrap().permissions().mode(), 0o100_600);
+    fs::write(&store, "keys").unwrap();
+    start(&[("acme.json", ""), ("other", "2")]);
+    assert_eq!(fs::read_to_string(store).unwrap(), "keys");
 }
 
 #[test]

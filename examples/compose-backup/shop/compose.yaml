@@ -1,0 +1,35 @@
+services:
+  db:
+    image: postgres:16
+    restart: always
+    environment:
+      POSTGRES_PASSWORD: ${DB_PASSWORD}
+    volumes:
+      - pg:/var/lib/postgresql/data
+      # The image imports the dump when it creates the database, which is how a restore ends.
+      - dumps:/docker-entrypoint-initdb.d:ro
+    healthcheck:
+      # During the import, the server does not listen on TCP.
+      test: [CMD, pg_isready, -h, 127.0.0.1]
+      interval: 2s
+      start_period: 30m
+
+  # If pg_dump fails, the service exits, and `longshore status` names it.
+  dump:
+    image: postgres:16
+    init: true
+    restart: always
+    depends_on:
+      db:
+        condition: service_healthy
+    environment:
+      PGHOST: db
+      PGUSER: postgres
+      PGPASSWORD: ${DB_PASSWORD}
+    command: sh -ec 'while true; do pg_dump --file=/dumps/new; mv /dumps/new /dumps/dump.sql; sleep 21600; done'
+    volumes:
+      - dumps:/dumps
+
+volumes:
+  pg:
+  dumps:

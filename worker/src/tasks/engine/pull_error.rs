@@ -1,0 +1,81 @@
+//! Tells why a pull has failed. The engine gives a registry's refusal and its absence the same status, and passes on
+//! only the text of Go's error. This module alone reads that text.
+
+use super::Error;
+use std::io::ErrorKind;
+
+const UNAUTHORIZED_PHRASES: [&str; 6] = [
+    "no basic auth credentials",
+    "unauthorized",
+    "authentication required",
+    "authorization failed",
+    "denied",
+    "forbidden",
+];
+const UNREACHABLE_PHRASES: [&str; 14] = [
+    "dial tcp",
+    "dial udp",
+    "read tcp",
+    "write tcp",
+    "proxyconnect",
+    "client.timeout",
+    "deadline exceeded",
+    "handshake timeout",
+    ": eof",
+    "unexpected eof",
+    "x509: ",
+    "tls: ",
+    "http status: 5",
+    ": 50",
+];
+const NO_SPACE_PHRASE: &str = "no space left on device";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PullError {
+    /// The registry has not answered, or has an outage.
+    Unreachable,
+    Unauthorized,
+    NoSpace,
+    /// Anything else, such as an unknown tag or a rate limit.
+    Refused,
+}
+
+impl PullError {
+    pub(super) fn of(error: &Error) -> Self {
+        let text = error.to_string().to_lowercase();
+        let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+        match error {
+            Error::NoResponse(_) => Self::Refused,
+            Error::Io(error) if error.kind() == ErrorKind::TimedOut => Self::Unreachable,
+            Error::Io(error) if error.kind() == ErrorKind::StorageFull => Self::NoSpace,
+            _ if text.contains(NO_SPACE_PHRASE) => Self::NoSpace,
+            _ if has_any(&UNREACHABLE_PHRASES) => Self::Unreachable,
+            _ if has_any(&UNAUTHORIZED_PHRASES) => Self::Unauthorized,
+            _ => Self::Refused,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PullError::{self, NoSpace, Refused, Unauthorized, Unreachable};
+    use super::*;
+
+    #[test]
+    fn only_a_registry_that_gives_no_answer_of_its_own_is_unreachable() {
+        for (message, expected) in [
+            (r#"Get "https://r/v2/": dial tcp: lookup r: no such host"#, Unreachable),
+            (r#"Get "https://r/v2/": dial tcp 10.0.0.1:443: connect: permission denied"#, Unreachable),
+            (r#"Get "https://r/v2/": net/http: request canceled (Client.Timeout exceeded)"#, Unreachable),
+            ("received unexpected HTTP status: 503 Service Unavailable", Unreachable),
+            ("unexpected status from HEAD request to https://r/v2/a/manifests/1: 502 Bad Gateway", Unreachable),
+            (r#"Head "http://r:5000/v2/a/manifests/1": no basic auth credentials"#, Unauthorized),
+            ("pull access denied for a, repository does not exist", Unauthorized),
+            ("toomanyrequests: pull rate limit", Refused),
+            ("manifest for r:5000/a:50 not found: manifest unknown", Refused),
+            ("failed to register layer: write /a: no space left on device", NoSpace),
+        ] {
+            assert_eq!(PullError::of(&Error::other(message)), expected, "{message}");
+        }
+    }
+}
