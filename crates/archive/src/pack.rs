@@ -138,7 +138,7 @@ pub fn pack_with_progress(
     let limits = Limits::default();
 
     let selection = Selection::new(dir, &name, &app.include)?;
-    let Projects { images, mounts, used_paths } = compose::add_projects(&selection, &name, &mut app, &mut warnings)?;
+    let Projects { images, mounts, env_files } = compose::add_projects(&selection, &name, &mut app, &mut warnings)?;
     let mut files = selection.collect(&limits, on_progress)?;
     files.extend(images.entries()?);
     // A module under a symlinked directory replaces the file that its path resolves to.
@@ -165,7 +165,7 @@ pub fn pack_with_progress(
             &limits,
         ));
     }
-    warnings.extend(warnings::find(&selection, &manifest, &used_paths));
+    warnings.extend(warnings::find(&selection, &manifest, &env_files));
     Ok(PackReport { manifest, digest, size, warnings, notes, mounts })
 }
 

@@ -9,8 +9,8 @@ services:
       # The image imports the dump when it creates the database, which is how a restore ends.
       - dumps:/docker-entrypoint-initdb.d:ro
     healthcheck:
-      # During the import, the server does not listen on TCP.
-      test: [CMD, pg_isready, -h, 127.0.0.1]
+      # The image does not repeat an import that has failed, and would serve half a database.
+      test: test ! -e $$PGDATA/importing && pg_isready -h 127.0.0.1
       interval: 2s
       start_period: 30m
 
@@ -26,8 +26,9 @@ services:
       PGHOST: db
       PGUSER: postgres
       PGPASSWORD: ${DB_PASSWORD}
-    command: sh -ec 'while true; do pg_dump --file=/dumps/new; mv /dumps/new /dumps/dump.sql; sleep 21600; done'
+    command: sh /dump.sh
     volumes:
+      - ./dump.sh:/dump.sh:ro
       - dumps:/dumps
 
 volumes:

@@ -25,6 +25,6 @@ chmod 755 bin/entry
 chmod 1777 tmp var/run/postgresql
 chown 999:999 var/lib/pg
 tar -c . | docker import -c "ENV PATH=/bin:$pg/bin PGDATA=/var/lib/pg/data PGUSER=postgres" -c 'USER 999:999' - postgres:test
-container=$(docker create -u 0 postgres:test postgres)
-docker commit -c 'ENV PGDATA=/var/lib/postgresql/data' -c 'ENTRYPOINT ["entry"]' -c 'CMD ["postgres"]' -c 'STOPSIGNAL SIGINT' "$container" postgres:16
+container=$(docker create -u 0 --stop-signal INT postgres:test postgres)
+docker commit -c 'ENV PGDATA=/var/lib/postgresql/data' -c 'ENTRYPOINT ["entry"]' -c 'CMD ["postgres"]' "$container" postgres:16
 docker rm "$container"

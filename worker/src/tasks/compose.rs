@@ -152,7 +152,7 @@ impl Project {
         Ok(())
     }
 
-    /// Checks that the project can start, and provides its images. Changes nothing else.
+    /// Checks that the project can start, and provides its images. Changes nothing that a running project reads.
     pub(super) async fn prepare(
         &self,
         plan: &RunPlan,
@@ -165,7 +165,8 @@ impl Project {
                 return Err(format!("{conflicts}; make the two equal, or add `:ro` to the mount to use the app's"));
             }
             // This comes after the images, because a pull can take hours.
-            self.check_start(plan, &adapted, predecessor).await
+            self.check_start(plan, &adapted, predecessor).await?;
+            adapted.mounts.record_names()
         };
         Box::pin(validate).await.map_err(|reason| self.redact(&plan.launch, reason))
     }

@@ -20,7 +20,10 @@ impl Supervisor {
         let engine = self.context.runtimes.compose_engine();
         let engine = engine.ok_or_else(|| Failure::new(Code::Conflict, "the worker lacks the runtime 'compose'"))?;
         let internal = |error: std::io::Error| Failure::new(Code::Internal, error.to_string());
-        let projects = engine.hand_run_projects().await.map_err(|error| internal(error.into()))?;
+        let projects = engine
+            .hand_run_projects(&self.context.data_dir.tasks_dir())
+            .await
+            .map_err(|error| internal(error.into()))?;
         let context = std::sync::Arc::clone(&self.context);
         let has_data =
             blocking(move || context.data.has_files(&request.app, &request.instance)).await.map_err(internal)?;

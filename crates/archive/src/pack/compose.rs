@@ -53,8 +53,8 @@ pub(super) struct Projects {
     pub(super) images: BuiltImages,
     /// By flow.
     pub(super) mounts: BTreeMap<String, DataMounts>,
-    /// The archive paths that the projects refer to.
-    pub(super) used_paths: Vec<String>,
+    /// The archive paths of the files from which the projects read variables.
+    pub(super) env_files: Vec<String>,
 }
 
 /// Checks and builds the project of each Compose flow. A flow with `watch` also watches what its project refers to.
@@ -72,7 +72,9 @@ pub(super) fn add_projects(
         let found = project.check_variables().map_err(failed)?.into_iter().chain(project.grace_period_warnings());
         let found = found.chain(project.login_warnings()).chain(project.ignored_seed_warning());
         projects.mounts.insert(name.clone(), project.data_mounts());
-        projects.used_paths.extend(paths.iter().cloned());
+        projects
+            .env_files
+            .extend(project.env_files().chain([".env"]).filter_map(|file| project.archive_path(file).ok()));
         warnings.extend(found.map(|warning| format!("flow '{name}': {warning}")));
         for (service, file) in project.build().map_err(failed)? {
             let path = compose::built_image_path(name, &service);

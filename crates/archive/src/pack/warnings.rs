@@ -22,14 +22,14 @@ const SECRET_FILE_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "
 /// File name suffixes that mark a `.env` file as a sample without real secrets.
 const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
 
-/// Returns all warnings about the files that are being packed. `used_paths` are those that a Compose file names.
-pub(super) fn find(selection: &Selection, manifest: &Manifest, used_paths: &[String]) -> Vec<String> {
+/// Returns all warnings about the files that are being packed. Compose needs the `env_files`.
+pub(super) fn find(selection: &Selection, manifest: &Manifest, env_files: &[String]) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = manifest.files.iter().collect();
     files.sort_by_key(|file| path::parents(&file.path).count());
     let kinds = [
         excluded_file_warnings(selection),
-        private_file_warnings(selection, manifest, &files, used_paths),
+        private_file_warnings(selection, manifest, &files, env_files),
         shebang_warnings(&selection.root, &files),
         dangling_link_warnings(&files),
         bytecode_warnings(&selection.root, &files),
@@ -78,7 +78,7 @@ fn private_file_warnings(
     selection: &Selection,
     manifest: &Manifest,
     files: &[&FileEntry],
-    used_paths: &[String],
+    env_files: &[String],
 ) -> Vec<String> {
     let is_private =
         |path: &str| selection.root.join(path).metadata().is_ok_and(|file| file.permissions().mode() & 0o177 == 0);
@@ -87,9 +87,10 @@ fn private_file_warnings(
     // `docker save` writes its file with mode 600.
     let images: HashSet<&str> =
         manifest.flows.values().filter_map(|flow| flow.settings.image.as_ref()?.strip_prefix("./")).collect();
-    let paths = files.iter().map(|file| file.path.as_str()).filter(|path| !images.contains(path));
+    let paths =
+        files.iter().filter(|file| file.size > 0).map(|file| file.path.as_str()).filter(|path| !images.contains(path));
     paths
-        .filter(|path| !used_paths.iter().any(|used| used == path))
+        .filter(|path| !env_files.iter().any(|used| used == path))
         .filter(|path| !selection.include.iter().any(|included| included == Path::new(path)))
         .filter(|path| has_secret_name(path) || (is_mode_significant && is_private(path)))
         .map(|path| {

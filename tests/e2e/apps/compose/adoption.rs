@@ -51,6 +51,7 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     assert_applied(fleet.apply(&bad, &["--dry-run"]), true, &["would adopt the project 'stack' on 1 worker: worker-1"]);
     assert_applied(fleet.apply(&[], &[]), false, &["project 'stack' runs again", "service 'db' exited with code 1"]);
     assert_eq!((fleet.engine.shell(OLD_STATE), fleet.exec("db", READ)), (old, DATA.to_owned()));
+    fleet.wait_task(|task| task["data_note"].to_string().contains("has set aside what it wrote"));
     assert!(fleet.cli.text(&["data", "list"]).contains("set aside"));
 
     // What the old project writes meanwhile is in the second copy.
@@ -68,7 +69,32 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
         "sale\na\nb"
     );
     assert!(!fleet.cli.text(&["events"]).contains("data.lost"));
+
+    // The old volumes are out of date now, so they are not adopted a second time.
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+    fleet.cli.text(&["data", "remove", "stack", "worker-1"]);
+    assert_applied(fleet.apply(&[], &[]), true, &["the volumes of 'stack' are from before its adoption"]);
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn a_stop_brings_the_old_project_back_while_it_is_stopping_and_during_the_trial() {
+    let Some(fleet) = Fleet::start() else { return };
+    let command = r#"sh -c "trap 'touch /stopping; sleep 3; exit' TERM; while sleep 0.1; do :; done""#;
+    let project = format!("services:\n  db:\n    image: box:1\n    command: {command}\n    volumes: [/db]\n");
+    fleet.start_by_hand(&project);
+    let old = fleet.container("db");
+    assert!(fleet.deploy(&[ADOPT, ("compose.yaml", &project)], &[]).status.success());
+    let is_stopping = || fleet.engine.wait_output(&format!("docker exec {old} ls /stopping"), "/stopping");
+    let is_on_trial = || drop(fleet.wait_task(|task| task["reason"].to_string().contains("waiting for min_ready")));
+    for wait in [&is_stopping as &dyn Fn(), &is_on_trial] {
+        let process = fleet.process("db");
+        fleet.cli.text(&["flow", "start", "stack", "--min-ready", "1h"]);
+        wait();
+        fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+        assert!(fleet.container("db") == old && fleet.process("db") != process);
+    }
+    assert!(fleet.cli.text(&["events"]).contains("has set aside what it wrote during the adoption"));
 }
 
 #[test]
@@ -93,7 +119,7 @@ fn nothing_starts_in_silence_beside_a_hand_run_project() {
         &["started empty beside the data of project 'stack'", "no project 'stcak'"],
     );
     wait_for("the incident", || {
-        let status = fleet.cli.get("/v1/status")?.to_string();
+        let status = fleet.cli.get("/v1/problems")?.to_string();
         if status.contains("data_lost") { Ok(()) } else { Err(status) }
     });
     assert_applied(fleet.apply(&[ADOPT], &[]), true, &["project 'stack' is not adopted"]);

@@ -88,7 +88,7 @@ fn a_projects_database_is_restored_and_a_bad_dump_is_neither_sent_nor_loaded() {
     machine.follow_blocks(&blocks[first_compose_block(&blocks)..]);
 
     let dump = machine.retry("find shop-7 -path '*/tasks/*' -name dump.sql");
-    for (damage, reason) in [("touch -d yesterday", "older than"), ("truncate -s -200", "incomplete")] {
+    for (damage, reason) in [("touch -d yesterday", "older than"), ("truncate -s -400", "incomplete")] {
         machine.retry(&format!("{damage} {dump}"));
         assert_eq!(machine.run("longshore flow run backup --wait").status.code(), Some(1), "{damage}");
         machine.retry(&format!("longshore task logs backup | grep '{reason}'"));

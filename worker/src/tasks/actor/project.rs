@@ -6,6 +6,7 @@ use crate::tasks::machine::{Remains, TaskMachine};
 use crate::tasks::{Context, blocking};
 use longshore_spawn::JoinSet;
 use longshore_wire::TaskId;
+use longshore_wire::data::DataNote;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -21,6 +22,8 @@ pub(super) struct ProjectDriver {
     /// Whether the worker is stopping all its tasks.
     is_abandoned: bool,
     take_down: Option<(watch::Receiver<Progress>, JoinSet<()>)>,
+    /// What an undone adoption has left, until the next run.
+    note: watch::Sender<Option<DataNote>>,
     context: Arc<Context>,
 }
 
@@ -37,7 +40,14 @@ enum Progress {
 impl ProjectDriver {
     pub(super) fn new(context: &Arc<Context>, task: &TaskId) -> Self {
         let record = ProjectRecord::read(&context.data_dir.task_dir(task));
-        Self { record, served: None, is_abandoned: false, take_down: None, context: Arc::clone(context) }
+        Self {
+            record,
+            served: None,
+            is_abandoned: false,
+            take_down: None,
+            note: watch::Sender::default(),
+            context: Arc::clone(context),
+        }
     }
 
     pub(super) fn has_containers(&self) -> bool {
@@ -78,10 +88,15 @@ impl ProjectDriver {
         if let Progress::Retrying(reason) = self.progress()? { Some(reason) } else { None }
     }
 
+    pub(super) fn data_note(&self) -> Option<DataNote> {
+        self.note.borrow().clone()
+    }
+
     /// Completes the plan of a project's run, and records that the project may now have containers.
     pub(super) async fn begin_run(&mut self, machine: &TaskMachine, plan: &mut RunPlan) -> io::Result<()> {
         let Some(mut project) = plan.project.clone() else { return Ok(()) };
         project.opening = machine.opening();
+        self.note.send_replace(None);
         let spec = machine.spec().clone();
         let record = blocking(move || ProjectRecord::create(&mut project, &spec)).await?;
         plan.project = Some(record.project.clone());
@@ -94,10 +109,10 @@ impl ProjectDriver {
         let (None, Some(record)) = (&self.take_down, self.record.clone()) else { return };
         let keeps_networks = self.is_wanted_by(machine) && !machine.is_leaving();
         let ((sender, progress), context) = (watch::channel(Progress::Running), Arc::clone(&self.context));
-        let mut attempts = JoinSet::new();
+        let (note, mut attempts) = (self.note.clone(), JoinSet::new());
         attempts.spawn(async move {
             loop {
-                let result = take_down(&record, keeps_networks, &context).await;
+                let result = take_down(&record, keeps_networks, &note, &context).await;
                 let is_done = result.is_ok();
                 let retrying = |error| Progress::Retrying(format!("cannot take the project down yet: {error}"));
                 sender.send_replace(result.map_or_else(retrying, Progress::Done));
@@ -117,10 +132,20 @@ impl ProjectDriver {
 async fn take_down(
     record: &ProjectRecord,
     keeps_networks: bool,
+    note: &watch::Sender<Option<DataNote>>,
     context: &Arc<Context>,
 ) -> io::Result<Option<Box<ProjectRecord>>> {
     let left = record.take_down().await?;
     let (context, dir, app) = (Arc::clone(context), left.project.dir.clone(), left.app.clone());
-    blocking(move || context.data.set_aside_undone(&dir, &app)).await?;
+    let wakeup = context.sockets.supervisor_wakeup();
+    if let Some(text) = blocking(move || context.data.set_aside_undone(&dir, &app)).await? {
+        tracing::warn!(dir = %left.project.dir.display(), "the task {text}");
+        // A task that leaves takes its note along, so the cluster must record an incident, and needs a moment to see it.
+        note.send_replace(Some(DataNote { text: text.into(), is_loss: !keeps_networks }));
+        wakeup.notify_one();
+        if !keeps_networks {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
     if keeps_networks { Ok(Some(Box::new(left))) } else { left.remove().await.map(|()| None) }
 }

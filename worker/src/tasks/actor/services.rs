@@ -75,6 +75,7 @@ impl Task {
         let mut status = self.machine.status(now);
         if let Some(deployment) = &mut status.deployment {
             deployment.data = self.data.contents(&self.machine);
+            deployment.data_note = deployment.data_note.take().or_else(|| self.project.data_note());
         }
         let is_waiting = status.state == TaskState::Pending && self.machine.run().is_none();
         let obstacle = if is_waiting { self.services.check_start(self.machine.spec()).err() } else { None };

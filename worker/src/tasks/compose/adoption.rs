@@ -17,7 +17,7 @@ pub(in crate::tasks) use record::Adoption;
 use super::adapt::Adapted;
 use super::container::{Container, Policy, RestartPolicy};
 use super::data_record::DataRecord;
-use super::hand_run::{Copies, HandRun};
+use super::hand_run::{Copies, HandRun, mark_adopted};
 use super::model::Model;
 use super::report::{AdoptionReport, AdoptionStep};
 use super::seeds::name_paths;
@@ -94,6 +94,8 @@ impl Project {
             stage: Stage::Copying,
             data: data.clone(),
             containers: Default::default(),
+            has_run: false,
+            problem: None,
         };
         let mut adoption = earlier.unwrap_or_else(first);
         report(AdoptionStep::Stopping);
@@ -106,6 +108,7 @@ impl Project {
             return Err("someone has started it during the copy".to_owned());
         }
         accept_binds(new, &copies)?;
+        adoption.has_run = true;
         adoption.enter(Stage::Trial, &self.dir).map_err(unrecorded)?;
         report(AdoptionStep::Trial);
         Ok(true)
@@ -139,8 +142,12 @@ impl Project {
         let Some(mut adoption) = Adoption::read(&self.dir).map_err(unrecorded)? else { return Ok(()) };
         adoption.enter(Stage::Adopted, &self.dir).map_err(unrecorded)?;
         let remove = async {
-            for id in adoption.containers.keys() {
-                self.engine.delete(&format!("/containers/{id}?force=true")).await?;
+            mark_adopted(self.tasks_dir(), &adoption.project)?;
+            // Something else may have started or replaced them during the trial.
+            let old = self.other(&adoption.project);
+            old.stop_containers(&|| u64::MAX, None).await?;
+            for container in old.containers().await? {
+                self.engine.delete(&format!("/containers/{}", container.id)).await?;
             }
             Ok::<_, Error>(Adoption::forget(&self.dir)?)
         };

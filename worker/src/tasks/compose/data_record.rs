@@ -24,6 +24,9 @@ pub(in crate::tasks) struct DataRecord {
     pub(super) files: BTreeMap<PathBuf, Digest>,
     #[serde(skip_serializing_if = "is_default")]
     pub(super) executables: BTreeSet<PathBuf>,
+    /// Those of the files that an adopted project has brought. No version deletes them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) adopted: BTreeSet<PathBuf>,
     /// The directory in `volumes` for each volume's own name, and for `/KEY`.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) volumes: BTreeMap<String, String>,

@@ -3,6 +3,7 @@
 
 use super::adapt::Adapted;
 use super::adoption::{Reporter, has_no_data};
+use super::hand_run::was_adopted;
 use super::{Predecessor, Project, checks};
 use crate::tasks::guard::RunPlan;
 use longshore_wire::data::DataNote;
@@ -28,11 +29,14 @@ impl Project {
         if let Some(name) = &self.adopt
             && self.find_hand_run(name).await?.is_some_and(|old| !old.containers.is_empty())
         {
-            new.warnings.push(format!(
-                "project '{name}' is not adopted, because the instance has data here; to adopt it, stop the instance, and use `data save` and `data remove`"
-            ));
+            new.warnings.push(if was_adopted(self.tasks_dir(), name) {
+                format!("the adopted project '{name}' has containers again; remove them, and whatever starts them")
+            } else {
+                format!("project '{name}' is not adopted, because the instance has data here; to adopt it, stop the instance, and use `data save` and `data remove`")
+            });
         }
-        Ok(new.mounts.describe_left_behind().map(|text| DataNote { text: text.into(), is_loss: false }))
+        let is_loss = new.mounts.volumes.may_be_renamed;
+        Ok(new.mounts.describe_left_behind().map(|text| DataNote { text: text.into(), is_loss }))
     }
 
     async fn start_empty(&self, plan: &RunPlan, new: &Adapted) -> Result<Option<DataNote>, String> {
@@ -40,6 +44,11 @@ impl Project {
         let obstacles = checks::find_obstacles(&new.model, self, Predecessor::Project, None).await?;
         if let Some((service, obstacle)) = obstacles.iter().find(|(_, obstacle)| obstacle.is_adoptable) {
             return Err(format!("service '{service}': {}", obstacle.reason));
+        }
+        if let Some(name) = self.adopt.as_ref().filter(|name| was_adopted(self.tasks_dir(), name)) {
+            let advice = "to adopt them again, run `docker compose create` there first";
+            let text = format!("started empty, because the volumes of '{name}' are from before its adoption; {advice}");
+            return Ok(Some(DataNote { text: text.into(), is_loss: true }));
         }
         let variables =
             plan.launch.env.iter().filter(|(name, _)| ["LONGSHORE_APP", "LONGSHORE_INSTANCE"].contains(&name.as_str()));
@@ -55,7 +64,7 @@ impl Project {
             }
         }
         let Some(absent) = absent else { return Ok(None) };
-        let others = Vec::from_iter(self.engine.hand_run_projects().await?).join(", ");
+        let others = Vec::from_iter(self.engine.hand_run_projects(self.tasks_dir()).await?).join(", ");
         let others = if others.is_empty() { others } else { format!("; it has {others}") };
         Ok(Some(DataNote { text: format!("started empty{absent} to adopt{others}").into(), is_loss: false }))
     }

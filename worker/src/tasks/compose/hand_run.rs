@@ -6,9 +6,12 @@ use super::adapt::Adapted;
 use super::container::{Container, MountPoint};
 use super::model::{Labels, Mount};
 use crate::budget::list_dir;
+use crate::data_dir::{create_private_dir, replace_file};
 use crate::tasks::engine::{Engine, Error, PROJECT_LABEL, WORKER_LABEL};
+use longshore_archive::compose::is_system_path;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 
 const VOLUME_KEY_LABEL: &str = "com.docker.compose.volume";
@@ -57,25 +60,45 @@ impl Volume {
 }
 
 impl Engine {
-    /// Returns the names of the hand-run projects that have a container or a volume.
-    pub(in crate::tasks) async fn hand_run_projects(&self) -> Result<BTreeSet<String>, Error> {
+    /// Returns the names of the hand-run projects that have a container or a volume. The volumes that an adoption has left
+    /// are out of date, and do not count.
+    pub(in crate::tasks) async fn hand_run_projects(&self, tasks_dir: &Path) -> Result<BTreeSet<String>, Error> {
         let containers = self.list_projects().await?;
         let VolumeList { volumes } = self.get("/volumes").call_as().await?;
-        let names =
-            containers.iter().filter_map(|it| it.project()).chain(volumes.iter().filter_map(Volume::hand_run_project));
+        let with_volumes =
+            volumes.iter().filter_map(Volume::hand_run_project).filter(|name| !was_adopted(tasks_dir, name));
+        let names = containers.iter().filter_map(|it| it.project()).chain(with_volumes);
         let is_task = |name: &&str| containers.iter().any(|it| it.project() == Some(name) && !it.is_hand_run());
         Ok(names.filter(|name| !is_task(name)).map(str::to_owned).collect())
     }
 }
 
+/// The directory, beside that of the tasks, with an empty file for each project that this worker has adopted.
+fn adopted_dir(tasks_dir: &Path) -> PathBuf {
+    tasks_dir.with_file_name("adopted")
+}
+
+pub(super) fn was_adopted(tasks_dir: &Path, project: &str) -> bool {
+    adopted_dir(tasks_dir).join(project).exists()
+}
+
+pub(super) fn mark_adopted(tasks_dir: &Path, project: &str) -> io::Result<()> {
+    create_private_dir(&adopted_dir(tasks_dir))?;
+    replace_file(&adopted_dir(tasks_dir).join(project), b"")
+}
+
 impl Project {
+    pub(super) fn tasks_dir(&self) -> &Path {
+        self.dir.parent().unwrap_or(&self.dir)
+    }
+
     /// Returns a value through which the containers of another project are listed and stopped.
     pub(super) fn other(&self, name: &str) -> Self {
         Self { name: name.to_owned(), ..self.clone() }
     }
 
     pub(super) async fn find_hand_run(&self, name: &str) -> Result<Option<HandRun>, Error> {
-        if !self.engine.hand_run_projects().await?.contains(name) {
+        if !self.engine.hand_run_projects(self.tasks_dir()).await?.contains(name) {
             return Ok(None);
         }
         let VolumeList { volumes } = self.engine.get("/volumes").call_as().await?;
@@ -87,6 +110,10 @@ impl HandRun {
     /// Decides what to copy, so that each service finds at each path what it has there now. `project_dir` is that of the
     /// new project, relative to its app. Fails if data would be left behind. Blocks.
     pub(super) fn plan_copies(&self, new: &Adapted, project_dir: &Path) -> Result<Copies, String> {
+        // As when the worker runs in a container.
+        if let Some(dir) = self.own_volumes().filter_map(Volume::dir).find(|dir| !dir.exists()) {
+            return Err(format!("this worker cannot see {}", dir.display()));
+        }
         let mut copies = Copies::new();
         let in_data = new.model.mounts().filter_map(|(service, mount)| {
             Some((service, mount, new.model.path_of(mount).filter(|path| path.starts_with(&new.mounts.data))?))
@@ -196,8 +223,9 @@ impl HandRun {
                         && mount.target.as_path() == old.destination
                         && new.model.path_of(mount).is_some_and(|it| new.mounts.content.holds(it))
                 });
-                let is_own =
-                    !old.name.is_empty() || (!is_replaced && self.working_dir().is_some_and(|it| dir.starts_with(it)));
+                let is_orphaned = !new.model.services.contains_key(service) && dir.is_dir() && !is_system_path(dir);
+                let is_in_project = self.working_dir().is_some_and(|it| dir.starts_with(it));
+                let is_own = !old.name.is_empty() || is_orphaned || (is_in_project && !is_replaced);
                 if is_own && is_lost(&old.name, dir) {
                     let source = if old.name.is_empty() {
                         dir.display().to_string()

@@ -54,7 +54,10 @@ pub(super) async fn provide(
                     let pinned =
                         Pull { engine, archive, name: &wanted.0, policy, platform, login, progress }.pin().await;
                     if pinned.as_ref().is_ok_and(|it| it.is_fallback) {
-                        warnings.insert(format!("it runs an earlier '{}', because {host} was unreachable", wanted.0));
+                        warnings.insert(format!(
+                            "it runs an earlier '{}' until its next version, because {host} was unreachable",
+                            wanted.0
+                        ));
                     }
                     pinned.map(|it| it.image)
                 }

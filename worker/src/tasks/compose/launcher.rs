@@ -58,7 +58,7 @@ pub(in crate::tasks) enum Ending {
 /// The result of something that the launcher has started.
 enum Finished {
     Load(Result<(Box<Adapted>, Option<DataNote>), String>),
-    Adoption(Result<(), String>),
+    Trial(adopt::TrialEnd),
     Up(Result<(), UpError>),
     Remedy { service: String, result: Result<(), String> },
 }
@@ -104,6 +104,8 @@ struct Launcher<'a> {
     unconfirmed_stops: BTreeSet<String>,
     /// The action that loads the model sets this as it proceeds.
     adoption: Rc<RefCell<Option<AdoptionReport>>>,
+    /// During an adoption's trial: since when a service has not been ready.
+    unready_since: Option<u64>,
     data_note: Option<DataNote>,
 }
 
@@ -167,6 +169,7 @@ impl<'a> Launcher<'a> {
             recheck_at: 0,
             unconfirmed_stops: BTreeSet::new(),
             adoption: Rc::default(),
+            unready_since: None,
             data_note: None,
         }
     }
@@ -262,9 +265,11 @@ impl<'a> Launcher<'a> {
             ..self.judge.report(&ports, now)
         });
         if self.is_paused {
+            self.unready_since = None;
             return None;
         }
-        self.judge_adoption().or_else(|| if self.actions.is_empty() { self.outcome() } else { None })
+        self.judge_adoption(now);
+        if self.actions.is_empty() { self.outcome() } else { None }
     }
 
     fn report(&mut self, mut report: ProjectReport) {
@@ -357,7 +362,7 @@ impl<'a> Launcher<'a> {
                 return Some(RunOutcome::NotStarted { reason: self.redact(reason), permanent: false });
             }
             Finished::Load(Err(reason)) => self.finish_up(Err(reason.into()), now),
-            Finished::Adoption(result) => self.finish_adoption(result),
+            Finished::Trial(end) => return self.finish_trial(end),
             Finished::Load(Ok((adapted, note))) => {
                 if self.data_note.is_none() {
                     self.set_data_note(note);

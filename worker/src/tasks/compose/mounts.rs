@@ -114,6 +114,18 @@ impl Mounts {
         self.sources.iter().try_for_each(|source| create_dirs(&self.data, source, &Writer::ROOT))
     }
 
+    /// Records the volumes' names for data of release 0.6.0. Its containers are gone when the next run starts, and with
+    /// them the only sign of a changed key. Blocks.
+    pub(super) fn record_names(&self) -> Result<(), String> {
+        match DataRecord::read(&self.data)? {
+            Some(mut record) if record.volumes.is_empty() && !self.volumes.may_be_renamed => {
+                self.volumes.note(&mut record);
+                record.store(&self.data)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the path relative to the app, if `path` is in the site's copy of a writable bind.
     pub(super) fn in_app<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         path.strip_prefix(self.data.join(BINDS_DIR)).ok()

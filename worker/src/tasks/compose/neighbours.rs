@@ -71,7 +71,9 @@ impl Project {
                 let Some(container) = self.engine.inspect(&other.id).await? else { continue };
                 if container.may_run() || container.host_config.restart_policy.name == Policy::Always {
                     let advice = match other.project().filter(|_| other.is_hand_run()) {
-                        Some(project) => format!("remove it, or set adopt = \"{project}\" in app.toml"),
+                        Some(project) => {
+                            format!("remove it, set adopt = \"{project}\", or if both may, rename the service")
+                        }
                         None => "if both may, rename one of the services".to_owned(),
                     };
                     return Err(format!(

@@ -14,6 +14,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+/// Files that only keep a directory in git.
+const PLACEHOLDERS: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
+
 /// Who must be able to write to a seeded directory. On the author's machine that often works only by a matching uid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Writer {
@@ -134,6 +137,7 @@ impl Seeds {
     /// Notes that the site has brought its own files at `dir`. Names those that are not this version's.
     pub(super) fn accept(&self, record: &mut DataRecord, dir: &Path) -> Vec<PathBuf> {
         self.note(record, dir);
+        record.adopted.extend(self.files_in(dir).map(|(path, _)| path.clone()));
         let differs =
             |(path, file): &(&PathBuf, &FileEntry)| self.site_digest(path).ok().flatten() != Some(file.sha256);
         self.files_in(dir).filter(differs).map(|(path, _)| path.clone()).collect()
@@ -151,6 +155,7 @@ impl Seeds {
 
     fn changes(&self, record: &DataRecord) -> Result<BTreeSet<(Change, PathBuf)>, String> {
         let removed = record.files.keys().filter(|path| !self.files.contains_key(*path) && self.is_tracked(path));
+        let removed = removed.filter(|path| !record.adopted.contains(*path));
         let mut changes = BTreeSet::new();
         for path in self.files.keys().chain(removed) {
             let change = self
@@ -181,7 +186,8 @@ impl Seeds {
 
     /// Whether versions change this path. One that has no files in a bind leaves that to the services.
     fn is_tracked(&self, path: &Path) -> bool {
-        self.bind_of(path).is_some_and(|(bind, _)| self.files_in(bind).next().is_some())
+        let is_content = |(file, _): (&PathBuf, _)| !PLACEHOLDERS.iter().any(|name| file.ends_with(name));
+        self.bind_of(path).is_some_and(|(bind, _)| self.files_in(bind).any(is_content))
     }
 
     /// Returns the innermost bind that contains a path.

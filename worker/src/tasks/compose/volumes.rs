@@ -1,4 +1,4 @@
-//! Chooses the directory of each named volume. That is its key at first, and then follows its `name`, as Docker's would.
+//! Chooses the directory of each named volume. That is its key at first. A volume keeps it if its `name` or its key stays.
 
 use super::data_record::DataRecord;
 use super::model::Model;
@@ -15,6 +15,8 @@ pub(super) struct Volumes {
     pub(super) dirs: BTreeMap<String, String>,
     /// The names that the file sets, by key.
     pub(super) names: BTreeMap<String, String>,
+    /// Whether a named volume is new to data for which release 0.6.0 has recorded no names.
+    pub(super) may_be_renamed: bool,
 }
 
 impl Volumes {
@@ -42,6 +44,7 @@ impl Volumes {
             let may_be_renamed =
                 record.volumes.is_empty() && name.is_some() && !data.join(VOLUMES_DIR).join(key).exists();
             let earlier = earlier_keys.get(key).filter(|it| may_be_renamed && !model.volumes.contains_key(*it));
+            volumes.may_be_renamed |= may_be_renamed && earlier.is_none();
             let preferred = record.volumes.get(&format!("/{key}")).or(earlier).unwrap_or(key);
             let twin = volumes.dirs.iter().find(|(other, _)| name.is_some() && volumes.names.get(*other) == name);
             let is_free = |dir: &String| !volumes.dirs.values().any(|other| other == dir);
@@ -58,6 +61,9 @@ impl Volumes {
     }
 
     pub(super) fn note(&self, record: &mut DataRecord) {
+        // Two names with one directory would share it when a later version has both.
+        let is_renamed = |dir: &String| self.dirs.iter().any(|(key, it)| it == dir && self.names.contains_key(key));
+        record.volumes.retain(|name, dir| name.starts_with('/') || !is_renamed(dir));
         for (key, dir) in &self.dirs {
             record.volumes.insert(format!("/{key}"), dir.clone());
             record.volumes.extend(self.names.get(key).map(|name| (name.clone(), dir.clone())));
@@ -98,6 +104,7 @@ mod tests {
         assert_eq!(dirs(json!({"a": {"name": "p_a"}, "c": {"name": "pg"}}), &[]), ["a.2", "a"]);
         assert_eq!(dirs(json!({"a": {"name": "p_a"}}), &[]), ["a.2"]);
         assert_eq!(dirs(json!({"c": {"name": "other"}}), &[]), ["a"]);
+        assert_eq!(dirs(json!({"c": {"name": "other"}, "old": {"name": "pg"}}), &[]), ["a", "old"]);
         assert_eq!(dirs(json!({"d": {"name": "new"}, "e": {"name": "new"}}), &[("d", "c")]), ["d", "d"]);
     }
 }

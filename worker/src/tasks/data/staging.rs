@@ -111,11 +111,9 @@ impl DataStore {
     }
 
     /// Sets aside the copy of an adoption that has been undone, if there is one. The next start is then as empty as the
-    /// first, and no loss.
-    pub(in crate::tasks) fn set_aside_undone(&self, task_dir: &Path, app: &str) -> io::Result<()> {
-        if !Adoption::is_undone(task_dir)? {
-            return Ok(());
-        }
+    /// first, and no loss. Returns a note for users.
+    pub(in crate::tasks) fn set_aside_undone(&self, task_dir: &Path, app: &str) -> io::Result<Option<String>> {
+        let Some(adoption) = Adoption::read_undone(task_dir)? else { return Ok(None) };
         let _lock = self.lock();
         let entry = DataEntry { parent: task_dir.to_owned(), app: app.to_owned() };
         let record = entry.read_record()?;
@@ -127,7 +125,7 @@ impl DataStore {
         self.users.create_data_dir(&entry.path(), app, None)?;
         let contents = record.contents.map(|contents| DataContents { has_files: false, ..contents });
         entry.write_record(&Record { contents, lineage: None, ..record })?;
-        Adoption::forget(task_dir)
+        Adoption::forget(task_dir).map(|()| adoption.describe_aftermath())
     }
 
     /// Sets a directory aside, even a `scratch` one. Returns the id of the copy, unless the directory was empty.

@@ -193,7 +193,7 @@ impl Pull<'_> {
             let advice = if self.login.is_some() {
                 "check the secret of `registry_login`"
             } else {
-                "if it is private, set `registry_login`"
+                "if it is private, set `registry_login` for its registry"
             };
             pulled = pulled.map_err(|error| Error::other(&format!("{advice}: {error}")));
         }

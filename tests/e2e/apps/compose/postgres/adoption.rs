@@ -27,7 +27,7 @@ const SHOP: &str = r#"services:
     depends_on: {db: {condition: service_healthy}}
     environment: {PGHOST: db, SALE: "create table if not exists sales (id uuid); insert into sales values (gen_random_uuid()) returning id"}
     command: sh -c 'while ${SELLS:-true}; do id=$$(psql -qAtc "$$SALE") && touch /uploads/$$id && echo $$id >> /acks/${SITE:-ulm}; sleep 0.2; done; exit 3'
-    volumes: [./uploads:/uploads, ACKS:/acks]
+    volumes: [./uploads:/uploads, "ACKS/${SITE:-ulm}:/acks"]
 volumes:
   pg:
 "#;
@@ -37,7 +37,7 @@ fn shop(engine: &Engine) -> String {
 }
 
 fn acknowledged(engine: &Engine, site: &str) -> BTreeSet<String> {
-    let acks = fs::read_to_string(engine.dir.path().join("acks").join(site)).unwrap_or_default();
+    let acks = fs::read_to_string(engine.dir.path().join("acks").join(site).join(site)).unwrap_or_default();
     acks.lines().map(str::to_owned).collect()
 }
 
@@ -175,7 +175,7 @@ fn after_a_power_cut_at_each_step_one_database_runs_with_every_row() {
     cut_power_when(&mut fleet, "stopping", &|dir| is_at(dir, "copying"));
     cut_power_when(&mut fleet, "copying", &|dir| dir.join("data/stack/volumes/pg/base").exists());
     cut_power_when(&mut fleet, "starting", &|dir| is_at(dir, "trial"));
-    let acks = fleet.engine.dir.path().join("acks/ulm");
+    let acks = fleet.engine.dir.path().join("acks/ulm/ulm");
     let before = acks.metadata().unwrap().len();
     cut_power_when(&mut fleet, "selling", &|_| acks.metadata().unwrap().len() > before + 100);
     cut_power_when(&mut fleet, "removing", &|dir| !is_at(dir, "trial"));

@@ -32,6 +32,10 @@ pub(in crate::tasks) struct Adoption {
     pub(super) data: PathBuf,
     /// The old containers as they were found, by id.
     pub(super) containers: BTreeMap<String, Original>,
+    /// Whether the trial has begun.
+    pub(super) has_run: bool,
+    /// Why the old project does not run again.
+    pub(super) problem: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -54,9 +58,20 @@ impl Adoption {
         replace_file(&task_dir.join(FILE_NAME), &serde_json::to_vec(self)?)
     }
 
-    /// Whether the task's data directory holds the copy of an adoption that has been undone.
-    pub(in crate::tasks) fn is_undone(task_dir: &Path) -> io::Result<bool> {
-        Ok(Self::read(task_dir)?.is_some_and(|adoption| adoption.stage == Stage::Undone))
+    /// Returns the adoption whose copy is in the task's data directory, if that has been undone.
+    pub(in crate::tasks) fn read_undone(task_dir: &Path) -> io::Result<Option<Self>> {
+        Ok(Self::read(task_dir)?.filter(|adoption| adoption.stage == Stage::Undone))
+    }
+
+    /// Says what an operator must know after an adoption has been undone, if anything.
+    pub(in crate::tasks) fn describe_aftermath(&self) -> Option<String> {
+        let project = &self.project;
+        let down = self.problem.as_ref().map(|problem| format!("has left project '{project}' down ({problem})"));
+        let aside = self.has_run.then(|| {
+            format!("has set aside what it wrote during the adoption, which '{project}' lacks; see `data list`")
+        });
+        let parts = Vec::from_iter(down.into_iter().chain(aside));
+        (!parts.is_empty()).then(|| parts.join(", and "))
     }
 
     pub(in crate::tasks) fn forget(task_dir: &Path) -> io::Result<()> {

@@ -12,6 +12,14 @@ use tokio::time::{Instant, sleep};
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+impl Adoption {
+    /// Names an old container that was running, and is not among `containers`.
+    fn find_missing(&self, containers: &[Container]) -> Option<&str> {
+        let is_missing = |id: &String| !containers.iter().any(|container| container.id == *id);
+        self.containers.iter().find(|(id, it)| it.was_running && is_missing(id)).map(|(_, it)| it.name.as_str())
+    }
+}
+
 impl Project {
     /// Ends any adoption, after the task's own containers are gone. If the old project must run again, returns how that
     /// has gone, for users. Fails only if it must be called again.
@@ -19,17 +27,18 @@ impl Project {
         let Some(mut adoption) = Adoption::read(&self.dir)? else { return Ok(None) };
         match adoption.stage {
             Stage::Adopted => return self.complete_adoption().await.map(|()| None).map_err(|it| Error::other(&it)),
-            // A partial copy may have filled the disk. What cannot be removed is set aside.
-            Stage::Copying => drop(clear(&adoption.data)),
+            Stage::Copying => {
+                // A partial copy may have filled the disk. What cannot be removed is set aside.
+                let _ = clear(&adoption.data);
+                // The engine finishes a stop that has begun, and ignores a start meanwhile.
+                self.other(&adoption.project).stop_containers(&|| u64::MAX, None).await?;
+            }
             Stage::Undone => return Ok(None),
             Stage::Trial | Stage::Undoing => {}
         }
         adoption.enter(Stage::Undoing, &self.dir)?;
         let mut waiting = self.other(&adoption.project).containers().await?;
-        let is_gone =
-            |(id, original): &(&String, &Original)| original.was_running && !waiting.iter().any(|it| it.id == **id);
-        let mut problem =
-            adoption.containers.iter().find(is_gone).map(|(_, it)| format!("container '{}' is gone", it.name));
+        let mut problem = adoption.find_missing(&waiting).map(|name| format!("container '{name}' is gone"));
         let mut restored: Vec<Container> = Vec::new();
         while !waiting.is_empty() {
             let is_free = |it: &Container| !waiting.iter().any(|other| it.depends_on(other.service()));
@@ -43,12 +52,16 @@ impl Project {
             }
             restored.push(container);
         }
+        let ending = if problem.is_some() { "must be started by hand" } else { "runs again" };
+        adoption.problem = problem;
         adoption.enter(Stage::Undone, &self.dir)?;
-        let project = adoption.project;
-        Ok(Some(match problem {
-            None => format!("project '{project}' runs again"),
-            Some(problem) => format!("project '{project}' must be started by hand ({problem})"),
-        }))
+        Ok(Some(format!("project '{}' {ending}", adoption.project)))
+    }
+
+    /// Whether a prune has removed containers that the way back needs.
+    pub(in crate::tasks::compose) async fn has_lost_way_back(&self) -> Result<bool, Error> {
+        let Some(adoption) = Adoption::read(&self.dir)? else { return Ok(false) };
+        Ok(adoption.find_missing(&self.other(&adoption.project).containers().await?).is_some())
     }
 
     async fn restore(&self, container: &Container, original: &Original, restored: &[Container]) -> Result<(), Error> {

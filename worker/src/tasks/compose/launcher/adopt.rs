@@ -1,55 +1,68 @@
 //! Decides the trial of an adoption.
 
 use super::{Finished, Launcher, Progress, RECONNECT_DELAY};
-use crate::tasks::compose::logs;
 use crate::tasks::compose::report::{AdoptionStep, ServiceState};
+use crate::tasks::compose::{Project, logs};
 use crate::tasks::guard::RunOutcome;
 use futures_util::FutureExt as _;
 use longshore_wire::data::DataNote;
 
+/// How long the services may take to become ready, while the old project is down.
+const TRIAL_TIMEOUT_MS: u64 = 15 * 60_000;
+
+/// How a trial has ended. Texts are for users.
+pub(super) enum TrialEnd {
+    Adopted,
+    Failed(String),
+    /// The end could not be recorded, so the trial continues.
+    Postponed(String),
+}
+
 impl Launcher<'_> {
-    /// Completes an adoption once the new project is healthy. Returns an outcome if that has failed for good. One that
-    /// recovers has not: a database may be unhealthy for a while after a power cut, and its rows are not in the original.
-    pub(super) fn judge_adoption(&mut self) -> Option<RunOutcome> {
+    /// Ends the trial once the new project is healthy, or has failed for good. One that recovers has not: a database may
+    /// be unhealthy for a while after a power cut, and its rows are not in the original.
+    pub(super) fn judge_adoption(&mut self, now: u64) {
         let mut adoption = self.adoption.borrow_mut();
-        let step = &mut adoption.as_mut().filter(|adoption| adoption.step == AdoptionStep::Trial)?.step;
+        let Some(adoption) = adoption.as_mut().filter(|adoption| adoption.step == AdoptionStep::Trial) else { return };
         let is_healthy = self.orders.borrow().is_healthy;
+        let is_ready =
+            self.progress == Progress::Done && self.up.is_ready && self.judge.states().all(ServiceState::works);
+        let unready_since = self.unready_since.take().unwrap_or(now);
+        self.unready_since = (!is_ready).then_some(unready_since);
         let mut standings = self.last_report.iter().flat_map(|report| report.services.values().chain([&report.up]));
-        let fault = standings.find(|it| it.state == ServiceState::Failed).and_then(|it| it.fault.clone());
-        let of_check = (is_healthy == Some(false)).then(|| "the flow's health check fails".to_owned());
-        if let Some(reason) = fault.map(|(_, message)| self.redact(message)).or(of_check) {
-            return Some(RunOutcome::NotStarted { reason, permanent: true });
-        }
-        let has_passed =
-            |state: ServiceState| state == ServiceState::Completed || (state.works() && is_healthy == Some(true));
-        if self.progress == Progress::Done && self.up.is_ready && self.judge.states().all(has_passed) {
-            *step = AdoptionStep::Completing;
-            let project = self.project;
-            let complete = async move {
-                let result = project.complete_adoption().await;
-                if result.is_err() {
-                    tokio::time::sleep(RECONNECT_DELAY).await;
-                }
-                Finished::Adoption(result)
-            };
-            self.actions.push(complete.boxed_local());
-        }
-        None
+        let failure = match standings.find(|it| it.state == ServiceState::Failed).and_then(|it| it.fault.clone()) {
+            Some((_, message)) => Some(self.redact(message)),
+            None if is_healthy == Some(false) => Some("the flow's health check fails".to_owned()),
+            None if now >= unready_since + TRIAL_TIMEOUT_MS => {
+                Some(format!("not ready after {} minutes", TRIAL_TIMEOUT_MS / 60_000))
+            }
+            None if is_ready
+                && (is_healthy == Some(true) || self.judge.states().all(|it| it == ServiceState::Completed)) =>
+            {
+                None
+            }
+            None => return,
+        };
+        adoption.step = AdoptionStep::Completing;
+        self.actions.push(end_trial(self.project, failure).map(Finished::Trial).boxed_local());
     }
 
-    pub(super) fn finish_adoption(&mut self, result: Result<(), String>) {
-        let Some(mut adoption) = self.adoption.take() else { return };
-        match result {
-            Ok(()) => {
+    /// Returns an outcome if the adoption must be undone.
+    pub(super) fn finish_trial(&mut self, end: TrialEnd) -> Option<RunOutcome> {
+        let mut adoption = self.adoption.take()?;
+        match end {
+            TrialEnd::Adopted => {
                 let text = format!("has adopted project '{}'", adoption.project).into();
                 self.set_data_note(Some(DataNote { text, is_loss: false }));
             }
-            Err(reason) => {
+            TrialEnd::Failed(reason) => return Some(RunOutcome::NotStarted { reason, permanent: true }),
+            TrialEnd::Postponed(reason) => {
                 logs::note(&reason);
                 adoption.step = AdoptionStep::Trial;
                 self.adoption.replace(Some(adoption));
             }
         }
+        None
     }
 
     pub(super) fn set_data_note(&mut self, note: Option<DataNote>) {
@@ -74,4 +87,16 @@ impl Launcher<'_> {
             }
         }
     }
+}
+
+/// A failing project stays if the old one cannot run again, because that is better than none.
+async fn end_trial(project: &Project, failure: Option<String>) -> TrialEnd {
+    if let Some(reason) = failure
+        && !project.has_lost_way_back().await.unwrap_or(false)
+    {
+        return TrialEnd::Failed(reason);
+    }
+    let Err(reason) = project.complete_adoption().await else { return TrialEnd::Adopted };
+    tokio::time::sleep(RECONNECT_DELAY).await;
+    TrialEnd::Postponed(reason)
 }

@@ -114,6 +114,7 @@ fn a_change_arrives_unless_the_site_has_changed_the_same_file() {
     }
     // A version without files there leaves the directory to the services.
     start(&[]).unwrap();
+    start(&[("conf/.gitkeep", "")]).unwrap();
     assert_eq!(contents(), ["2", "site", "", "2", "site"]);
     start(&[("conf/a", "3"), ("conf/b", "site")]).unwrap();
     assert_eq!(contents(), ["3", "site", "", "", "site"]);
