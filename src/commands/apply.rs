@@ -125,7 +125,8 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
             FlowStep::Update { archive, name, mut request } => {
                 request.version = request.version.or(versions.get(&archive).copied());
                 let instance = client.call(instances::UPDATE, [&name]).body(&request).await?;
-                instance.plan.iter().for_each(super::flow::plan::print_warnings);
+                let warnings = instance.plan.iter().flat_map(|it| &it.warnings);
+                warnings.filter(|it| !plan.warnings.contains(it)).for_each(|it| warn(Some(it)));
                 let since = request.expected_revision.unwrap_or_default();
                 // A change of only the owner, the window or the stored options starts no rollout.
                 let is_relevant = |rollout: &&Rollout| rollout.id > since || rollout.state.is_in_progress();

@@ -104,6 +104,10 @@ impl State {
             }
             plan.warnings.extend(after.flows.min_ready_warning(Some(earlier), instance, &plan.start));
             plan.warnings.extend(after.flows.left_behind_warning(instance, plan.from_version, plan.to_version));
+            if !plan.end.is_empty() && after.flows.adopts_project(instance, plan.from_version) {
+                let name = &instance.name;
+                plan.warnings.push(format!("where a task of '{name}' ends, a project that it has adopted stays down"));
+            }
             let staying =
                 self.flows.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());

@@ -108,7 +108,9 @@ impl Plan {
             if args.dry_run {
                 let planned = plan.report.changes.iter().filter(|change| change.name == *name).flat_map(|it| &it.plan);
                 workers.extend(planned.flat_map(|planned| planned.start.clone()));
-                plan.report.adoptions.extend(projects::preview_adoption(client, &entry, &workers).await?);
+                let is_changed = plan.report.changes.iter().any(|it| it.name == *name && it.plan.is_some());
+                let unchanged = plan.existing.iter().find(|instance| instance.instance == *name && !is_changed);
+                plan.report.adoptions.extend(projects::preview_adoption(client, &entry, &workers, unchanged).await?);
             }
         }
         let owned = live.into_values().filter(|instance| instance.owner.is_some() && instance.owner == file.name);

@@ -6,7 +6,9 @@ use super::plan::FlowEntry;
 use crate::output::{self, format_count, format_names};
 use longshore_api::Client;
 use longshore_api::apps::{self, ProjectQuery, WorkerProjects};
+use longshore_api::instances::Instance;
 use longshore_api::nodes::{self, Node, NodeQuery};
+use longshore_api::tasks::TaskState;
 use longshore_archive::template::{self, Inputs, Templates};
 use longshore_control::PlacementSpec;
 use serde::Serialize;
@@ -46,11 +48,12 @@ impl Adoption {
 }
 
 /// Asks the workers without data of the instance what they would adopt. `planned` are those that will have a task, as far
-/// as they are known.
+/// as they are known. The failed tasks of an `unchanged` instance do not start again.
 pub(super) async fn preview_adoption(
     client: &Client,
     entry: &FlowEntry<'_>,
     planned: &[String],
+    unchanged: Option<&Instance>,
 ) -> anyhow::Result<Vec<Adoption>> {
     let Some(adopt) = &entry.resolved.declared.settings.adopt else { return Ok(Vec::new()) };
     let selector = Some(entry.flow.selector.get_ref().clone()).filter(|text| !text.is_empty());
@@ -65,8 +68,11 @@ pub(super) async fn preview_adoption(
     let mut groups: BTreeMap<(Outcome, String), Vec<String>> = BTreeMap::new();
     for node in &nodes {
         let Some(reply) = replies.get(node.id.as_str()).filter(|reply| !reply.has_data) else { continue };
+        let mut tasks = unchanged.into_iter().flat_map(|instance| &instance.tasks);
+        let has_failed = tasks.any(|task| task.node == node.id && task.state == TaskState::Failed);
         let group = match (render(adopt, entry, node), &reply.error) {
             (Ok(None), _) => continue,
+            _ if has_failed => (Outcome::Unknown, "after `task restart`".to_owned()),
             (Err(error), _) => (Outcome::Unknown, error),
             (_, Some(error)) => (Outcome::Unknown, error.clone()),
             (Ok(Some(project)), None) if reply.projects.contains(&project) => (Outcome::Adopts, project),

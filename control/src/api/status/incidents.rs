@@ -40,7 +40,9 @@ fn describe(key: &IncidentKey) -> Option<Finding> {
             finding.about(Subject::Topic, name).critical()
         }
         IncidentKind::DataLost => {
-            let advice = format!("Drain the worker, and restore a backup with `longshore data load {name} NODE FILE`");
+            let advice = format!(
+                "Unless the task's note says otherwise, drain the worker, and restore a backup with `longshore data load {name} NODE FILE`"
+            );
             let headline = Headline::counted(name, "task", "started empty, without the earlier data");
             Finding::new(Kind::DataLost, headline, advice).about(Subject::Instance, name).critical()
         }

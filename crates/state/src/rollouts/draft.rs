@@ -261,11 +261,12 @@ impl Draft {
     }
 
     fn fail(&mut self) -> Result<(), Failure> {
+        let is_adopting = self.state.flows.adopts_in_rollout(&self.instance());
         self.push(Step::Fail(Track::Spec))?;
         let instance = self.instance();
         let current = instance.spec();
         match &instance.rollout {
-            Some(failed) if failed.options.auto_rollback && failed.spec() != current => {
+            Some(failed) if failed.options.auto_rollback && failed.spec() != current && !is_adopting => {
                 self.choose(current)?;
                 self.push(Step::Begin(current, Purpose::AutoRollback, None))?;
                 self.push(Step::SetOptions(UpgradeOptions { auto_rollback: false, ..failed.options }, false))

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers")]
 
+mod adopt;
 mod data;
 mod delivery;
 mod failed_jobs;

@@ -53,6 +53,7 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     assert_eq!((fleet.engine.shell(OLD_STATE), fleet.exec("db", READ)), (old, DATA.to_owned()));
     fleet.wait_task(|task| task["data_note"].to_string().contains("has set aside what it wrote"));
     assert!(fleet.cli.text(&["data", "list"]).contains("set aside"));
+    assert_applied(fleet.apply(&[], &["--dry-run"]), true, &["may adopt later (after `task restart`)"]);
 
     // What the old project writes meanwhile is in the second copy.
     fleet.exec("db", "echo later > /uploads/b");
@@ -75,6 +76,24 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     fleet.cli.text(&["data", "remove", "stack", "worker-1"]);
     assert_applied(fleet.apply(&[], &[]), true, &["the volumes of 'stack' are from before its adoption"]);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn an_adoption_names_what_the_new_project_does_without() {
+    let Some(fleet) = Fleet::start() else { return };
+    let service = "{image: 'box:1', init: true, command: sleep 900";
+    let volumes = "['./certs:/certs:ro', './conf:/conf:ro', './acme.json:/acme.json:ro']";
+    let project = format!("services:\n  db: {service}, volumes: {volumes}}}\n");
+    fleet.write("by-hand/stack", &[("certs/key", "secret\n"), ("conf/site", "ulm\n")]);
+    fleet.start_by_hand(&format!("{project}  tool: {service}}}\n"));
+
+    let files = [ADOPT, ("compose.yaml", &project), ("certs/.gitkeep", ""), ("conf/a", ""), ("acme.json", "test\n")];
+    let omitted = ["'stack' without its service 'tool', '/", "/by-hand/stack/acme.json' and 1 more"];
+    assert_applied(fleet.apply(&files, &[]), true, &omitted);
+    assert!(fleet.cli.text(&["task", "logs", "stack-2"]).contains("/by-hand/stack/conf/site"));
+    assert_eq!(fleet.exec("db", "cat /certs/key /acme.json"), "secret\ntest");
+    assert_applied(fleet.apply(&[("certs/README", "")], &[]), true, &["keeps 'binds/certs' in its data directory"]);
+    fleet.stop();
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //! never starts them beside the new ones. The old volumes and directories are only read. Errors are messages for users.
 
 mod copy;
+mod omissions;
 mod record;
 mod undo;
 
@@ -95,9 +96,14 @@ impl Project {
             data: data.clone(),
             containers: Default::default(),
             has_run: false,
+            omitted: None,
             problem: None,
         };
         let mut adoption = earlier.unwrap_or_else(first);
+        // A second attempt finds the old containers stopped.
+        if adoption.containers.is_empty() {
+            adoption.omitted = omissions::describe(&old, new, &copies, &plan.launch.dir.join(self.project_dir()));
+        }
         report(AdoptionStep::Stopping);
         let starts = self.retire(&mut adoption, &new.model).await?;
         for (path, source) in &copies {
@@ -135,6 +141,13 @@ impl Project {
             }
         }
         Ok(start_times(&old.containers().await?))
+    }
+
+    /// Returns the task's note on an adoption that is about to be completed. Blocks.
+    pub(super) fn describe_adoption(&self) -> Option<String> {
+        let Adoption { project, omitted, .. } = Adoption::read(&self.dir).ok()??;
+        let omitted = omitted.map(|omitted| format!(" without its {omitted}; see `task logs`"));
+        Some(format!("has adopted project '{project}'{}", omitted.unwrap_or_default()))
     }
 
     /// Ends a trial that the new project has passed. Only a failure to record that is an error.

@@ -171,7 +171,7 @@ impl HandRun {
         self.volumes.iter().filter(|volume| volume.hand_run_project() == Some(&self.name))
     }
 
-    fn working_dir(&self) -> Option<&Path> {
+    pub(super) fn working_dir(&self) -> Option<&Path> {
         self.containers.iter().find_map(|container| container.label(WORKING_DIR_LABEL)).map(Path::new)
     }
 

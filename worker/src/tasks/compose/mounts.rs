@@ -12,7 +12,7 @@ use super::content::{Content, Method};
 use super::data_record::DataRecord;
 use super::images::Images;
 use super::model::{Model, Mount, Resource, Text};
-use super::seeds::{Seeds, Writer, name_paths};
+use super::seeds::{Seeds, Writer, is_vacant, name_paths};
 use super::volumes::{VOLUMES_DIR, Volumes};
 use crate::budget::list_dir;
 use crate::tasks::engine::{WORKER_LABEL, short_hash, worker_id};
@@ -131,17 +131,24 @@ impl Mounts {
         path.strip_prefix(self.data.join(BINDS_DIR)).ok()
     }
 
-    /// Names the volumes in the data directory that have files, but are not mounted. Blocks.
+    /// Names the volumes and binds in the data directory that have files, but are not mounted. Blocks.
     pub(super) fn describe_left_behind(&self) -> Option<String> {
-        let anonymous = list_dir(&self.data.join(ANONYMOUS_DIR)).flat_map(|service| list_dir(&service));
-        let with_files =
-            list_dir(&self.data.join(VOLUMES_DIR)).chain(anonymous).filter(|dir| list_dir(dir).next().is_some());
-        let left: BTreeSet<PathBuf> =
-            with_files.filter_map(|dir| Some(dir.strip_prefix(&self.data).ok()?.to_owned())).collect();
-        let left = left
-            .iter()
-            .filter(|dir| !self.sources.iter().any(|source| source.starts_with(dir) || dir.starts_with(source)));
-        name_paths(left.map(PathBuf::as_path))
+        let mut unchecked = Vec::from([VOLUMES_DIR, ANONYMOUS_DIR, BINDS_DIR].map(PathBuf::from));
+        let mut left = BTreeSet::new();
+        while let Some(dir) = unchecked.pop() {
+            for path in list_dir(&self.data.join(dir)) {
+                let relative = path.strip_prefix(&self.data).ok()?.to_owned();
+                if self.sources.iter().any(|source| relative.starts_with(source)) {
+                    continue;
+                }
+                if self.sources.iter().any(|source| source.starts_with(&relative)) {
+                    unchecked.push(relative);
+                } else if path.is_file() || list_dir(&path).next().is_some() {
+                    left.insert(relative);
+                }
+            }
+        }
+        name_paths(left.iter().map(PathBuf::as_path))
             .map(|paths| format!("keeps {paths} in its data directory, which it no longer mounts"))
     }
 
@@ -213,7 +220,7 @@ impl Mounts {
         if let Ok(relative) = source.strip_prefix(&self.app) {
             reject_links(&self.app, relative)?;
             // A reader of a writable directory must see what was written.
-            if !source.exists() || self.seeds.binds.keys().any(|dir| relative.starts_with(dir)) {
+            if is_vacant(source) || self.seeds.binds.keys().any(|dir| relative.starts_with(dir)) {
                 let copy = Path::new(BINDS_DIR).join(relative).components().collect::<PathBuf>();
                 self.sources.push(copy.clone());
                 return Ok(self.data.join(copy));

@@ -3,6 +3,7 @@
 
 use super::data_record::{DataRecord, temp_file};
 use super::mounts::{BINDS_DIR, create_dirs};
+use crate::budget::list_dir;
 use longshore_archive::layout::is_empty_marker;
 use longshore_archive::{Hashing, Limits, compose, parse_manifest};
 use longshore_wire::Digest;
@@ -186,8 +187,7 @@ impl Seeds {
 
     /// Whether versions change this path. One that has no files in a bind leaves that to the services.
     fn is_tracked(&self, path: &Path) -> bool {
-        let is_content = |(file, _): (&PathBuf, _)| !PLACEHOLDERS.iter().any(|name| file.ends_with(name));
-        self.bind_of(path).is_some_and(|(bind, _)| self.files_in(bind).any(is_content))
+        self.bind_of(path).is_some_and(|(bind, _)| self.files_in(bind).any(|(file, _)| !is_placeholder(file)))
     }
 
     /// Returns the innermost bind that contains a path.
@@ -255,6 +255,15 @@ impl Seeds {
         set_mode(copy, if file.size == 0 && self.binds.contains_key(path) { 0o600 } else { 0o644 }, file)?;
         self.writer_of(path).grant(copy)
     }
+}
+
+/// Whether the app has nothing at a path, or only a directory for the site's files.
+pub(super) fn is_vacant(path: &Path) -> bool {
+    !path.exists() || (path.is_dir() && list_dir(path).all(|file| is_placeholder(&file)))
+}
+
+fn is_placeholder(file: &Path) -> bool {
+    PLACEHOLDERS.iter().any(|name| file.ends_with(name))
 }
 
 fn is_seeded(record: &DataRecord, path: &Path) -> bool {

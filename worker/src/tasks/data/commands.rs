@@ -9,6 +9,11 @@ use longshore_wire::{Code, Failure, Labels};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a reply waits for the disk space to be freed. That continues afterwards, and the cluster must learn of the
+/// removal before its request times out.
+const TRASH_WAIT: Duration = Duration::from_secs(5);
 
 impl Supervisor {
     /// Executes an operator's data request, and returns the copies that it listed, deleted or restored.
@@ -25,16 +30,20 @@ impl Supervisor {
             Ok(()) => {}
         }
         let context = Arc::clone(&self.context);
-        let work = move || {
-            let deleted = match request {
-                DataRequest::List => return context.data.list().map_err(io_failure),
-                DataRequest::Restore { filter, revision } => return context.data.restore(&filter, revision),
-                DataRequest::Remove(filter) => context.data.remove(&filter)?,
-                DataRequest::Apply(_) => Vec::new(),
-            };
-            janitor::empty_trash(&context.data_dir).map(|()| deleted).map_err(io_failure)
+        let deletes = matches!(request, DataRequest::Remove(_) | DataRequest::Apply(_));
+        let work = move || match request {
+            DataRequest::List => context.data.list().map_err(io_failure),
+            DataRequest::Restore { filter, revision } => context.data.restore(&filter, revision),
+            DataRequest::Remove(filter) => context.data.remove(&filter),
+            DataRequest::Apply(_) => Ok(Vec::new()),
         };
-        blocking(move || Ok(work())).await.map_err(io_failure)?
+        let copies = blocking(move || Ok(work())).await.map_err(io_failure)??;
+        if deletes {
+            let context = Arc::clone(&self.context);
+            let emptied = blocking(move || janitor::empty_trash(&context.data_dir));
+            tokio::time::timeout(TRASH_WAIT, emptied).await.unwrap_or(Ok(())).map_err(io_failure)?;
+        }
+        Ok(copies)
     }
 }
 

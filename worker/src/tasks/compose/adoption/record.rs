@@ -34,6 +34,8 @@ pub(in crate::tasks) struct Adoption {
     pub(super) containers: BTreeMap<String, Original>,
     /// Whether the trial has begun.
     pub(super) has_run: bool,
+    /// What of the old project has no equal in the new one.
+    pub(super) omitted: Option<String>,
     /// Why the old project does not run again.
     pub(super) problem: Option<String>,
 }

@@ -52,7 +52,11 @@ impl Project {
             }
             restored.push(container);
         }
-        let ending = if problem.is_some() { "must be started by hand" } else { "runs again" };
+        let ending = match problem {
+            Some(_) => "must be started by hand",
+            None if adoption.containers.values().any(|it| it.was_running) => "runs again",
+            None => "is stopped, as before",
+        };
         adoption.problem = problem;
         adoption.enter(Stage::Undone, &self.dir)?;
         Ok(Some(format!("project '{}' {ending}", adoption.project)))

@@ -12,7 +12,7 @@ const TRIAL_TIMEOUT_MS: u64 = 15 * 60_000;
 
 /// How a trial has ended. Texts are for users.
 pub(super) enum TrialEnd {
-    Adopted,
+    Adopted(Option<String>),
     Failed(String),
     /// The end could not be recorded, so the trial continues.
     Postponed(String),
@@ -51,9 +51,8 @@ impl Launcher<'_> {
     pub(super) fn finish_trial(&mut self, end: TrialEnd) -> Option<RunOutcome> {
         let mut adoption = self.adoption.take()?;
         match end {
-            TrialEnd::Adopted => {
-                let text = format!("has adopted project '{}'", adoption.project).into();
-                self.set_data_note(Some(DataNote { text, is_loss: false }));
+            TrialEnd::Adopted(note) => {
+                self.set_data_note(note.map(|text| DataNote { text: text.into(), is_loss: false }));
             }
             TrialEnd::Failed(reason) => return Some(RunOutcome::NotStarted { reason, permanent: true }),
             TrialEnd::Postponed(reason) => {
@@ -96,7 +95,8 @@ async fn end_trial(project: &Project, failure: Option<String>) -> TrialEnd {
     {
         return TrialEnd::Failed(reason);
     }
-    let Err(reason) = project.complete_adoption().await else { return TrialEnd::Adopted };
+    let note = project.describe_adoption();
+    let Err(reason) = project.complete_adoption().await else { return TrialEnd::Adopted(note) };
     tokio::time::sleep(RECONNECT_DELAY).await;
     TrialEnd::Postponed(reason)
 }
