@@ -126,7 +126,7 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
                 request.version = request.version.or(versions.get(&archive).copied());
                 let instance = client.call(instances::UPDATE, [&name]).body(&request).await?;
                 let warnings = instance.plan.iter().flat_map(|it| &it.warnings);
-                warnings.filter(|it| !plan.warnings.contains(it)).for_each(|it| warn(Some(it)));
+                warnings.filter(|it| !plan.report.warns_of(it)).for_each(|it| warn(Some(it)));
                 let since = request.expected_revision.unwrap_or_default();
                 // A change of only the owner, the window or the stored options starts no rollout.
                 let is_relevant = |rollout: &&Rollout| rollout.id > since || rollout.state.is_in_progress();

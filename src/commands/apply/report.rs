@@ -55,6 +55,10 @@ pub(super) struct WaitingRollout {
 }
 
 impl Report {
+    pub(super) fn warns_of(&self, warning: &String) -> bool {
+        self.changes.iter().flat_map(|change| &change.plan).any(|plan| plan.warnings.contains(warning))
+    }
+
     /// Prints each change with its fields and its effect on tasks, then the totals.
     pub(super) fn print(&self) -> anyhow::Result<()> {
         for Change { action, kind, name, fields, plan, gates } in &self.changes {

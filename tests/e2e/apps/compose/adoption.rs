@@ -93,7 +93,7 @@ fn an_adoption_names_what_the_new_project_does_without() {
     assert!(fleet.cli.text(&["task", "logs", "stack-2"]).contains("/by-hand/stack/conf/site"));
     assert_eq!(fleet.exec("db", "cat /certs/key /acme.json"), "secret\ntest");
     assert_applied(fleet.apply(&[("certs/README", "")], &[]), true, &["keeps 'binds/certs' in its data directory"]);
-    fleet.stop();
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
 
 #[test]
