@@ -121,7 +121,7 @@ test-shops:
 test-database:
     cargo test --workspace --locked --test e2e cli::guides::database:: -- --ignored
 
-# Takes PostgreSQL in a Compose project through changes, an outage and a replaced machine. Requires root and PostgreSQL.
+# Takes PostgreSQL in a Compose project through its adoption, changes, outages and a replaced machine. Requires root and PostgreSQL.
 test-compose-shops:
     cargo test --workspace --locked --test e2e apps::compose::postgres:: -- --ignored --nocapture
 
@@ -151,7 +151,7 @@ test-monitoring:
 test-podman prefix:
     LONGSHORE_TEST_PODMAN={{prefix}} cargo test --workspace --locked --test e2e -- apps::docker:: apps::compose:: --skip oracle:: --skip power_cut
 
-# Compares a Compose project's start, change and idle cost with plain Compose. Requires root.
+# Compares a Compose project's start, change, idle cost and adoption with doing the same by hand. Requires root.
 bench-compose:
     cargo test --release --workspace --locked --test e2e apps::compose::benchmark:: -- --ignored --nocapture --test-threads 1
 

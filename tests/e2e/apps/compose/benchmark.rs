@@ -136,7 +136,11 @@ fn a_large_volume_is_adopted_about_as_fast_as_it_is_copied() {
         fleet.engine.shell(line);
         start.elapsed()
     };
+    // Both copies must find the same page cache.
+    let warm = || fleet.engine.shell(&format!("find {volume} -type f -exec cat {{}} + >/dev/null"));
+    warm();
     let (copied, synced) = (timed(&format!("cp -a {volume} copy")), timed("sync -f copy"));
+    warm();
 
     let worker = fleet.worker.pid().to_string();
     let memory = || family(&worker).iter().filter_map(try_memory_kib).sum::<u64>();
@@ -145,11 +149,13 @@ fn a_large_volume_is_adopted_about_as_fast_as_it_is_copied() {
     assert!(fleet.apply(&[app, ("compose.yaml", project)], &["--detach"]).0);
     let task = fleet.wait_task(|_| true)["task"].as_str().unwrap().to_owned();
     let record = fleet.single.dir.path().join("worker-1/tasks").join(task).join("adoption.json");
-    let (mut stopped_at, mut peak) = (None, 0);
+    let (mut stopped_at, mut peak, mut polls) = (None, 0, 0);
     while !fs::read_to_string(&record).is_ok_and(|record| record.contains("trial")) {
         if record.exists() {
             stopped_at.get_or_insert_with(Instant::now);
-            peak = peak.max(memory());
+            // Reading the memory takes CPU from the copy.
+            peak = peak.max(if polls % 10 == 0 { memory() } else { 0 });
+            polls += 1;
         }
         std::thread::sleep(Duration::from_millis(50));
     }
