@@ -108,11 +108,6 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         registry_logins,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
-    let restart = match restart {
-        RestartPolicy::Always => api::RestartPolicy::Always,
-        RestartPolicy::OnFailure => api::RestartPolicy::OnFailure,
-        RestartPolicy::Never => api::RestartPolicy::Never,
-    };
     let ready = match ready {
         Ready::After(millis) => api::ReadyWhen::After(millis),
         Ready::Socket => api::ReadyWhen::Socket,
@@ -126,7 +121,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         registry_logins,
         entry,
         args,
-        restart,
+        restart: restart_policy(restart),
         limits: api::TaskLimits { memory, cpu, open_files },
         reserve: reservation(reserve),
         ready,
@@ -155,6 +150,14 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         watch_digest: watch_digest.map(|digest| digest.to_string()),
         serves: serves.into_iter().map(|(name, port)| (name, describe_served_port(port))).collect(),
         uses: uses.into_iter().map(|(name, upstream)| (name, describe_upstream(upstream))).collect(),
+    }
+}
+
+const fn restart_policy(policy: RestartPolicy) -> api::RestartPolicy {
+    match policy {
+        RestartPolicy::Always => api::RestartPolicy::Always,
+        RestartPolicy::OnFailure => api::RestartPolicy::OnFailure,
+        RestartPolicy::Never => api::RestartPolicy::Never,
     }
 }
 
