@@ -12,8 +12,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use tempfile::TempDir;
 
-/// These flags restrict Chromium to loopback addresses.
-const CHROMIUM_FLAGS: [&str; 9] = [
+/// Most of these restrict Chromium to loopback addresses.
+const CHROMIUM_FLAGS: [&str; 10] = [
     "--headless",
     "--disable-gpu",
     "--disable-quic",
@@ -23,6 +23,8 @@ const CHROMIUM_FLAGS: [&str; 9] = [
     "--disable-component-update",
     "--disable-sync",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*",
+    // The toolbar is made of web pages, which cost twice the CPU of the rest of a start.
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,InitialWebUI,WebUIReloadButton,PreloadTopChromeWebUI",
 ];
 
 /// A headless Chromium session. The browser and its driver are killed when this is dropped.
