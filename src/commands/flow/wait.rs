@@ -219,10 +219,11 @@ fn awaits_next_run(task: &Task) -> bool {
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
 }
 
-/// A task that has a process again may have overcome its failures.
+/// A task that has a process again may have overcome its failures. One that is still stopping may have yet to say why.
 pub(super) fn has_failed(task: &Task) -> bool {
     let has_process = matches!(task.state, TaskState::Starting | TaskState::Running | TaskState::Paused);
-    task.assigned && !has_process && legacy::verdict(task) == Verdict::Failed
+    let awaits_reason = task.state == TaskState::Stopping && task.reason.is_none();
+    task.assigned && !has_process && !awaits_reason && legacy::verdict(task) == Verdict::Failed
 }
 
 /// Returns an error that describes the first failed task, if any task has failed.
@@ -270,7 +271,9 @@ mod tests {
         assert_eq!(outcome(instance(InstanceState::Stopped, &[Failed])), Some(true));
         let mut job = instance(InstanceState::Running, &[TaskState::Pending]);
         job.tasks[0].change = Some(TaskChange { phase: ChangePhase::PrepareFailed, ..TaskChange::default() });
-        assert_eq!(outcome(job), Some(false));
+        assert_eq!(outcome(job.clone()), Some(false));
+        job.tasks[0].state = Stopping;
+        assert_eq!(outcome(job), None);
         let reason = Some("no worker fits".to_owned());
         assert_eq!(outcome(Instance { reason, ..instance(InstanceState::Running, &[]) }), None);
     }
