@@ -1,6 +1,6 @@
 //! The last part of a run: the faults end, and the sites must converge. This takes two phases.
 //!
-//! 1. Every site reconnects, and the operator does nothing. Every rollout must end or await promotion.
+//! 1. Every site reconnects, every instance is resumed, and the operator does nothing. Every rollout must end or await promotion.
 //!    Each task must then run its desired version with the newest secrets, or the cluster must show why it does not.
 //! 2. The operator repairs what only an operator can, and every site must run the newest version that works there:
 //!    - A right value is put for each secret entry, if any value is wrong, missing or outdated.
@@ -20,7 +20,8 @@ use super::site::{Host, Site};
 use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
-    Batch, Canary, Command, Instance, Rollout, RolloutGates, RolloutState, Task, Update, UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutGates, RolloutState, Task, Update,
+    UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
@@ -52,6 +53,9 @@ pub(super) fn check(operator: &mut Operator) {
     for site in 0..SITES {
         operator.world.connect(site);
         operator.set_state(site, DesiredNodeState::Ready);
+    }
+    for instance in operator.instances.clone() {
+        operator.set_instance(instance, DesiredInstanceState::Running);
     }
     if operator.world.state().flows().instance(TILL).unwrap().adopt_after.is_some() {
         operator.world.run_for(DEADLINE_MS);

@@ -3,15 +3,16 @@
 use super::agenda::Event;
 use super::app::{APP, Contents, LEDGER, REPORT, SITE_LABEL, SecretValue};
 use super::cluster::Cluster;
+use super::random::Random;
 use super::site::{Host, Site};
 use super::world::{RESTART_MS, World};
 use longshore_state::{
-    Batch, Canary, Command, Distribution, InstanceSpec, Reply, Rollout, RolloutDefaults, RolloutGates, Sealed,
-    SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, DesiredInstanceState, Distribution, InstanceSpec, Reply, Rollout, RolloutDefaults,
+    RolloutGates, Sealed, SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::Labels;
 use longshore_wire::data::DataPolicy;
-use longshore_wire::deployment::Window;
+use longshore_wire::deployment::{LOCAL_TIME_ZONE, Window};
 use longshore_wire::task::{DesiredNodeState, TaskState};
 use std::collections::BTreeSet;
 
@@ -134,6 +135,11 @@ impl<'a> Operator<'a> {
         assert!(self.send(Command::SetDesiredState { nodes, desired, grace_ms: None }));
     }
 
+    /// Pauses or resumes an instance.
+    pub(super) fn set_instance(&mut self, instance: &str, desired: DesiredInstanceState) {
+        assert!(self.send(Command::SetInstance { instance: instance.to_owned(), desired }));
+    }
+
     /// Replaces a site's machine, and loads the old one's data onto it.
     pub(super) fn replace_machine(&mut self, site: usize) {
         let world = &mut *self.world;
@@ -200,7 +206,7 @@ impl<'a> Operator<'a> {
             flow: instance.to_owned(),
             on: if instance == LEDGER { Distribution::One } else { Distribution::All },
             rollout_defaults,
-            window: (instance != LEDGER && self.world.random.one_in(3)).then(window),
+            window: (instance != LEDGER && self.world.random.one_in(3)).then(|| window(&mut self.world.random)),
             ..InstanceSpec::default()
         };
         assert!(self.send(Command::StartInstance(spec)));
@@ -290,7 +296,8 @@ pub(super) fn secret_name(name: &str, site: Option<usize>) -> SecretName {
     SecretName { app: APP.to_owned(), name: name.to_owned(), selector }
 }
 
-/// Returns a maintenance window that is open for the first 35 s of every other minute.
-pub(super) fn window() -> Window {
-    Window { cron: "*/2 * * * *".to_owned(), length_ms: 35_000, time_zone: "UTC".to_owned() }
+/// Returns a maintenance window that is open for the first 35 s of every other minute, in UTC or in each site's zone.
+pub(super) fn window(random: &mut Random) -> Window {
+    let time_zone = random.pick(&["UTC", LOCAL_TIME_ZONE]).to_owned();
+    Window { cron: "*/2 * * * *".to_owned(), length_ms: 35_000, time_zone }
 }

@@ -9,7 +9,8 @@ use super::operator::{DEADLINE_MS, Earlier, Operator, Value, secret_name, window
 use super::site::Site;
 use super::world::World;
 use longshore_state::{
-    Canary, Command, RolloutGates, RolloutState, SecretName, Update, UpgradeTarget, WhenLost, WindowChange,
+    Canary, Command, DesiredInstanceState, RolloutGates, RolloutState, SecretName, Update, UpgradeTarget, WhenLost,
+    WindowChange,
 };
 use longshore_wire::level::{CURRENT, SAFE_CHANGES};
 use longshore_wire::task::{DesiredNodeState, RestartPolicy};
@@ -42,10 +43,10 @@ fn raise_level(operator: &mut Operator) {
     }
 }
 
-/// Drains a worker or makes it ready, replaces a machine, or saves or restores a snapshot.
+/// Drains a worker or makes it ready, pauses or resumes an instance, replaces a machine, or saves or restores a snapshot.
 fn maintain(operator: &mut Operator) {
     let site = operator.world.random.index(SITES);
-    match operator.world.random.below(8) {
+    match operator.world.random.below(11) {
         0..=3 => {
             operator.set_state(site, DesiredNodeState::Drained);
             if !operator.world.random.one_in(3) {
@@ -55,7 +56,15 @@ fn maintain(operator: &mut Operator) {
         }
         4 => operator.replace_machine(site),
         5 => operator.save_snapshot(),
-        _ => operator.restore(),
+        6 | 7 => operator.restore(),
+        _ => {
+            let instance = operator.world.random.pick(&operator.instances);
+            operator.set_instance(instance, DesiredInstanceState::Paused);
+            if !operator.world.random.one_in(3) {
+                operator.world.run_for(2 * DEADLINE_MS);
+                operator.set_instance(instance, DesiredInstanceState::Running);
+            }
+        }
     }
     raise_level(operator);
 }
@@ -196,7 +205,7 @@ fn update(operator: &mut Operator, instance: &str) {
         .is_some_and(|last| last.state != RolloutState::Complete);
     let random = &mut operator.world.random;
     match random.below(7) {
-        0 => update.window = Some(WindowChange::Set(window())),
+        0 => update.window = Some(WindowChange::Set(window(random))),
         1 => update.window = Some(WindowChange::Remove),
         2 | 3 => {
             update.selector = Some(random.pick(&["", "role=worker", PRINTER_LABEL]).to_owned());
@@ -218,11 +227,12 @@ fn update(operator: &mut Operator, instance: &str) {
     operator.roll_out(Command::Update(Box::new(update)));
 }
 
-/// Causes one random fault: a lost or restored connection, a worker restart, a reboot, a lost archive or a new leader.
+/// Causes one random fault: a lost or restored connection, a worker restart, a reboot, a lost archive, a new leader,
+/// or an outage of the whole fleet.
 fn inject_fault(world: &mut World) {
     let site = world.random.index(SITES);
     let was_online = world.sites[site].is_online();
-    match world.random.below(10) {
+    match world.random.below(12) {
         0..=4 if was_online => {
             world.trace(format_args!("fault: site {site} is cut off"));
             world.disconnect(site);
@@ -245,10 +255,28 @@ fn inject_fault(world: &mut World) {
             world.sites[site].lose_archive(archive_digest(number));
             world.run_supervisor(site);
         }
+        9 | 10 => cut_off_fleet(world),
         _ => {
             world.trace(format_args!("fault: a new leader starts from a snapshot"));
             world.cluster.change_leader();
             world.wake(Event::Leader);
         }
+    }
+}
+
+/// Cuts the line of the control nodes for a while. The sites then return one by one.
+fn cut_off_fleet(world: &mut World) {
+    world.trace(format_args!("fault: all sites are cut off"));
+    let first = world.random.index(SITES);
+    let online =
+        Vec::from_iter((first..first + SITES).map(|site| site % SITES).filter(|it| world.sites[*it].is_online()));
+    online.iter().for_each(|site| world.disconnect(*site));
+    let outage_ms = world.random.pick(&PAUSES_MS);
+    world.run_for(outage_ms);
+    for site in online {
+        world.trace(format_args!("site {site} reconnects"));
+        world.connect(site);
+        let delay_ms = world.random.below(2000);
+        world.run_for(delay_ms);
     }
 }

@@ -46,6 +46,8 @@ pub(super) struct Host {
     /// The boot clock in milliseconds, which restarts at each reboot.
     pub(super) now: u64,
     pub(super) unix_ms: u64,
+    /// The machine's own time zone, if it has one.
+    pub(super) time_zone: Option<&'static str>,
     /// Since when the worker has had no session, by the boot clock.
     pub(super) offline_since: Option<u64>,
     /// The labels that the worker has received.
@@ -111,6 +113,8 @@ impl Site {
             crashes_left: 5,
             now: 0,
             unix_ms: START_UNIX_MS,
+            // Kathmandu is an odd number of minutes ahead, so its local window is open while that of UTC is closed.
+            time_zone: random.pick(&[Some("Europe/Berlin"), Some("Asia/Kathmandu"), None]),
             offline_since: None,
             labels: Arc::default(),
             archives: BTreeSet::new(),

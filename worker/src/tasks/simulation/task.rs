@@ -7,7 +7,7 @@ use crate::tasks::lineage::Lineage;
 use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
 use longshore_archive::window;
 use longshore_wire::data::DataPolicy;
-use longshore_wire::deployment::{Deployment, MIN_READY_TIME_MS};
+use longshore_wire::deployment::{Deployment, LOCAL_TIME_ZONE, MIN_READY_TIME_MS};
 use longshore_wire::task::TaskSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -59,8 +59,10 @@ pub(super) struct Process {
     /// The specification that the process was started with.
     pub(super) spec: TaskSpec,
     pub(super) behavior: Behavior,
-    /// When the process started, in boot-clock milliseconds.
+    /// When the process started, in boot-clock milliseconds. A pause moves this forward.
     pub(super) started_at: u64,
+    /// Set while the process is paused: the time up to which `started_at` accounts for the pause.
+    paused_at: Option<u64>,
     /// The process's rendered template.
     rendered: Option<String>,
     /// What the worker has last requested of the guard.
@@ -95,7 +97,14 @@ impl Process {
     }
 
     pub(super) fn crashes_machine(&self, now: u64) -> bool {
-        self.behavior == Behavior::CrashesMachine && now >= self.started_at + CRASH_AFTER_MS
+        self.behavior == Behavior::CrashesMachine && self.paused_at.is_none() && now >= self.started_at + CRASH_AFTER_MS
+    }
+
+    /// Keeps a paused process from aging.
+    fn skip_pause(&mut self, now: u64) {
+        if let Some(paused_at) = &mut self.paused_at {
+            self.started_at += now - std::mem::replace(paused_at, now);
+        }
     }
 
     /// Returns when the process exits, and its exit code.
@@ -162,6 +171,7 @@ impl Task {
     /// Takes every step that is possible now. Returns [`Action::Remove`] if the task has ended.
     pub(super) fn advance(&mut self, host: &Host, app: &App, data: &mut Data) -> Option<Action> {
         let now = host.now;
+        self.process.iter_mut().for_each(|process| process.skip_pause(now));
         self.observe(host);
         self.check_health(host);
         self.reap_process(host, data);
@@ -202,8 +212,11 @@ impl Task {
         let machine = self.machine.deadline(now).map(|deadline| deadline.max(earliest));
         let job = self.jobs.values().map(|(ends_at, _)| *ends_at).min();
         let process = self.process.as_ref().and_then(|process| {
-            let ready_at = Some(process.started_at + STARTUP_MS);
             let signal_at = process.desired.deadlines().map(|deadlines| deadlines.term);
+            if process.paused_at.is_some() {
+                return signal_at;
+            }
+            let ready_at = Some(process.started_at + STARTUP_MS);
             let fails_at = match process.behavior {
                 Behavior::Hangs => Some(process.started_at + HANG_AFTER_MS),
                 Behavior::CrashesMachine => Some(process.started_at + CRASH_AFTER_MS),
@@ -218,7 +231,13 @@ impl Task {
     /// Passes the simulated worker's current state to the task's state machine.
     fn observe(&mut self, host: &Host) {
         let &Host { offline_since, unix_ms, .. } = host;
-        let window = self.machine.window().map(|window| window::state(window, unix_ms));
+        let window = self.machine.window().map(|window| {
+            let mut window = window.clone();
+            if window.time_zone == LOCAL_TIME_ZONE {
+                window.time_zone = host.time_zone.unwrap_or("UTC").to_owned();
+            }
+            window::state(&window, unix_ms)
+        });
         self.machine.observe(Environment {
             archives: &host.archives,
             offline_since,
@@ -302,8 +321,16 @@ impl Task {
         self.machine.run_mut().unwrap().record_guard_status(None, now);
         self.transitions
             .push_back(Transition::Started(Box::new(spec.clone()), data.last_version.replace(spec.version)));
-        self.process =
-            Some(Process { spec, behavior, started_at: now, rendered, desired, exits_at: None, cause: None });
+        self.process = Some(Process {
+            spec,
+            behavior,
+            started_at: now,
+            paused_at: None,
+            rendered,
+            desired,
+            exits_at: None,
+            cause: None,
+        });
     }
 
     /// Starts the preparations that the machine asks for, and cancels all others. A job reads its inputs at its start.
@@ -333,7 +360,9 @@ impl Task {
         }
         let Some((process, run)) = self.process.as_mut().zip(self.machine.run_mut()) else { return };
         process.desired = desired;
-        let Some(deadlines) = desired.deadlines().filter(|deadlines| deadlines.term <= now) else { return };
+        let due = desired.deadlines().filter(|deadlines| deadlines.term <= now);
+        process.paused_at = (desired.paused && due.is_none()).then_some(now);
+        let Some(deadlines) = due else { return };
         if process.exits_at.is_none() {
             process.exits_at = Some(deadlines.kill.min(now + host.stop_ms));
             if desired.stop.is_none() {
