@@ -102,7 +102,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-zones", &[]),
 ];
 
-/// Each crate's source directory and its top-level modules, from the highest layer to the lowest. A file may import its
+/// Each layered source directory and its top-level modules, from the highest layer to the lowest. A file may import its
 /// own top-level module and those listed after it, which rules out import cycles between them. Tests are exempt.
 const MODULE_LAYERS: &[(&str, &str)] = &[
     (
@@ -123,6 +123,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
         "worker/src",
         "lib worker link handlers tasks services download socket status users fence data_dir descriptors budget reserve log_index uplink_addresses background options error",
     ),
+    ("worker/src/tasks", "supervisor machine setup data guard runtimes archives logs process"),
 ];
 /// Modules that only one other module may import, as (source directory, top-level module, permitted importer).
 const IMPORTED_ONLY_BY: &[(&str, &str, &str)] = &[("control/src", "leader", "node")];
@@ -177,11 +178,12 @@ fn modules_import_only_lower_layers() {
     let mut violations = Vec::new();
     for (dir, modules) in MODULE_LAYERS {
         let source_dir = root().join(dir);
+        let prefix = format!("crate{}::", dir.rsplit("src").next().unwrap_or_default().replace('/', "::"));
         let layer_of = |module: &str| modules.split(' ').position(|known| known == module);
         for file in sources(&source_dir) {
             let module_path = file.strip_prefix(&source_dir).expect("the file is in the directory").with_extension("");
             let names: Vec<String> = module_path.iter().map(|name| name.to_string_lossy().into_owned()).collect();
-            if names.iter().any(|name| name == "tests" || name == "testing") {
+            if names.iter().any(|name| ["tests", "testing", "simulation"].contains(&name.as_str())) {
                 continue;
             }
             let module = &names[0];
@@ -189,13 +191,14 @@ fn modules_import_only_lower_layers() {
                 violations.push(format!("{dir}/{module} is missing from MODULE_LAYERS"));
                 continue;
             };
-            for import in imports(&std::fs::read_to_string(&file).expect("a source file is readable")) {
+            let text = std::fs::read_to_string(&file).expect("a source file is readable");
+            for import in imports(&text.replace(&"super::".repeat(names.len()), &prefix), &prefix) {
                 let is_below = layer_of(&import).is_some_and(|layer| layer > own_layer);
                 let is_reserved = IMPORTED_ONLY_BY
                     .iter()
                     .any(|(rule_dir, target, importer)| rule_dir == dir && *target == import && importer != module);
                 if import != *module && (!is_below || is_reserved) {
-                    violations.push(format!("{dir}/{}.rs imports crate::{import}", module_path.display()));
+                    violations.push(format!("{dir}/{}.rs imports {prefix}{import}", module_path.display()));
                 }
             }
         }
@@ -203,12 +206,12 @@ fn modules_import_only_lower_layers() {
     assert!(violations.is_empty(), "a file may import only its own top-level module and lower ones: {violations:#?}");
 }
 
-/// Returns the top-level modules that a source file references: the names after `crate::`, up to the first
+/// Returns the top-level modules that a source file references: the names after `prefix`, up to the first
 /// `#[cfg(test)]`. Grouped imports (`crate::{a, b}`) are not parsed, so write one `use` per module.
-fn imports(text: &str) -> BTreeSet<String> {
+fn imports(text: &str, prefix: &str) -> BTreeSet<String> {
     let name = |after: &str| after.chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect();
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-    code.split("crate::").skip(1).map(name).collect()
+    code.split(prefix).skip(1).map(name).collect()
 }
 
 #[test]

@@ -1,301 +1,39 @@
-//! The supervisor: runs the tasks that the worker's owner has assigned to it.
+//! Runs the tasks that the worker's owner has assigned to it. Each of these layers imports only those below it:
 //!
-//! ```text
-//! Supervisor (handle) ──Message──▶ Actor ── one pure state machine per task ──▶ guards, files, app sockets
-//!                     ◀──watch───    ▲ janitor
-//! ```
-//!
-//! Tasks do not depend on the worker process: a task's parent is a guard, and its state is on disk. When the supervisor
-//! exits, tasks keep running unless their lease expires. If apps run as separate Unix users, no process of an app
-//! outlives the app's last task.
+//! | layer | job |
+//! |---|---|
+//! | [`supervisor`] | the event loop that drives all tasks, and the requests about them |
+//! | [`machine`] | decides when a task runs, and says why it does not. It is pure |
+//! | [`setup`] | turns a specification into the plan of a run |
+//! | [`data`] | the apps' data directories |
+//! | [`guard`] | the process that is the parent of a run, and its helpers |
+//! | [`runtimes`] | runs a plan as an executable, a container or a Compose project |
+//! | [`archives`] | the cache of unpacked apps |
+//! | [`logs`] | writes and reads a task's log |
+//! | [`process`] | processes, cgroups, mounts and the boot clock |
 
-mod account;
-mod actor;
 pub(crate) mod archives;
-mod bind_mounts;
-mod clock;
-mod compose;
 mod data;
-mod docker;
-mod engine;
-mod foreign_binary;
 mod guard;
-mod health;
-mod janitor;
-mod journal;
-mod lineage;
-mod log;
-mod log_filter;
-mod log_page;
+mod logs;
 mod machine;
-mod prepare;
 mod process;
-mod projects;
-mod record;
-mod render;
-mod request;
 mod runtimes;
-mod secrets;
-pub(crate) mod shell;
-mod spawn;
-mod usage;
-mod workload;
+mod setup;
+mod supervisor;
 
-pub(crate) use clock::{boot_ms, unix_ms};
 pub(crate) use data::{DataStore, transfer_failure};
 pub use guard::run_guard;
-pub(crate) use guard::{Cgroup, ExecGuard, ExecPlan, TasksUnit};
-pub(crate) use process::Process;
+pub(crate) use guard::{ExecGuard, ExecPlan};
+pub(crate) use process::cgroup::Cgroup;
+pub(crate) use process::clock::{boot_ms, unix_ms};
+pub(crate) use process::lifecycle::STOP_GRACE_PERIOD;
+pub(crate) use process::systemd::TasksUnit;
+pub(crate) use process::{Process, inherited_env};
 pub(crate) use runtimes::Runtimes;
 pub use runtimes::compose_obstacles;
-pub(crate) use spawn::inherited_env;
-
-use crate::background::Background;
-use crate::budget::Kind;
-use crate::data_dir::{DataDir, is_valid_task_id};
-use crate::fence::Fence;
-use crate::fence::WorkerName;
-use crate::services::Services;
-use crate::socket::Sockets;
-use crate::status::StatusPublisher;
-use crate::uplink_addresses::UplinkAddresses;
-use crate::users::AppUsers;
-use archives::Archives;
-use guard::handle::GuardHandle;
-use lineage::{Lineage, Origin};
-use longshore_wire::heartbeat::LeaseGrant;
-use longshore_wire::lease::LeaseLength;
-use longshore_wire::log::{LogPage, LogRequest};
-use longshore_wire::secret::SecretValue;
-use longshore_wire::task::TaskSpec;
-use longshore_wire::task::TaskStatus;
-use longshore_wire::usage::ContainerStatus;
-use longshore_wire::worker::WorkerCommand;
-use longshore_wire::{Code, Epoch, Failure, TaskId};
-use std::collections::BTreeMap;
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep};
-
-/// Capacity of the actor's mailbox. It equals the maximum number of in-flight requests in a session.
-const MAILBOX_CAPACITY: usize = 1024;
-/// Default time between SIGTERM and SIGKILL.
-pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How often a request that waits for a line looks at the log. The guard that writes it is another process.
-const LOG_WAIT_INTERVAL: Duration = Duration::from_millis(100);
-/// Limits concurrent log reads, so that readers leave blocking threads free for writing task files.
-static LOG_READ_PERMITS: Semaphore = Semaphore::const_new(4);
-
-/// The dependencies and configuration that all parts of the supervisor share.
-pub(crate) struct Context {
-    pub(crate) data_dir: DataDir,
-    /// Manages the apps' data directories.
-    pub(crate) data: DataStore,
-    pub(crate) archives: Arc<Archives>,
-    /// Rejects commands from a former owner of this worker, by their epoch.
-    pub(crate) fence: Arc<Fence>,
-    /// Opens the Unix sockets through which tasks call the worker.
-    pub(crate) sockets: Sockets,
-    /// Connects tasks to the services that they use.
-    pub(crate) services: Arc<Services>,
-    pub(crate) status: StatusPublisher,
-    /// Allocates a Unix user to each app.
-    pub(crate) users: AppUsers,
-    /// The Unix users that a flow may run as (`worker.users`).
-    pub(crate) allowed_users: Vec<String>,
-    pub(crate) name: WorkerName,
-    pub(crate) runtimes: Runtimes,
-    /// Whether the link to the cluster is metered.
-    pub(crate) metered: bool,
-    /// Whether tasks' output is copied to the journal.
-    pub(crate) journal: bool,
-    pub(crate) cluster_clock: clock::ClusterClock,
-    pub(crate) uplink_addresses: UplinkAddresses,
-}
-
-impl Context {
-    /// Returns what has run on a task's data, unless that record is missing or foreign.
-    async fn lineage(self: &Arc<Self>, spec: &TaskSpec) -> std::io::Result<Option<Lineage>> {
-        let origin = Origin::new(self.fence.state().cluster_id, spec);
-        let (context, spec) = (Arc::clone(self), spec.clone());
-        Ok(origin.own(blocking(move || context.data.lineage(&spec)).await?))
-    }
-
-    /// Returns a handle to the guard process of a task.
-    fn guard(&self, task: &TaskId) -> GuardHandle {
-        GuardHandle { dir: self.data_dir.task_dir(task), socket: self.sockets.socket_dir().guard_socket_path(task) }
-    }
-}
-
-/// The leases that this worker must renew.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RequiredLeases {
-    /// The exclusive tasks, with their revisions.
-    pub(crate) tasks: Vec<(TaskId, u64)>,
-    /// The shortest lease length granted to any of these tasks, or the default before the first grant.
-    pub(crate) shortest_length: LeaseLength,
-}
-
-/// A handle to the supervisor. Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct Supervisor {
-    context: Arc<Context>,
-    sender: mpsc::Sender<Message>,
-    statuses: watch::Receiver<Vec<TaskStatus>>,
-    required_leases: watch::Receiver<RequiredLeases>,
-    /// The containers of each task that is a Compose project.
-    containers: watch::Receiver<BTreeMap<TaskId, Vec<ContainerStatus>>>,
-}
-
-/// A message to the actor.
-enum Message {
-    /// A command from the control node that owns this worker.
-    Command {
-        /// The ownership epoch of the control node that sent the command.
-        epoch: Epoch,
-        command: WorkerCommand,
-        /// The secret values that a start or deploy command carries.
-        secrets: Vec<SecretValue>,
-        /// Receives the result of the command.
-        done: oneshot::Sender<Result<(), Failure>>,
-    },
-    /// The owner has granted leases for these task revisions. The timestamp is when the worker sent the request.
-    LeasesGranted { requested_at: u64, tasks: Vec<LeaseGrant> },
-    /// Moves unused files to the trash, unless a task has started to use them since the janitor's scan.
-    Discard { garbage: janitor::Garbage, done: oneshot::Sender<()> },
-    /// Stops all tasks. `done` is dropped once no task is running.
-    StopAll { grace: Duration, done: oneshot::Sender<()> },
-    /// A request handler of the app has finished, and may have left processes behind.
-    KillLeftovers { app: String },
-}
-
-impl Supervisor {
-    pub(crate) fn cluster_clock(&self) -> &clock::ClusterClock {
-        &self.context.cluster_clock
-    }
-
-    pub(crate) fn uplink_addresses(&self) -> &UplinkAddresses {
-        &self.context.uplink_addresses
-    }
-
-    /// Recovers the tasks of the previous worker process, and spawns the supervisor's background loops.
-    ///
-    /// # Errors
-    /// Fails if the task files cannot be read.
-    pub(crate) async fn start(context: Context, background: &Background) -> io::Result<Self> {
-        let (sender, messages) = mpsc::channel(MAILBOX_CAPACITY);
-        let context = Arc::new(context);
-        let owned_context = Arc::clone(&context);
-        if let Err(error) = blocking(move || owned_context.data.discard_staging()).await {
-            tracing::warn!(%error, "cannot remove the files of an unfinished `data load`");
-        }
-        let actor = actor::Actor::start(Arc::clone(&context)).await?;
-        let statuses = actor.statuses.subscribe();
-        let required_leases = actor.required_leases.subscribe();
-        let containers = actor.containers.subscribe();
-        background.spawn("disk reserve", janitor::maintain_reserve(Arc::clone(&context)));
-        context.data_dir.budget().register(Kind::Log, &context, janitor::old_logs);
-        background.spawn("disk budget", Arc::clone(context.data_dir.budget()).run());
-        background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
-        background.spawn("runtimes", context.runtimes.clone().run_detection(actor.runtimes_in_use()));
-        background.spawn("supervisor", actor.run(messages));
-        Ok(Self { context, sender, statuses, required_leases, containers })
-    }
-
-    /// Subscribes to the set of leases that the tasks need.
-    pub(crate) fn required_leases(&self) -> watch::Receiver<RequiredLeases> {
-        self.required_leases.clone()
-    }
-
-    /// Passes on leases that the owner has granted. The timestamp is when they were requested, by [`boot_ms`].
-    pub(crate) async fn grant_leases(&self, requested_at: u64, tasks: Vec<LeaseGrant>) {
-        // Sending fails only during shutdown.
-        let _ = self.sender.send(Message::LeasesGranted { requested_at, tasks }).await;
-    }
-
-    /// Whether the link to the cluster is metered.
-    pub(crate) fn is_metered(&self) -> bool {
-        self.context.metered
-    }
-
-    /// Subscribes to the names of the runtimes that this worker offers.
-    pub(crate) fn runtimes(&self) -> watch::Receiver<Vec<String>> {
-        self.context.runtimes.offered()
-    }
-
-    /// Subscribes to the statuses of all tasks.
-    pub(crate) fn statuses(&self) -> watch::Receiver<Vec<TaskStatus>> {
-        self.statuses.clone()
-    }
-
-    /// Reads a page of a task's log, or waits for one as long as the request allows. The log remains readable after the task has exited.
-    ///
-    /// # Errors
-    /// [`Code::NotFound`] if the task has no log on this worker.
-    pub(crate) async fn read_log(&self, mut request: LogRequest) -> Result<LogPage, Failure> {
-        let not_found =
-            Failure::new(Code::NotFound, format!("no log found for task '{}' on this worker", request.task));
-        if !is_valid_task_id(&request.task) {
-            return Err(not_found);
-        }
-        let dir = self.context.data_dir.task_dir(&request.task).join(log::DIR_NAME);
-        let started_at = Instant::now();
-        loop {
-            let permit = LOG_READ_PERMITS.acquire().await;
-            let (dir, attempt) = (dir.clone(), request.clone());
-            let page = blocking(move || log_page::read(&dir, &attempt)).await;
-            drop(permit);
-            let page =
-                page.map_err(|error| Failure::new(Code::Internal, format!("cannot read the task log: {error}")))?;
-            let has_news = page.as_ref().is_some_and(|page| !page.lines.is_empty() || page.missed > 0);
-            if has_news || started_at.elapsed() >= Duration::from_millis(request.wait_ms) {
-                return page.ok_or(not_found);
-            }
-            request.from = page.map(|page| page.next).or(request.from);
-            sleep(LOG_WAIT_INTERVAL).await;
-        }
-    }
-
-    /// Queues a command from the owner, and returns a future for its result. Commands execute in the order of these
-    /// calls, even if the future is never awaited.
-    pub(crate) fn submit(
-        &self,
-        epoch: Epoch,
-        command: WorkerCommand,
-        secrets: Vec<SecretValue>,
-    ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
-        let (done, result) = oneshot::channel();
-        let queued =
-            self.sender.try_send(Message::Command { epoch, command, secrets, done }).map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => Failure::new(
-                    Code::Busy,
-                    format!("this worker already has {MAILBOX_CAPACITY} queued commands; try again"),
-                ),
-                mpsc::error::TrySendError::Closed(_) => Failure::new(Code::Unavailable, "this worker is stopping"),
-            });
-        async move {
-            queued?;
-            result.await.unwrap_or_else(|_| Err(Failure::unknown(Code::Unavailable, "this worker is stopping")))
-        }
-    }
-
-    /// Stops all tasks, with SIGKILL after `grace`, and prevents further starts. Resolves when all have exited.
-    pub(crate) async fn stop_all(&self, grace: Duration) {
-        let (done, stopping) = oneshot::channel();
-        if self.sender.send(Message::StopAll { grace, done }).await.is_ok() {
-            let _ = stopping.await;
-        }
-    }
-}
-
-/// Runs blocking file I/O on Tokio's blocking thread pool.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    longshore_spawn::spawn_blocking(work).await.map_err(io::Error::other)?
-}
+pub(crate) use setup::Context;
+pub(crate) use supervisor::{RequiredLeases, Supervisor, shell};
 
 #[cfg(test)]
 mod simulation;
-#[cfg(test)]
-mod tests;

@@ -1,8 +1,8 @@
 //! Fuzzes the decoders of a container's output and of its log. It includes their source.
 
-#[path = "../../../worker/src/tasks/compose/logs/message.rs"]
+#[path = "../../../worker/src/tasks/runtimes/compose/logs/message.rs"]
 mod message;
-#[path = "../../../worker/src/tasks/engine/output.rs"]
+#[path = "../../../worker/src/tasks/runtimes/engine/output.rs"]
 mod output;
 
 use bytes::BytesMut;

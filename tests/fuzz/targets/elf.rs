@@ -1,6 +1,6 @@
 //! Fuzzes the check of an app's executable. It includes the source, so the fuzzer need not build the worker.
 
-#[path = "../../../worker/src/tasks/foreign_binary/header.rs"]
+#[path = "../../../worker/src/tasks/process/foreign_binary/header.rs"]
 mod header;
 
 use std::io::Write as _;

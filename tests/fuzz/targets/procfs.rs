@@ -1,6 +1,6 @@
 //! Fuzzes the parsers of the counters in `/proc/PID`. It includes their source, and opens no file.
 
-#[path = "../../../worker/src/tasks/usage/procfs.rs"]
+#[path = "../../../worker/src/tasks/supervisor/usage/procfs.rs"]
 mod parsers;
 
 use parsers::{CpuTicks, size_field};

@@ -59,7 +59,7 @@ impl Archives {
     /// Scans the cache directory, and removes any partially unpacked archives from it.
     pub(crate) async fn start(dir: PathBuf, downloader: Downloader, background: &Background) -> io::Result<Arc<Self>> {
         let scan_dir = dir.clone();
-        let cached = watch::Sender::new(super::blocking(move || scan_cache(scan_dir)).await?);
+        let cached = watch::Sender::new(crate::tasks::process::blocking(move || scan_cache(scan_dir)).await?);
         let archives = Arc::new(Self {
             dir,
             downloader,

@@ -12,21 +12,23 @@
 mod commands;
 mod contents;
 mod entry;
-mod staging;
+pub(super) mod lineage;
+pub(super) mod staging;
 #[cfg(test)]
 mod tests;
-mod transfer;
+pub(super) mod workload;
 
+pub(super) use commands::io_failure;
+pub(crate) use commands::transfer_failure;
 pub(super) use contents::Inspection;
-pub(crate) use transfer::transfer_failure;
 
-use super::clock::millis;
-use super::lineage::{DataUse, Lineage};
-use super::workload::Workload;
-use super::{log, request};
 use crate::data_dir::{DataDir, create_private_dir};
+use crate::tasks::data::workload::REQUESTS_DIR;
+use crate::tasks::logs;
+use crate::tasks::process::clock::millis;
 use crate::users::{AppUser, AppUsers};
 use entry::{DataEntry, Record, file_name, instance_of, list_dir, touch};
+use lineage::{DataUse, Lineage};
 use longshore_wire::data::{DataPolicy, DataSpec, Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Digest, TaskId};
@@ -36,6 +38,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
 use tokio::sync::watch;
+use workload::Workload;
 
 /// Placeholder app name for migrated data whose app was not recorded. The instance's next task adopts that data.
 const UNKNOWN_APP: &str = "unknown.app";
@@ -256,7 +259,7 @@ impl DataStore {
     /// holds no retained data, otherwise only the log and the disposable data.
     pub(super) fn disposable_paths(&self, parent: &Path) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
-        let mut is_needed = file_name(parent) == request::DIR_NAME;
+        let mut is_needed = file_name(parent) == REQUESTS_DIR;
         for entry in DataEntry::list_in(parent)? {
             if !self.is_used(&entry) && entry.is_disposable()? {
                 paths.push(entry.path());
@@ -264,7 +267,7 @@ impl DataStore {
                 is_needed = true;
             }
         }
-        let log_dir = parent.join(log::DIR_NAME);
+        let log_dir = parent.join(logs::DIR_NAME);
         if log_dir.exists() {
             paths.push(log_dir);
         }
@@ -333,7 +336,7 @@ impl DataStore {
     }
 
     /// Whether a process may write to the entry. A job that has finished keeps its data in use, but writes nothing.
-    fn may_change(&self, entry: &DataEntry) -> bool {
+    pub(super) fn may_change(&self, entry: &DataEntry) -> bool {
         let key = (entry.app.clone(), entry.instance().to_owned());
         self.is_used(entry) && (entry.instance().is_empty() || self.active.borrow().contains(&key))
     }

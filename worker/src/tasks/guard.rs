@@ -9,7 +9,6 @@
 //! releases, so a new field needs a default, and no serialized name may change. [`handle`] is the worker's side, and
 //! [`process`] is the guard itself.
 
-mod cgroup;
 pub(super) mod check;
 mod cleaner;
 mod exec;
@@ -20,28 +19,20 @@ mod output;
 mod process;
 mod renderer;
 pub(super) mod shell;
-mod systemd;
 mod tar_job;
 
-pub(crate) use cgroup::Cgroup;
 pub(super) use cleaner::is_cleaner;
 pub(crate) use exec::{ExecGuard, ExecPlan};
-pub(super) use launch::{DATA_FROM_VAR, LaunchSpec, RenderedEnv};
 pub(super) use renderer::RenderJob;
-pub(crate) use systemd::TasksUnit;
 pub(super) use tar_job::TarJob;
 
-use super::compose::{Project, ProjectReport, take_down_project};
-use super::docker::Container;
-use super::engine::{remove_container, remove_project};
-use super::journal::JournalFields;
-use super::process::Process;
-use crate::services::RunEndpoints;
-use crate::users::UnixIdentity;
-use longshore_wire::Digest;
+use crate::tasks::process::Process;
+use crate::tasks::process::lifecycle::{DesiredState, Lease, RunOutcome, StopCause};
+use crate::tasks::runtimes::compose::{ProjectReport, take_down_project};
+use crate::tasks::runtimes::engine::{remove_container, remove_project};
+use crate::tasks::runtimes::plan::REMOVE_CONTAINER_SUBCOMMAND;
 use longshore_wire::data::is_default;
 use longshore_wire::lease::LeaseLength;
-use longshore_wire::task::{Limits, StopSignal};
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -70,7 +61,6 @@ const HANGUP_SUBCOMMAND: &str = "guard-hangup";
 const RENDER_SUBCOMMAND: &str = "guard-render";
 /// The hidden subcommand that packs or unpacks a data directory.
 const TAR_SUBCOMMAND: &str = "guard-tar";
-pub(super) const REMOVE_CONTAINER_SUBCOMMAND: &str = "guard-remove-container";
 /// The hidden subcommand that the cleaner of a project of release 0.6.0 runs.
 const REMOVE_PROJECT_SUBCOMMAND: &str = "guard-remove-project";
 /// The hidden subcommand that takes down the project of the task in a directory.
@@ -79,68 +69,6 @@ const TAKE_DOWN_SUBCOMMAND: &str = "guard-take-down";
 const PLAN_FILE: &str = "run.json";
 /// The file in the task's directory that holds the [`GuardStatus`] of the latest run.
 const STATUS_FILE: &str = "guard.json";
-/// The environment variable that marks every process of a run with [`RunPlan::id`].
-pub(super) const RUN_ID_VAR: &str = "LONGSHORE_RUN_ID";
-
-/// Everything that a guard needs to start and supervise one run.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct RunPlan {
-    /// Identifies the run uniquely on this machine.
-    pub(super) id: String,
-    /// The number of the run in the task's log, starting at 1.
-    pub(super) run: u32,
-    /// The app, flow and version, for the first line of the run's log.
-    pub(super) title: String,
-    /// The executable, arguments, environment and user of the task's process.
-    pub(super) launch: LaunchSpec,
-    /// If set, the launcher runs this container instead of an executable.
-    pub(super) container: Option<Container>,
-    /// If set, the launcher runs this Compose project instead of an executable.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) project: Option<Project>,
-    /// The task's resource limits, such as memory and CPU.
-    pub(super) limits: Limits,
-    /// The soft limit on open files from before the worker raised its own.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) soft_open_files: Option<u64>,
-    pub(super) cgroup: Cgroup,
-    /// Which signals pause and resume the task.
-    pub(super) pause: PauseMode,
-    /// For a container: the idempotent command that removes it, as binary, subcommand, engine socket and name.
-    pub(super) cleanup: Vec<OsString>,
-    /// Sent instead of SIGTERM. It is fixed for the run, so a guard of an earlier release never has to understand it.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) stop_signal: StopSignal,
-    /// The fingerprint of the rendered templates. `None` if the task has none, or once the run has finished.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) rendered: Option<Digest>,
-    /// The ports of the services that the run serves and uses.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) endpoints: RunEndpoints,
-    /// If set, the task's output is copied to the journal.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) journal: Option<JournalFields>,
-    /// The initial desired state. It lets the guard enforce the lease even if the worker never sends an update.
-    #[serde(rename = "wish")]
-    pub(super) desired: DesiredState,
-}
-
-impl RunPlan {
-    /// Whether the launcher keeps running, and has a container engine run the task.
-    pub(super) const fn uses_engine(&self) -> bool {
-        self.container.is_some() || self.project.is_some()
-    }
-
-    /// Returns the Unix user of the task's processes, unless that is the worker's.
-    pub(super) fn user(&self) -> Option<&UnixIdentity> {
-        self.container.as_ref().map(Container::user).or(self.launch.user.as_ref())
-    }
-
-    /// Returns the uid of the task's processes.
-    pub(super) fn uid(&self) -> u32 {
-        self.user().map_or_else(|| rustix::process::geteuid().as_raw(), |user| user.uid)
-    }
-}
 
 /// A message from the worker to a guard.
 #[derive(Debug, Serialize, Deserialize)]
@@ -151,89 +79,6 @@ enum WorkerMessage {
         log: String,
     },
     Desired(DesiredState),
-}
-
-/// How a task is paused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum PauseMode {
-    /// Send SIGSTOP and SIGCONT to all processes of the task.
-    Stop,
-    /// Send SIGUSR1 and SIGUSR2 to the main process, once it is ready.
-    Signals,
-}
-
-/// The complete state that the worker requests of a guard. Each message replaces the previous one. Times are
-/// milliseconds of [`super::clock`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct DesiredState {
-    /// When the worker requested the latest lease that it was granted. A guard retains the latest value it has seen.
-    pub(super) lease: Option<u64>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) lease_length: LeaseLength,
-    /// The deadlines of a stop command, if the task must stop.
-    pub(super) stop: Option<Deadlines>,
-    pub(super) paused: bool,
-    /// Whether the task has become ready, after which it can handle pause signals.
-    pub(super) ready: bool,
-    /// Whether the stop ends only the run of a project, and not its containers.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) keeps_containers: bool,
-    /// While a project adopts another: whether the task is healthy, once that is known.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) is_healthy: Option<bool>,
-}
-
-/// A lease that permits an exclusive task to run, granted by the control node that owns this worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Lease {
-    /// When the worker requested the lease, in boot-clock milliseconds. The lease counts from this time.
-    pub(super) requested_at: u64,
-    pub(super) length: LeaseLength,
-}
-
-impl Lease {
-    /// Returns when the task gets SIGTERM and SIGKILL unless the lease is renewed.
-    pub(super) const fn deadlines(self) -> Deadlines {
-        Deadlines { term: self.requested_at + self.length.term_ms(), kill: self.requested_at + self.length.kill_ms() }
-    }
-}
-
-/// The boot-clock times, in milliseconds, at which a task gets SIGTERM and SIGKILL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Deadlines {
-    /// When the task gets SIGTERM, in boot-clock milliseconds.
-    pub(super) term: u64,
-    /// When the task gets SIGKILL, in boot-clock milliseconds.
-    pub(super) kill: u64,
-}
-
-impl Deadlines {
-    /// Returns the earlier SIGTERM time and the earlier SIGKILL time of the two.
-    pub(super) fn earliest(self, other: Option<Self>) -> Self {
-        other.map_or(self, |other| Self { term: self.term.min(other.term), kill: self.kill.min(other.kill) })
-    }
-}
-
-impl DesiredState {
-    fn granted_lease(&self) -> Option<Lease> {
-        self.lease.map(|requested_at| Lease { requested_at, length: self.lease_length })
-    }
-
-    /// Returns the state with the given lease, unless the current lease was requested later.
-    pub(super) fn with_lease(self, lease: Option<Lease>) -> Self {
-        match lease {
-            Some(Lease { requested_at, length }) if self.lease < Some(requested_at) => {
-                Self { lease: Some(requested_at), lease_length: length, ..self }
-            }
-            _ => self,
-        }
-    }
-
-    /// Returns the earlier of the lease's deadlines and those of a stop command, so no stop timeout outlasts the lease.
-    pub(super) fn deadlines(&self) -> Option<Deadlines> {
-        self.granted_lease().map(|lease| lease.deadlines().earliest(self.stop)).or(self.stop)
-    }
 }
 
 /// The guard's status, which it sends to the worker. It is written to disk before the task's process starts, and again
@@ -309,49 +154,6 @@ pub(super) struct ServiceCrashes {
     pub(super) count: u32,
     /// Describes the latest one.
     pub(super) message: String,
-}
-
-/// Why a guard stops its task without a command from the worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum StopCause {
-    /// The task's lease has expired.
-    Lease,
-    /// The guard received SIGTERM, for example because the machine is shutting down.
-    Shutdown,
-}
-
-/// The outcome of a run, known once none of its processes is left.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum RunOutcome {
-    /// The task's process never started.
-    NotStarted {
-        #[serde(rename = "why")]
-        reason: String,
-        /// Whether another attempt would fail in the same way.
-        permanent: bool,
-    },
-    /// The task's process ran and has exited.
-    #[serde(rename = "ran")]
-    Exited {
-        /// The exit code, which is unknown if the guard did not survive the process.
-        code: Option<i32>,
-        /// Why the guard stopped the task, if it did so without a command from the worker.
-        cause: Option<StopCause>,
-        /// Describes the exit for the task's log and status.
-        #[serde(rename = "how")]
-        description: String,
-    },
-}
-
-impl RunOutcome {
-    fn message(&self) -> &str {
-        match self {
-            Self::NotStarted { reason, .. } => reason,
-            Self::Exited { description, .. } => description,
-        }
-    }
 }
 
 /// Runs a guard or one of its helpers if the arguments name a hidden subcommand, and otherwise returns `None`. A binary

@@ -9,7 +9,7 @@
 //!
 //! A start command replaces the process at once. A deployment first stages its specification: see [`deployment`].
 //!
-//! Times are milliseconds of [`super::clock`].
+//! Times are milliseconds of [`crate::tasks::process::clock`].
 
 mod calendar;
 mod data;
@@ -31,14 +31,13 @@ mod switch;
 mod trial;
 mod verdict;
 
-use super::guard::{Lease, RunOutcome, StopCause};
+use crate::tasks::process::lifecycle::{Lease, RunOutcome, StopCause};
 use calendar::Calendar;
 pub(super) use delivery::Throughput;
 use deployment::DeploymentState;
 pub(super) use environment::Environment;
 pub(super) use health::HealthVerdict;
 use history::RunHistory;
-pub(super) use history::backoff_ms;
 use longshore_wire::data::is_default;
 pub(super) use longshore_wire::delivery::EventLosses;
 use longshore_wire::lease::LeaseLength;
@@ -47,7 +46,7 @@ use losses::TotalLosses;
 pub(super) use preparation::PrepareJob;
 pub(super) use project::Remains;
 use run::StopReason;
-pub(super) use run::{MAX_STOP_TIMEOUT_MS, Run, SocketActivity, stop_timeout_ms};
+pub(super) use run::{Run, SocketActivity};
 use std::collections::BTreeSet;
 pub(super) use stored::StoredTask;
 use verdict::Evidence;

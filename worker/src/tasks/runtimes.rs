@@ -1,16 +1,24 @@
 //! The registry of runtimes by name. A runtime may become available at any time: Docker often starts after the worker.
 
-use super::compose::Project;
-use super::docker::Container;
-use super::engine::Engine;
-use super::guard::{PauseMode, RunPlan};
-use super::spawn::{SpawnError, set_entry};
+pub(super) mod compose;
+pub(super) mod docker;
+pub(super) mod engine;
+pub(super) mod error;
+pub(super) mod exec;
+pub(super) mod plan;
+
 use crate::data_dir::DataDir;
+use compose::Project;
+use docker::Container;
+use engine::Engine;
+use error::SpawnError;
+use exec::set_entry;
 use longshore_archive::compose::Compose;
 use longshore_upgrade::Upgrader;
 use longshore_wire::Digest;
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::task::TaskSpec;
+use plan::{PauseMode, RunPlan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -194,11 +202,11 @@ impl Runtimes {
 
     /// Removes unused resources that runtimes store outside the data directory: containers and images. Besides those
     /// of tasks, the pulled images of the `retained` archives stay.
-    pub(super) async fn sweep(&self, data_dir: &DataDir, retained: Vec<Digest>) {
+    pub(super) async fn sweep(&self, data_dir: &DataDir, retained: Vec<Digest>, is_over: &engine::IsOver) {
         let Some(mut needed) = self.archives_in_use.borrow().clone() else { return };
         needed.extend(retained);
         if let Some(engine) = self.engine()
-            && let Err(error) = engine.sweep(&data_dir.archives_dir(), &data_dir.tasks_dir(), &needed).await
+            && let Err(error) = engine.sweep(&data_dir.archives_dir(), is_over, &needed).await
         {
             tracing::warn!(%error, "cannot remove unused containers and images");
         }

@@ -36,7 +36,7 @@ impl Archives {
 
     /// Like [`Archives::idle_times`], but the most recently used archive of each app never counts as older than
     /// `max_age`, because it is the base for the app's next version. Blocks.
-    pub(in crate::tasks) fn idle_times_sparing_bases(&self, max_age: Duration) -> Vec<(Duration, Digest)> {
+    pub(crate) fn idle_times_sparing_bases(&self, max_age: Duration) -> Vec<(Duration, Digest)> {
         let mut idle_times = self.idle_times();
         idle_times.sort();
         if idle_times.last().is_some_and(|(idle_time, _)| *idle_time > max_age) {

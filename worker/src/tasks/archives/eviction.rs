@@ -33,7 +33,7 @@ impl Claims {
 
 impl Archives {
     /// Sets the archives that tasks run, or may start.
-    pub(in crate::tasks) fn set_needed(&self, digests: BTreeSet<Digest>) {
+    pub(crate) fn set_needed(&self, digests: BTreeSet<Digest>) {
         let CacheState { claims, last_used, .. } = &mut *self.state();
         // An archive starts to age when its last task releases it.
         last_used.extend(claims.tasks.iter().flatten().map(|digest| (*digest, Instant::now())));

@@ -3,7 +3,7 @@
 use super::Archives;
 use crate::data_dir::create_traversable_dir;
 use crate::download::{DownloadSource, PartialDownload, disk_failure, file_digest, run_blocking};
-use crate::tasks::clock::boot_ms;
+use crate::tasks::process::clock::boot_ms;
 use longshore_archive::{ArchiveError, Limits, peek, repair, unpack, unpacked_size};
 
 use longshore_wire::{Code, Digest, Failure};
@@ -55,13 +55,13 @@ impl Archives {
     }
 
     /// Returns the bytes received so far and the archive's size, if it is being downloaded.
-    pub(in crate::tasks) fn download_progress(&self, digest: Digest) -> Option<(u64, u64)> {
+    pub(crate) fn download_progress(&self, digest: Digest) -> Option<(u64, u64)> {
         let size = self.state().fetches.get(&digest)?.size?;
         Some((self.downloader.spool.received_bytes(digest), size))
     }
 
     /// Returns when and why a download has just failed, if this worker cannot store or unpack the archive.
-    pub(in crate::tasks) fn recent_download_failure(&self, digest: Digest) -> Option<(u64, String)> {
+    pub(crate) fn recent_download_failure(&self, digest: Digest) -> Option<(u64, String)> {
         let (failed_at, reason) = self.state().failed_fetches.get(&digest)?.clone();
         (boot_ms() < failed_at + FAILURE_RETENTION_MS).then_some((failed_at, reason))
     }

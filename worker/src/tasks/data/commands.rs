@@ -3,58 +3,20 @@
 use super::entry::{DataEntry, Record};
 use super::{DataStore, unix_ms};
 use crate::budget::disk_usage;
-use crate::tasks::{Supervisor, blocking, janitor, request};
-use longshore_wire::data::{DataCopy, DataFilter, DataRequest};
+use crate::tasks::data::workload::REQUESTS_DIR;
+use longshore_wire::data::{DataCopy, DataFilter};
 use longshore_wire::{Code, Failure, Labels};
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
-use std::time::Duration;
-
-/// How long a reply waits for the disk space to be freed. That continues afterwards, and the cluster must learn of the
-/// removal before its request times out.
-const TRASH_WAIT: Duration = Duration::from_secs(5);
-
-impl Supervisor {
-    /// Executes an operator's data request, and returns the copies that it listed, deleted or restored.
-    ///
-    /// # Errors
-    /// [`Code::Conflict`] if the data is in use or the filter is ambiguous; [`Code::Internal`] on an I/O error.
-    pub(crate) async fn handle_data_request(&self, request: DataRequest) -> Result<Vec<DataCopy>, Failure> {
-        // Apply pending removals first, because the janitor may not have fetched the latest `app remove` yet.
-        let removals = if let DataRequest::Apply(removal) = &request { Some(vec![removal.clone()]) } else { None };
-        let is_required = removals.is_some();
-        match janitor::apply_removals(&self.context, &self.sender, removals).await {
-            Err(error) if is_required => return Err(io_failure(error)),
-            Err(error) => tracing::warn!(%error, "cannot move the data of a removed app to the aside/ directory"),
-            Ok(()) => {}
-        }
-        let context = Arc::clone(&self.context);
-        let deletes = matches!(request, DataRequest::Remove(_) | DataRequest::Apply(_));
-        let work = move || match request {
-            DataRequest::List => context.data.list().map_err(io_failure),
-            DataRequest::Restore { filter, revision } => context.data.restore(&filter, revision),
-            DataRequest::Remove(filter) => context.data.remove(&filter),
-            DataRequest::Apply(_) => Ok(Vec::new()),
-        };
-        let copies = blocking(move || Ok(work())).await.map_err(io_failure)??;
-        if deletes {
-            let context = Arc::clone(&self.context);
-            let emptied = blocking(move || janitor::empty_trash(&context.data_dir));
-            tokio::time::timeout(TRASH_WAIT, emptied).await.unwrap_or(Ok(())).map_err(io_failure)?;
-        }
-        Ok(copies)
-    }
-}
 
 impl DataStore {
     /// Lists all copies of app data on this worker.
-    pub(super) fn list(&self) -> io::Result<Vec<DataCopy>> {
+    pub(crate) fn list(&self) -> io::Result<Vec<DataCopy>> {
         self.scan(None)?.iter().filter(|entry| !entry.is_redirect()).map(|entry| self.describe(entry)).collect()
     }
 
     /// Deletes the data copies that match the filter, and returns their descriptions. Fails if one is in use.
-    pub(super) fn remove(&self, filter: &DataFilter) -> Result<Vec<DataCopy>, Failure> {
+    pub(crate) fn remove(&self, filter: &DataFilter) -> Result<Vec<DataCopy>, Failure> {
         let select = || {
             let mut entries = self.find(filter)?;
             entries.retain(|entry| filter.copy.is_none() || entry.copy_id() == filter.copy);
@@ -69,7 +31,7 @@ impl DataStore {
     }
 
     /// Makes a set-aside copy the instance's current data again. Returns that copy, or nothing if none matches.
-    pub(super) fn restore(&self, filter: &DataFilter, revision: u64) -> Result<Vec<DataCopy>, Failure> {
+    pub(crate) fn restore(&self, filter: &DataFilter, revision: u64) -> Result<Vec<DataCopy>, Failure> {
         let lock = self.lock();
         let (aside, current): (Vec<_>, Vec<_>) =
             self.find(filter)?.into_iter().partition(|entry| entry.copy_id().is_some());
@@ -96,7 +58,7 @@ impl DataStore {
         current.iter().try_for_each(|entry| self.set_aside(entry, None))?;
         let record = copy.read_record()?;
         let parent = match copy.instance() {
-            "" => request::DIR_NAME.to_owned(),
+            "" => REQUESTS_DIR.to_owned(),
             instance => format!("{instance}-{}", record.short_id),
         };
         let destination = DataEntry { parent: self.data_dir.tasks_dir().join(parent), app: copy.app.clone() };
@@ -104,6 +66,17 @@ impl DataStore {
         let group = Labels::default();
         copy.move_to(&destination, Record { revision, removal: None, restored: true, group, ..record })?;
         Ok(destination)
+    }
+
+    pub(crate) fn find_to_save(&self, filter: &DataFilter) -> Result<DataEntry, Failure> {
+        let _lock = self.lock();
+        let entries = self.find(filter)?.into_iter().filter(|entry| entry.copy_id() == filter.copy);
+        // Release 0.1.0 may have left directories under other short ids.
+        entries.max_by_key(|entry| (!entry.is_empty(), entry.last_used())).ok_or_else(|| {
+            let data = filter.copy.map_or_else(|| "current data".to_owned(), |id| format!("copy {id}"));
+            let message = format!("this worker has no {data} of '{}'; see `longshore data list`", filter.instance);
+            Failure::new(Code::NotFound, message)
+        })
     }
 
     /// Returns all copies of the filter's instance. Fails if they belong to more than one app.
@@ -145,7 +118,7 @@ impl DataStore {
 /// Returns the instance name to show to users, which is `APP/requests` for the data of request handlers.
 fn display_instance(entry: &DataEntry) -> String {
     match entry.instance() {
-        "" => format!("{}/{}", entry.app, request::DIR_NAME),
+        "" => format!("{}/{}", entry.app, REQUESTS_DIR),
         instance => instance.to_owned(),
     }
 }
@@ -155,6 +128,15 @@ pub(super) fn in_use_failure(filter: &DataFilter) -> Failure {
     Failure::new(Code::Conflict, message)
 }
 
-fn io_failure(error: io::Error) -> Failure {
+pub(crate) fn io_failure(error: io::Error) -> Failure {
     Failure::unknown(Code::Internal, format!("cannot access the worker's data directories: {error}"))
+}
+
+/// Converts an error that has left the instance's data unchanged.
+pub(crate) fn transfer_failure(error: io::Error) -> Failure {
+    let code = match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Code::NoSpace,
+        _ => Code::Internal,
+    };
+    Failure::new(code, error.to_string())
 }

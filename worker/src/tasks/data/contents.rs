@@ -8,7 +8,7 @@ use std::{fs, io};
 
 /// The occasion on which a task's data directory is inspected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::tasks) enum Inspection {
+pub(crate) enum Inspection {
     /// Only notices the first files.
     Poll,
     /// The running process has had files. If the directory is empty, it serves as a spool.
@@ -21,15 +21,15 @@ pub(in crate::tasks) enum Inspection {
 
 /// The result of an inspection.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::tasks) struct Inspected {
-    pub(in crate::tasks) contents: DataContents,
+pub(crate) struct Inspected {
+    pub(crate) contents: DataContents,
     /// Whether the directory is empty at this moment.
-    pub(in crate::tasks) is_empty: bool,
+    pub(crate) is_empty: bool,
 }
 
 impl DataStore {
     /// Updates and returns what is known of a task's data directory; `None` if it has none from after `app_removed`.
-    pub(in crate::tasks) fn inspect(
+    pub(crate) fn inspect(
         &self,
         task: &TaskId,
         app: &str,

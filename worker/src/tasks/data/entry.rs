@@ -3,10 +3,10 @@
 //! The parent is a task's directory or a directory in `aside/`; both are named `INSTANCE-NUMBER`. A read error is
 //! always returned, and never treated as "no data". All functions block.
 
+use super::lineage::Lineage;
 use crate::data_dir::{create_traversable_dir, replace_file};
 use crate::reserve;
-use crate::tasks::clock::millis;
-use crate::tasks::lineage::Lineage;
+use crate::tasks::process::clock::millis;
 use longshore_wire::data::{DataContents, DataPolicy, is_default};
 use longshore_wire::{Labels, RequestId};
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The metadata stored next to a data directory. Release 0.1.0 neither writes nor reads it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Record {
+pub(crate) struct Record {
     /// The flow's retention policy for the data.
     pub(super) policy: DataPolicy,
     /// The revision at which the data was last used. Only later removals of the app apply to it.
@@ -38,7 +38,7 @@ pub(super) struct Record {
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub(super) group: Labels,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) lineage: Option<Lineage>,
+    pub(crate) lineage: Option<Lineage>,
     /// `None` until a task has started on the directory in its present place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) contents: Option<DataContents>,
@@ -69,10 +69,10 @@ pub(super) struct LoadReceipt {
 
 /// The location of one data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct DataEntry {
+pub(crate) struct DataEntry {
     /// The task's directory, or a directory in `aside/`, that contains `data/APP`.
     pub(super) parent: PathBuf,
-    pub(super) app: String,
+    pub(crate) app: String,
 }
 
 impl DataEntry {
@@ -82,7 +82,7 @@ impl DataEntry {
         Ok(list_dir(&parent.join("data"))?.into_iter().map(entry).collect())
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.parent.join("data").join(&self.app)
     }
 
@@ -136,7 +136,7 @@ impl DataEntry {
     }
 
     /// Reads the metadata stored next to the data directory, or returns defaults if there is none.
-    pub(super) fn read_record(&self) -> io::Result<Record> {
+    pub(crate) fn read_record(&self) -> io::Result<Record> {
         // The maximum revision exempts data with a corrupt record from all removals.
         let corrupt = Record { revision: u64::MAX, ..Record::default() };
         let stored =
@@ -164,7 +164,7 @@ impl DataEntry {
 
     /// Extracts the task's revision from a serialized run plan, if the plan belongs to this entry's app.
     fn revision_from_plan(&self, plan: &[u8]) -> Option<u64> {
-        let plan: crate::tasks::guard::RunPlan = serde_json::from_slice(plan).ok()?;
+        let plan: crate::tasks::runtimes::plan::RunPlan = serde_json::from_slice(plan).ok()?;
         let variable = |key: &str| plan.launch.env.iter().find(|(name, _)| name == key)?.1.to_str();
         if variable("LONGSHORE_APP")? != self.app {
             return None;

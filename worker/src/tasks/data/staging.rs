@@ -4,14 +4,13 @@
 //! staging/ID/data/APP ── 2 ──▶ tasks/db-7/data/APP ── 1 ──▶ aside/db-ID/data/APP
 //! ```
 
-use super::DataStore;
 use super::commands::in_use_failure;
 use super::entry::{DataEntry, LoadReceipt, Record, list_dir};
-use super::transfer::transfer_failure;
+use super::lineage::Lineage;
+use super::{DataStore, transfer_failure};
 use crate::data_dir::{DataDir, create_private_dir};
-use crate::tasks::compose::Adoption;
-use crate::tasks::lineage::Lineage;
-use crate::tasks::request;
+use crate::tasks::data::workload::REQUESTS_DIR;
+use crate::tasks::runtimes::compose::Adoption;
 use crate::users::AppUser;
 use longshore_archive::space::Usage;
 use longshore_wire::app::check_name;
@@ -23,17 +22,17 @@ use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
 /// A directory that is being filled. It belongs to the app, which cannot reach it yet. It is discarded on drop.
-pub(super) struct Staging {
+pub(crate) struct Staging {
     data_dir: DataDir,
     entry: DataEntry,
     /// The app's user, or `None` if that is the worker's.
-    pub(super) user: Option<AppUser>,
+    pub(crate) user: Option<AppUser>,
     /// The record that came with the tar.
-    pub(super) lineage: Option<Lineage>,
+    pub(crate) lineage: Option<Lineage>,
 }
 
 impl Staging {
-    pub(super) fn create(store: &DataStore, app: &str, run_as: Option<&str>) -> io::Result<Self> {
+    pub(crate) fn create(store: &DataStore, app: &str, run_as: Option<&str>) -> io::Result<Self> {
         let _lock = store.lock();
         create_private_dir(&store.data_dir.staging_dir())?;
         let parent = store.data_dir.staging_dir().join(Ulid::generate().to_string());
@@ -43,7 +42,7 @@ impl Staging {
         Ok(staging)
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.entry.path()
     }
 }
@@ -57,12 +56,12 @@ impl Drop for Staging {
 
 impl DataStore {
     /// Discards the unfinished loads of an earlier worker process.
-    pub(in crate::tasks) fn discard_staging(&self) -> io::Result<()> {
+    pub(crate) fn discard_staging(&self) -> io::Result<()> {
         list_dir(&self.data_dir.staging_dir())?.iter().try_for_each(|path| self.data_dir.move_to_trash(path))
     }
 
     /// Returns the result of a load that has been done. Otherwise checks that the data is unused, and the new data fits.
-    pub(super) fn check_load(&self, request: &DataLoad, needed_bytes: u64) -> Result<Option<Loaded>, Failure> {
+    pub(crate) fn check_load(&self, request: &DataLoad, needed_bytes: u64) -> Result<Option<Loaded>, Failure> {
         let _lock = self.lock();
         for entry in self.current_entries(request)? {
             if let Some(LoadReceipt { id, set_aside }) = entry.read_record().map_err(transfer_failure)?.load
@@ -78,7 +77,7 @@ impl DataStore {
     }
 
     /// Sets the instance's data aside, and moves the staged directory into its place.
-    pub(super) fn install(&self, staging: &Staging, request: &DataLoad) -> Result<Loaded, Failure> {
+    pub(crate) fn install(&self, staging: &Staging, request: &DataLoad) -> Result<Loaded, Failure> {
         // A task that arrives after the check waits for this lock before it uses the directory.
         let _lock = self.lock();
         let destination = self.unused_destination(request)?;
@@ -112,7 +111,7 @@ impl DataStore {
 
     /// Sets aside the copy of an adoption that has been undone, if there is one. The next start is then as empty as the
     /// first, and no loss. Returns a note for users.
-    pub(in crate::tasks) fn set_aside_undone(&self, task_dir: &Path, app: &str) -> io::Result<Option<String>> {
+    pub(crate) fn set_aside_undone(&self, task_dir: &Path, app: &str) -> io::Result<Option<String>> {
         let Some(adoption) = Adoption::read_undone(task_dir)? else { return Ok(None) };
         let _lock = self.lock();
         let entry = DataEntry { parent: task_dir.to_owned(), app: app.to_owned() };
@@ -150,8 +149,8 @@ impl DataStore {
         let DataLoad { instance, app, short_id, .. } = request;
         let invalid = |reason| Failure::new(Code::Invalid, reason);
         check_name("app", app).map_err(invalid)?;
-        let parent = if instance.split_once('/') == Some((app, request::DIR_NAME)) {
-            request::DIR_NAME.to_owned()
+        let parent = if instance.split_once('/') == Some((app, REQUESTS_DIR)) {
+            REQUESTS_DIR.to_owned()
         } else {
             check_name("instance", instance).map_err(invalid)?;
             format!("{instance}-{short_id}")

@@ -3,9 +3,11 @@
 //! Its stdin is a socket to the worker, which sends the [`CheckJob`] and reads the result. The checker kills the
 //! command at the timeout or when that socket closes, so a killed worker leaves no check running.
 
-use super::{CHECK_SUBCOMMAND, LaunchSpec, RenderedEnv, self_command, send_json};
-use crate::tasks::docker::Container;
+use super::{CHECK_SUBCOMMAND, self_command, send_json};
+use crate::tasks::process::launch_spec::{LaunchSpec, RenderedEnv};
+use crate::tasks::process::output_tail::{EXIT_CANNOT_EXECUTE, OutputTail};
 use crate::tasks::process::{descendants, exit_code, signal_process};
+use crate::tasks::runtimes::docker::Container;
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,48 +25,29 @@ use tokio::time::{sleep, timeout};
 
 /// How much longer than a health check's timeout the worker waits before it kills the process that runs the check.
 const CHECKER_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
-/// How much of the end of the output is retained.
-const MAX_TAIL_BYTES: usize = 1024;
-/// The exit code for a command that cannot be executed, as in a shell.
-pub(in crate::tasks) const EXIT_CANNOT_EXECUTE: i32 = 127;
 
 /// A health check command, as the worker sends it to the checker.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) struct CheckJob {
-    pub(in crate::tasks) launch: LaunchSpec,
+pub(crate) struct CheckJob {
+    pub(crate) launch: LaunchSpec,
     /// The rendered variables, which `launch` omits when it is serialized.
-    pub(in crate::tasks) variables: BTreeMap<String, String>,
+    pub(crate) variables: BTreeMap<String, String>,
     /// The container to run the command in, if the task has one.
-    pub(in crate::tasks) container: Option<Container>,
-    pub(in crate::tasks) timeout_ms: u64,
+    pub(crate) container: Option<Container>,
+    pub(crate) timeout_ms: u64,
 }
 
 /// The result of a health check command.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) struct CheckResult {
+pub(crate) struct CheckResult {
     /// The exit code, or `None` if the command was killed at its timeout.
-    pub(in crate::tasks) code: Option<i32>,
+    pub(crate) code: Option<i32>,
     /// The last line of the command's output.
-    pub(in crate::tasks) last_line: String,
-}
-
-/// The last bytes of a command's output.
-#[derive(Default)]
-pub(in crate::tasks) struct OutputTail(Vec<u8>);
-
-impl OutputTail {
-    pub(in crate::tasks) fn push(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
-        self.0.drain(..self.0.len().saturating_sub(MAX_TAIL_BYTES));
-    }
-
-    fn last_line(&self) -> String {
-        String::from_utf8_lossy(&self.0).trim().lines().next_back().unwrap_or_default().to_owned()
-    }
+    pub(crate) last_line: String,
 }
 
 /// Runs a job in a new checker process, and waits for the result. The worker calls this.
-pub(in crate::tasks) async fn run(job: &CheckJob) -> io::Result<CheckResult> {
+pub(crate) async fn run(job: &CheckJob) -> io::Result<CheckResult> {
     let (worker_end, checker_end) = net::UnixStream::pair()?;
     let mut command = Command::from(self_command(CHECK_SUBCOMMAND, Path::new("-")));
     let mut checker = command.stdin(OwnedFd::from(checker_end)).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;

@@ -4,14 +4,16 @@
 //! connections, no matter when a worker was killed. A guard of a previous worker process is handled like a new one.
 
 use super::{
-    DesiredState, GUARD_SUBCOMMAND, GuardStatus, GuardUpdate, PLAN_FILE, RunOutcome, RunPlan, STATUS_FILE, TasksUnit,
-    WorkerMessage, cleaner, read_json, self_command, send_json,
+    GUARD_SUBCOMMAND, GuardStatus, GuardUpdate, PLAN_FILE, STATUS_FILE, WorkerMessage, cleaner, read_json,
+    self_command, send_json,
 };
 use crate::data_dir::replace_file;
-use crate::tasks::blocking;
-use crate::tasks::clock::boot_ms;
-use crate::tasks::log::LogWriter;
-use crate::tasks::process::Process;
+use crate::tasks::logs::LogWriter;
+use crate::tasks::process::clock::boot_ms;
+use crate::tasks::process::lifecycle::{DesiredState, RunOutcome};
+use crate::tasks::process::systemd::TasksUnit;
+use crate::tasks::process::{Process, blocking};
+use crate::tasks::runtimes::plan::RunPlan;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -40,16 +42,16 @@ pub(crate) struct GuardHandle {
 }
 
 /// A run whose guard is alive.
-pub(in crate::tasks) struct LiveRun {
-    pub(in crate::tasks) plan: RunPlan,
-    pub(in crate::tasks) guard: Process,
+pub(crate) struct LiveRun {
+    pub(crate) plan: RunPlan,
+    pub(crate) guard: Process,
     /// The task's main process, or the launcher of its container. It may have exited.
-    pub(in crate::tasks) task: Process,
+    pub(crate) task: Process,
 }
 
 impl LiveRun {
     /// Returns a task's current run, if it has spawned its process. Blocks.
-    pub(in crate::tasks) fn read(task_dir: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn read(task_dir: &Path) -> io::Result<Option<Self>> {
         match read_json(&task_dir.join(STATUS_FILE)) {
             Ok(GuardStatus { guard, task: Some(task), end: None, .. }) if guard.is_alive() => {
                 Ok(Some(Self { plan: read_json(&task_dir.join(PLAN_FILE))?, guard, task }))
@@ -57,6 +59,12 @@ impl LiveRun {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(None),
         }
+    }
+
+    /// Whether the run with this id is known to have ended. Its guard has stored its status before it creates anything.
+    pub(crate) fn is_over(tasks_dir: &Path, run: &str) -> bool {
+        let live = run.rsplit_once('-').map(|(task, _)| Self::read(&tasks_dir.join(task)));
+        matches!(live, Some(Ok(live)) if live.as_ref().is_none_or(|live| live.plan.id != run))
     }
 }
 
@@ -70,12 +78,12 @@ impl GuardHandle {
     }
 
     /// Reads the plan of the latest run. Blocks.
-    pub(in crate::tasks) fn read_plan(&self) -> Option<RunPlan> {
+    pub(crate) fn read_plan(&self) -> Option<RunPlan> {
         read_json(&self.dir.join(PLAN_FILE)).ok()
     }
 
     /// Writes the plan and spawns a guard for it. Blocks.
-    pub(in crate::tasks) fn start(&self, plan: &RunPlan) -> io::Result<Child> {
+    pub(crate) fn start(&self, plan: &RunPlan) -> io::Result<Child> {
         if let Some(unit) = TasksUnit::get() {
             unit.ensure_running();
         }
@@ -83,7 +91,12 @@ impl GuardHandle {
         let listener = OwnedFd::from(crate::socket::bind(&self.socket, None)?.into_std()?);
         let mut command = Command::from(self_command(GUARD_SUBCOMMAND, &self.dir));
         command.envs(plan.launch.variables.prefixed());
-        command.envs(crate::tasks::inherited_env()).stdin(listener).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+        command
+            .envs(crate::tasks::process::inherited_env())
+            .stdin(listener)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
     }
 
     /// Whether a guard may be running. An inconclusive connection error counts as yes.
@@ -93,7 +106,7 @@ impl GuardHandle {
 
     /// Supervises the guard until no process of the run is left, and returns the outcome. Calls the callback for each
     /// status that the guard sends.
-    pub(in crate::tasks) async fn supervise(
+    pub(crate) async fn supervise(
         self,
         child: Option<Child>,
         mut desired_states: watch::Receiver<DesiredState>,

@@ -4,8 +4,8 @@
 //! container engine would send it.
 
 use super::{HANGUP_SUBCOMMAND, self_command};
-use crate::tasks::engine::ContainerExec;
 use crate::tasks::process::Process;
+use crate::tasks::runtimes::engine::ContainerExec;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::process::Stdio;
@@ -18,22 +18,22 @@ const HANGUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command to hang up on.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) enum HangupTarget {
+pub(crate) enum HangupTarget {
     Process(Process),
     Container(ContainerExec),
 }
 
 /// A handle to a hangup guard. Dropping it triggers the guard.
-pub(in crate::tasks) struct HangupGuard(Child);
+pub(crate) struct HangupGuard(Child);
 
 impl HangupGuard {
-    pub(in crate::tasks) fn spawn(target: &HangupTarget) -> io::Result<Self> {
+    pub(crate) fn spawn(target: &HangupTarget) -> io::Result<Self> {
         let mut command = Command::from(self_command(HANGUP_SUBCOMMAND, serde_json::to_string(target)?));
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)
     }
 
     /// Triggers the guard, and waits until it has sent the signal or found that the command has exited.
-    pub(in crate::tasks) async fn trigger(mut self) {
+    pub(crate) async fn trigger(mut self) {
         drop(self.0.stdin.take());
         if !matches!(timeout(HANGUP_TIMEOUT, self.0.wait()).await, Ok(Ok(status)) if status.success()) {
             tracing::warn!("cannot confirm that an interactive command got SIGHUP; it may still be running");

@@ -1,6 +1,6 @@
 //! Copies a task's output into its log. This blocks on a dedicated thread, so that a slow disk cannot delay a deadline.
 
-use crate::tasks::log::LogWriter;
+use crate::tasks::logs::LogWriter;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{ErrorKind, PipeReader, Read as _};
 use std::sync::{Mutex, PoisonError};

@@ -4,19 +4,20 @@
 
 mod project;
 
-use super::cgroup::EnforcedLimits;
 use super::{
-    Condition, Deadlines, DesiredState, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, PauseMode, RenderedEnv, RunOutcome,
-    RunPlan, STATUS_FILE, StopCause, WorkerMessage,
+    Condition, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, STATUS_FILE, WorkerMessage, cleaner, output, read_json,
+    self_command, send_json, try_send_json,
 };
-use super::{cleaner, output, read_json, self_command, send_json, try_send_json};
 use crate::data_dir::replace_file;
 use crate::services::reserve_port;
-use crate::tasks::STOP_GRACE_PERIOD;
-use crate::tasks::clock::{BootTimer, boot_ms, millis};
-use crate::tasks::compose::Order;
-use crate::tasks::log::LogWriter;
+use crate::tasks::logs::LogWriter;
+use crate::tasks::process::cgroup::EnforcedLimits;
+use crate::tasks::process::clock::{BootTimer, boot_ms, millis};
+use crate::tasks::process::launch_spec::RenderedEnv;
+use crate::tasks::process::lifecycle::{Deadlines, DesiredState, RunOutcome, STOP_GRACE_PERIOD, StopCause};
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
+use crate::tasks::runtimes::compose::Order;
+use crate::tasks::runtimes::plan::{PauseMode, RunPlan};
 use longshore_spawn::JoinSet;
 use longshore_wire::task::StopSignal;
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};

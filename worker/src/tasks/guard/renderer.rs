@@ -28,16 +28,16 @@ const RENDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request to render the templates of a task whose archive is unpacked in `dir`.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) struct RenderJob {
-    pub(in crate::tasks) dir: PathBuf,
-    pub(in crate::tasks) spec: TaskSpec,
+pub(crate) struct RenderJob {
+    pub(crate) dir: PathBuf,
+    pub(crate) spec: TaskSpec,
     /// The values that the templates can refer to, such as labels and secrets.
-    pub(in crate::tasks) inputs: Inputs,
+    pub(crate) inputs: Inputs,
 }
 
 impl RenderJob {
     /// Renders the templates in a child process. An error is a message for the user. Blocks.
-    pub(in crate::tasks) fn run(&self) -> Result<Rendered, String> {
+    pub(crate) fn run(&self) -> Result<Rendered, String> {
         if self.templates().is_empty() {
             return Ok(Rendered::default());
         }

@@ -3,8 +3,10 @@
 
 use super::handle::LiveRun;
 use super::launch::{apply_limits, restore_open_files};
-use super::{NODE_SHELL_SUBCOMMAND, RUN_ID_VAR, RenderedEnv, RunPlan, TASK_SHELL_SUBCOMMAND, self_command};
+use super::{NODE_SHELL_SUBCOMMAND, TASK_SHELL_SUBCOMMAND, self_command};
 use crate::descriptors::ORIGINAL_SOFT_LIMIT;
+use crate::tasks::process::launch_spec::RenderedEnv;
+use crate::tasks::runtimes::plan::{RUN_ID_VAR, RunPlan};
 use rustix::process::{Signal, ioctl_tiocsctty, setsid};
 use rustix::stdio::{stderr, stdin, stdout};
 use std::convert::Infallible;
@@ -20,13 +22,13 @@ const EXIT_NOT_EXECUTABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 
 /// Builds the launcher for a command on the machine. The caller appends that command, and sets the environment.
-pub(in crate::tasks) fn node_command() -> Command {
+pub(crate) fn node_command() -> Command {
     let soft_open_files = ORIGINAL_SOFT_LIMIT.map(|limit| limit.to_string()).unwrap_or_default();
     self_command(NODE_SHELL_SUBCOMMAND, soft_open_files)
 }
 
 /// Builds the launcher for a command in a task's run.
-pub(in crate::tasks) fn task_command(task_dir: &Path, plan: &RunPlan, argv: &[String]) -> Command {
+pub(crate) fn task_command(task_dir: &Path, plan: &RunPlan, argv: &[String]) -> Command {
     let mut command = self_command(TASK_SHELL_SUBCOMMAND, task_dir);
     command.args(argv).env(RUN_ID_VAR, &plan.id);
     command

@@ -26,13 +26,13 @@ const MEMORY_LIMIT_BYTES: u64 = 1 << 30;
 
 /// A directory and an existing file, one of which is filled from the other. Dropping a future kills its process.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) struct TarJob {
-    pub(in crate::tasks) dir: PathBuf,
-    pub(in crate::tasks) tar: PathBuf,
+pub(crate) struct TarJob {
+    pub(crate) dir: PathBuf,
+    pub(crate) tar: PathBuf,
     /// `None` for the worker's own user.
-    pub(in crate::tasks) user: Option<UnixIdentity>,
+    pub(crate) user: Option<UnixIdentity>,
     /// For a Compose project: the process stays the worker's user, and the tar has numeric owners.
-    pub(in crate::tasks) keep_owners: bool,
+    pub(crate) keep_owners: bool,
 }
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -43,12 +43,12 @@ enum Operation {
 }
 
 impl TarJob {
-    pub(in crate::tasks) async fn pack(&self, comment: Option<String>) -> Result<PackedTar, Failure> {
+    pub(crate) async fn pack(&self, comment: Option<String>) -> Result<PackedTar, Failure> {
         self.run_in_child(Operation::Pack(comment)).await.map_err(process_failure)?
     }
 
     /// Unpacks the tar, and syncs the files. Returns the comment of its global header.
-    pub(in crate::tasks) async fn unpack(&self) -> Result<Option<String>, Failure> {
+    pub(crate) async fn unpack(&self) -> Result<Option<String>, Failure> {
         self.run_in_child(Operation::Unpack).await.map_err(process_failure)?
     }
 

@@ -1,14 +1,14 @@
 //! What a task takes from the record of its data directory, and what it adds to it.
 
 use super::{Run, StopReason, TaskMachine};
-use crate::tasks::lineage::{DataUse, Lineage, Origin, VersionStamp};
+use crate::tasks::data::lineage::{DataUse, Lineage, Origin, VersionStamp};
 use longshore_wire::ClusterId;
 use longshore_wire::deployment::Deployment;
 use longshore_wire::task::TaskState;
 
 impl TaskMachine {
     /// Returns what must be recorded with the data, at the latest before a process starts.
-    pub(in crate::tasks) fn data_use(&self, cluster: Option<ClusterId>) -> DataUse {
+    pub(crate) fn data_use(&self, cluster: Option<ClusterId>) -> DataUse {
         let run = self.run.as_ref().filter(|run| !self.is_replaced(run));
         DataUse {
             origin: Origin::new(cluster, &self.spec),
@@ -21,23 +21,23 @@ impl TaskMachine {
     }
 
     /// Whether this worker process has asked the current run to stop, for another reason than a failure.
-    pub(in crate::tasks) fn is_stopping_cleanly(&self) -> bool {
+    pub(crate) fn is_stopping_cleanly(&self) -> bool {
         let run = self.run.as_ref().filter(|run| run.is_confirmed);
         run.and_then(Run::stop_reason).is_some_and(|reason| reason != StopReason::Failure)
     }
 
     /// Whether the task is deployed, and has never started on this worker.
-    pub(in crate::tasks) fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.deployment.as_ref().is_some_and(|state| state.is_new)
     }
 
     /// The cluster also sends fallbacks to a task whose data has kept it from starting.
-    pub(in crate::tasks) fn may_inherit(&self, deployment: &Deployment) -> bool {
+    pub(crate) fn may_inherit(&self, deployment: &Deployment) -> bool {
         self.is_new() || !deployment.fallbacks.is_empty()
     }
 
     /// Gives a new task the last good specification that its data remembers, if the deployment has it.
-    pub(in crate::tasks) fn inherit_last_good(&mut self, lineage: &Lineage, deployment: &Deployment) {
+    pub(crate) fn inherit_last_good(&mut self, lineage: &Lineage, deployment: &Deployment) {
         let (Some(state), Some(good)) = (&mut self.deployment, lineage.last_good) else { return };
         if state.last_good.is_none() {
             let spec = [&deployment.spec].into_iter().chain(&deployment.fallbacks).find(|spec| good.matches(spec));
@@ -47,7 +47,7 @@ impl TaskMachine {
 
     /// Cancels the run that is about to start if a newer version has run on the data. Returns whether it may start.
     /// Otherwise the task waits for its next command.
-    pub(in crate::tasks) fn admit_run(&mut self, lineage: Option<&Lineage>) -> bool {
+    pub(crate) fn admit_run(&mut self, lineage: Option<&Lineage>) -> bool {
         self.history.data_conflict = lineage.and_then(|lineage| lineage.last_run.conflict_with(&self.spec));
         if self.history.data_conflict.is_some() {
             self.run = None;

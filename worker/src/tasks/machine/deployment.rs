@@ -99,7 +99,7 @@ pub(super) enum RestartReason {
 impl TaskMachine {
     /// Creates a task from its first deployment. No process can be interrupted yet, so it waits for neither its rollout
     /// wave nor the maintenance window.
-    pub(in crate::tasks) fn deployed(deployment: Deployment) -> Self {
+    pub(crate) fn deployed(deployment: Deployment) -> Self {
         let Deployment { mut spec, attempt, secrets, wave_wait, window, trial, min_ready_ms, .. } = deployment;
         update_secrets(&mut spec, &secrets);
         let state = DeploymentState {
@@ -118,12 +118,12 @@ impl TaskMachine {
     }
 
     /// Whether the task's latest command was a deployment.
-    pub(in crate::tasks) const fn is_deployed(&self) -> bool {
+    pub(crate) const fn is_deployed(&self) -> bool {
         self.deployment.is_some()
     }
 
     /// Applies a deployment, unless it is stale. Call [`TaskMachine::observe`] before the next tick.
-    pub(in crate::tasks) fn deploy(&mut self, mut deployment: Deployment, now: u64) {
+    pub(crate) fn deploy(&mut self, mut deployment: Deployment, now: u64) {
         update_secrets(&mut deployment.spec, &deployment.secrets);
         let desired = &deployment.spec;
         if (desired.digest, &desired.args) == (self.spec.digest, &self.spec.args) {
@@ -229,7 +229,7 @@ impl TaskMachine {
     }
 
     /// Replaces the versions of the given secrets in the active, staged and last good specifications.
-    pub(in crate::tasks) fn update_all_secrets(&mut self, versions: &BTreeMap<String, u64>) {
+    pub(crate) fn update_all_secrets(&mut self, versions: &BTreeMap<String, u64>) {
         let Some(state) = &mut self.deployment else { return };
         if update_secrets(&mut self.spec, versions) {
             state.preparation = Preparation::default();
@@ -334,14 +334,14 @@ impl TaskMachine {
     }
 
     /// Returns the active specification, and the staged and last good ones if there are any.
-    pub(in crate::tasks) fn startable_specs(&self) -> impl Iterator<Item = &TaskSpec> {
+    pub(crate) fn startable_specs(&self) -> impl Iterator<Item = &TaskSpec> {
         let state = self.deployment.as_deref();
         let last_good = state.and_then(|state| state.last_good.as_ref());
         [Some(&self.spec), self.staged().map(|staged| &staged.spec), last_good].into_iter().flatten()
     }
 
     /// Returns the specifications whose secret values must stay on disk. All other values are erased.
-    pub(in crate::tasks) fn specs_with_secrets(&self) -> Vec<&TaskSpec> {
+    pub(crate) fn specs_with_secrets(&self) -> Vec<&TaskSpec> {
         let may_roll_back = self.deployment.as_ref().is_some_and(|state| {
             state.trial.is_some() && state.last_good.as_ref().is_some_and(|good| !good.is_same_workload(&self.spec))
         });
@@ -357,7 +357,7 @@ impl TaskMachine {
 
     /// Returns the specification of the current run with the newest secret versions, because the values that the
     /// process was started with may have been erased.
-    pub(in crate::tasks) fn run_spec_with_newest_secrets(&self) -> Option<TaskSpec> {
+    pub(crate) fn run_spec_with_newest_secrets(&self) -> Option<TaskSpec> {
         let mut spec = self.run.as_ref()?.spec.clone();
         update_secrets(&mut spec, &self.spec.secrets);
         Some(spec)
@@ -370,7 +370,7 @@ impl TaskMachine {
 
     /// Whether the current run, which is not stopping for a restart yet, lacks the active specification's secret
     /// values, or is that of an orphan.
-    pub(in crate::tasks) fn is_run_outdated(&self) -> bool {
+    pub(crate) fn is_run_outdated(&self) -> bool {
         let (Some(state), Some(run)) = (&self.deployment, &self.run) else { return false };
         state.restart.is_none() && (run.is_orphan() || run.spec.secrets != self.spec.secrets)
     }

@@ -14,17 +14,17 @@ const WINDOW_POLL_INTERVAL_MS: u64 = 10_000;
 
 /// A snapshot of the worker, as input for [`TaskMachine::observe`].
 #[derive(Debug, Clone)]
-pub(in crate::tasks) struct Environment<'a> {
+pub(crate) struct Environment<'a> {
     /// The archives in the worker's cache.
-    pub(in crate::tasks) archives: &'a BTreeSet<Digest>,
+    pub(crate) archives: &'a BTreeSet<Digest>,
     /// Since when the worker has had no session, in boot-clock milliseconds. `None` while it has one.
-    pub(in crate::tasks) offline_since: Option<u64>,
+    pub(crate) offline_since: Option<u64>,
     /// The state of [`TaskMachine::window`], if there is one, or why this worker cannot evaluate it.
-    pub(in crate::tasks) window: Option<Result<WindowState, String>>,
+    pub(crate) window: Option<Result<WindowState, String>>,
     /// The wall-clock time.
-    pub(in crate::tasks) unix_ms: u64,
+    pub(crate) unix_ms: u64,
     /// The time for which `window` was evaluated.
-    pub(in crate::tasks) window_time_ms: u64,
+    pub(crate) window_time_ms: u64,
 }
 
 /// What the task has last observed of its environment.
@@ -74,13 +74,13 @@ impl Observations {
 
 impl TaskMachine {
     /// Returns the maintenance window that a pending change of specification must wait for, if any.
-    pub(in crate::tasks) fn window(&self) -> Option<&Window> {
+    pub(crate) fn window(&self) -> Option<&Window> {
         self.staged()?;
         self.deployment.as_ref()?.window.as_ref()
     }
 
     /// Records the state of the worker. Call this before [`TaskMachine::tick`].
-    pub(in crate::tasks) fn observe(
+    pub(crate) fn observe(
         &mut self,
         Environment { archives, offline_since, window, unix_ms, window_time_ms }: Environment,
     ) {
@@ -110,20 +110,20 @@ impl TaskMachine {
     }
 
     /// Returns the archive of the desired specification while it is missing. The owner has the worker download it.
-    pub(in crate::tasks) fn awaited_archive(&self) -> Option<Digest> {
+    pub(crate) fn awaited_archive(&self) -> Option<Digest> {
         self.deployment.as_ref()?.observed.awaited_archive
     }
 
     /// Returns the archive of the active specification if it is missing and is not the desired one. The owner does not
     /// know that it is needed, so the worker must download it by itself.
-    pub(in crate::tasks) fn archive_to_restore(&self) -> Option<Digest> {
+    pub(crate) fn archive_to_restore(&self) -> Option<Digest> {
         let is_missing = !self.deployment.as_ref()?.observed.has_archive(&self.spec);
         let is_desired = self.staged()?.spec.digest == self.spec.digest;
         (is_missing && !is_desired && !self.is_finished()).then_some(self.spec.digest)
     }
 
     /// Records how many of the awaited archive's `size` bytes have arrived.
-    pub(in crate::tasks) fn record_download(&mut self, bytes: u64, size: u64, now: u64) {
+    pub(crate) fn record_download(&mut self, bytes: u64, size: u64, now: u64) {
         let Some(state) = &mut self.deployment else { return };
         let bytes_per_second = match state.observed.progress {
             Some((_, measured_at)) if now < measured_at + PROGRESS_INTERVAL_MS => return,
@@ -138,7 +138,7 @@ impl TaskMachine {
 
     /// Records that this worker cannot store or unpack the awaited archive, unless the failure is that of an earlier
     /// attempt.
-    pub(in crate::tasks) fn record_download_failure(&mut self, failed_at: u64, reason: String) {
+    pub(crate) fn record_download_failure(&mut self, failed_at: u64, reason: String) {
         if let Some(state) = &mut self.deployment
             && failed_at > state.attempt_received_at
         {

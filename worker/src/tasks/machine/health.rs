@@ -37,7 +37,7 @@ impl Run {
 
 impl TaskMachine {
     /// Returns the specification of the current run if its health should be checked now.
-    pub(in crate::tasks) fn spec_to_check(&self) -> Option<&TaskSpec> {
+    pub(crate) fn spec_to_check(&self) -> Option<&TaskSpec> {
         let run = self.run.as_ref().filter(|run| run.is_confirmed && run.started.is_some())?;
         let is_paused_or_stopping = run.spec.paused || run.pending_stop.is_some() || run.cause.is_some();
         if run.spec.settings.health.is_some() && !is_paused_or_stopping { Some(&run.spec) } else { None }
@@ -45,7 +45,7 @@ impl TaskMachine {
 
     /// Applies a health verdict to the current run. An unhealthy run is stopped as failed, except that of a project,
     /// where the check does not say which service has failed.
-    pub(in crate::tasks) fn apply_verdict(&mut self, verdict: HealthVerdict, now: u64) {
+    pub(crate) fn apply_verdict(&mut self, verdict: HealthVerdict, now: u64) {
         if self.spec_to_check().is_none() {
             return;
         }

@@ -1,13 +1,9 @@
 //! What the runs of one revision have left behind, and the delay before the next.
 
 use super::{EventLosses, Evidence};
+use crate::tasks::process::lifecycle::backoff_ms;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::task::TaskState;
-
-/// The delay before the first restart. It doubles with each consecutive failure.
-const RESTART_BACKOFF_INITIAL_MS: u64 = 1000;
-/// The upper bound of the restart delay.
-const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
 
 /// The accumulated results of the runs of one revision.
 #[derive(Debug, Clone, Default)]
@@ -56,9 +52,4 @@ impl RunHistory {
         self.backoff_ms = backoff_ms;
         self.next_start = now + backoff_ms;
     }
-}
-
-/// Returns the delay before another attempt, given the number of consecutive failures before the latest one.
-pub(in crate::tasks) fn backoff_ms(earlier_failures: u32) -> u64 {
-    RESTART_BACKOFF_INITIAL_MS.saturating_mul(2_u64.saturating_pow(earlier_failures)).min(RESTART_BACKOFF_MAX_MS)
 }

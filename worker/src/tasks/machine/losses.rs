@@ -3,13 +3,12 @@
 
 use super::delivery::Throughput;
 use super::{Run, RunHistory, TaskMachine};
+use crate::tasks::process::lifecycle::TROY_RUNTIME;
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::{DeliveryStatus, EventLosses};
 use longshore_wire::task::TaskState;
 use serde::{Deserialize, Serialize};
 
-/// The only runtime whose exit codes have a defined meaning.
-pub(super) const TROY_RUNTIME: &str = "troy";
 /// The exit code of a Troy flow that finished normally but dropped events earlier. A restart would not recover them.
 const EXIT_FINISHED_WITH_LOSS: i32 = 3;
 
@@ -39,12 +38,12 @@ pub(super) fn describe_count(count: u64, participle: &str) -> String {
 }
 
 impl TaskMachine {
-    pub(in crate::tasks) const fn set_recorded_losses(&mut self, recorded: Option<EventLosses>) {
+    pub(crate) const fn set_recorded_losses(&mut self, recorded: Option<EventLosses>) {
         self.total_losses.recorded = recorded;
     }
 
     /// Counts what the worker has dropped of the task's output.
-    pub(in crate::tasks) fn count_dropped(&mut self, dropped: u64, cause: &str) {
+    pub(crate) fn count_dropped(&mut self, dropped: u64, cause: &str) {
         if dropped > 0 {
             let total = &mut self.total_losses;
             total.counts = total.counts.saturating_add(EventLosses { dropped, invalid: 0 });

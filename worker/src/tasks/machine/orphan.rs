@@ -4,7 +4,7 @@
 //! and either stops it or resends the real specification, which adopts the process.
 
 use super::{Run, TaskMachine};
-use crate::tasks::guard::RunPlan;
+use crate::tasks::runtimes::plan::RunPlan;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
 use longshore_wire::{Digest, TaskId};
@@ -19,7 +19,7 @@ impl Run {
 impl TaskMachine {
     /// Reconstructs a task whose `task.json` is unreadable from its guard's plan. Without a readable plan, the process
     /// is replaced at the owner's next start command.
-    pub(in crate::tasks) fn orphan(task: &TaskId, plan: Option<&RunPlan>, now: u64) -> Self {
+    pub(crate) fn orphan(task: &TaskId, plan: Option<&RunPlan>, now: u64) -> Self {
         let variable = |name: &str| {
             let (_, value) = plan?.launch.env.iter().rfind(|(key, _)| key.strip_prefix("LONGSHORE_") == Some(name))?;
             value.to_str()
@@ -43,7 +43,7 @@ impl TaskMachine {
     }
 
     /// Whether the task has only a placeholder specification, which must be neither stored nor started.
-    pub(in crate::tasks) const fn is_orphan(&self) -> bool {
+    pub(crate) const fn is_orphan(&self) -> bool {
         self.spec.revision == 0
     }
 

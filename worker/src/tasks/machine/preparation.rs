@@ -2,17 +2,18 @@
 //!
 //! To prepare a specification is to check that it can start, without affecting the running process.
 
+use super::TaskMachine;
 use super::deployment::missing_secret;
-use super::{TaskMachine, backoff_ms};
+use crate::tasks::process::lifecycle::backoff_ms;
 use longshore_wire::deployment::PROGRESS_INTERVAL_MS;
 use longshore_wire::task::TaskSpec;
 
 /// A request to check that a specification can start. The supervisor responds with `TaskMachine::finish_preparation`.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::tasks) struct PrepareJob<'a> {
+pub(crate) struct PrepareJob<'a> {
     /// Identifies the attempt. Each retry has a new id.
-    pub(in crate::tasks) id: u64,
-    pub(in crate::tasks) spec: &'a TaskSpec,
+    pub(crate) id: u64,
+    pub(crate) spec: &'a TaskSpec,
 }
 
 /// The progress of checking that one specification can start. It is not stored, so a restarted worker checks again.
@@ -85,7 +86,7 @@ impl Preparation {
 
 impl TaskMachine {
     /// Returns the jobs that must be in progress after the latest tick. Any other job is obsolete.
-    pub(in crate::tasks) fn prepare_jobs(&self) -> impl Iterator<Item = PrepareJob<'_>> {
+    pub(crate) fn prepare_jobs(&self) -> impl Iterator<Item = PrepareJob<'_>> {
         let active = self.deployment.as_ref().map(|state| (&state.preparation, &self.spec));
         let staged = self.staged().map(|staged| (&staged.preparation, &staged.spec));
         active
@@ -95,7 +96,7 @@ impl TaskMachine {
     }
 
     /// Records the result of a job, unless the job is obsolete. An error is a message for users.
-    pub(in crate::tasks) fn finish_preparation(&mut self, id: u64, result: Result<(), String>, now: u64) {
+    pub(crate) fn finish_preparation(&mut self, id: u64, result: Result<(), String>, now: u64) {
         let Some(state) = &mut self.deployment else { return };
         if state.preparation.job == Some(id) {
             state.is_new &= result.is_err();
@@ -108,7 +109,7 @@ impl TaskMachine {
     }
 
     /// Records how many progress messages a job has received while it gets an image.
-    pub(in crate::tasks) fn record_pull(&mut self, id: u64, messages: u64, now: u64) {
+    pub(crate) fn record_pull(&mut self, id: u64, messages: u64, now: u64) {
         let Some(state) = self.deployment.as_deref_mut() else { return };
         for preparation in state.staged.iter_mut().map(|staged| &mut staged.preparation).chain([&mut state.preparation])
         {
@@ -120,7 +121,7 @@ impl TaskMachine {
     }
 
     /// Repeats all preparations, because the templates may render differently with the worker's new labels.
-    pub(in crate::tasks) fn labels_changed(&mut self) {
+    pub(crate) fn labels_changed(&mut self) {
         let Some(state) = &mut self.deployment else { return };
         state.preparation.invalidate();
         if let Some(staged) = &mut state.staged {

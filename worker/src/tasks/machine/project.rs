@@ -1,8 +1,9 @@
 //! What is different for a Compose project: its containers outlive its runs, and it is judged service by service.
 
 use super::{Run, StopReason, TaskMachine};
-use crate::tasks::compose::{AdoptionReport, AdoptionStep, Opening, ProjectReport, ServiceState, Standing};
-use crate::tasks::guard::{RunOutcome, ServiceCrashes};
+use crate::tasks::guard::ServiceCrashes;
+use crate::tasks::process::lifecycle::RunOutcome;
+use crate::tasks::runtimes::compose::{AdoptionReport, AdoptionStep, Opening, ProjectReport, ServiceState, Standing};
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::data::DataNote;
 use longshore_wire::deployment::{Change, Phase};
@@ -16,7 +17,7 @@ const UP: &str = "";
 
 /// What the engine may have of the task's project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::tasks) enum Remains {
+pub(crate) enum Remains {
     Nothing,
     Networks,
     /// The next run continues with them.
@@ -130,7 +131,7 @@ impl Run {
         self.project.as_ref()?.report.data_note.clone()
     }
 
-    pub(in crate::tasks) fn has_service_in_trouble(&self) -> bool {
+    pub(crate) fn has_service_in_trouble(&self) -> bool {
         self.project.as_ref().is_some_and(|project| project.worst.0 > ServiceState::Starting)
     }
 
@@ -141,16 +142,16 @@ impl Run {
 }
 
 impl TaskMachine {
-    pub(in crate::tasks) const fn set_remains(&mut self, remains: Remains) {
+    pub(crate) const fn set_remains(&mut self, remains: Remains) {
         self.remains = remains;
     }
 
-    pub(in crate::tasks) fn has_containers(&self) -> bool {
+    pub(crate) fn has_containers(&self) -> bool {
         matches!(self.remains, Remains::Containers | Remains::Unwanted)
     }
 
     /// Whether the task is leaving this worker, so that its networks go too.
-    pub(in crate::tasks) const fn is_leaving(&self) -> bool {
+    pub(crate) const fn is_leaving(&self) -> bool {
         self.stop_requested
     }
 
@@ -169,7 +170,7 @@ impl TaskMachine {
     }
 
     /// Returns what the run that is about to start does with the project's containers.
-    pub(in crate::tasks) fn opening(&self) -> Opening {
+    pub(crate) fn opening(&self) -> Opening {
         let runs_once = self.spec.settings.restart == RestartPolicy::Never && self.spec.settings.schedule.is_none();
         if self.must_replace_containers {
             Opening::Restart
@@ -188,12 +189,12 @@ impl TaskMachine {
         if continues { RestartPolicy::OnFailure } else { self.spec.settings.restart }
     }
 
-    pub(in crate::tasks) fn containers(&self) -> &[ContainerStatus] {
+    pub(crate) fn containers(&self) -> &[ContainerStatus] {
         self.run.as_ref().and_then(|run| run.project.as_ref()).map_or(&[], |project| &project.report.containers)
     }
 
     /// Applies a report of the project's launcher. `has_started` is whether the project has been ready in this run.
-    pub(in crate::tasks) fn record_report(&mut self, report: ProjectReport, has_started: bool, now: u64) {
+    pub(crate) fn record_report(&mut self, report: ProjectReport, has_started: bool, now: u64) {
         if let Some(state) = self.deployment.as_mut().filter(|state| state.last_good.is_none()) {
             // Nothing has worked here yet, so a change of a service is an attempt to repair it.
             state
@@ -229,7 +230,7 @@ impl TaskMachine {
     }
 
     /// Applies the crashes that a guard of release 0.6.0 has reported.
-    pub(in crate::tasks) fn record_crashes(&mut self, crashes: ServiceCrashes, now: u64) {
+    pub(crate) fn record_crashes(&mut self, crashes: ServiceCrashes, now: u64) {
         let seen = std::mem::replace(&mut self.history.evidence.service_crashes, crashes.count);
         if crashes.count > seen {
             self.record_service_failure((Cause::Crashed, crashes.message), crashes.count - seen, now);

@@ -2,12 +2,9 @@
 //! reason for stopping it.
 
 use super::delivery::Damper;
-use super::losses::TROY_RUNTIME;
 use super::project::ProjectState;
 use crate::socket::Partitions;
-use crate::tasks::STOP_GRACE_PERIOD;
-use crate::tasks::clock::millis;
-use crate::tasks::guard::{Deadlines, DesiredState, Lease, StopCause};
+use crate::tasks::process::lifecycle::{Deadlines, DesiredState, Lease, StopCause, stop_timeout_ms};
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::EventLosses;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
@@ -19,18 +16,6 @@ const REQUEST_DRAIN_TIMEOUT_MS: u64 = 30_000;
 const PARTITION_CHANGE_TIMEOUT_MS: u64 = 30_000;
 /// A ready task that has run this long without watching its partitions is restarted immediately when they change.
 const PARTITION_WATCH_TIMEOUT_MS: u64 = 3000;
-/// The maximum time between SIGTERM and SIGKILL: 30 days.
-pub(crate) const MAX_STOP_TIMEOUT_MS: u64 = 30 * 24 * 3600 * 1000;
-/// The default stop timeout of a Troy flow, which exits by itself if its drain stalls. It is less than the default
-/// deadline of an upgrade.
-const TROY_STOP_TIMEOUT_MS: u64 = 90_000;
-
-/// Returns the milliseconds between SIGTERM and SIGKILL. A drain, a shutdown or the lease may shorten this.
-pub(crate) fn stop_timeout_ms(spec: &TaskSpec) -> u64 {
-    let default = if spec.runtime == TROY_RUNTIME { TROY_STOP_TIMEOUT_MS } else { millis(STOP_GRACE_PERIOD) };
-    spec.settings.stop_timeout_ms.unwrap_or(default).min(MAX_STOP_TIMEOUT_MS)
-}
-
 /// A snapshot of a task's activity on its app socket.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SocketActivity {
@@ -174,7 +159,7 @@ impl Run {
     }
 
     /// Returns the desired state to send to the run's guard.
-    pub(in crate::tasks) fn desired_state(&self) -> DesiredState {
+    pub(crate) fn desired_state(&self) -> DesiredState {
         let stop = self.pending_stop.map(|pending_stop| pending_stop.deadlines);
         let keeps_containers = self.keeps_containers();
         let is_healthy = self.project.as_ref().and_then(|project| project.adoption_verdict);
@@ -196,14 +181,14 @@ impl Run {
     }
 
     /// Records a status from the guard: the process is running, and `cause` is set if the guard is stopping it.
-    pub(in crate::tasks) fn record_guard_status(&mut self, cause: Option<StopCause>, now: u64) {
+    pub(crate) fn record_guard_status(&mut self, cause: Option<StopCause>, now: u64) {
         self.started.get_or_insert(now);
         self.cause = cause;
         self.is_confirmed = true;
     }
 
     /// Records that the process has not started yet or has exited, so that the readiness delay does not run.
-    pub(in crate::tasks) const fn mark_not_running(&mut self) {
+    pub(crate) const fn mark_not_running(&mut self) {
         self.started = None;
     }
 

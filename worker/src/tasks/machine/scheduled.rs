@@ -3,7 +3,7 @@
 use super::calendar::Phase;
 use super::run::StopReason;
 use super::{Run, TaskMachine};
-use crate::tasks::guard::RunOutcome;
+use crate::tasks::process::lifecycle::RunOutcome;
 use longshore_wire::schedule::{RunResult, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure};
@@ -22,7 +22,7 @@ impl TaskMachine {
     }
 
     /// Advances the schedule to the given wall-clock time. Call this before [`TaskMachine::tick`].
-    pub(in crate::tasks) fn advance_schedule(&mut self, unix_ms: u64) {
+    pub(crate) fn advance_schedule(&mut self, unix_ms: u64) {
         let phase = self.phase();
         if !self.is_finished()
             && let Some(calendar) = &mut self.calendar
@@ -44,7 +44,7 @@ impl TaskMachine {
 
     /// Returns the claim to send now, for a due or a skipped tick. Only a task that is able to start claims a due tick,
     /// because a granted tick is lost if the task moves.
-    pub(in crate::tasks) fn claim_to_send(&self, now: u64) -> Option<TickClaim> {
+    pub(crate) fn claim_to_send(&self, now: u64) -> Option<TickClaim> {
         let could_start = self.run.is_none() && !self.is_finished() && !self.history.awaits_resend;
         match self.pending_claim() {
             Some(claim) => (could_start && self.blocked_state().is_none() && !self.lacks_lease(now)).then_some(claim),
@@ -61,7 +61,7 @@ impl TaskMachine {
 
     /// Handles a corrupt archive or secrets file. A scheduled or deployed task retains its state, and reports revision
     /// 0 so that the owner resends it. Returns false for any other task, which the caller must remove.
-    pub(in crate::tasks) fn await_resend(&mut self, corrupt_file: &str) -> bool {
+    pub(crate) fn await_resend(&mut self, corrupt_file: &str) -> bool {
         if self.spec.settings.schedule.is_some() || self.is_deployed() {
             self.history.awaits_resend = true;
             self.history.message =
@@ -71,7 +71,7 @@ impl TaskMachine {
     }
 
     /// Applies the cluster's response to the pending claim, or the error of sending it.
-    pub(in crate::tasks) fn handle_claim_response(&mut self, response: Result<(), Failure>) {
+    pub(crate) fn handle_claim_response(&mut self, response: Result<(), Failure>) {
         let Some(calendar) = &mut self.calendar else { return };
         if calendar.claim(&self.spec).is_none() {
             if response.is_ok() || response.is_err_and(|failure| failure.code == Code::Conflict) {

@@ -6,7 +6,7 @@ use super::delivery::{Damper, Throughput};
 use super::deployment::DeploymentState;
 use super::run::{PendingStop, StopReason};
 use super::{EventLosses, Evidence, Run, RunHistory, TaskMachine, TotalLosses};
-use crate::tasks::guard::{Deadlines, StopCause};
+use crate::tasks::process::lifecycle::{Deadlines, StopCause};
 use longshore_wire::StatusMessage;
 use longshore_wire::data::is_default;
 use longshore_wire::health::HealthStatus;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 /// The stored form of a task. It omits the lease and the backoff: a restarted worker requests a new lease, and retries
 /// immediately.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) struct StoredTask {
+pub(crate) struct StoredTask {
     spec: TaskSpec,
     #[serde(rename = "leaves")]
     stop_requested: bool,

@@ -4,7 +4,7 @@ mod deployments;
 mod schedules;
 
 use super::*;
-use crate::tasks::guard::Deadlines;
+use crate::tasks::process::lifecycle::Deadlines;
 use crate::testing::with_settings;
 use longshore_wire::task::Ready;
 use longshore_wire::verdict::STABLE_RUN_MS;

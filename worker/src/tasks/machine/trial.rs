@@ -3,7 +3,7 @@
 use super::deployment::{Staged, copy_assignment};
 use super::preparation::Preparation;
 use super::{Run, TaskMachine};
-use crate::tasks::guard::RunOutcome;
+use crate::tasks::process::lifecycle::RunOutcome;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
 use longshore_wire::verdict::{Cause, STABLE_RUN_MS};

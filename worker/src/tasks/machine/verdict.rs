@@ -1,7 +1,7 @@
 //! Judges whether the task works. The local rollback, the window and the cluster all go by this verdict.
 
 use super::{Run, StopReason, TaskMachine};
-use crate::tasks::guard::{RunOutcome, StopCause};
+use crate::tasks::process::lifecycle::{RunOutcome, StopCause};
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, UNKNOWN_TIME_ZONE_REASON};
 use longshore_wire::task::TaskState;

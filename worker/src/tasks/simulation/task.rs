@@ -2,9 +2,9 @@
 
 use super::app::{App, Behavior, TILL};
 use super::site::Host;
-use crate::tasks::guard::{DesiredState, RunOutcome, StopCause};
-use crate::tasks::lineage::Lineage;
+use crate::tasks::data::lineage::Lineage;
 use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
+use crate::tasks::process::lifecycle::{DesiredState, RunOutcome, StopCause};
 use longshore_archive::window;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::{Deployment, LOCAL_TIME_ZONE, MIN_READY_TIME_MS};

@@ -1,9 +1,9 @@
 //! The guard's side of a Compose project: it gives the launcher orders in place of signals, and relays its reports.
 
 use super::Guard;
-use crate::tasks::clock::boot_ms;
-use crate::tasks::compose::{Ending, Order, ProjectReport};
 use crate::tasks::guard::{Condition, send_json};
+use crate::tasks::process::clock::boot_ms;
+use crate::tasks::runtimes::compose::{Ending, Order, ProjectReport};
 use rustix::process::Signal;
 use tokio::net::UnixStream;
 

@@ -1,9 +1,9 @@
 //! Tests of tasks that are Compose projects.
 
 use super::*;
-use crate::tasks::compose::{Opening, ProjectReport, ServiceState, Standing};
 use crate::tasks::guard::ServiceCrashes;
 use crate::tasks::machine::{HealthVerdict, Remains};
+use crate::tasks::runtimes::compose::{Opening, ProjectReport, ServiceState, Standing};
 use ServiceState::{Failed, Failing, LeftStopped, Ready as Up};
 use longshore_wire::deployment::Trial;
 use longshore_wire::health::{HealthCheck, Probe};

@@ -1,0 +1,239 @@
+//! The `compose` runtime: a task is a Docker Compose project (docs/internals/decisions/0045-compose.md).
+//!
+//! ```text
+//! files ── compose config ──▶ model ── images, mounts ──▶ compose up ─▶ containers ◀── Docker restarts them
+//!                                                                           │ events
+//!                                          worker ◀── report ── launcher ◀──┘
+//! ```
+//!
+//! The containers belong to the task, and outlive its runs: a run only brings them up to date, and reports on them.
+//! The model holds secrets, so it stays in memory, and Compose reads it from a pipe.
+
+mod adapt;
+mod adoption;
+mod checks;
+mod cli;
+mod container;
+mod content;
+mod data_record;
+mod down;
+mod events;
+mod first_start;
+mod hand_run;
+mod images;
+mod judge;
+mod launcher;
+mod logs;
+mod model;
+mod mounts;
+mod neighbours;
+mod networks;
+mod record;
+mod relay;
+mod report;
+mod seeds;
+mod up;
+mod volumes;
+
+pub(crate) use adoption::Adoption;
+pub(crate) use data_record::DataRecord;
+pub(crate) use launcher::{Ending, Order};
+pub(crate) use record::{ProjectRecord, take_down_project};
+pub(crate) use report::{AdoptionReport, AdoptionStep, ProjectReport, ServiceState, Standing};
+
+use super::engine::{ContainerExec, Engine, PROJECT_LABEL, query_blocking, short_hash};
+use super::error::SpawnError;
+use super::plan::RunPlan;
+use longshore_archive::compose::Compose;
+use longshore_wire::app::is_template;
+use longshore_wire::shell::ShellRequest;
+use longshore_wire::task::{RestartPolicy, TaskSpec};
+use longshore_wire::{Code, Failure};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+
+/// The Compose-specific part of a run's plan. The errors of its methods are messages for users.
+///
+/// Release 0.6.0 reads and writes this too, so a later field needs a default.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Project {
+    engine: Engine,
+    compose: Compose,
+    /// The same for all runs of an instance on this worker.
+    name: String,
+    flow: String,
+    /// The flow's `compose` setting.
+    files: Vec<String>,
+    has_secrets: bool,
+    /// The variables whose values may contain secrets.
+    secret_variables: Vec<String>,
+    stop_timeout_ms: u64,
+    /// The flow's `restart`.
+    #[serde(default)]
+    restart: RestartPolicy,
+    #[serde(default)]
+    is_scheduled: bool,
+    #[serde(default)]
+    pub(crate) opening: Opening,
+    /// The addresses that no network of the project may hide from the worker.
+    #[serde(default)]
+    pub(crate) uplink: Vec<IpAddr>,
+    /// The task's directory.
+    #[serde(default)]
+    pub(crate) dir: PathBuf,
+    /// Keys the hashes of content. They appear in paths that every user can read, and must not reveal a secret.
+    #[serde(default)]
+    salt: String,
+    /// The hand-run project to take over if the task has no data.
+    #[serde(default)]
+    pub(crate) adopt: Option<String>,
+}
+
+/// What a run first does with the containers that it finds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Opening {
+    /// It brings them up to date.
+    #[default]
+    Up,
+    /// It replaces all of them.
+    Restart,
+    /// It starts nothing, because the flow must not run twice.
+    Watch,
+}
+
+/// What holds the task's ports while its next version is prepared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Predecessor {
+    /// Nothing, or containers of the same project.
+    Project,
+    /// A run of another runtime, whose ports are unknown.
+    Process,
+}
+
+impl Project {
+    /// Converts a run's plan to run a project.
+    pub(crate) fn add_to_plan(
+        engine: &Engine,
+        compose: &Compose,
+        spec: &TaskSpec,
+        plan: &mut RunPlan,
+    ) -> Result<(), SpawnError> {
+        // A lease must stop a task while the engine hangs, which is certain only for confined containers.
+        if spec.exclusive {
+            return Err(SpawnError::LeasedProject);
+        }
+        let unique = short_hash(&plan.launch.dir.with_file_name(&spec.instance));
+        let may_be_secret = |source: &str| (is_template(source) || source.contains("{%")) && source.contains("secrets");
+        let secret_variables = spec.settings.env.iter().filter(|(_, source)| may_be_secret(source));
+        plan.launch.user = None;
+        plan.launch.account = None;
+        plan.project = Some(Self {
+            engine: engine.clone(),
+            compose: compose.clone(),
+            name: format!("{}-{unique}", spec.instance.replace('.', "-")),
+            flow: spec.flow.clone(),
+            files: spec.settings.compose.clone(),
+            has_secrets: !spec.secrets.is_empty(),
+            secret_variables: secret_variables.map(|(name, _)| name.clone()).collect(),
+            stop_timeout_ms: crate::tasks::process::lifecycle::stop_timeout_ms(spec),
+            restart: spec.settings.restart,
+            is_scheduled: spec.settings.schedule.is_some(),
+            opening: Opening::Up,
+            uplink: Vec::new(),
+            dir: PathBuf::new(),
+            salt: String::new(),
+            adopt: None,
+        });
+        Ok(())
+    }
+
+    /// Checks that the project can start, and provides its images. Changes nothing that a running project reads.
+    pub(crate) async fn prepare(
+        &self,
+        plan: &RunPlan,
+        predecessor: Predecessor,
+        progress: &AtomicU64,
+    ) -> Result<(), String> {
+        let validate = async {
+            let adapted = self.load(plan, progress).await?;
+            if let Some(conflicts) = &adapted.mounts.conflicts {
+                return Err(format!("{conflicts}; make the two equal, or add `:ro` to the mount to use the app's"));
+            }
+            // This comes after the images, because a pull can take hours.
+            self.check_start(plan, &adapted, predecessor).await?;
+            adapted.mounts.record_names()
+        };
+        Box::pin(validate).await.map_err(|reason| self.redact(&plan.launch, reason))
+    }
+
+    async fn check_start(
+        &self,
+        plan: &RunPlan,
+        adapted: &adapt::Adapted,
+        predecessor: Predecessor,
+    ) -> Result<(), String> {
+        let adopted = self.adoptee(&adapted.mounts.data)?;
+        checks::check_machine(&adapted.model, self, predecessor, adopted.as_deref()).await?;
+        self.call(plan, &adapted.model, &["config", "--quiet"]).await
+    }
+
+    /// The filter that selects what Compose has created for this project.
+    fn label(&self) -> String {
+        format!("{PROJECT_LABEL}={}", self.name)
+    }
+
+    /// Prepares a command in a container of the requested service, which a project with only one need not name. Returns
+    /// `None` while the project has no containers, or is paused.
+    pub(crate) async fn create_exec(&self, request: &ShellRequest) -> Result<Option<ContainerExec>, Failure> {
+        let containers = self.containers_of(request.service.as_deref()).await?;
+        let Some(first) = containers.first() else { return Ok(None) };
+        let Some(container) = containers.iter().find(|container| container.is_up()) else {
+            return Err(Failure::new(Code::NotReady, format!("service '{}' is not running", first.service())));
+        };
+        let created = self.engine.create_shell(&container.id, request).await;
+        created.map_err(|error| Failure::new(Code::Internal, format!("cannot start the command: {error}")))
+    }
+
+    /// Restarts the containers of one service, as `compose restart` does.
+    pub(crate) async fn restart_service(&self, service: &str) -> Result<(), Failure> {
+        let containers = self.containers_of(Some(service)).await?;
+        if containers.is_empty() {
+            return Err(Failure::new(Code::NotReady, "the project has no containers yet"));
+        }
+        for container in containers {
+            let restarted = self.restart_container(&container).await;
+            restarted.map_err(|error| Failure::unknown(Code::Internal, format!("cannot restart it: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the containers of a service, or of the only one. It is empty only if the project has no containers.
+    async fn containers_of(&self, service: Option<&str>) -> Result<Vec<container::Container>, Failure> {
+        let listed = self.containers().await;
+        let mut containers = listed.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
+        containers.retain(container::Container::is_replica);
+        let services: BTreeSet<&str> = containers.iter().map(container::Container::service).collect();
+        let choices = format!("choose one of {} with --service", Vec::from_iter(services.iter().copied()).join(", "));
+        match service {
+            Some(name) if !services.is_empty() && !services.contains(name) => {
+                Err(Failure::new(Code::NotFound, format!("the task has no service '{name}'; {choices}")))
+            }
+            Some(name) => Ok(containers.into_iter().filter(|container| container.service() == name).collect()),
+            None if services.len() > 1 => {
+                Err(Failure::new(Code::Invalid, format!("the task has several services; {choices}")))
+            }
+            None => Ok(containers),
+        }
+    }
+
+    /// Returns the pid of the first process of each running container. Blocks.
+    pub(crate) fn init_pids(&self) -> io::Result<Vec<i32>> {
+        let containers = query_blocking(async { Ok(self.containers().await?) }).map_err(io::Error::other)?;
+        Ok(containers.iter().map(|container| container.state.pid).filter(|pid| *pid > 0).collect())
+    }
+}

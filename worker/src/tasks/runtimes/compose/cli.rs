@@ -1,0 +1,124 @@
+//! Runs the Compose program for a project, and keeps secrets out of its messages.
+
+use super::Project;
+use super::model::Model;
+use crate::tasks::process::Process;
+use crate::tasks::process::launch_spec::LaunchSpec;
+use crate::tasks::runtimes::engine::RegistryLogin;
+use crate::tasks::runtimes::plan::{RUN_ID_VAR, RunPlan};
+use longshore_archive::compose::{Config, check};
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+use std::process::{Output, Stdio};
+use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// `compose config` only reads files, unless they include remote ones.
+const CONFIG_TIMEOUT: Duration = Duration::from_secs(60);
+/// A shorter part of a secret would match ordinary words.
+const MIN_REDACTED_PART_BYTES: usize = 5;
+
+impl Project {
+    /// Returns the model of the project's files with this run's variables.
+    pub(super) async fn interpolate(&self, launch: &LaunchSpec) -> Result<Model, String> {
+        let print_model = |extra_variables: Vec<(String, String)>| async move {
+            let mut command = self.command(launch);
+            command.envs(extra_variables).args(Config::args(&self.files));
+            let output = timeout(CONFIG_TIMEOUT, run(command, String::new())).await;
+            Config::parse(output.unwrap_or_else(|elapsed| Err(elapsed.into())))
+        };
+        let mut config = print_model(Vec::new()).await?;
+        if !config.unset.is_empty() {
+            config.forget_unused(&print_model(config.placeholders()).await);
+            // Compose takes what follows a `$` in a rendered `env_file` for a name, but it may be part of a secret.
+            let rendered = rendered_text(launch);
+            if config.unset.iter().any(|name| rendered.contains(name)) {
+                let reason =
+                    "a rendered file has a `$`, which Compose reads as a variable; put the value in single quotes";
+                return Err(reason.to_owned());
+            }
+        }
+        config.describe_unset().map_or_else(|| Model::parse(config.model), Err)
+    }
+
+    /// Runs a Compose command on the adapted model. Dropping the future kills it.
+    pub(super) async fn call(&self, plan: &RunPlan, model: &Model, args: &[&str]) -> Result<(), String> {
+        let mut command = self.command(&plan.launch);
+        command.arg("--project-directory").arg(Path::new(".").join(self.project_dir())).arg("--file=-").args(args);
+        // Unlike the option, this variable is ignored by releases that lack it.
+        command.env("COMPOSE_PROGRESS", "quiet").env(RUN_ID_VAR, &plan.id);
+        let input = serde_json::to_string(model).expect("a model has only strings as keys");
+        check(run(command, input).await).map(drop)
+    }
+
+    /// Returns the directory of the first file, relative to the app.
+    pub(super) fn project_dir(&self) -> &Path {
+        self.files.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new(""))
+    }
+
+    fn command(&self, launch: &LaunchSpec) -> Command {
+        let rendered = launch.variables.0.iter().filter(|(name, _)| !RegistryLogin::is_variable(name));
+        let mut variables: Vec<(OsString, OsString)> =
+            launch.env.iter().map(|(name, value)| (name.into(), value.clone())).collect();
+        variables.extend(rendered.map(|(name, value)| (name.into(), value.into())));
+        variables.push(("DOCKER_HOST".into(), format!("unix://{}", self.engine.socket).into()));
+        self.compose.project_command(&self.name, &launch.dir, &variables).into()
+    }
+
+    /// Removes secrets from a message: Compose and the engine quote the values and the lines that they reject.
+    pub(super) fn redact(&self, launch: &LaunchSpec, mut message: String) -> String {
+        for name in &self.secret_variables {
+            let Some(value) = launch.variables.0.get(name).filter(|value| !value.is_empty()) else { continue };
+            let quoted = format!("{value:?}");
+            let escaped = value.replace('$', "$$");
+            // Ports and mounts are split at colons before they are quoted.
+            let parts = value.split(':').filter(|part| part.len() >= MIN_REDACTED_PART_BYTES);
+            for form in [value, &quoted[1..quoted.len() - 1], &escaped].into_iter().chain(parts) {
+                message = message.replace(form, &format!("${{{name}}}"));
+            }
+        }
+        if self.has_secrets { hide_lines(&rendered_text(launch), message) } else { message }
+    }
+}
+
+/// Returns the lines of all rendered files.
+fn rendered_text(launch: &LaunchSpec) -> String {
+    launch.path_in("LONGSHORE_CONFIG").map(read_files).unwrap_or_default()
+}
+
+fn read_files(path: &Path) -> String {
+    std::fs::read_to_string(path)
+        .unwrap_or_else(|_| crate::budget::list_dir(path).map(|child| read_files(&child) + "\n").collect())
+}
+
+/// Removes the lines of `rendered` and their values from a message.
+fn hide_lines(rendered: &str, mut message: String) -> String {
+    let parts = rendered.lines().flat_map(|line| std::iter::once(line).chain(line.split(['=', ':'])));
+    for part in parts.map(str::trim).filter(|part| part.len() >= MIN_REDACTED_PART_BYTES) {
+        let quoted = format!("{part:?}");
+        message = message.replace(part, "***").replace(&quoted[1..quoted.len() - 1], "***");
+    }
+    message
+}
+
+/// Kills a process group when dropped: under `docker compose`, Compose is a child of the command.
+struct KillOnDrop(Process);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        self.0.kill();
+    }
+}
+
+async fn run(mut command: Command, input: String) -> io::Result<Output> {
+    command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn()?;
+    let _group = KillOnDrop(Process::from_child(&child));
+    let stdin = child.stdin.take();
+    // If Compose exits without reading, its own error says why.
+    let write = async move { stdin?.write_all(input.as_bytes()).await.ok() };
+    tokio::join!(write, child.wait_with_output()).1
+}

@@ -1,0 +1,145 @@
+//! Provides a project's images, and makes the model refer to them by their ids, whatever has become of their tags.
+
+use super::Project;
+use super::model::{Model, Service, Text};
+use crate::tasks::process::launch_spec::LaunchSpec;
+use crate::tasks::runtimes::engine::{Pull, PullPolicy, RegistryLogin, load_image};
+use longshore_archive::compose::built_image_path;
+use longshore_archive::registry::{self, DOCKER_HUB};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU64;
+
+/// The engine's description of each service's image.
+pub(super) type Images = BTreeMap<String, Value>;
+
+/// Also returns warnings.
+pub(super) async fn provide(
+    model: &mut Model,
+    project: &Project,
+    launch: &LaunchSpec,
+    progress: &AtomicU64,
+) -> Result<(Images, Vec<String>), String> {
+    let (engine, archive) = (&project.engine, &launch.dir);
+    let only_login =
+        RegistryLogin::find(&launch.variables.0, None).map(|login| assign_login(login, model)).transpose()?;
+    let builders = builders(model);
+    let (mut images, mut warnings) = (Images::new(), BTreeSet::new());
+    for (name, service) in &mut model.services {
+        let policy = match service.pull_policy.as_str() {
+            "never" => PullPolicy::Never,
+            "missing" | "if_not_present" => PullPolicy::Missing,
+            "always" => PullPolicy::Always,
+            _ => PullPolicy::Refresh,
+        };
+        let platform = service.platform.clone();
+        let readable = if service.image.0.is_empty() { format!("{name}:built") } else { service.image.0.clone() };
+        let mut provided = Vec::new();
+        for wanted in references(service) {
+            let image = match builders.get(&image_key(name, wanted)) {
+                Some(builder) => {
+                    let file = built_image_path(&project.flow, builder);
+                    if !archive.join(&file).is_file() {
+                        return Err(format!(
+                            "service '{builder}' was not built when the app was packed; check its `profiles`"
+                        ));
+                    }
+                    async { engine.image(&load_image(engine, archive, &file, progress).await?).await }.await
+                }
+                None => {
+                    let host = registry::host_of(&wanted.0);
+                    let own = RegistryLogin::find(&launch.variables.0, Some(&host));
+                    let login = own.as_ref().or(only_login.as_ref().filter(|it| it.0 == host).map(|it| &it.1));
+                    let platform = platform.as_deref();
+                    let pinned =
+                        Pull { engine, archive, name: &wanted.0, policy, platform, login, progress }.pin().await;
+                    if pinned.as_ref().is_ok_and(|it| it.is_fallback) {
+                        warnings.insert(format!(
+                            "it runs an earlier '{}' until its next version, because {host} was unreachable",
+                            wanted.0
+                        ));
+                    }
+                    pinned.map(|it| it.image)
+                }
+            };
+            let image =
+                image.map_err(|error| format!("service '{name}': cannot get the image '{}': {error}", wanted.0))?;
+            *wanted = Text(image["Id"].as_str().unwrap_or_default().to_owned());
+            provided.push(image);
+        }
+        let image = provided.swap_remove(0);
+        check_image(name, service, &image)?;
+        service.image = Text(engine.add_display_name(&image, &readable).await?);
+        service.pull_policy = "never".to_owned();
+        images.insert(name.clone(), image);
+    }
+    Ok((images, Vec::from_iter(warnings)))
+}
+
+/// Returns the name of a service's own image, and then those of its hooks and mounts.
+fn references(service: &mut Service) -> Vec<&mut Text> {
+    let of_hooks = service.pre_start.iter_mut().filter_map(|hook| hook.image.as_mut());
+    let of_mounts = service.volumes.iter_mut().filter(|mount| mount.kind == "image");
+    std::iter::once(&mut service.image).chain(of_hooks).chain(of_mounts.filter_map(|it| it.source.as_mut())).collect()
+}
+
+/// Identifies an image that a service refers to. One that it builds may have no name.
+fn image_key(service: &str, image: &Text) -> String {
+    if image.0.is_empty() { format!("the image of {service}") } else { image.0.clone() }
+}
+
+/// Returns the service whose `build` produces an image, by [`image_key`].
+fn builders(model: &Model) -> BTreeMap<String, String> {
+    let building = model.services.iter().filter(|(_, service)| service.build.is_some());
+    building.map(|(name, service)| (image_key(name, &service.image), name.clone())).collect()
+}
+
+/// Finds the registry for a login that names none: the only one that the images name, or else Docker Hub.
+fn assign_login(mut login: RegistryLogin, model: &Model) -> Result<(String, RegistryLogin), String> {
+    let builders = builders(model);
+    let pulled = model.services.values().filter(|it| it.build.is_none() && !builders.contains_key(&it.image.0));
+    let mut hosts: BTreeSet<String> = pulled.map(|service| registry::host_of(&service.image.0)).collect();
+    login.may_be_for_other = hosts.remove(DOCKER_HUB) && !hosts.is_empty();
+    if hosts.len() > 1 {
+        let hosts = Vec::from_iter(hosts).join(", ");
+        return Err(format!(
+            "the images are from {hosts}; name the login's registry, as in registry_login = {{ \"HOST\" = \"SECRET\" }}"
+        ));
+    }
+    Ok((hosts.pop_first().unwrap_or_else(|| DOCKER_HUB.to_owned()), login))
+}
+
+/// Checks that a service can run its image.
+fn check_image(name: &str, service: &Service, image: &Value) -> Result<(), String> {
+    let commands =
+        [service.get("command"), service.get("entrypoint"), &image["Config"]["Cmd"], &image["Config"]["Entrypoint"]];
+    if commands.iter().all(|command| command.is_null()) {
+        return Err(format!("service '{name}' has no command, and neither has its image"));
+    }
+    // A laptop builds for its own CPU by default.
+    let (own, other) = if cfg!(target_arch = "aarch64") { ("arm64", "amd64") } else { ("amd64", "arm64") };
+    if image["Architecture"] == other && service.platform.is_none() {
+        return Err(format!(
+            "service '{name}': its image is for {other}, but this worker is {own}; set `platform: linux/{own}`"
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_login_goes_to_one_registry_only() {
+        let registry = |images: [&str; 2]| {
+            let model = json!({"services": {"a": {"image": images[0]}, "b": {"image": images[1]}}});
+            let assigned = assign_login(RegistryLogin::parse("a:b").unwrap(), &Model::parse(model).unwrap());
+            assigned.map(|(host, login)| (host, login.may_be_for_other))
+        };
+        assert_eq!(registry(["postgres:16", "r.example:5000/web"]), Ok(("r.example:5000".to_owned(), true)));
+        assert_eq!(registry(["docker.io/library/postgres", "team/web"]), Ok(("docker.io".to_owned(), false)));
+        assert!(registry(["a.example/db", "b.example/web"]).unwrap_err().contains("a.example, b.example"));
+    }
+}

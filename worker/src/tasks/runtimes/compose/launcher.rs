@@ -1,0 +1,435 @@
+//! One run of a project: brings its containers up to date, follows them, heals them, and reports.
+//!
+//! The launcher may exit at any moment without harm to a container. Compose itself runs only briefly: attached, it
+//! would take 35 MiB for each project.
+
+mod adopt;
+mod observe;
+
+use super::adapt::Adapted;
+use super::judge::{Judge, Options, Remedy};
+use super::logs::{self, Logs};
+use super::report::{AdoptionReport, ProjectReport, ServiceState, Standing};
+use super::up::{Scope, UpError};
+use super::{Opening, Project};
+use crate::tasks::process::clock::boot_ms;
+use crate::tasks::process::lifecycle::{RunOutcome, backoff_ms};
+use crate::tasks::runtimes::engine::{Error, block_on};
+use crate::tasks::runtimes::plan::RunPlan;
+use futures_util::future::{LocalBoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use longshore_spawn::JoinSet;
+use longshore_wire::data::DataNote;
+use longshore_wire::task::RestartPolicy;
+use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause};
+use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, SystemTime};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// How often the timers are checked while a service does not work.
+const TICK: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// What the guard asks of its launcher. Each order replaces the previous one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Order {
+    pub(crate) paused: bool,
+    pub(crate) ending: Option<Ending>,
+    /// During an adoption: the worker's verdict on the task, once it has one.
+    #[serde(default)]
+    pub(crate) is_healthy: Option<bool>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Ending {
+    /// Exit, and leave the containers to Docker and the next run.
+    Release,
+    /// Stop and remove the containers by this time of the boot clock.
+    TakeDown(u64),
+}
+
+/// The result of something that the launcher has started.
+enum Finished {
+    Load(Result<(Box<Adapted>, Option<DataNote>), String>),
+    Trial(adopt::TrialEnd),
+    Up(Result<(), UpError>),
+    Remedy { service: String, result: Result<(), String> },
+}
+
+/// How far the containers are from the model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// The model is loaded again at this time, and then applied.
+    Due(u64),
+    Applying,
+    /// The containers are up to date, but some wait for a service that fails. They are tried again at this time.
+    Blocked(u64),
+    /// Nothing more is started, except by a remedy.
+    Done,
+}
+
+struct Launcher<'a> {
+    project: &'a Project,
+    plan: &'a RunPlan,
+    orders: watch::Receiver<Order>,
+    send_report: &'a dyn Fn(&ProjectReport),
+    last_report: Option<ProjectReport>,
+    judge: Judge,
+    logs: Logs,
+    adapted: Option<Rc<Adapted>>,
+    opening: Opening,
+    progress: Progress,
+    /// The number of times that the model could not be applied in full.
+    attempts: u32,
+    up: Standing,
+    actions: FuturesUnordered<LocalBoxFuture<'a, Finished>>,
+    /// The services for which a remedy is in progress.
+    healing: BTreeSet<String>,
+    is_paused: bool,
+    /// Whether any container has been seen running.
+    has_run: bool,
+    /// A container that was signalled before this time was signalled by Compose, for this run or the previous one.
+    applied_at: SystemTime,
+    /// When the latest reading of all containers began.
+    refreshed_at: SystemTime,
+    recheck_at: u64,
+    /// The containers that have just been stopped, perhaps because the engine is shutting down.
+    unconfirmed_stops: BTreeSet<String>,
+    /// The action that loads the model sets this as it proceeds.
+    adoption: Rc<RefCell<Option<AdoptionReport>>>,
+    /// During an adoption's trial: since when a service has not been ready.
+    unready_since: Option<u64>,
+    data_note: Option<DataNote>,
+}
+
+impl Project {
+    /// Runs until the guard ends the run, or the project has finished. Orders arrive on stdin. Blocks.
+    pub(crate) fn run(&self, plan: &RunPlan, send_report: &dyn Fn(&ProjectReport)) -> RunOutcome {
+        let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
+        let run = async {
+            let mut background = JoinSet::new();
+            let (sender, orders) = watch::channel(Order { paused: plan.desired.paused, ..Order::default() });
+            background.spawn(read_orders(sender));
+            match self.start_relays(plan, &mut background).await {
+                Ok(()) => Launcher::new(self, plan, orders, send_report).run().await,
+                Err(reason) => not_started(reason),
+            }
+        };
+        block_on(Box::pin(run)).unwrap_or_else(|error| not_started(error.to_string()))
+    }
+}
+
+async fn read_orders(orders: watch::Sender<Order>) {
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        if let Ok(order) = serde_json::from_str(&line) {
+            orders.send_replace(order);
+        }
+    }
+}
+
+fn exited(code: i32, description: impl Into<String>) -> RunOutcome {
+    RunOutcome::Exited { code: Some(code), cause: None, description: description.into() }
+}
+
+impl<'a> Launcher<'a> {
+    fn new(
+        project: &'a Project,
+        plan: &'a RunPlan,
+        orders: watch::Receiver<Order>,
+        send_report: &'a dyn Fn(&ProjectReport),
+    ) -> Self {
+        let restart = if project.is_scheduled { RestartPolicy::Never } else { project.restart };
+        Self {
+            project,
+            plan,
+            orders,
+            send_report,
+            last_report: None,
+            judge: Judge::new(Options { restart, hides_check_output: project.has_secrets }),
+            logs: Logs::new(&project.engine, &project.dir),
+            adapted: None,
+            opening: project.opening,
+            progress: Progress::Due(0),
+            attempts: 0,
+            up: Standing::default(),
+            actions: FuturesUnordered::new(),
+            healing: BTreeSet::new(),
+            is_paused: false,
+            has_run: false,
+            applied_at: SystemTime::now(),
+            refreshed_at: SystemTime::UNIX_EPOCH,
+            recheck_at: 0,
+            unconfirmed_stops: BTreeSet::new(),
+            adoption: Rc::default(),
+            unready_since: None,
+            data_note: None,
+        }
+    }
+
+    async fn run(mut self) -> RunOutcome {
+        let mut orders = self.orders.clone();
+        let (mut outcome, is_taken_down) = tokio::select! {
+            biased;
+            order = orders.wait_for(|order| order.ending.is_some()) => match order.ok().and_then(|order| order.ending) {
+                Some(Ending::TakeDown(_)) => (exited(0, "stopped"), true),
+                _ => (exited(0, "ended; its containers stay"), false),
+            },
+            outcome = self.supervise() => (outcome, true),
+        };
+        self.actions.clear();
+        if is_taken_down {
+            let own_deadline = boot_ms() + self.project.stop_timeout_ms;
+            let deadline = || match orders.borrow().ending {
+                Some(Ending::TakeDown(deadline)) => deadline,
+                _ => own_deadline,
+            };
+            let hooks = self.adapted.as_ref().map(|adapted| (self.plan, &adapted.model));
+            let stopped = self.project.stop_containers(&deadline, hooks).await;
+            self.logs.drain().await;
+            // The worker repeats this until it succeeds.
+            match stopped.and(self.project.take_down(&deadline).await) {
+                // The guard kills a launcher that misses the deadline of an order, so the worker then undoes an adoption.
+                Ok(()) if orders.borrow().ending.is_some() => {}
+                Ok(()) => outcome = self.end_adoption(outcome).await,
+                Err(error) => logs::note(&format!("cannot take the project down yet: {error}")),
+            }
+        }
+        self.logs.save_positions().await;
+        outcome
+    }
+
+    /// Returns only when the project has finished. It outlasts restarts of the engine.
+    async fn supervise(&mut self) -> RunOutcome {
+        loop {
+            match self.follow_engine().await {
+                Ok(outcome) => return outcome,
+                Err(error) => self.lose_engine(&error),
+            }
+            sleep(RECONNECT_DELAY).await;
+        }
+    }
+
+    async fn follow_engine(&mut self) -> Result<RunOutcome, Error> {
+        let mut events = self.connect().await?;
+        loop {
+            self.apply_pause().await?;
+            if let Some(outcome) = self.advance(boot_ms()) {
+                return Ok(outcome);
+            }
+            let works = self.judge.states().all(ServiceState::works) && self.judge.unchecked_since_pause().is_empty();
+            let is_at_rest = self.is_paused || (self.progress == Progress::Done && works);
+            tokio::select! {
+                biased;
+                event = events.next() => self.handle(event.ok_or_else(|| Error::no_response("it has stopped"))??).await?,
+                Some(finished) = self.actions.next() => {
+                    let refreshed = self.refresh().await;
+                    if let Some(outcome) = self.finish(finished, boot_ms()) {
+                        return Ok(outcome);
+                    }
+                    refreshed?;
+                }
+                Ok(()) = self.orders.changed() => {}
+                () = sleep(TICK), if !is_at_rest => {
+                    self.unconfirmed_stops.clear();
+                    self.recheck(boot_ms()).await?;
+                }
+            }
+        }
+    }
+
+    /// Judges the services, starts what is due, and reports. Returns the outcome if the project has finished.
+    fn advance(&mut self, now: u64) -> Option<RunOutcome> {
+        if !self.is_paused {
+            self.judge.advance(self.up.is_ready && self.progress != Progress::Applying, now);
+            self.start_actions(now);
+        }
+        for (service, text) in std::mem::take(&mut self.judge.notes) {
+            logs::note(&self.redact(format!("service '{service}' {text}")));
+        }
+        let ports = Vec::from_iter(self.plan.endpoints.serves.values().copied());
+        let (adoption, data_note) = (self.adoption.borrow().clone(), self.data_note.clone());
+        let warnings = self.adapted.as_ref().map(|adapted| adapted.warnings.clone()).unwrap_or_default();
+        self.report(ProjectReport {
+            up: self.up.clone(),
+            adoption,
+            data_note,
+            warnings,
+            ..self.judge.report(&ports, now)
+        });
+        if self.is_paused {
+            self.unready_since = None;
+            return None;
+        }
+        self.judge_adoption(now);
+        if self.actions.is_empty() { self.outcome() } else { None }
+    }
+
+    fn report(&mut self, mut report: ProjectReport) {
+        if self.last_report.as_ref() != Some(&report) {
+            self.last_report = Some(report.clone());
+            for (_, message) in report.services.values_mut().filter_map(|standing| standing.fault.as_mut()) {
+                *message = self.redact(std::mem::take(message));
+            }
+            (self.send_report)(&report);
+        }
+    }
+
+    fn redact(&self, message: String) -> String {
+        self.project.redact(&self.plan.launch, message)
+    }
+
+    fn start_actions(&mut self, now: u64) {
+        let Self { project, plan, .. } = *self;
+        // `up` could collide with a remedy, would undo what someone has stopped, and fails at an unhealthy dependency.
+        let may_apply = self.actions.is_empty()
+            && !self.judge.states().any(ServiceState::is_stopped)
+            && self.judge.unchecked_since_pause().is_empty();
+        match self.progress {
+            Progress::Applying => return,
+            Progress::Due(time) if may_apply && time <= now => {
+                self.progress = Progress::Applying;
+                let adoption = Rc::clone(&self.adoption);
+                let load = async move {
+                    let mut adapted = Box::new(project.load(plan, &AtomicU64::default()).await?);
+                    let note =
+                        project.open_data(plan, &mut adapted, &|report| drop(adoption.replace(Some(report)))).await?;
+                    Ok((adapted, note))
+                };
+                return self.actions.push(load.map(Finished::Load).boxed_local());
+            }
+            Progress::Blocked(time) if may_apply && (time <= now || !self.judge.has_troubled_service(now)) => {
+                let waiting = self.judge.waiting_services();
+                if !waiting.is_empty() {
+                    return self.start_up(Scope::WithDependencies(waiting));
+                }
+                self.progress = Progress::Done;
+            }
+            _ => {}
+        }
+        let healing = self.healing.clone();
+        for (service, remedy) in self.judge.due_remedies(now).into_iter().filter(|(name, _)| !healing.contains(name)) {
+            self.start_remedy(service, remedy);
+        }
+    }
+
+    fn start_up(&mut self, scope: Scope) {
+        let (Self { project, plan, .. }, Some(adapted)) = (&*self, self.adapted.clone()) else { return };
+        let (project, plan) = (*project, *plan);
+        // The previous run's Compose may have begun to stop a container, and `up` would take that for one that works.
+        let stopping =
+            self.judge.replicas.values().filter(|replica| replica.was_interrupted() && replica.container.is_up());
+        let stopping = Vec::from_iter(stopping.map(|replica| replica.container.clone()));
+        let up = async move {
+            join_all(stopping.iter().map(|it| project.engine.stop_for("stop", &it.id, it.grace()))).await;
+            Finished::Up(project.up(plan, &adapted, scope).await)
+        };
+        self.progress = Progress::Applying;
+        self.actions.push(up.boxed_local());
+    }
+
+    fn start_remedy(&mut self, service: String, remedy: Remedy) {
+        let Self { project, plan, .. } = *self;
+        let action = match (remedy, self.adapted.clone()) {
+            (Remedy::Restart(id), _) => {
+                let Some(replica) = self.judge.replicas.get_mut(&id) else { return };
+                replica.record_interruption();
+                let container = replica.container.clone();
+                async move { Ok(project.restart_container(&container).await?) }.boxed_local()
+            }
+            (Remedy::Create, Some(adapted)) => {
+                let service = service.clone();
+                async move { project.create_again(plan, &adapted, &service).await }.boxed_local()
+            }
+            (Remedy::Create, None) => return,
+        };
+        logs::note(&format!("restarting service '{service}'"));
+        self.healing.insert(service.clone());
+        self.actions.push(action.map(|result| Finished::Remedy { service, result }).boxed_local());
+    }
+
+    /// Records the result of an action. Returns an outcome if the project cannot start, and has no containers.
+    fn finish(&mut self, finished: Finished, now: u64) -> Option<RunOutcome> {
+        match finished {
+            Finished::Load(Err(reason)) if self.judge.replicas.is_empty() => {
+                return Some(RunOutcome::NotStarted { reason: self.redact(reason), permanent: false });
+            }
+            Finished::Load(Err(reason)) => self.finish_up(Err(reason.into()), now),
+            Finished::Trial(end) => return self.finish_trial(end),
+            Finished::Load(Ok((adapted, note))) => {
+                if self.data_note.is_none() {
+                    self.set_data_note(note);
+                }
+                self.judge.rules.clone_from(&adapted.rules);
+                self.adapted = Some(adapted.into());
+                // An earlier run may have failed before it created a container.
+                if !self.judge.has_inherited_replica() {
+                    self.opening = Opening::Up;
+                }
+                match self.opening {
+                    Opening::Up => self.start_up(Scope::All),
+                    Opening::Restart => self.start_up(Scope::Anew),
+                    Opening::Watch => {
+                        self.judge.accept_exits();
+                        self.finish_up(Ok(()), now);
+                    }
+                }
+            }
+            Finished::Up(result) => self.finish_up(result, now),
+            Finished::Remedy { service, result } => {
+                self.healing.remove(&service);
+                if let Err(reason) = result {
+                    self.judge.fail(&service, format!("cannot start: {reason}"), now);
+                }
+            }
+        }
+        None
+    }
+
+    fn finish_up(&mut self, result: Result<(), UpError>, now: u64) {
+        self.applied_at = SystemTime::now();
+        self.judge.finish_opening(now);
+        self.progress = Progress::Done;
+        (self.up.state, self.up.is_ready) = (ServiceState::Ready, true);
+        let Err(UpError { message, is_up_to_date, obstacles }) = result else { return };
+        let message = self.redact(message);
+        logs::note(&message);
+        let retry_at = now + backoff_ms(self.attempts);
+        self.attempts += 1;
+        // The services' own states then say what is wrong, and the others are not affected.
+        let is_blocked = is_up_to_date && self.judge.has_troubled_service(now);
+        self.judge.advance(false, now);
+        for (service, obstacle) in obstacles {
+            self.judge.explain(&service, &obstacle);
+        }
+        if !is_blocked {
+            let failures = self.up.failures + 1;
+            let state = if failures >= CRASH_LOOP_FAILURES { ServiceState::Failed } else { ServiceState::Failing };
+            self.up = Standing { state, failures, fault: Some((Cause::Crashed, message)), ..Standing::default() };
+        }
+        // `up` starts every container that has exited.
+        if self.judge.may_restart() || !self.judge.has_exited_replica() {
+            self.progress = if is_blocked { Progress::Blocked(retry_at) } else { Progress::Due(retry_at) };
+        }
+    }
+
+    /// Returns the outcome if every service has completed, or one has failed and the flow does not restart it.
+    fn outcome(&self) -> Option<RunOutcome> {
+        if self.up.is_ready && self.judge.states().all(|state| state == ServiceState::Completed) {
+            let was_cut_short = self.opening == Opening::Watch && !self.has_run;
+            return Some(if was_cut_short { exited(1, "stopped with its machine") } else { exited(0, "completed") });
+        }
+        let failed_service =
+            || self.last_report.as_ref()?.services.values().find(|it| it.state == ServiceState::Failed);
+        let (_, message) = if self.up.state.is_failing() { &self.up } else { failed_service()? }.fault.as_ref()?;
+        let is_over = !self.judge.may_restart() && self.progress == Progress::Done && self.judge.is_idle(boot_ms());
+        (self.project.is_scheduled || is_over).then(|| exited(self.judge.exit_code(), self.redact(message.clone())))
+    }
+}

@@ -1,0 +1,110 @@
+//! Lets a project's containers reach the services that its flow uses.
+//!
+//! ```text
+//! container ─▶ GATEWAY:PORT (launcher) ─▶ 127.0.0.1:PORT (worker) ─▶ provider
+//! ```
+//!
+//! Every local user and every other container can connect to the gateway's address, so a client must have the address
+//! of one of the project's containers. The worker accepts the launcher by its uid.
+
+use super::{Project, logs};
+use crate::tasks::runtimes::engine::{Engine, elements, query_blocking};
+use crate::tasks::runtimes::plan::RunPlan;
+use longshore_archive::compose::entries;
+use longshore_spawn::JoinSet;
+use rustix::net::sockopt::set_socket_linger;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::sleep;
+
+/// For each service. The worker has a limit of its own for all tasks together.
+const MAX_CONNECTIONS: usize = 4096;
+/// How long the containers' addresses are trusted. The engine reuses that of a container that has exited.
+const ADDRESS_TTL: Duration = Duration::from_millis(200);
+/// The delay after `accept` has failed, as it does without a free descriptor.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl Engine {
+    /// Returns the address at which containers reach this machine. An error is a message for users. Blocks.
+    pub(crate) fn gateway_blocking(&self) -> Result<IpAddr, String> {
+        query_blocking(self.gateway())
+    }
+
+    /// Returns the machine's address on the default bridge, which containers reach from any bridge network.
+    async fn gateway(&self) -> Result<IpAddr, String> {
+        let needs = "`uses` needs the default bridge of a Docker engine that runs as root";
+        let bridge = self.get("/networks/bridge").call().await.map_err(|error| format!("{needs}: {error}"))?;
+        let gateway = elements(&bridge["IPAM"]["Config"]).iter().find_map(|range| match range["Gateway"].as_str() {
+            Some(gateway) => gateway.parse::<Ipv4Addr>().ok(),
+            // Docker omits it until its second start.
+            None => {
+                let subnet: Ipv4Addr = range["Subnet"].as_str()?.split('/').next()?.parse().ok()?;
+                Some(Ipv4Addr::from_bits(subnet.to_bits() | 1))
+            }
+        });
+        let gateway = gateway.ok_or(needs)?;
+        std::net::TcpListener::bind((gateway, 0)).map_err(|error| format!("{needs}: {gateway}: {error}"))?;
+        Ok(gateway.into())
+    }
+}
+
+impl Project {
+    /// Relays each service that the flow uses, until `relays` is dropped.
+    pub(super) async fn start_relays(&self, plan: &RunPlan, relays: &mut JoinSet<()>) -> Result<(), String> {
+        for (name, &port) in &plan.endpoints.uses {
+            let listener = TcpListener::bind((self.engine.gateway().await?, port)).await;
+            let listener = listener.map_err(|error| format!("uses.{name}: cannot listen on port {port}: {error}"))?;
+            relays.spawn(serve(listener, port, self.clone()));
+        }
+        Ok(())
+    }
+}
+
+async fn serve(listener: TcpListener, port: u16, project: Project) {
+    let mut connections = JoinSet::new();
+    let mut known = (Vec::new(), Instant::now());
+    let mut has_warned = false;
+    loop {
+        let Ok((client, address)) = listener.accept().await else {
+            sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        let _ = client.set_zero_linger();
+        while connections.try_join_next().is_some() {}
+        if !known.0.contains(&address.ip()) || known.1.elapsed() > ADDRESS_TTL {
+            // While the engine does not respond, it starts no container that could take over an address.
+            known = (container_addresses(&project, address.ip()).await.unwrap_or(known.0), Instant::now());
+        }
+        if known.0.contains(&address.ip()) && connections.len() < MAX_CONNECTIONS {
+            connections.spawn(async move { drop(relay(client, port).await) });
+        } else if !std::mem::replace(&mut has_warned, true) {
+            let rule = format!("only the project's containers may open up to {MAX_CONNECTIONS}");
+            logs::note(&format!("refused a connection from {address} to port {port}: {rule}"));
+        }
+    }
+}
+
+/// Returns the addresses of the project's containers, as far as needed to judge `client`.
+async fn container_addresses(project: &Project, client: IpAddr) -> Result<Vec<IpAddr>, String> {
+    let listed = project.engine.list("/containers/json", &[project.label()]).await?;
+    let networks = elements(&listed).iter().flat_map(|container| entries(&container["NetworkSettings"]["Networks"]));
+    let addresses: Vec<IpAddr> = networks.filter_map(|(_, it)| it["IPAddress"].as_str()?.parse().ok()).collect();
+    if addresses.contains(&client) {
+        return Ok(addresses);
+    }
+    // A container runs before the list shows it. Inspecting each one is slower, but waits for its start.
+    let containers = project.containers().await?;
+    let endpoints = containers.iter().flat_map(|container| container.network_settings.networks.values());
+    Ok(endpoints.filter_map(|endpoint| endpoint.address.parse().ok()).collect())
+}
+
+/// Copies in both directions. Unless both finish, both ends are reset, so that neither takes a part for the whole.
+async fn relay(mut client: TcpStream, port: u16) -> io::Result<()> {
+    let mut worker = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+    worker.set_zero_linger()?;
+    client.set_nodelay(true).and_then(|()| worker.set_nodelay(true))?;
+    tokio::io::copy_bidirectional(&mut client, &mut worker).await?;
+    Ok(set_socket_linger(&client, None).and_then(|()| set_socket_linger(&worker, None))?)
+}

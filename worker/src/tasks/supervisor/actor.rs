@@ -1,0 +1,313 @@
+//! The supervisor's event loop, which alone modifies tasks. After each event it ticks every task's state machine and
+//! executes the resulting action.
+
+mod claim;
+mod commands;
+mod data_watch;
+mod deployment;
+mod project;
+mod services;
+mod task;
+
+use super::janitor::Garbage;
+use super::{Message, RequiredLeases, record};
+use crate::data_dir::is_valid_task_id;
+use crate::tasks::data::data_key;
+use crate::tasks::machine::{Action, TaskMachine};
+use crate::tasks::process::clock::{boot_ms, millis};
+use crate::tasks::process::lifecycle::Lease;
+use crate::tasks::process::{blocking, kill_user_processes};
+use crate::tasks::runtimes::compose::ProjectRecord;
+use crate::tasks::setup::{Context, secrets};
+
+use data_watch::DataWatch;
+use longshore_wire::task::{NodeState, TaskStatus};
+use longshore_wire::usage::ContainerStatus;
+use longshore_wire::{Digest, TaskId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use task::{ActiveRuns, Task};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::sleep;
+
+/// The state of the supervisor's event loop: all tasks on this worker and their active runs.
+pub(super) struct Actor {
+    context: Arc<Context>,
+    tasks: BTreeMap<TaskId, Task>,
+    runs: ActiveRuns,
+    pub(super) statuses: watch::Sender<Vec<TaskStatus>>,
+    pub(super) required_leases: watch::Sender<RequiredLeases>,
+    pub(super) containers: watch::Sender<BTreeMap<TaskId, Vec<ContainerStatus>>>,
+    /// Set once the worker is shutting down, which prevents new starts. The senders are dropped when no task is
+    /// running.
+    shutdown_waiters: Option<Vec<oneshot::Sender<()>>>,
+    /// Since when this worker process has had no session, in boot-clock milliseconds. `None` while it has one.
+    offline_since: Option<u64>,
+}
+
+impl Actor {
+    /// Recovers the tasks of the previous worker process. Adopts their running processes, but starts no new ones yet.
+    pub(super) async fn start(context: Arc<Context>) -> io::Result<Self> {
+        let dir = context.data_dir.clone();
+        let records = blocking(move || record::read_all(&dir)).await?;
+        let mut actor = Self {
+            context,
+            tasks: BTreeMap::new(),
+            runs: ActiveRuns::new(),
+            statuses: watch::Sender::default(),
+            required_leases: watch::Sender::default(),
+            containers: watch::Sender::default(),
+            shutdown_waiters: None,
+            offline_since: None,
+        };
+        for (id, machine) in records {
+            let guard = actor.context.guard(&id);
+            let machine = match machine {
+                Some(machine) => machine,
+                None if is_valid_task_id(&id)
+                    && (guard.exists().await || ProjectRecord::read(&guard.dir).is_some()) =>
+                {
+                    TaskMachine::orphan(&id, guard.read_plan().as_ref(), boot_ms())
+                }
+                None => {
+                    let dir = actor.context.data_dir.task_dir(&id);
+                    let _ = blocking(move || secrets::remove_all(&dir)).await;
+                    continue;
+                }
+            };
+            let mut task = Task::new(machine, &actor.context);
+            task.services.load_served_ports().await;
+            task.adopt(&mut actor.runs).await;
+            task.observe(None, boot_ms());
+            task.update_providers(NodeState::Ready);
+            actor.tasks.insert(id, task);
+        }
+        actor.publish();
+        Ok(actor)
+    }
+
+    /// Runs the event loop until the future is dropped. Dropping it leaves the tasks running.
+    pub(super) async fn run(mut self, mut messages: mpsc::Receiver<Message>) {
+        let wakeup = self.context.sockets.supervisor_wakeup();
+        let mut labels = self.context.sockets.labels().changes();
+        let mut archives = self.context.archives.cached();
+        let mut sessions = self.context.sockets.uplink().sessions();
+        let mut directory = self.context.services.directory.subscribe();
+        loop {
+            let delay = self.reconcile().await.map(|next| Duration::from_millis(next.saturating_sub(boot_ms())));
+            tokio::select! {
+                biased;
+                Some(joined) = self.runs.join_next() => {
+                    // A panic shuts the worker down. The next worker process reconnects to the guard.
+                    let Ok((id, outcome)) = joined else { return };
+                    let is_winding_down = self.is_winding_down();
+                    let Some(task) = self.tasks.get_mut(&id) else { continue };
+                    if is_winding_down {
+                        // The task was asked to stop, so exit code 0 does not mean that its work is complete.
+                        task.machine.interrupt(0, boot_ms());
+                    }
+                    let app = task.machine.run().map(|run| run.spec().app.clone()).unwrap_or_default();
+                    task.data.handle_exit(&task.machine, &self.context, &outcome).await;
+                    task.finish_run(outcome);
+                    // Persist the outcome before the next run deletes the guard's status file.
+                    let _ = task.save().await;
+                    self.kill_leftovers(&app).await;
+                }
+                Some(message) = messages.recv() => self.handle(message).await,
+                () = wakeup.notified() => {}
+                Ok(()) = labels.changed() => {}
+                Ok(()) = archives.changed() => {}
+                Ok(()) = sessions.changed() => {}
+                Ok(()) = directory.changed() => {}
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+            }
+        }
+    }
+
+    /// Executes the pending action of each task. Returns the time of the next deadline, if any.
+    async fn reconcile(&mut self) -> Option<u64> {
+        let now = boot_ms();
+        let is_winding_down = self.is_winding_down();
+        let is_connected = self.context.sockets.uplink().is_connected();
+        self.offline_since = if is_connected { None } else { self.offline_since.or(Some(now)) };
+        let node_state = self.context.status.subscribe().borrow().state;
+        let mut to_remove = Vec::new();
+        let mut data_in_use: BTreeSet<_> =
+            self.machines().filter_map(TaskMachine::run).map(|run| data_key(run.spec())).collect();
+        let with_containers = self.tasks.iter().filter(|(_, task)| task.project.has_containers());
+        let held_by_projects =
+            Vec::from_iter(with_containers.map(|(id, it)| (data_key(it.machine.spec()), id.clone())));
+        let is_held_by_other = |task: &Task, id: &TaskId| {
+            held_by_projects.iter().any(|(key, holder)| holder != id && *key == data_key(task.machine.spec()))
+        };
+        for (id, task) in &mut self.tasks {
+            task.update_listeners(now).await;
+            task.handle_label_change().await;
+            task.observe(self.offline_since, now);
+            match task.tick(now) {
+                Some(Action::Start) if is_winding_down => {}
+                Some(Action::Start) if task.services.check_start(task.machine.spec()).is_err() => {}
+                // After the short id changes, the task with the old name must release the data directory first.
+                Some(Action::Start) if data_in_use.contains(&data_key(task.machine.spec())) => {}
+                Some(Action::Start) if is_held_by_other(task, id) => {}
+                Some(Action::Start) => match task.poll_archive_check() {
+                    Some(true) if !task.lacks_secrets().await => {
+                        task.start(&mut self.runs).await;
+                        task.data = DataWatch::default();
+                        data_in_use.extend(task.machine.run().map(|run| data_key(run.spec())));
+                    }
+                    // A deployed task observes the eviction of its archive, and waits for a new copy.
+                    Some(false) if task.machine.is_deployed() => {}
+                    // The report then lacks this revision, so the owner resends the task with its archive and secrets.
+                    Some(has_archive) => {
+                        let corrupt_file = if has_archive { "secrets file" } else { "archive" };
+                        if !task.machine.await_resend(corrupt_file) {
+                            to_remove.push(id.clone());
+                        }
+                    }
+                    None => {}
+                },
+                Some(Action::TakeDown) => task.project.take_down(&task.machine),
+                Some(Action::Remove) => to_remove.push(id.clone()),
+                None => {}
+            }
+            task.update_providers(node_state);
+            task.services.store_served_ports().await;
+            task.data.poll(&task.machine, &self.context, now).await;
+            task.propagate_state(now).await;
+        }
+        for task in to_remove {
+            self.tasks.remove(&task);
+            self.context.sockets.socket_dir().remove_task_dir(&task);
+            let dir = self.context.data_dir.task_dir(&task);
+            if let Err(error) = blocking(move || record::remove(&dir).and(secrets::remove_all(&dir))).await {
+                tracing::error!(%task, %error, "cannot remove the task's files");
+            }
+        }
+        self.publish();
+        if self.runs.is_empty()
+            && !self.tasks.values().any(|task| task.project.has_containers())
+            && let Some(waiters) = &mut self.shutdown_waiters
+        {
+            waiters.clear();
+        }
+        self.tasks.values().filter_map(|task| task.deadline(now)).min()
+    }
+
+    /// Whether the worker is shutting down or being drained.
+    fn is_winding_down(&self) -> bool {
+        self.shutdown_waiters.is_some() || self.context.status.subscribe().borrow().state == NodeState::Stopping
+    }
+
+    /// Iterates over the state machines of all tasks.
+    fn machines(&self) -> impl Iterator<Item = &TaskMachine> {
+        self.tasks.values().map(|task| &task.machine)
+    }
+
+    async fn handle(&mut self, message: Message) {
+        match message {
+            Message::Command { epoch, command, secrets, done } => {
+                let result = self.execute(epoch, command, secrets).await;
+                self.publish();
+                // The owner may have disconnected.
+                let _ = done.send(result);
+            }
+            Message::LeasesGranted { requested_at, tasks } => {
+                for (id, revision, length) in tasks {
+                    if let Some(task) = self.tasks.get_mut(&id) {
+                        task.machine.grant_lease(revision, Lease { requested_at, length });
+                    }
+                }
+            }
+            Message::KillLeftovers { app } => self.kill_leftovers(&app).await,
+            Message::Discard { garbage, done } => {
+                self.discard(garbage).await;
+                let _ = done.send(());
+            }
+            Message::StopAll { grace, done } => {
+                self.shutdown_waiters.get_or_insert_default().push(done);
+                for task in self.tasks.values_mut() {
+                    task.machine.interrupt(millis(grace), boot_ms());
+                    task.project.abandon();
+                }
+            }
+        }
+    }
+
+    /// Kills all remaining processes of an app's Unix user, unless the app has a running task or request handler.
+    async fn kill_leftovers(&self, app: &str) {
+        if self.machines().filter_map(TaskMachine::run).any(|run| run.spec().app == app) {
+            return;
+        }
+        let users = self.context.users.clone();
+        let name = app.to_owned();
+        if let Err(error) = blocking(move || users.with_user_if_idle(&name, kill_user_processes)).await {
+            tracing::error!(app, %error, "cannot kill the app's leftover processes");
+        }
+    }
+
+    pub(super) fn runtimes_in_use(&self) -> BTreeSet<String> {
+        self.machines().map(|machine| machine.spec().runtime.clone()).collect()
+    }
+
+    fn archives_in_use(&self) -> BTreeSet<Digest> {
+        let specs = self.machines().flat_map(|machine| machine.specs().chain(machine.startable_specs()));
+        specs.map(|spec| spec.digest).collect()
+    }
+
+    /// Removes the given archives from the cache, except those that a task uses.
+    async fn drop_archives(&self, mut digests: Vec<Digest>) -> io::Result<()> {
+        let in_use = self.archives_in_use();
+        let archives = Arc::clone(&self.context.archives);
+        digests.retain(|digest| !in_use.contains(digest));
+        blocking(move || digests.into_iter().try_for_each(|digest| archives.remove(digest))).await
+    }
+
+    /// Discards the garbage that the janitor has found, except what a task has started to use since.
+    async fn discard(&self, Garbage { dirs, archives }: Garbage) {
+        // A lookup refreshes the last-use time, so an archive starts to age only after its last task is removed.
+        for digest in self.archives_in_use() {
+            self.context.archives.find(digest);
+        }
+        let dir = &self.context.data_dir;
+        let unused = dirs.into_iter().filter(|path| self.tasks.keys().all(|task| dir.task_dir(task) != *path));
+        let unused = Vec::from_iter(unused);
+        let context = Arc::clone(&self.context);
+        let moved =
+            blocking(move || unused.iter().map(|path| context.data.trash_disposable(path)).fold(Ok(()), Result::and))
+                .await;
+        if let Err(error) = moved.and(self.drop_archives(archives).await) {
+            tracing::warn!(%error, "cannot remove unused files");
+        }
+    }
+
+    /// Publishes the task statuses, the required leases, and the archives and data directories that are in use.
+    fn publish(&self) {
+        let now = boot_ms();
+        self.context
+            .archives
+            .set_running(self.machines().filter_map(TaskMachine::run).map(|run| run.spec().digest).collect());
+        self.context.archives.set_needed(self.archives_in_use());
+        send_if_changed(
+            &self.context.data.in_use,
+            self.machines().flat_map(TaskMachine::specs).map(data_key).collect(),
+        );
+        let active = self.machines().filter(|it| it.run().is_some() || it.has_containers() || !it.is_finished());
+        send_if_changed(&self.context.data.active, active.flat_map(TaskMachine::specs).map(data_key).collect());
+        send_if_changed(&self.context.runtimes.archives_in_use, Some(self.archives_in_use()));
+        send_if_changed(&self.statuses, self.tasks.values().map(|task| task.status(now)).collect());
+        let containers = self.tasks.iter().map(|(id, task)| (id.clone(), task.machine.containers().to_vec()));
+        send_if_changed(&self.containers, containers.filter(|(_, containers)| !containers.is_empty()).collect());
+        let leased = || self.machines().filter(|machine| machine.needs_lease());
+        let tasks = leased().map(TaskMachine::spec).map(|spec| (spec.task.clone(), spec.revision)).collect();
+        let shortest_length = leased().filter_map(TaskMachine::lease_length).min().unwrap_or_default();
+        send_if_changed(&self.required_leases, RequiredLeases { tasks, shortest_length });
+    }
+}
+
+/// Stores a value in a watch channel, and notifies the receivers only if it has changed.
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
+    sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
+}

@@ -1,0 +1,141 @@
+//! Does the background work of a task's deployment, and passes the results and the worker's state to its state machine.
+
+use crate::tasks::machine::{Environment, PrepareJob, TaskMachine};
+use crate::tasks::process::clock::unix_ms;
+use crate::tasks::setup::Context;
+use crate::tasks::setup::prepare::{PrepareError, prepare};
+use longshore_archive::window;
+use longshore_spawn::JoinSet;
+use longshore_wire::{Digest, Labels};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+
+/// The delay between attempts to download the lost archive of the active specification.
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The background jobs of one task's deployment. Dropping it cancels them.
+pub(super) struct DeploymentDriver {
+    context: Arc<Context>,
+    /// The preparations in progress, by job id.
+    preparations: BTreeMap<u64, RunningPreparation>,
+    /// The download of the active specification's lost archive.
+    restore: Option<(Digest, JoinSet<()>)>,
+    /// Signals label changes, after which the preparations are repeated.
+    labels: watch::Receiver<Labels>,
+}
+
+/// A preparation in progress.
+struct RunningPreparation {
+    result: oneshot::Receiver<Result<(), PrepareError>>,
+    /// Counts the progress messages of an image pull.
+    pull_progress: Arc<AtomicU64>,
+    /// The background task, which is aborted on drop.
+    _task: JoinSet<()>,
+}
+
+impl DeploymentDriver {
+    pub(super) fn new(context: &Arc<Context>) -> Self {
+        let labels = context.sockets.labels().changes();
+        Self { context: Arc::clone(context), preparations: BTreeMap::new(), restore: None, labels }
+    }
+
+    /// Passes the worker's state and the results of finished jobs to the state machine. `offline_since` is when the
+    /// worker lost its session, if it has none.
+    pub(super) fn feed(&mut self, machine: &mut TaskMachine, offline_since: Option<u64>, now: u64) {
+        if !machine.is_deployed() {
+            return;
+        }
+        if self.labels.has_changed().unwrap_or(false) {
+            self.labels.mark_unchanged();
+            machine.labels_changed();
+        }
+        self.collect_results(machine, now);
+        let unix_ms = unix_ms();
+        let window_time_ms = self.context.cluster_clock.unix_ms();
+        let window = machine.window().map(|window| window::state(window, window_time_ms));
+        let archives = &self.context.archives;
+        machine.observe(Environment {
+            archives: &archives.cached().borrow(),
+            offline_since,
+            window,
+            unix_ms,
+            window_time_ms,
+        });
+        if let Some(digest) = machine.awaited_archive() {
+            if let Some((bytes, size)) = archives.download_progress(digest) {
+                machine.record_download(bytes, size, now);
+            }
+            if let Some((failed_at, reason)) = archives.recent_download_failure(digest) {
+                machine.record_download_failure(failed_at, reason);
+            }
+        }
+    }
+
+    /// Starts the jobs that the state machine requires, and cancels all others.
+    pub(super) fn update_jobs(&mut self, machine: &TaskMachine) {
+        self.preparations.retain(|id, _| machine.prepare_jobs().any(|job| job.id == *id));
+        for job in machine.prepare_jobs() {
+            self.preparations.entry(job.id).or_insert_with(|| RunningPreparation::start(job, &self.context));
+        }
+        let lost_archive = machine.archive_to_restore();
+        if self.restore.as_ref().map(|(digest, _)| *digest) != lost_archive {
+            self.restore = lost_archive.map(|digest| (digest, restore_archive(digest, &self.context)));
+        }
+    }
+
+    /// Passes the results of the finished preparations to the state machine, unless they are obsolete.
+    fn collect_results(&mut self, machine: &mut TaskMachine, now: u64) {
+        self.preparations.retain(|id, preparation| {
+            let Some(task) = machine.prepare_jobs().find(|job| job.id == *id).map(|job| job.spec.task.clone()) else {
+                return false;
+            };
+            machine.record_pull(*id, preparation.pull_progress.load(Ordering::Relaxed), now);
+            match preparation.result.try_recv() {
+                Err(oneshot::error::TryRecvError::Empty) => return true,
+                Ok(Ok(())) => machine.finish_preparation(*id, Ok(()), now),
+                Ok(Err(PrepareError::Failed(reason))) => {
+                    tracing::warn!(%task, reason, "cannot prepare the task's new specification");
+                    machine.finish_preparation(*id, Err(reason), now);
+                }
+                Ok(Err(PrepareError::SecretsLost)) => drop(machine.await_resend("secrets file")),
+                // The state machine observes the eviction, and waits for a new copy.
+                Ok(Err(PrepareError::ArchiveLost)) => {}
+                Err(oneshot::error::TryRecvError::Closed) => {
+                    machine.finish_preparation(*id, Err("the preparation panicked".to_owned()), now);
+                }
+            }
+            false
+        });
+    }
+}
+
+impl RunningPreparation {
+    fn start(job: PrepareJob, context: &Arc<Context>) -> Self {
+        let (sender, result) = oneshot::channel();
+        let wakeup = context.sockets.supervisor_wakeup();
+        let pull_progress = Arc::default();
+        let preparation = prepare(job.spec.clone(), Arc::clone(context), Arc::clone(&pull_progress));
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let _ = sender.send(preparation.await);
+            wakeup.notify_one();
+        });
+        Self { result, pull_progress, _task: task }
+    }
+}
+
+/// Downloads an archive in the background, with retries, until the returned set is dropped.
+fn restore_archive(digest: Digest, context: &Context) -> JoinSet<()> {
+    let archives = Arc::clone(&context.archives);
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        while let Err(failure) = archives.fetch(digest, None).await {
+            tracing::warn!(%digest, %failure, "cannot download the lost archive of a task's current version");
+            tokio::time::sleep(RESTORE_RETRY_DELAY).await;
+        }
+    });
+    task
+}

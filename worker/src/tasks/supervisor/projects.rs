@@ -1,0 +1,71 @@
+//! Serves the requests about Compose projects: `task restart --service`, and the dry run of `adopt`.
+
+use super::Supervisor;
+use crate::background::Background;
+use crate::data_dir::is_valid_task_id;
+use crate::tasks::guard::handle::LiveRun;
+use crate::tasks::process::blocking;
+use crate::tasks::runtimes::compose::ProjectRecord;
+use longshore_wire::adoption::{ProjectsReply, ProjectsRequest};
+use longshore_wire::task::RestartService;
+use longshore_wire::{Code, Failure};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// How long the reply waits for the restart, which includes the service's `stop_grace_period`.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Supervisor {
+    pub(crate) async fn list_projects(&self, request: ProjectsRequest) -> Result<ProjectsReply, Failure> {
+        let engine = self.context.runtimes.compose_engine();
+        let engine = engine.ok_or_else(|| Failure::new(Code::Conflict, "the worker lacks the runtime 'compose'"))?;
+        let internal = |error: std::io::Error| Failure::new(Code::Internal, error.to_string());
+        let projects = engine
+            .hand_run_projects(&self.context.data_dir.tasks_dir())
+            .await
+            .map_err(|error| internal(error.into()))?;
+        let context = std::sync::Arc::clone(&self.context);
+        let has_data =
+            blocking(move || context.data.has_files(&request.app, &request.instance)).await.map_err(internal)?;
+        Ok(ProjectsReply { projects, has_data })
+    }
+
+    /// Restarts one service of a task's project. Returns whether that has finished; if not, it continues.
+    pub(crate) async fn restart_service(
+        &self,
+        request: RestartService,
+        background: &Background,
+    ) -> Result<bool, Failure> {
+        let RestartService { task, service } = request;
+        let not_running =
+            || Failure::new(Code::NotReady, format!("task '{task}' is not running; see `longshore task show {task}`"));
+        if !is_valid_task_id(&task) {
+            return Err(not_running());
+        }
+        let dir = self.context.data_dir.task_dir(&task);
+        let found = blocking(move || Ok((LiveRun::read(&dir)?, ProjectRecord::read(&dir)))).await;
+        let project = match found.map_err(|error| Failure::new(Code::Internal, error.to_string()))? {
+            (None, _) => return Err(not_running()),
+            (Some(run), _) if run.plan.project.is_none() => {
+                return Err(Failure::new(
+                    Code::Invalid,
+                    format!("task '{task}' is no Compose project; omit --service"),
+                ));
+            }
+            (Some(_), Some(record)) => record.project,
+            // That launcher would take the restart for a crash.
+            (Some(_), None) => {
+                let message = format!("release 0.6.0 has started task '{task}'; restart the whole task once");
+                return Err(Failure::new(Code::Conflict, message));
+            }
+        };
+        let (sender, result) = oneshot::channel();
+        background.spawn_task(async move { drop(sender.send(project.restart_service(&service).await)) });
+        match timeout(REPLY_TIMEOUT, result).await {
+            Ok(Ok(restarted)) => restarted.map(|()| true),
+            Ok(Err(_)) => Err(Failure::unknown(Code::Unavailable, "this worker is stopping")),
+            Err(_) => Ok(false),
+        }
+    }
+}
