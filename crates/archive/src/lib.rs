@@ -45,6 +45,6 @@ pub use pack::{PackOptions, PackPhase, PackProgress, PackReport, TEMP_FILE_PREFI
 pub use probe::{check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;
-pub use timetable::{CronSchedule, cron_warnings, is_clock_set, is_local_time_zone_known};
+pub use timetable::{CronSchedule, LocalZone, cron_warnings, is_clock_set};
 pub use unpack::{Fingerprint, remove, repair, unpack, unpacked_size, verify};
 pub use watch::workload_digest;

@@ -4,8 +4,8 @@ mod pitfalls;
 mod zones;
 
 pub use pitfalls::cron_warnings;
+pub use zones::LocalZone;
 pub(crate) use zones::find_time_zone;
-pub use zones::is_local_time_zone_known;
 
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use croner::{Cron, JobType};
@@ -27,7 +27,7 @@ pub const fn is_clock_set(time: u64) -> bool {
 pub struct CronSchedule {
     pub(crate) cron: Cron,
     pub(crate) zone: TimeZone,
-    /// Whether `zone` was read from this machine's settings.
+    /// Whether `zone` is the local one.
     pub(crate) is_local: bool,
 }
 
@@ -36,16 +36,16 @@ impl CronSchedule {
     ///
     /// # Errors
     /// Returns a user-facing message if the cron expression or the time zone is invalid.
-    pub fn new(schedule: &Schedule) -> Result<Self, String> {
+    pub fn new(schedule: &Schedule, local: &LocalZone) -> Result<Self, String> {
         let cron = parse_cron(&schedule.cron).map_err(|reason| format!("cron {:?}: {reason}", schedule.cron))?;
-        let zone = find_time_zone(&schedule.time_zone)
+        let zone = find_time_zone(&schedule.time_zone, local)
             .map_err(|reason| format!("time zone {:?}: {reason}", schedule.time_zone))?;
         Ok(Self { cron, zone, is_local: schedule.time_zone == LOCAL_TIME_ZONE })
     }
 
-    /// Whether the schedule uses this machine's time zone, and that has changed since the schedule was parsed.
-    pub fn is_time_zone_outdated(&self) -> bool {
-        self.is_local && zones::local_time_zone() != self.zone
+    /// Whether the schedule uses the local time zone, and that has changed since the schedule was parsed.
+    pub fn is_time_zone_outdated(&self, local: &LocalZone) -> bool {
+        self.is_local && local.rules() != self.zone
     }
 
     /// Whether the schedule describes an interval, with `*` or `/` in a time field, and not fixed times.

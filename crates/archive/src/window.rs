@@ -3,7 +3,7 @@
 //! A window opens at each tick of its cron expression, and stays open for its length in elapsed time, also across
 //! midnight or a daylight saving transition. Occurrences that overlap merge.
 
-use crate::timetable::{self, CronSchedule};
+use crate::timetable::{self, CronSchedule, LocalZone};
 
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, Window};
 
@@ -27,16 +27,15 @@ pub struct WindowState {
 /// # Errors
 /// Returns a user-facing message if the window never opens, or its cron expression, length or time zone is invalid.
 pub fn check(window: &Window) -> Result<(), String> {
-    parse(window).map(drop)
+    parse(window, &LocalZone::default()).map(drop)
 }
 
-/// Returns the state of a window at `unix_ms`. The time zone `local` is that of this machine, or UTC if it has none.
-/// A window is closed while the clock is not set.
+/// Returns the state of a window at `unix_ms`. A window is closed while the clock is not set.
 ///
 /// # Errors
 /// As [`check`].
-pub fn state(window: &Window, unix_ms: u64) -> Result<WindowState, String> {
-    let openings = parse(window)?;
+pub fn state(window: &Window, unix_ms: u64, local: &LocalZone) -> Result<WindowState, String> {
+    let openings = parse(window, local)?;
     if !timetable::is_clock_set(unix_ms) {
         return Ok(WindowState { is_open: false, next_open_ms: None, changes_ms: None });
     }
@@ -48,14 +47,14 @@ pub fn state(window: &Window, unix_ms: u64) -> Result<WindowState, String> {
 }
 
 /// Returns the times at which a window opens.
-fn parse(Window { cron, length_ms, time_zone }: &Window) -> Result<CronSchedule, String> {
+fn parse(Window { cron, length_ms, time_zone }: &Window, local: &LocalZone) -> Result<CronSchedule, String> {
     if !(MIN_LENGTH_MS..=MAX_LENGTH_MS).contains(length_ms) {
         return Err("the window's length must be from 1 second to 31 days".to_owned());
     }
     let cron = timetable::parse_cron(cron).map_err(|reason| {
         format!("the window {cron:?} never opens: {reason}; for example, \"0 2 * * *\" opens daily at 02:00")
     })?;
-    let zone = timetable::find_time_zone(time_zone)
+    let zone = timetable::find_time_zone(time_zone, local)
         .map_err(|reason| format!("the window's time zone {time_zone:?} is invalid: {reason}"))?;
     Ok(CronSchedule { cron, zone, is_local: time_zone == LOCAL_TIME_ZONE })
 }
@@ -72,7 +71,9 @@ mod tests {
 
     /// Describes the state of a maintenance window at a time, as `open until DAY HH:MM` in UTC.
     fn describe(window: &Window, time: &str) -> String {
-        let state = state(window, time.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs()).unwrap();
+        let state =
+            state(window, time.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs(), &LocalZone::system())
+                .unwrap();
         let changes = Timestamp::from_millisecond(state.changes_ms.unwrap().cast_signed()).unwrap();
         format!("{} until {}", if state.is_open { "open" } else { "closed" }, changes.strftime("%d %H:%M"))
     }
@@ -108,7 +109,7 @@ mod tests {
 
     #[test]
     fn window_is_closed_after_a_boot_in_1970() {
-        assert!(!state(&window("0 0 * * *", 180, "UTC"), 30_000).unwrap().is_open);
+        assert!(!state(&window("0 0 * * *", 180, "UTC"), 30_000, &LocalZone::default()).unwrap().is_open);
     }
 
     #[test]

@@ -1,15 +1,22 @@
-//! The state machine of one task. Its inputs are commands, events and the time. Its outputs are the guard's desired
-//! state and the task's status. It is pure: it reads no clock, and touches no process or file.
+//! The state machine of one task. Its inputs are commands, events, the time and the [`Environment`]. Its outputs are an
+//! [`Action`], the guard's desired state and the task's status. It is pure: it reads no clock, and touches no process or
+//! file.
 //!
 //! ```text
-//!  waiting (paused, no lease) ──▶ run: starting ─▶ ready ─▶ draining requests ─▶ SIGTERM
-//!     ▲                                         │ exit
-//!     └── restart, new revision, new partitions ┴─▶ complete | failed | stopped | removed
+//!     ┌───────────────────── restart ─────────────────────┐
+//!     ▼                                                   │
+//!  Waiting(reason) ──▶ Due ──▶ Running: starting ─▶ ready ─▶ stopping ──▶ Ended: complete | failed | stopped
+//!
+//!  stop command: the run ends ──▶ CleaningUp ──▶ Gone
 //! ```
 //!
-//! A start command replaces the process at once. A deployment first stages its specification: see [`deployment`].
+//! [`TaskMachine::state`] alone decides in which [`State`] a task is, and [`TaskMachine::waiting`] why it does not
+//! start. The action, the status and the verdict all follow from them.
 //!
-//! Times are milliseconds of [`crate::tasks::process::clock`].
+//! That concerns the *active* specification. A new one is *staged* beside it, and keeps nothing from running:
+//! [`deployment`] receives it, [`preparation`] checks it, [`switch`] activates it, and [`trial`] may go back.
+//!
+//! Times are milliseconds of the boot clock.
 
 mod calendar;
 mod data;
@@ -19,37 +26,57 @@ mod environment;
 mod health;
 mod history;
 mod labels;
+mod legacy;
 mod losses;
 mod orphan;
+mod outcome;
 mod preparation;
-mod progress;
 mod project;
 mod run;
 mod scheduled;
+mod status;
 mod stored;
 mod switch;
 mod trial;
 mod verdict;
+mod waiting;
 
-use crate::tasks::process::lifecycle::{Lease, RunOutcome, StopCause};
-use calendar::Calendar;
 pub(super) use delivery::Throughput;
-use deployment::DeploymentState;
 pub(super) use environment::Environment;
 pub(super) use health::HealthVerdict;
-use history::RunHistory;
-use longshore_wire::data::is_default;
 pub(super) use longshore_wire::delivery::EventLosses;
-use longshore_wire::lease::LeaseLength;
-use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
-use losses::TotalLosses;
 pub(super) use preparation::PrepareJob;
 pub(super) use project::Remains;
-use run::StopReason;
 pub(super) use run::{Run, SocketActivity};
-use std::collections::BTreeSet;
 pub(super) use stored::StoredTask;
-use verdict::Evidence;
+pub(super) use waiting::Waiting;
+
+use super::process::lifecycle::Lease;
+use calendar::Calendar;
+use deployment::{DeploymentState, missing_secret};
+use environment::Observations;
+use history::RunHistory;
+use longshore_wire::deployment::Deployment;
+use longshore_wire::lease::LeaseLength;
+use longshore_wire::task::{TaskSpec, TaskState};
+use losses::TotalLosses;
+use run::StopReason;
+
+#[derive(Debug, Clone, Copy)]
+enum State<'a> {
+    /// It has a guard. The run knows whether its process is starting, ready, paused or stopping.
+    Running(&'a Run),
+    /// It has no process, and must not start one yet.
+    Waiting(Waiting),
+    /// It starts now.
+    Due,
+    /// It has completed, failed or stopped, and starts again only for a new command.
+    Ended(TaskState),
+    /// Its Compose project is being taken down, or the cluster has yet to record its last losses.
+    CleaningUp,
+    /// Nothing of it is left on this worker.
+    Gone,
+}
 
 /// An action that the supervisor must take now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,9 +96,10 @@ pub(super) struct TaskMachine {
     spec: TaskSpec,
     /// Whether the owner has sent a stop command.
     stop_requested: bool,
-    /// The current run of the task. `None` if no process is running.
     run: Option<Run>,
     history: RunHistory,
+    deployment: DeploymentState,
+    observed: Observations,
     total_losses: TotalLosses,
     /// The schedule state, set once the task has had a schedule.
     calendar: Option<Calendar>,
@@ -79,44 +107,134 @@ pub(super) struct TaskMachine {
     since: Option<(TaskState, u64)>,
     /// The latest lease for this revision. It is not stored, so a restarted worker must request a new one.
     lease: Option<Lease>,
-    /// For a task whose `task.json` was lost: the revision whose start command may adopt the running process.
+    /// For a task whose `task.json` was lost: the revision that may adopt the running process.
     adoptable_revision: Option<u64>,
-    /// Set if the latest command was a deployment rather than a start command.
-    deployment: Option<Box<DeploymentState>>,
     /// Whether `task restart` has yet to replace all containers of a Compose project.
     must_replace_containers: bool,
-    /// It is not stored: the supervisor passes it in.
-    remains: Remains,
+    /// Whether the owner sends start commands. Only [`legacy`] looks at this.
+    has_legacy_owner: bool,
 }
 
 impl TaskMachine {
-    /// Creates a task that starts as soon as it is allowed to.
-    pub(super) fn new(spec: TaskSpec) -> Self {
-        let calendar = spec.settings.schedule.as_ref().map(|_| Calendar::new(&spec));
+    fn state(&self, now: u64) -> State<'_> {
+        match (&self.run, self.history.result) {
+            (Some(run), _) => State::Running(run),
+            _ if self.has_unrecorded_losses() || self.must_take_down() => State::CleaningUp,
+            // Its project keeps running until the owner resends or stops the task.
+            _ if self.is_orphan() && self.has_containers() => State::Waiting(Waiting::Resend),
+            _ if self.stop_requested || self.is_orphan() || self.must_be_forgotten() => State::Gone,
+            (None, Some(result)) => State::Ended(result),
+            (None, None) => self.waiting(now).map_or(State::Due, State::Waiting),
+        }
+    }
+
+    /// Returns why a task without a process must not start. Of several reasons, the first counts.
+    fn waiting(&self, now: u64) -> Option<Waiting> {
+        Some(if let Some(missing) = self.missing_input() {
+            missing
+        } else if self.spec.paused && !self.has_containers() {
+            // A paused project that Docker has restarted does start, because only a run can pause it again.
+            Waiting::Paused
+        } else if self.awaits_tick() {
+            // It has a schedule, and no run is due.
+            Waiting::Schedule
+        } else if self.lacks_lease(now) {
+            // It is exclusive, and the control nodes have granted no recent lease.
+            Waiting::Lease
+        } else if now < self.history.next_start {
+            // Its last run has failed or exited. The delay doubles from 1 s to 1 min.
+            Waiting::Backoff
+        } else if let Some((obstacle, _)) = self.observed.obstacle {
+            // The supervisor has found `WorkerStopping`, `Services` or `DataInUse`.
+            obstacle
+        } else if self.pending_claim().is_some() {
+            // A run of an exclusive schedule is due, and the cluster has yet to confirm that no other worker had it.
+            Waiting::Claim
+        } else {
+            return None;
+        })
+    }
+
+    /// Returns what the active specification lacks to start at all.
+    fn missing_input(&self) -> Option<Waiting> {
+        Some(if self.history.data_conflict.is_some() {
+            // A newer version has run on its data directory, and no operator has chosen this one since.
+            Waiting::NewerData
+        } else if missing_secret(&self.spec).is_some() {
+            // A secret that it declares has no value for this worker.
+            Waiting::Secret
+        } else if !self.observed.has_archive(&self.spec) {
+            // Its app has yet to be downloaded.
+            Waiting::Archive
+        } else if self.is_unprepared_schedule() {
+            // A new scheduled task is checked first, or its errors would show only at its first tick.
+            Waiting::Preparation
+        } else if self.history.awaits_resend {
+            // Its secrets file is corrupt, so the owner must send the task again.
+            Waiting::Resend
+        } else {
+            return None;
+        })
+    }
+
+    /// Whether an exclusive task lacks a lease that is fresh enough to start. If half of the lease has elapsed, the
+    /// process might have to stop as soon as it is ready.
+    fn lacks_lease(&self, now: u64) -> bool {
+        self.spec.exclusive
+            && self.lease.is_none_or(|Lease { requested_at, length }| requested_at + length.term_ms() / 2 <= now)
+    }
+
+    /// Advances the state machine after an event or a deadline, and returns the action to take, if any.
+    pub(super) fn tick(&mut self, activity: SocketActivity, now: u64) -> Option<Action> {
+        if let Some(run) = &mut self.run {
+            run.tick(activity, now);
+        }
+        self.advance_deployment(now);
+        match self.state(now) {
+            State::Due => Some(Action::Start),
+            State::CleaningUp if !self.has_unrecorded_losses() => Some(Action::TakeDown),
+            State::Gone => Some(Action::Remove),
+            State::Running(_) | State::Waiting(_) | State::Ended(_) | State::CleaningUp => None,
+        }
+    }
+
+    /// Returns when [`TaskMachine::tick`], last called at `now`, must be called again even if no event occurs.
+    pub(super) fn deadline(&self, now: u64) -> Option<u64> {
+        let run_deadline = match &self.run {
+            Some(run) => run.deadline(),
+            None => Some(self.history.next_start).filter(|time| *time > now),
+        };
+        let schedule_deadline = self.schedule().map(|calendar| calendar.deadline(now));
+        [run_deadline, schedule_deadline, self.deployment_deadline(now)].into_iter().flatten().min()
+    }
+
+    /// Creates a task from its first deployment. No process can be interrupted yet, so it waits for neither its rollout
+    /// wave nor the maintenance window.
+    pub(super) fn new(deployment: Deployment) -> Self {
+        let (spec, deployment) = DeploymentState::first(deployment);
         Self {
+            calendar: spec.settings.schedule.as_ref().map(|_| Calendar::new(&spec)),
             spec,
             stop_requested: false,
             run: None,
             history: RunHistory::default(),
+            deployment,
+            observed: Observations::default(),
             total_losses: TotalLosses::default(),
-            calendar,
             since: None,
             lease: None,
             adoptable_revision: None,
-            deployment: None,
             must_replace_containers: false,
-            remains: Remains::Nothing,
+            has_legacy_owner: false,
         }
     }
 
     /// Creates a task in the stopped state, for a revision that has already received a stop command.
     pub(super) fn stopped(spec: TaskSpec) -> Self {
-        let message =
-            Some("the task was stopped by an earlier stop command; start it with `longshore task restart`".to_owned());
-        Self {
-            history: RunHistory { result: Some(TaskState::Stopped), message, ..RunHistory::default() },
-            ..Self::new(spec)
-        }
+        let mut machine = Self::from_start(spec);
+        let message = "the task was stopped by an earlier stop command; start it with `longshore task restart`";
+        machine.history.finish(TaskState::Stopped, Some(message.to_owned()));
+        machine
     }
 
     /// Returns the active specification.
@@ -145,31 +263,6 @@ impl TaskMachine {
     /// Whether the task is exclusive and has not finished, so that the worker must renew its lease.
     pub(super) fn needs_lease(&self) -> bool {
         self.history.result.is_none() && self.specs().any(|spec| spec.exclusive)
-    }
-
-    /// Applies a start command. A higher revision replaces the current run. A duplicate or stale command is ignored.
-    pub(super) fn apply_spec(&mut self, spec: TaskSpec, now: u64) {
-        if spec.revision >= self.spec.revision && self.take_deployment().is_some_and(|state| state.restart.is_some()) {
-            self.reset_history();
-        }
-        self.adopt(&spec);
-        if spec.revision == self.spec.revision && std::mem::take(&mut self.history.awaits_resend) {
-            self.history.message = None;
-        }
-        if spec.revision > self.spec.revision {
-            self.reset_calendar_for(&spec);
-            let calendar = self.calendar.take();
-            let mut run = self.run.take();
-            if let Some(run) = &mut run {
-                run.replace(StopReason::Revision, now);
-            }
-            *self = Self { run, calendar, total_losses: self.total_losses.clone(), ..Self::new(spec) };
-        } else if spec.revision == self.spec.revision && spec.update > self.spec.update {
-            if let Some(run) = &mut self.run {
-                run.update(&spec);
-            }
-            self.spec = spec;
-        }
     }
 
     /// Applies a stop command: the task must exit within `grace` milliseconds, and is then removed.
@@ -207,247 +300,20 @@ impl TaskMachine {
         self.lease.or_else(|| self.run.as_ref()?.lease).map(|lease| lease.length)
     }
 
-    /// Whether an exclusive task lacks a lease that is fresh enough to start. If half of the lease has elapsed, the
-    /// process might have to stop as soon as it is ready.
-    fn lacks_lease(&self, now: u64) -> bool {
-        self.spec.exclusive
-            && self.lease.is_none_or(|Lease { requested_at, length }| requested_at + length.term_ms() / 2 <= now)
-    }
-
-    /// Advances the state machine after an event or a deadline, and returns the action to take, if any.
-    pub(super) fn tick(&mut self, activity: SocketActivity, now: u64) -> Option<Action> {
-        if let Some(run) = &mut self.run {
-            run.tick(activity, now);
-        }
-        self.advance_deployment(now);
-        match &self.run {
-            Some(_) => None,
-            None if self.has_unrecorded_losses() => None,
-            None if self.must_take_down() => Some(Action::TakeDown),
-            // Its project keeps running until the owner resends or stops the task.
-            None if self.is_orphan() && self.has_containers() => None,
-            None if self.stop_requested || self.is_orphan() => Some(Action::Remove),
-            None => {
-                // Docker has restarted the containers of a paused project, and only a run can pause them again.
-                let must_wait = (self.spec.paused && !self.has_containers())
-                    || self.lacks_lease(now)
-                    || now < self.history.next_start
-                    || self.history.awaits_resend
-                    || self.blocked_state().is_some()
-                    || self.awaits_tick()
-                    || self.pending_claim().is_some();
-                if must_wait || self.is_finished() { None } else { Some(Action::Start) }
-            }
-        }
-    }
-
-    /// Returns when [`TaskMachine::tick`], last called at `now`, must be called again even if no event occurs.
-    pub(super) fn deadline(&self, now: u64) -> Option<u64> {
-        let run_deadline = match &self.run {
-            Some(run) => run.deadline(),
-            None if self.history.next_start > now => Some(self.history.next_start),
-            None => None,
-        };
-        let schedule_deadline = match &self.calendar {
-            Some(calendar) if self.spec.settings.schedule.is_some() => Some(calendar.deadline(now)),
-            _ => None,
-        };
-        [run_deadline, schedule_deadline, self.deployment_deadline(now)].into_iter().flatten().min()
-    }
-
     /// Creates the next run. The supervisor calls this just before it starts the guard.
     pub(super) fn start_run(&mut self, now: u64) -> &Run {
-        let history = &mut self.history;
-        history.restarts = history.restarts.saturating_add(std::mem::take(&mut history.is_restart).into());
-        history.evidence.service_crashes = 0;
-        history.evidence.service_failures.clear();
+        self.history.begin_run();
         if let Some(calendar) = &mut self.calendar {
             calendar.start_run(&self.spec);
         }
-        if let Some(state) = &mut self.deployment {
-            state.is_new = false;
-        }
+        self.deployment.is_new = false;
         let lease = if self.spec.exclusive { self.lease } else { None };
         self.run.insert(Run::new(self.spec.clone(), lease, now))
     }
 
-    /// Ends the current run once none of its processes is left.
-    pub(super) fn finish_run(&mut self, outcome: RunOutcome, now: u64) {
-        let Some(run) = self.run.take() else { return };
-        self.total_losses.add_run(&run);
-        self.note_failing_services(&run);
-        if self.is_deployed() {
-            self.finish_deployed_run(&run, outcome, now);
-        } else {
-            self.record_outcome(&run, outcome, now);
-        }
-    }
-
     /// Whether the task starts anew after this run, so that the run's outcome is not part of the history.
-    fn is_replaced(&self, run: &Run) -> bool {
-        match &self.deployment {
-            Some(state) => state.restart.is_some() || run.is_orphan(),
-            None => run.spec.revision != self.spec.revision,
-        }
-    }
-
-    /// Records the outcome of a finished run, and applies the restart policy.
-    fn record_outcome(&mut self, run: &Run, outcome: RunOutcome, now: u64) {
-        if run.spec.settings.schedule.is_some() {
-            return self.finish_scheduled_run(run, outcome, now);
-        }
-        let is_replaced = self.is_replaced(run);
-        let stable_at = run.stable_at(self.stable_run_ms());
-        let policy = self.restart_policy_after(run, &outcome);
-        let history = &mut self.history;
-        if is_replaced {
-            // An exit code without a restart tells the rollout that events were lost during the replacement.
-            if let RunOutcome::Exited { code, .. } = outcome
-                && run.has_failed_to_drain(code)
-            {
-                history.exit_code = code;
-                history.losses = run.losses;
-            }
-            return;
-        }
-        history.losses = history.losses.saturating_add(run.losses);
-        let (code, cause, description) = match outcome {
-            RunOutcome::NotStarted { reason, permanent: true } => {
-                return history.finish(TaskState::Failed, Some(reason));
-            }
-            // Retry under every restart policy: the task never ran, so it cannot run twice.
-            RunOutcome::NotStarted { reason, .. } => {
-                history.is_restart = true;
-                return history.schedule_restart(&reason, now);
-            }
-            RunOutcome::Exited { code, cause, description } => (code, cause, description),
-        };
-        if matches!(run.stop_reason(), Some(StopReason::Partitions | StopReason::Labels)) {
-            history.message = None;
-            return;
-        }
-        history.exit_code = code;
-        history.is_restart = true;
-        if now >= stable_at {
-            history.failures = 0;
-        }
-        if let Some(reason) = &run.failure {
-            return match policy {
-                RestartPolicy::Never => history.finish(TaskState::Failed, Some(reason.clone())),
-                RestartPolicy::OnFailure | RestartPolicy::Always => history.schedule_restart(reason, now),
-            };
-        }
-        let is_stopped = cause.is_some() || run.stop_reason().is_some();
-        match policy {
-            _ if cause == Some(StopCause::Lease) => history.message = Some(description),
-            RestartPolicy::Never if is_stopped => {
-                history.finish(
-                    TaskState::Stopped,
-                    Some(
-                        "stopped because the worker shut down; not restarted because the restart policy is 'never'"
-                            .into(),
-                    ),
-                );
-            }
-            _ if is_stopped => history.message = Some(description),
-            RestartPolicy::OnFailure | RestartPolicy::Never if code == Some(0) && history.losses.dropped == 0 => {
-                history.last_update = Some(run.held().values().copied().max().unwrap_or(0));
-                history.finish(TaskState::Complete, None);
-            }
-            RestartPolicy::OnFailure if run.has_finished(code) => history.finish(TaskState::Failed, Some(description)),
-            RestartPolicy::Never => history.finish(TaskState::Failed, Some(description)),
-            RestartPolicy::OnFailure | RestartPolicy::Always => history.schedule_restart(&description, now),
-        }
-    }
-
-    /// Records the wall-clock time if the task's state has changed.
-    pub(super) fn record_state_change(&mut self, now: u64, unix_ms: u64) {
-        let (state, _) = self.state(now);
-        if self.since.is_none_or(|(previous, _)| previous != state) {
-            self.since = Some((state, unix_ms));
-        }
-    }
-
-    /// Builds the status to report to the owner. It names the revision of a deployment immediately, but that of a
-    /// start command only after the old process has exited.
-    pub(super) fn status(&self, now: u64) -> TaskStatus {
-        let (state, message) = self.state(now);
-        let spec = self.run.as_ref().map_or(&self.spec, Run::spec);
-        let mut partitions = BTreeSet::<u32>::new();
-        if let Some(run) = &self.run {
-            partitions.extend(run.held().keys());
-        }
-        if !self.stop_requested {
-            partitions.extend(self.spec.partitions.keys());
-        }
-        let delivery = self.delivery_status(state);
-        let acknowledged = if self.is_deployed() { &self.spec } else { spec };
-        let completed_update = if self.staged().is_some() { None } else { self.history.last_update };
-        TaskStatus {
-            task: spec.task.clone(),
-            revision: if self.history.awaits_resend { 0 } else { acknowledged.revision },
-            update: completed_update.unwrap_or(acknowledged.update),
-            state,
-            restarts: self.history.restarts,
-            exit_code: self.history.exit_code,
-            since_ms: self.since.map_or(0, |(_, since)| since),
-            message: self.with_warnings(message, &delivery).map(Into::into),
-            health: spec.settings.health.as_ref().map(|_| self.history.health.clone()),
-            schedule: spec.settings.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
-            partitions: partitions.into_iter().collect(),
-            deployment: self.deployment_status(now),
-            delivery: (!is_default(&delivery)).then(|| Box::new(delivery)),
-        }
-    }
-
-    /// Returns the task's current state, with a message that explains it to users.
-    fn state(&self, now: u64) -> (TaskState, Option<String>) {
-        if self.run.is_none() && (self.has_unrecorded_losses() || self.has_containers_to_take_down()) {
-            return (TaskState::Stopping, None);
-        }
-        let message = self.history.message.clone();
-        let is_waiting = self.run.is_none() && self.history.result.is_none() && !self.spec.paused;
-        if is_waiting && let Some(blocked) = self.blocked_state() {
-            return blocked;
-        }
-        match (&self.run, self.history.result) {
-            (Some(run), _) => {
-                let (state, reason) = run.state();
-                // Control nodes show a running task as healthy, so report it as unknown. It still receives requests.
-                if run.is_health_unknown() && matches!(state, TaskState::Starting | TaskState::Running) {
-                    return (TaskState::Unknown, run.health_check_error.clone());
-                }
-                // An adoption may still be undone, so nobody may take the task for one that works.
-                if let (TaskState::Running, Some(adoption)) = (state, run.adoption()) {
-                    return (TaskState::Starting, Some(reason.map_or_else(|| adoption.to_string(), str::to_owned)));
-                }
-                // Until a restarted task is ready, the exit of its last run is the more useful message.
-                if state == TaskState::Starting
-                    && self.history.restarts > 0
-                    && let Some(last_exit) = message
-                {
-                    return (state, Some(format!("previous run: {last_exit}")));
-                }
-                (state, reason.map(str::to_owned))
-            }
-            (None, Some(result)) => match self.superseded_result(result) {
-                Some(message) => (TaskState::Pending, Some(message)),
-                None => (result, message),
-            },
-            (None, None) if self.history.awaits_resend => (TaskState::Pending, message),
-            (None, None) if self.spec.paused => (TaskState::Paused, None),
-
-            (None, None) if self.awaits_tick() => (TaskState::Scheduled, None),
-            (None, None) if self.lacks_lease(now) => {
-                let prefix = message.map(|message| message + "; ").unwrap_or_default();
-                (TaskState::Pending, Some(prefix + "waiting for a lease from the control nodes"))
-            }
-            (None, None) if now < self.history.next_start => (
-                TaskState::Pending,
-                message.map(|reason| format!("{reason}; restarting in {} s", self.history.backoff_ms / 1000)),
-            ),
-            (None, None) => (TaskState::Pending, message),
-        }
+    const fn is_replaced(&self, run: &Run) -> bool {
+        self.deployment.restart.is_some() || run.is_orphan()
     }
 }
 

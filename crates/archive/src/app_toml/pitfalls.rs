@@ -34,7 +34,10 @@ impl AppToml {
     pub(crate) fn describe_schedules(&self, now: u64) -> Vec<String> {
         let describe = |(name, flow): (&String, &Flow)| {
             let schedule = flow.settings.schedule.as_ref()?;
-            let ticks = CronSchedule::new(schedule).ok()?.format_ticks_after(now, LISTED_TICKS).join(", ");
+            let ticks = CronSchedule::new(schedule, &crate::LocalZone::system())
+                .ok()?
+                .format_ticks_after(now, LISTED_TICKS)
+                .join(", ");
             let zone =
                 if schedule.time_zone == LOCAL_TIME_ZONE { "each worker's time zone" } else { &schedule.time_zone };
             Some(format!("the schedule of flow '{name}' is next due at {ticks} ({zone})"))

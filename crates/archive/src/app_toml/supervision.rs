@@ -83,7 +83,7 @@ impl Source<'_> {
         let cron = self
             .parse_value(raw.cron, "a cron expression", |text| timetable::parse_cron(text).map(|_| text.to_owned()))?;
         let zone = self.parse_value(raw.time_zone, "a time zone", |text| {
-            timetable::find_time_zone(text).map(|_| text.to_owned())
+            timetable::find_time_zone(text, &crate::LocalZone::default()).map(|_| text.to_owned())
         })?;
         let missing =
             || self.error_at(flow_offset, "schedule.cron is missing; for example, use cron = \"0 3 * * *\"".to_owned());

@@ -6,7 +6,7 @@
 //!
 //! Times are Unix milliseconds, except for `now`, which is a boot-clock time.
 
-use longshore_archive::{CronSchedule, is_clock_set};
+use longshore_archive::{CronSchedule, LocalZone, is_clock_set};
 use longshore_wire::schedule::{MAX_RUN_HISTORY, RunResult, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
@@ -108,10 +108,10 @@ impl Calendar {
     ///
     /// # Errors
     /// Fails if this worker cannot parse the schedule.
-    pub(super) fn advance(&mut self, spec: &TaskSpec, phase: Phase, time: u64) -> Result<(), String> {
+    pub(super) fn advance(&mut self, spec: &TaskSpec, phase: Phase, time: u64, zone: &LocalZone) -> Result<(), String> {
         self.wall_time = time;
         let Some(schedule) = &spec.settings.schedule else { return Ok(()) };
-        if self.timetable.as_ref().is_some_and(CronSchedule::is_time_zone_outdated) {
+        if self.timetable.as_ref().is_some_and(|table| table.is_time_zone_outdated(zone)) {
             self.timetable = None;
             self.cursor = self.cursor.max(Some(time));
         }
@@ -119,7 +119,7 @@ impl Calendar {
             Some(table) => table,
             None => {
                 self.next = None;
-                CronSchedule::new(schedule)?
+                CronSchedule::new(schedule, zone)?
             }
         };
         if is_clock_set(time) || !table.needs_time_of_day() {

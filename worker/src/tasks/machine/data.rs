@@ -16,7 +16,7 @@ impl TaskMachine {
             running: run.map(|_| VersionStamp::of(&self.spec)),
             has_started: run.is_some_and(|run| run.started.is_some())
                 || self.history.result == Some(TaskState::Complete),
-            last_good: self.deployment.as_ref().and_then(|state| state.last_good.as_ref()).map(VersionStamp::of),
+            last_good: self.deployment.last_good.as_ref().map(VersionStamp::of),
         }
     }
 
@@ -26,9 +26,9 @@ impl TaskMachine {
         run.and_then(Run::stop_reason).is_some_and(|reason| reason != StopReason::Failure)
     }
 
-    /// Whether the task is deployed, and has never started on this worker.
-    pub(crate) fn is_new(&self) -> bool {
-        self.deployment.as_ref().is_some_and(|state| state.is_new)
+    /// Whether the task has never started on this worker.
+    pub(crate) const fn is_new(&self) -> bool {
+        self.deployment.is_new
     }
 
     /// The cluster also sends fallbacks to a task whose data has kept it from starting.
@@ -38,10 +38,9 @@ impl TaskMachine {
 
     /// Gives a new task the last good specification that its data remembers, if the deployment has it.
     pub(crate) fn inherit_last_good(&mut self, lineage: &Lineage, deployment: &Deployment) {
-        let (Some(state), Some(good)) = (&mut self.deployment, lineage.last_good) else { return };
-        if state.last_good.is_none() {
+        if let (None, Some(good)) = (&self.deployment.last_good, lineage.last_good) {
             let spec = [&deployment.spec].into_iter().chain(&deployment.fallbacks).find(|spec| good.matches(spec));
-            state.last_good = spec.filter(|spec| super::trial::can_return_to(spec)).cloned();
+            self.deployment.last_good = spec.filter(|spec| super::trial::can_return_to(spec)).cloned();
         }
     }
 

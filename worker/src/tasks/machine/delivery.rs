@@ -26,7 +26,10 @@ pub(crate) struct Throughput {
 }
 
 /// Damps the reports of one run. Times are milliseconds of the boot clock.
-#[derive(Debug, Clone, Default)]
+///
+/// What it has published is stored. Otherwise a restart of the worker would look like the end of a blockage.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(from = "Throughput", into = "Throughput")]
 pub(crate) struct Damper {
     /// What the task's status shows.
     pub(super) published: Throughput,
@@ -41,16 +44,27 @@ pub(crate) struct Damper {
     pub(super) deadline: Option<u64>,
 }
 
-impl Damper {
-    /// Continues with what an earlier worker process has published.
-    pub(super) fn resume(published: Throughput) -> Self {
+impl From<Throughput> for Damper {
+    fn from(published: Throughput) -> Self {
         Self { was_blocked: published.blocked.is_some(), published, ..Self::default() }
+    }
+}
+
+impl From<Damper> for Throughput {
+    fn from(damper: Damper) -> Self {
+        damper.published
+    }
+}
+
+impl Damper {
+    pub(super) fn is_idle(&self) -> bool {
+        self.published == Throughput::default()
     }
 
     /// Call this instead of [`Damper::update`] while this worker process has no report from the run. It expires what an
     /// earlier process has published, because the run may have recovered since.
     pub(crate) fn await_report(&mut self, now: u64) {
-        if self.published != Throughput::default() && now >= *self.deadline.get_or_insert(now + CONFIRM_TIMEOUT_MS) {
+        if !self.is_idle() && now >= *self.deadline.get_or_insert(now + CONFIRM_TIMEOUT_MS) {
             *self = Self::default();
         }
     }
@@ -88,7 +102,7 @@ impl Damper {
                 self.publish_when_due(report, if has_caught_up { 0 } else { UPDATE_INTERVAL_MS.0 }, now);
             }
         }
-        if self.published != Throughput::default() {
+        if !self.is_idle() {
             let poll_at = now + POLL_INTERVAL_MS;
             self.deadline = Some(self.deadline.map_or(poll_at, |due| due.min(poll_at)));
         }
@@ -175,7 +189,7 @@ mod tests {
 
     #[test]
     fn blockage_from_before_a_restart_of_the_worker_expires_unless_it_is_confirmed() {
-        let mut damper = Damper::resume(report(Some("refused"), 5));
+        let mut damper = Damper::from(report(Some("refused"), 5));
         damper.await_report(1000);
         assert_eq!((damper.published.blocked.is_some(), damper.deadline), (true, Some(31_000)));
         damper.await_report(31_000);

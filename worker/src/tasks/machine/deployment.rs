@@ -3,7 +3,6 @@
 //! [`longshore_wire::deployment`] describes the steps. The active specification is the machine's own, and always has
 //! the latest revision. A run keeps the revision, the archive and the secret versions that it was started with.
 
-use super::environment::Observations;
 use super::preparation::Preparation;
 use super::trial::RunTimers;
 use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
@@ -13,8 +12,7 @@ use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The additional state of a task whose latest command was a deployment. It is stored in `task.json`, so no serialized
-/// name may change.
+/// What a task's deployments have asked for, and how far it has come. It is stored in `task.json`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct DeploymentState {
@@ -25,7 +23,7 @@ pub(super) struct DeploymentState {
     pub(super) last_good: Option<TaskSpec>,
     /// The revision at which the desired specification was last requested. One that was rolled back is tried again only
     /// when this increases.
-    attempt: u64,
+    pub(super) attempt: u64,
     /// When `attempt` last increased, in boot-clock milliseconds.
     #[serde(skip)]
     pub(super) attempt_received_at: u64,
@@ -42,7 +40,7 @@ pub(super) struct DeploymentState {
     /// The `min_ready_ms` of the latest deployment. That of a staged specification must not cut the active one's trial
     /// short, so it applies only once the task starts anew.
     #[serde(skip_serializing_if = "Option::is_none")]
-    next_min_ready_ms: Option<u64>,
+    pub(super) next_min_ready_ms: Option<u64>,
     /// The latest revision at which the active specification was the desired one.
     pub(super) requested_revision: u64,
     /// The revision at which the run history was last reset.
@@ -62,9 +60,6 @@ pub(super) struct DeploymentState {
     /// The id of the most recent preparation job.
     #[serde(skip)]
     pub(super) last_job: u64,
-    /// The worker's state as this task last saw it: missing archives, connectivity and the maintenance window.
-    #[serde(skip)]
-    pub(super) observed: Observations,
     #[serde(skip)]
     pub(super) timers: RunTimers,
 }
@@ -86,6 +81,12 @@ pub(super) struct Staged {
     pub(super) preparation: Preparation,
 }
 
+impl Staged {
+    pub(super) fn new(spec: TaskSpec, trial: Option<Trial>) -> Self {
+        Self { spec, trial, trial_failure: None, trial_exit_code: None, preparation: Preparation::default() }
+    }
+}
+
 /// Why a task is started anew.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -96,13 +97,12 @@ pub(super) enum RestartReason {
     Secrets,
 }
 
-impl TaskMachine {
-    /// Creates a task from its first deployment. No process can be interrupted yet, so it waits for neither its rollout
-    /// wave nor the maintenance window.
-    pub(crate) fn deployed(deployment: Deployment) -> Self {
+impl DeploymentState {
+    /// Splits a task's first deployment into its active specification and its state.
+    pub(super) fn first(deployment: Deployment) -> (TaskSpec, Self) {
         let Deployment { mut spec, attempt, secrets, wave_wait, window, trial, min_ready_ms, .. } = deployment;
         update_secrets(&mut spec, &secrets);
-        let state = DeploymentState {
+        let state = Self {
             attempt,
             wave_wait,
             window,
@@ -112,16 +112,13 @@ impl TaskMachine {
             requested_revision: spec.revision,
             started_revision: spec.revision,
             is_new: true,
-            ..DeploymentState::default()
+            ..Self::default()
         };
-        Self { deployment: Some(Box::new(state)), ..Self::new(spec) }
+        (spec, state)
     }
+}
 
-    /// Whether the task's latest command was a deployment.
-    pub(crate) const fn is_deployed(&self) -> bool {
-        self.deployment.is_some()
-    }
-
+impl TaskMachine {
     /// Applies a deployment, unless it is stale. Call [`TaskMachine::observe`] before the next tick.
     pub(crate) fn deploy(&mut self, mut deployment: Deployment, now: u64) {
         update_secrets(&mut deployment.spec, &deployment.secrets);
@@ -135,12 +132,8 @@ impl TaskMachine {
         if self.must_reset(&deployment) {
             return self.reset(deployment, now);
         }
-        if self.deployment.is_none() {
-            self.deployment = Some(Box::new(self.initial_deployment_state()));
-        }
-        if std::mem::take(&mut self.history.awaits_resend) {
-            self.history.message = None;
-        }
+        self.has_legacy_owner = false;
+        self.history.awaits_resend = false;
         self.history.data_conflict = None;
         self.update_assignment(desired);
         let restart_revision = deployment.restart_revision.min(desired.revision);
@@ -150,7 +143,7 @@ impl TaskMachine {
         if self.spec.secrets != previous_secrets {
             self.retry_with_new_secrets(now);
         }
-        if self.deployment.as_ref().is_some_and(|state| restart_revision > state.started_revision) {
+        if restart_revision > self.deployment.started_revision {
             self.must_replace_containers |= self.has_containers() && !keeps_containers;
             self.restart(RestartReason::Deployment, now);
         }
@@ -161,7 +154,8 @@ impl TaskMachine {
         let is_reassigned = self.stop_requested && desired.revision > self.spec.revision;
         let is_download_obsolete = *wave_wait == WaveWait::Never
             && desired.digest != self.spec.digest
-            && self.deployment.as_ref().is_some_and(|state| state.is_new && !state.observed.has_archive(&self.spec));
+            && self.is_new()
+            && !self.observed.has_archive(&self.spec);
         // The cluster decides from the desired specification whether a process needs a lease.
         let is_lease_changed = desired.exclusive != self.spec.exclusive;
         self.is_orphan() || is_reassigned || self.is_other_app(desired) || is_download_obsolete || is_lease_changed
@@ -174,43 +168,27 @@ impl TaskMachine {
 
     /// Treats the task as new on this worker. Its process is stopped, but that of an orphan only once the desired
     /// specification is prepared.
-    fn reset(&mut self, deployment: Deployment, now: u64) {
+    pub(super) fn reset(&mut self, deployment: Deployment, now: u64) {
         let must_stop = !self.is_orphan() || self.stop_requested;
-        let started_revision = self.deployment.as_ref().map_or(self.spec.revision, |state| state.started_revision);
-        let last_job = self.deployment.as_ref().map_or(0, |state| state.last_job);
         // A new task has inherited this from its data.
         let keeps_last_good = self.is_new() && !self.is_other_app(&deployment.spec) && !deployment.spec.exclusive;
-        let mut last_good = self.deployment.as_mut().and_then(|state| state.last_good.take_if(|_| keeps_last_good));
+        let mut last_good = self.deployment.last_good.take_if(|_| keeps_last_good);
         if let Some(spec) = &mut last_good {
             update_secrets(spec, &deployment.secrets);
         }
         self.reset_calendar_for(&deployment.spec);
-        let total_losses = std::mem::take(&mut self.total_losses);
-        *self =
-            Self { run: self.run.take(), calendar: self.calendar.take(), total_losses, ..Self::deployed(deployment) };
-        if let Some(state) = &mut self.deployment {
-            state.attempt_received_at = now;
-            state.last_job = last_job;
-            state.last_good = last_good;
-            if self.run.is_some() {
-                state.started_revision = started_revision;
-            }
+        let old = std::mem::replace(self, Self::new(deployment));
+        if old.run.is_some() {
+            self.deployment.started_revision = old.deployment.started_revision;
         }
+        self.run = old.run;
+        self.calendar = old.calendar;
+        self.total_losses = old.total_losses;
+        self.deployment.attempt_received_at = now;
+        self.deployment.last_job = old.deployment.last_job;
+        self.deployment.last_good = last_good;
         if must_stop {
             self.restart(RestartReason::Deployment, now);
-        }
-    }
-
-    /// Derives the deployment state of a task that has so far received only start commands.
-    fn initial_deployment_state(&self) -> DeploymentState {
-        let is_replacing = self.run.as_ref().is_some_and(|run| self.is_replaced(run));
-        DeploymentState {
-            requested_revision: self.spec.revision,
-            started_revision: self.run.as_ref().map_or(&self.spec, Run::spec).revision,
-            restart: is_replacing.then_some(RestartReason::Deployment),
-            // Readiness is not recorded across runs for such a task, so any run counts.
-            has_been_ready: !is_replacing && (self.run.is_some() || self.history.is_restart),
-            ..DeploymentState::default()
         }
     }
 
@@ -230,7 +208,7 @@ impl TaskMachine {
 
     /// Replaces the versions of the given secrets in the active, staged and last good specifications.
     pub(crate) fn update_all_secrets(&mut self, versions: &BTreeMap<String, u64>) {
-        let Some(state) = &mut self.deployment else { return };
+        let state = &mut self.deployment;
         if update_secrets(&mut self.spec, versions) {
             state.preparation = Preparation::default();
         }
@@ -250,7 +228,7 @@ impl TaskMachine {
         Deployment { spec, attempt, wave_wait, window, trial, min_ready_ms, .. }: Deployment,
         now: u64,
     ) {
-        let Some(state) = &mut self.deployment else { return };
+        let state = &mut self.deployment;
         let is_retry = attempt > state.attempt;
         state.attempt = attempt;
         state.wave_wait = wave_wait;
@@ -259,7 +237,7 @@ impl TaskMachine {
         if is_retry {
             state.attempt_received_at = now;
             state.preparation = Preparation::default();
-            state.observed.download_failure = None;
+            self.observed.download_failure = None;
         }
         let is_same_workload = spec.is_same_workload(&self.spec);
         let has_same_archive = spec.digest == self.spec.digest;
@@ -271,15 +249,7 @@ impl TaskMachine {
                 staged.spec = spec;
                 staged.trial = trial;
             }
-            _ => {
-                state.staged = Some(Staged {
-                    spec,
-                    trial,
-                    trial_failure: None,
-                    trial_exit_code: None,
-                    preparation: Preparation::default(),
-                })
-            }
+            _ => state.staged = Some(Staged::new(spec, trial)),
         }
         if is_same_workload {
             state.trial = trial;
@@ -308,21 +278,18 @@ impl TaskMachine {
 
     /// Starts the active specification anew, with an empty history, as soon as the current process has exited.
     pub(super) fn restart(&mut self, reason: RestartReason, now: u64) {
-        let Some(state) = &mut self.deployment else { return };
         let Some(run) = &mut self.run else { return self.reset_history() };
         run.replace(StopReason::Revision, now);
-        if state.restart != Some(RestartReason::Deployment) {
-            state.restart = Some(reason);
+        if self.deployment.restart != Some(RestartReason::Deployment) {
+            self.deployment.restart = Some(reason);
         }
     }
 
     /// Begins a new run history at the current revision. No process may be running.
     pub(super) fn reset_history(&mut self) {
         self.history = RunHistory::default();
-        if let Some(state) = &mut self.deployment {
-            state.started_revision = self.spec.revision;
-            state.min_ready_ms = state.next_min_ready_ms;
-        }
+        self.deployment.started_revision = self.spec.revision;
+        self.deployment.min_ready_ms = self.deployment.next_min_ready_ms;
     }
 
     /// Makes only future ticks count if `next` has another schedule than the active specification.
@@ -335,23 +302,20 @@ impl TaskMachine {
 
     /// Returns the active specification, and the staged and last good ones if there are any.
     pub(crate) fn startable_specs(&self) -> impl Iterator<Item = &TaskSpec> {
-        let state = self.deployment.as_deref();
-        let last_good = state.and_then(|state| state.last_good.as_ref());
+        let last_good = self.deployment.last_good.as_ref();
         [Some(&self.spec), self.staged().map(|staged| &staged.spec), last_good].into_iter().flatten()
     }
 
     /// Returns the specifications whose secret values must stay on disk. All other values are erased.
     pub(crate) fn specs_with_secrets(&self) -> Vec<&TaskSpec> {
-        let may_roll_back = self.deployment.as_ref().is_some_and(|state| {
-            state.trial.is_some() && state.last_good.as_ref().is_some_and(|good| !good.is_same_workload(&self.spec))
-        });
+        let DeploymentState { trial, last_good, .. } = &self.deployment;
+        let may_roll_back =
+            trial.is_some() && last_good.as_ref().is_some_and(|good| !good.is_same_workload(&self.spec));
         let may_switch = (self.staged().is_some() || may_roll_back) && !self.stop_requested;
         if self.is_finished() && self.run.is_none() && !may_switch {
             Vec::new()
-        } else if self.is_deployed() {
-            self.startable_specs().collect()
         } else {
-            self.specs().collect()
+            self.startable_specs().collect()
         }
     }
 
@@ -364,32 +328,20 @@ impl TaskMachine {
     }
 
     /// Returns the desired specification that is waiting to replace the active one, if any.
-    pub(super) fn staged(&self) -> Option<&Staged> {
-        self.deployment.as_ref()?.staged.as_ref()
+    pub(super) const fn staged(&self) -> Option<&Staged> {
+        self.deployment.staged.as_ref()
     }
 
     /// Whether the current run, which is not stopping for a restart yet, lacks the active specification's secret
     /// values, or is that of an orphan.
     pub(crate) fn is_run_outdated(&self) -> bool {
-        let (Some(state), Some(run)) = (&self.deployment, &self.run) else { return false };
-        state.restart.is_none() && (run.is_orphan() || run.spec.secrets != self.spec.secrets)
+        let is_outdated = |run: &Run| run.is_orphan() || run.spec.secrets != self.spec.secrets;
+        self.deployment.restart.is_none() && self.run.as_ref().is_some_and(is_outdated)
     }
 
-    /// Removes and returns the deployment state. The task is then as if it had received only start commands: if a
-    /// change is pending, it has an earlier revision, so that the owner's next start command makes that change.
-    pub(super) fn take_deployment(&mut self) -> Option<Box<DeploymentState>> {
-        let is_pending = self.staged().is_some() || self.is_run_outdated();
-        let is_replacing = self.run.as_ref().is_some_and(|run| self.is_replaced(run));
-        let state = self.deployment.take()?;
-        if is_pending {
-            // Revision 0 would mark the task as an orphan.
-            self.spec.revision = state.requested_revision.min(self.spec.revision.saturating_sub(1)).max(1);
-        }
-        if let Some(run) = &mut self.run {
-            let revision = self.spec.revision;
-            run.spec.revision = if is_replacing { run.spec.revision.min(revision.saturating_sub(1)) } else { revision };
-        }
-        Some(state)
+    /// Makes the task report revision 0, so that the owner resends it with its secrets.
+    pub(crate) const fn await_resend(&mut self) {
+        self.history.awaits_resend = true;
     }
 }
 

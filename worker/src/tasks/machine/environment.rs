@@ -1,7 +1,8 @@
-//! What a deployment depends on outside the task: archives and their downloads, the session, and the window.
+//! What a task depends on outside itself: archives and their downloads, the session, the time zone and the window.
 
-use super::TaskMachine;
-use longshore_archive::window::WindowState;
+use super::{Remains, TaskMachine, Waiting};
+use longshore_archive::LocalZone;
+use longshore_archive::window::{self, WindowState};
 use longshore_wire::Digest;
 use longshore_wire::deployment::{Download, OFFLINE_AFTER_MS, PROGRESS_INTERVAL_MS, Window};
 use longshore_wire::task::TaskSpec;
@@ -19,11 +20,10 @@ pub(crate) struct Environment<'a> {
     pub(crate) archives: &'a BTreeSet<Digest>,
     /// Since when the worker has had no session, in boot-clock milliseconds. `None` while it has one.
     pub(crate) offline_since: Option<u64>,
-    /// The state of [`TaskMachine::window`], if there is one, or why this worker cannot evaluate it.
-    pub(crate) window: Option<Result<WindowState, String>>,
+    pub(crate) time_zone: LocalZone,
     /// The wall-clock time.
     pub(crate) unix_ms: u64,
-    /// The time for which `window` was evaluated.
+    /// The time by which windows are evaluated. It follows the cluster's clock.
     pub(crate) window_time_ms: u64,
 }
 
@@ -36,7 +36,12 @@ pub(super) struct Observations {
     offline_since: Option<u64>,
     /// The state of the maintenance window, if there is one, or why this worker cannot evaluate it.
     pub(super) window: Option<Result<WindowState, String>>,
+    pub(super) time_zone: LocalZone,
     pub(super) unix_ms: u64,
+    /// What the engine may have of the task's project.
+    pub(super) remains: Remains,
+    /// What keeps the supervisor from starting the task, with a message for users.
+    pub(super) obstacle: Option<(Waiting, String)>,
     window_time_ms: u64,
     /// The archive whose download `progress` and `download_failure` describe.
     awaited_archive: Option<Digest>,
@@ -74,16 +79,22 @@ impl Observations {
 
 impl TaskMachine {
     /// Returns the maintenance window that a pending change of specification must wait for, if any.
-    pub(crate) fn window(&self) -> Option<&Window> {
-        self.staged()?;
-        self.deployment.as_ref()?.window.as_ref()
+    pub(super) fn window(&self) -> Option<&Window> {
+        self.staged().and(self.deployment.window.as_ref())
+    }
+
+    pub(crate) const fn set_remains(&mut self, remains: Remains) {
+        self.observed.remains = remains;
+    }
+
+    pub(crate) fn set_obstacle(&mut self, obstacle: Option<(Waiting, String)>) {
+        self.observed.obstacle = obstacle;
     }
 
     /// Records the state of the worker. Call this before [`TaskMachine::tick`].
-    pub(crate) fn observe(
-        &mut self,
-        Environment { archives, offline_since, window, unix_ms, window_time_ms }: Environment,
-    ) {
+    pub(crate) fn observe(&mut self, environment: Environment) {
+        let Environment { archives, offline_since, time_zone, unix_ms, window_time_ms } = environment;
+        let window = self.window().map(|window| window::state(window, window_time_ms, &time_zone));
         let digests = self.startable_specs().map(|spec| spec.digest);
         let missing_archives: BTreeSet<_> = digests.filter(|digest| !archives.contains(digest)).collect();
         let awaited_archive = match self.staged() {
@@ -93,15 +104,16 @@ impl TaskMachine {
             None => Some(self.spec.digest),
         };
         let awaited_archive = awaited_archive.filter(|digest| missing_archives.contains(digest));
-        let Some(state) = &mut self.deployment else { return };
-        let mut previous = std::mem::take(&mut state.observed);
+        let mut previous = std::mem::take(&mut self.observed);
         if previous.awaited_archive != awaited_archive {
-            previous = Observations::default();
+            previous.progress = None;
+            previous.download_failure = None;
         }
-        state.observed = Observations {
+        self.observed = Observations {
             missing_archives,
             offline_since,
             window,
+            time_zone,
             unix_ms,
             window_time_ms,
             awaited_archive,
@@ -110,39 +122,36 @@ impl TaskMachine {
     }
 
     /// Returns the archive of the desired specification while it is missing. The owner has the worker download it.
-    pub(crate) fn awaited_archive(&self) -> Option<Digest> {
-        self.deployment.as_ref()?.observed.awaited_archive
+    pub(crate) const fn awaited_archive(&self) -> Option<Digest> {
+        self.observed.awaited_archive
     }
 
     /// Returns the archive of the active specification if it is missing and is not the desired one. The owner does not
     /// know that it is needed, so the worker must download it by itself.
     pub(crate) fn archive_to_restore(&self) -> Option<Digest> {
-        let is_missing = !self.deployment.as_ref()?.observed.has_archive(&self.spec);
+        let is_missing = !self.observed.has_archive(&self.spec);
         let is_desired = self.staged()?.spec.digest == self.spec.digest;
         (is_missing && !is_desired && !self.is_finished()).then_some(self.spec.digest)
     }
 
     /// Records how many of the awaited archive's `size` bytes have arrived.
     pub(crate) fn record_download(&mut self, bytes: u64, size: u64, now: u64) {
-        let Some(state) = &mut self.deployment else { return };
-        let bytes_per_second = match state.observed.progress {
+        let bytes_per_second = match self.observed.progress {
             Some((_, measured_at)) if now < measured_at + PROGRESS_INTERVAL_MS => return,
             Some((previous, measured_at)) => bytes.saturating_sub(previous.bytes) * 1000 / (now - measured_at),
             None => 0,
         };
         if bytes_per_second > 0 {
-            state.observed.download_failure = None;
+            self.observed.download_failure = None;
         }
-        state.observed.progress = Some((Download { bytes, size, bytes_per_second }, now));
+        self.observed.progress = Some((Download { bytes, size, bytes_per_second }, now));
     }
 
     /// Records that this worker cannot store or unpack the awaited archive, unless the failure is that of an earlier
     /// attempt.
     pub(crate) fn record_download_failure(&mut self, failed_at: u64, reason: String) {
-        if let Some(state) = &mut self.deployment
-            && failed_at > state.attempt_received_at
-        {
-            state.observed.download_failure = Some(reason);
+        if failed_at > self.deployment.attempt_received_at {
+            self.observed.download_failure = Some(reason);
         }
     }
 }

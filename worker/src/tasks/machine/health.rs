@@ -26,12 +26,24 @@ impl Run {
 
     /// Whether the latest health check has failed, after an earlier one had passed.
     pub(crate) const fn is_check_failing(&self) -> bool {
-        self.is_check_failing
+        matches!(self.last_check, Some(HealthVerdict::Failing))
     }
 
     /// Whether the health check could not run, and there has been no verdict since.
     pub(crate) const fn is_health_unknown(&self) -> bool {
-        self.health_check_error.is_some()
+        matches!(self.last_check, Some(HealthVerdict::Unknown(_)))
+    }
+
+    /// Says why the run has not passed its health check.
+    pub(super) fn health_wait_reason(&self) -> Option<String> {
+        match self.last_check.as_ref()? {
+            HealthVerdict::Starting(reason) => Some(format!("waiting for its health check: {reason}")),
+            HealthVerdict::Unhealthy(reason) => Some(format!("unhealthy: {reason}")),
+            HealthVerdict::Unknown(reason) => {
+                Some(format!("the task is not monitored because its health check cannot run: {reason}"))
+            }
+            HealthVerdict::Healthy | HealthVerdict::Failing => None,
+        }
     }
 }
 
@@ -52,17 +64,9 @@ impl TaskMachine {
         let is_on_trial = self.pending_trial().is_some();
         let Some(run) = &mut self.run else { return };
         let health = &mut self.history.health;
-        run.health_check_error = None;
-        run.is_check_failing = verdict == HealthVerdict::Failing;
+        run.last_check = Some(verdict.clone());
         match verdict {
-            HealthVerdict::Failing => {}
-            HealthVerdict::Unknown(reason) => {
-                run.health_check_error =
-                    Some(format!("the task is not monitored because its health check cannot run: {reason}"))
-            }
-            HealthVerdict::Starting(reason) => {
-                run.health_wait_reason = Some(format!("waiting for its health check: {reason}"))
-            }
+            HealthVerdict::Starting(_) | HealthVerdict::Failing | HealthVerdict::Unknown(_) => {}
             HealthVerdict::Healthy => {
                 run.passed = true;
                 health.reason = None;
@@ -70,8 +74,9 @@ impl TaskMachine {
             HealthVerdict::Unhealthy(reason) if run.project.is_some() && !is_on_trial => {
                 run.passed = false;
                 // Every further check repeats the verdict, and each new reason would be an entry in the cluster's log.
-                if health.reason.is_none() {
-                    run.health_wait_reason = Some(format!("unhealthy: {reason}"));
+                if let Some(first) = &health.reason {
+                    run.last_check = Some(HealthVerdict::Unhealthy(first.to_string()));
+                } else {
                     health.reason = Some(reason.clone().into());
                     health.failures = health.failures.saturating_add(1);
                     self.history.evidence.failure = Some((Cause::Unhealthy, reason));

@@ -1,12 +1,15 @@
 //! What the runs of one revision have left behind, and the delay before the next.
 
-use super::{EventLosses, Evidence};
+use super::EventLosses;
+use super::verdict::Evidence;
 use crate::tasks::process::lifecycle::backoff_ms;
+use longshore_wire::data::is_default;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::task::TaskState;
+use serde::{Deserialize, Serialize};
 
-/// The accumulated results of the runs of one revision.
-#[derive(Debug, Clone, Default)]
+/// The accumulated results of the runs of one revision. It is stored in `task.json`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct RunHistory {
     /// The final state. Once it is set, the task does not start again.
     pub(super) result: Option<TaskState>,
@@ -23,21 +26,34 @@ pub(super) struct RunHistory {
     pub(super) exit_code: Option<i32>,
     /// The status message for users, such as the reason for the last exit.
     pub(super) message: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(super) health: HealthStatus,
     /// The total numbers of dropped and invalid events in the finished runs.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(super) losses: EventLosses,
     /// The current restart delay.
+    #[serde(skip)]
     pub(super) backoff_ms: u64,
     /// When the restart delay expires, in boot-clock milliseconds.
+    #[serde(skip)]
     pub(super) next_start: u64,
-    /// Whether the task cannot start until the owner resends it. See [`super::TaskMachine::await_resend`].
+    /// Whether the task's secrets file is corrupt. See [`super::TaskMachine::await_resend`].
+    #[serde(skip)]
     pub(super) awaits_resend: bool,
     /// Why the task must not start on its data. See [`super::TaskMachine::admit_run`].
+    #[serde(skip)]
     pub(super) data_conflict: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(super) evidence: Evidence,
 }
 
 impl RunHistory {
+    pub(super) fn begin_run(&mut self) {
+        self.restarts = self.restarts.saturating_add(std::mem::take(&mut self.is_restart).into());
+        self.evidence.service_crashes = 0;
+        self.evidence.service_failures.clear();
+    }
+
     /// Sets the task's final state, after which it does not start again.
     pub(super) fn finish(&mut self, result: TaskState, message: Option<String>) {
         self.result = Some(result);

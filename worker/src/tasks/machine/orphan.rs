@@ -39,7 +39,7 @@ impl TaskMachine {
         // Only the lost file recorded which partitions the process holds, so a partitioned task cannot be adopted.
         let adoptable_revision =
             if variable_or_empty("PARTITIONS").is_empty() { variable_or_empty("LEASE").parse().ok() } else { None };
-        Self { run: Some(run), adoptable_revision, ..Self::new(spec) }
+        Self { run: Some(run), adoptable_revision, ..Self::from_start(spec) }
     }
 
     /// Whether the task has only a placeholder specification, which must be neither stored nor started.
@@ -55,6 +55,7 @@ impl TaskMachine {
         {
             run.spec = spec.clone();
             self.spec = spec.clone();
+            self.restore_deployment_state();
         }
     }
 }

@@ -87,9 +87,9 @@ impl Preparation {
 impl TaskMachine {
     /// Returns the jobs that must be in progress after the latest tick. Any other job is obsolete.
     pub(crate) fn prepare_jobs(&self) -> impl Iterator<Item = PrepareJob<'_>> {
-        let active = self.deployment.as_ref().map(|state| (&state.preparation, &self.spec));
+        let active = (&self.deployment.preparation, &self.spec);
         let staged = self.staged().map(|staged| (&staged.preparation, &staged.spec));
-        active
+        [active]
             .into_iter()
             .chain(staged)
             .filter_map(|(preparation, spec)| Some(PrepareJob { id: preparation.job?, spec }))
@@ -97,7 +97,7 @@ impl TaskMachine {
 
     /// Records the result of a job, unless the job is obsolete. An error is a message for users.
     pub(crate) fn finish_preparation(&mut self, id: u64, result: Result<(), String>, now: u64) {
-        let Some(state) = &mut self.deployment else { return };
+        let state = &mut self.deployment;
         if state.preparation.job == Some(id) {
             state.is_new &= result.is_err();
             state.preparation.finish(result, now);
@@ -110,7 +110,7 @@ impl TaskMachine {
 
     /// Records how many progress messages a job has received while it gets an image.
     pub(crate) fn record_pull(&mut self, id: u64, messages: u64, now: u64) {
-        let Some(state) = self.deployment.as_deref_mut() else { return };
+        let state = &mut self.deployment;
         for preparation in state.staged.iter_mut().map(|staged| &mut staged.preparation).chain([&mut state.preparation])
         {
             if preparation.job == Some(id) && now >= preparation.progress_at + PROGRESS_INTERVAL_MS {
@@ -122,7 +122,7 @@ impl TaskMachine {
 
     /// Repeats all preparations, because the templates may render differently with the worker's new labels.
     pub(crate) fn labels_changed(&mut self) {
-        let Some(state) = &mut self.deployment else { return };
+        let state = &mut self.deployment;
         state.preparation.invalidate();
         if let Some(staged) = &mut state.staged {
             staged.preparation.invalidate_after_job();
@@ -147,9 +147,9 @@ impl TaskMachine {
     pub(super) fn update_preparations(&mut self, now: u64) {
         let must_prepare_active = self.must_prepare_active();
         let is_suspended = self.stop_requested || self.history.awaits_resend;
-        let Some(state) = self.deployment.as_deref_mut() else { return };
+        let state = &mut self.deployment;
         let mut update = |preparation: &mut Preparation, spec: &TaskSpec| {
-            if is_suspended || !state.observed.has_archive(spec) || missing_secret(spec).is_some() {
+            if is_suspended || !self.observed.has_archive(spec) || missing_secret(spec).is_some() {
                 *preparation = Preparation::default();
             } else {
                 preparation.start_if_due(&mut state.last_job, now);

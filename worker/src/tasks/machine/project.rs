@@ -16,8 +16,9 @@ use std::collections::BTreeSet;
 const UP: &str = "";
 
 /// What the engine may have of the task's project.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Remains {
+    #[default]
     Nothing,
     Networks,
     /// The next run continues with them.
@@ -142,12 +143,8 @@ impl Run {
 }
 
 impl TaskMachine {
-    pub(crate) const fn set_remains(&mut self, remains: Remains) {
-        self.remains = remains;
-    }
-
     pub(crate) fn has_containers(&self) -> bool {
-        matches!(self.remains, Remains::Containers | Remains::Unwanted)
+        matches!(self.observed.remains, Remains::Containers | Remains::Unwanted)
     }
 
     /// Whether the task is leaving this worker, so that its networks go too.
@@ -157,12 +154,9 @@ impl TaskMachine {
 
     /// Whether a task without a run must wait for its project to be taken down.
     pub(super) fn must_take_down(&self) -> bool {
-        self.has_containers_to_take_down() || (self.remains == Remains::Networks && self.stop_requested)
-    }
-
-    pub(super) fn has_containers_to_take_down(&self) -> bool {
-        match self.remains {
-            Remains::Nothing | Remains::Networks => false,
+        match self.observed.remains {
+            Remains::Nothing => false,
+            Remains::Networks => self.stop_requested,
             Remains::Containers if self.is_orphan() => self.stop_requested,
             Remains::Containers => self.is_finished() || self.spec.settings.schedule.is_some(),
             Remains::Unwanted => true,
@@ -195,13 +189,13 @@ impl TaskMachine {
 
     /// Applies a report of the project's launcher. `has_started` is whether the project has been ready in this run.
     pub(crate) fn record_report(&mut self, report: ProjectReport, has_started: bool, now: u64) {
-        if let Some(state) = self.deployment.as_mut().filter(|state| state.last_good.is_none()) {
+        if self.deployment.last_good.is_none() {
             // Nothing has worked here yet, so a change of a service is an attempt to repair it.
-            state
+            self.deployment
                 .excused_services
                 .retain(|name| report.services.get(name).is_none_or(|standing| !standing.is_replaced));
         }
-        let excused = self.deployment.as_ref().map(|state| state.excused_services.clone()).unwrap_or_default();
+        let excused = self.deployment.excused_services.clone();
         let counted = || standings(&report).filter(|(name, _)| !excused.contains(*name));
         // A project that has worked is running after a boot, even if one of its services fails then.
         let has_been_healthy = self.history.evidence.has_been_healthy;
@@ -265,21 +259,21 @@ impl TaskMachine {
 
     /// Lets an excused service count again once it works.
     pub(super) fn judge_project(&mut self, now: u64) {
-        let (Some(state), Some(run)) = (&mut self.deployment, &self.run) else { return };
+        let Some(run) = &self.run else { return };
         if let Some(project) = run.project.as_ref().filter(|_| run.age(now) >= STABLE_RUN_MS) {
             let services = &project.report.services;
-            state.excused_services.retain(|name| services.get(name).is_some_and(|it| !it.state.works()));
+            self.deployment.excused_services.retain(|name| services.get(name).is_some_and(|it| !it.state.works()));
         }
     }
 
     /// Excuses the services that fail at the end of a run, unless a change has broken them.
     pub(super) fn note_failing_services(&mut self, run: &Run) {
         let is_changed = !run.spec.is_same_workload(&self.spec) && run.has_working_service();
-        if let (Some(state), Some(project)) = (&mut self.deployment, &run.project)
-            && (self.history.evidence.has_been_healthy || (is_changed && state.last_good.is_none()))
+        if let Some(project) = &run.project
+            && (self.history.evidence.has_been_healthy || (is_changed && self.deployment.last_good.is_none()))
         {
             let failing = project.report.services.iter().filter(|(_, standing)| is_broken(standing.state));
-            state.excused_services.extend(failing.map(|(name, _)| name.clone()));
+            self.deployment.excused_services.extend(failing.map(|(name, _)| name.clone()));
         }
     }
 }

@@ -2,12 +2,15 @@
 //! reason for stopping it.
 
 use super::delivery::Damper;
+use super::health::HealthVerdict;
 use super::project::ProjectState;
 use crate::socket::Partitions;
 use crate::tasks::process::lifecycle::{Deadlines, DesiredState, Lease, StopCause, stop_timeout_ms};
 use longshore_wire::StatusMessage;
+use longshore_wire::data::is_default;
 use longshore_wire::delivery::EventLosses;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a stopping task has to respond to the requests it has accepted. This is the default request timeout.
@@ -30,7 +33,8 @@ pub(crate) struct SocketActivity {
 }
 
 /// Why the worker is stopping a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum StopReason {
     /// The owner sent a stop command, or the worker is shutting down.
     Stop,
@@ -45,7 +49,7 @@ pub(super) enum StopReason {
 }
 
 /// A stop that the worker has initiated, and that is still in progress.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct PendingStop {
     pub(super) reason: StopReason,
     /// The latest signal times. SIGTERM is sent earlier, as soon as the task has responded to its requests.
@@ -54,50 +58,61 @@ pub(super) struct PendingStop {
     pub(super) grace: u64,
 }
 
-/// The state of one run. Times are milliseconds of the boot clock.
-#[derive(Debug, Clone)]
+/// The state of one run. Times are milliseconds of the boot clock. It is stored in `task.json`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(super) spec: TaskSpec,
     /// When the worker launched the guard.
+    #[serde(rename = "begun")]
     pub(super) launched_at: u64,
     /// When the guard reported that the task's process is running.
     pub(super) started: Option<u64>,
     /// Whether the task has reported that it is ready, or its readiness delay has passed.
     pub(super) ready: bool,
     /// Whether this worker process has received a status from the run's guard.
+    #[serde(skip)]
     pub(super) is_confirmed: bool,
     /// Whether the run has passed a health check.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(super) passed: bool,
-    pub(super) is_check_failing: bool,
-    /// Why no health check has passed yet.
-    pub(super) health_wait_reason: Option<String>,
-    /// Why the worker cannot run the health check.
-    pub(super) health_check_error: Option<String>,
+    /// The latest verdict of its health check.
+    #[serde(skip)]
+    pub(super) last_check: Option<HealthVerdict>,
     /// Why the worker is stopping the run as failed, regardless of its exit code.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(super) failure: Option<String>,
     /// Maps each partition that the task was given and has not released to its fencing number.
     pub(super) held: BTreeMap<u32, u64>,
     /// The partitions for which `held` differs from the specification, each with the time since when it differs.
     pub(super) changing: BTreeMap<u32, u64>,
     /// Whether the task has ever watched its partitions.
+    #[serde(rename = "has_followed")]
     pub(super) has_watched: bool,
     /// The stop that the worker has initiated, if any.
+    #[serde(rename = "ending")]
     pub(super) pending_stop: Option<PendingStop>,
     /// Set if the guard is stopping the run on its own initiative.
     pub(super) cause: Option<StopCause>,
     /// The latest lease that permits this run of an exclusive task.
+    #[serde(skip)]
     pub(super) lease: Option<Lease>,
     /// The numbers of dropped and invalid events that this run has reported.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) losses: EventLosses,
     /// Why this run last dropped an event.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) drop_cause: Option<StatusMessage>,
     /// Whether this run is blocked, and its backlog.
+    #[serde(default, skip_serializing_if = "Damper::is_idle")]
     pub(crate) throughput: Damper,
     /// Why the templates no longer render after a label change, or why a rendered value is wrong.
+    #[serde(skip)]
     pub(crate) render_error: Option<String>,
     /// Names the limits that the guard cannot enforce.
+    #[serde(skip)]
     pub(crate) limits_warning: Option<String>,
     /// Set once the launcher of a Compose project has reported to this worker process.
+    #[serde(skip)]
     pub(super) project: Option<ProjectState>,
 }
 
@@ -111,9 +126,7 @@ impl Run {
             ready: false,
             is_confirmed: false,
             passed: false,
-            is_check_failing: false,
-            health_wait_reason: None,
-            health_check_error: None,
+            last_check: None,
             failure: None,
             changing: BTreeMap::new(),
             has_watched: false,
@@ -131,11 +144,6 @@ impl Run {
 
     pub(crate) const fn spec(&self) -> &TaskSpec {
         &self.spec
-    }
-
-    /// Returns the partitions that the task holds, with their fencing numbers.
-    pub(super) const fn held(&self) -> &BTreeMap<u32, u64> {
-        &self.held
     }
 
     /// Returns the milliseconds since the run's guard was launched.
@@ -195,13 +203,6 @@ impl Run {
     /// Records that the guard is gone, and that the remaining processes are being killed.
     pub(crate) const fn mark_guard_lost(&mut self) {
         self.cause = Some(StopCause::Shutdown);
-    }
-
-    /// Replaces the run's specification with an update of the same revision. Other revisions are ignored.
-    pub(super) fn update(&mut self, spec: &TaskSpec) {
-        if spec.revision == self.spec.revision {
-            self.spec = spec.clone();
-        }
     }
 
     /// Renews the run's lease. A lease for a later revision also covers this run, because that revision is on this
@@ -312,30 +313,37 @@ impl Run {
         })
     }
 
-    /// Returns the run's state, with a message that explains it to users.
-    pub(crate) fn state(&self) -> (TaskState, Option<&str>) {
-        match (self.cause, self.stop_reason()) {
-            (Some(StopCause::Lease), _) => (TaskState::Stopping, Some("the task's lease has expired")),
-            (_, Some(StopReason::Revision)) => (TaskState::Stopping, Some("stopping to start a new revision")),
-            (_, Some(StopReason::Partitions)) => {
-                (TaskState::Stopping, Some("restarting because the task's partitions changed"))
-            }
-            (_, Some(StopReason::Labels)) => {
-                (TaskState::Stopping, Some("restarting because the worker's labels changed"))
-            }
-            (_, Some(StopReason::Failure)) => (TaskState::Stopping, self.failure.as_deref()),
-            (Some(_), _) | (_, Some(_)) => (TaskState::Stopping, None),
-            _ if self.spec.paused => (TaskState::Paused, None),
-            _ if let Some(state) = self.project_state() => state,
-            _ if !self.has_passed() => {
-                let of_service = self.project.as_ref().and_then(ProjectState::failure);
-                (TaskState::Starting, of_service.or(self.health_wait_reason.as_deref()))
-            }
-            _ if self.ready => (TaskState::Running, self.project.as_ref().and_then(ProjectState::failure)),
-            _ if self.spec.settings.ready == Ready::Socket => {
-                (TaskState::Starting, Some("waiting for the task to call POST /v1/ready"))
-            }
-            _ => (TaskState::Starting, None),
+    pub(crate) fn state(&self) -> TaskState {
+        if self.cause.is_some() || self.pending_stop.is_some() {
+            TaskState::Stopping
+        } else if self.spec.paused {
+            TaskState::Paused
+        } else if let Some((state, _)) = self.project_state() {
+            state
+        } else if self.ready && self.has_passed() {
+            TaskState::Running
+        } else {
+            TaskState::Starting
         }
+    }
+
+    /// Explains [`Run::state`] to users.
+    pub(super) fn reason(&self) -> Option<String> {
+        let of_service = self.project.as_ref().and_then(ProjectState::failure);
+        let reason = match (self.cause, self.stop_reason()) {
+            (Some(StopCause::Lease), _) => "the task's lease has expired",
+            (_, Some(StopReason::Revision)) => "stopping to start a new revision",
+            (_, Some(StopReason::Partitions)) => "restarting because the task's partitions changed",
+            (_, Some(StopReason::Labels)) => "restarting because the worker's labels changed",
+            (_, Some(StopReason::Failure)) => self.failure.as_deref()?,
+            (Some(_), _) | (_, Some(_)) => return None,
+            _ if self.spec.paused => return None,
+            _ if let Some((_, reason)) = self.project_state() => reason?,
+            _ if !self.has_passed() && of_service.is_none() => return self.health_wait_reason(),
+            _ if self.ready || !self.has_passed() => of_service?,
+            _ if self.spec.settings.ready == Ready::Socket => "waiting for the task to call POST /v1/ready",
+            _ => return None,
+        };
+        Some(reason.to_owned())
     }
 }

@@ -2,7 +2,7 @@
 
 use super::calendar::Phase;
 use super::run::StopReason;
-use super::{Run, TaskMachine};
+use super::{Calendar, Run, State, TaskMachine, Waiting};
 use crate::tasks::process::lifecycle::RunOutcome;
 use longshore_wire::schedule::{RunResult, TickClaim};
 use longshore_wire::task::TaskState;
@@ -26,15 +26,20 @@ impl TaskMachine {
         let phase = self.phase();
         if !self.is_finished()
             && let Some(calendar) = &mut self.calendar
-            && let Err(reason) = calendar.advance(&self.spec, phase, unix_ms)
+            && let Err(reason) = calendar.advance(&self.spec, phase, unix_ms, &self.observed.time_zone)
         {
             self.history.finish(TaskState::Failed, Some(reason));
         }
     }
 
+    /// Returns the schedule state, if the active specification has a schedule.
+    pub(super) fn schedule(&self) -> Option<&Calendar> {
+        self.spec.settings.schedule.as_ref().and(self.calendar.as_ref())
+    }
+
     /// Whether the task has a schedule and is waiting for the next scheduled time.
     pub(super) fn awaits_tick(&self) -> bool {
-        self.spec.settings.schedule.is_some() && self.calendar.as_ref().is_some_and(|calendar| !calendar.is_due())
+        self.schedule().is_some_and(|calendar| !calendar.is_due())
     }
 
     /// Returns the tick claim that the cluster must grant before the due run can start, if any.
@@ -45,9 +50,8 @@ impl TaskMachine {
     /// Returns the claim to send now, for a due or a skipped tick. Only a task that is able to start claims a due tick,
     /// because a granted tick is lost if the task moves.
     pub(crate) fn claim_to_send(&self, now: u64) -> Option<TickClaim> {
-        let could_start = self.run.is_none() && !self.is_finished() && !self.history.awaits_resend;
         match self.pending_claim() {
-            Some(claim) => (could_start && self.blocked_state().is_none() && !self.lacks_lease(now)).then_some(claim),
+            Some(claim) => matches!(self.state(now), State::Waiting(Waiting::Claim)).then_some(claim),
             None if self.is_finished() => None,
             None => self.calendar.as_ref()?.skipped_claim(&self.spec),
         }
@@ -57,17 +61,6 @@ impl TaskMachine {
     pub(super) fn clock_warning(&self) -> Option<String> {
         let reason = "the worker's clock is not set, so no scheduled run starts; check its time synchronization";
         self.calendar.as_ref()?.awaits_clock().then(|| reason.to_owned())
-    }
-
-    /// Handles a corrupt archive or secrets file. A scheduled or deployed task retains its state, and reports revision
-    /// 0 so that the owner resends it. Returns false for any other task, which the caller must remove.
-    pub(crate) fn await_resend(&mut self, corrupt_file: &str) -> bool {
-        if self.spec.settings.schedule.is_some() || self.is_deployed() {
-            self.history.awaits_resend = true;
-            self.history.message =
-                Some(format!("the task's {corrupt_file} is corrupt on the worker; waiting for a new copy"));
-        }
-        self.history.awaits_resend
     }
 
     /// Applies the cluster's response to the pending claim, or the error of sending it.
@@ -116,10 +109,7 @@ impl TaskMachine {
         // Without an exit code the machine may have rebooted during the run, which resets the boot clock.
         let duration_ms = if exit_code.is_some() { run.age(now) } else { 0 };
         // While a change is staged, the result must not count as one of the desired specification.
-        let revision = match &self.deployment {
-            Some(state) if state.staged.is_some() => run.spec.revision.min(state.requested_revision),
-            _ => run.spec.revision,
-        };
+        let revision = self.staged().map_or(u64::MAX, |_| self.deployment.requested_revision).min(run.spec.revision);
         let failure = failure.map(Into::into);
         let result = RunResult { revision, duration_ms, exit_code, failure, ..RunResult::default() };
         if let Some(calendar) = &mut self.calendar {

@@ -27,9 +27,6 @@ pub(super) enum Gate {
 impl TaskMachine {
     /// Takes every step of the deployment that is possible now.
     pub(super) fn advance_deployment(&mut self, now: u64) {
-        if !self.is_deployed() {
-            return;
-        }
         // This comes first, because it discards a preparation whose archive has been lost since.
         self.update_preparations(now);
         if !self.stop_requested {
@@ -44,23 +41,23 @@ impl TaskMachine {
 
     /// Returns when [`TaskMachine::advance_deployment`] must be called again even if no event occurs.
     pub(super) fn deployment_deadline(&self, now: u64) -> Option<u64> {
-        let state = self.deployment.as_ref()?;
+        let state = &self.deployment;
         let staged_retry = self.staged().and_then(|staged| staged.preparation.deadline(now));
         let deadlines =
-            [state.observed.deadline(now), state.preparation.deadline(now), staged_retry, self.trial_deadline(now)];
+            [self.observed.deadline(now), state.preparation.deadline(now), staged_retry, self.trial_deadline(now)];
         deadlines.into_iter().flatten().min()
     }
 
     /// Returns the first condition that keeps the desired specification from replacing the active one, if any.
     pub(super) fn closed_gate(&self, now: u64) -> Option<Gate> {
-        let state = self.deployment.as_ref()?;
-        let is_window_open = state.window.is_none() || state.observed.window_state().is_some_and(|state| state.is_open);
+        let state = &self.deployment;
+        let is_window_open = state.window.is_none() || self.observed.window_state().is_some_and(|state| state.is_open);
         let cannot_start = self.run.is_none() && !self.is_finished() && !self.has_inputs(&self.spec);
         let is_broken = self.verdict().is_persistent() && !self.run.as_ref().is_some_and(Run::has_working_service);
         let is_working = !state.is_new && !cannot_start && !is_broken;
         let waits_for_wave = match state.wave_wait {
             WaveWait::Never => false,
-            WaveWait::WhileConnected => state.observed.offline_at().is_none_or(|time| now < time),
+            WaveWait::WhileConnected => self.observed.offline_at().is_none_or(|time| now < time),
             WaveWait::Always => true,
         };
         if !is_window_open && is_working {
@@ -74,18 +71,17 @@ impl TaskMachine {
         }
     }
 
-    /// Whether a deployed specification has its archive, and a value for each of its secrets.
+    /// Whether a specification has its archive, and a value for each of its secrets.
     pub(super) fn has_inputs(&self, spec: &TaskSpec) -> bool {
-        self.deployment.as_ref().is_none_or(|state| state.observed.has_archive(spec) && missing_secret(spec).is_none())
+        self.observed.has_archive(spec) && missing_secret(spec).is_none()
     }
 
     /// Activates the staged specification if it needs no restart, or if it is prepared and all gates are open.
     fn advance_staged(&mut self, now: u64) {
         let is_open = self.closed_gate(now).is_none() && self.staged_data_conflict().is_none();
-        let Some(state) = self.deployment.as_deref_mut() else { return };
-        let Some(staged) = &mut state.staged else { return };
+        let Some(staged) = &mut self.deployment.staged else { return };
         if staged.spec.is_same_workload(&self.spec) {
-            if state.observed.has_archive(&staged.spec) {
+            if self.observed.has_archive(&staged.spec) {
                 self.activate_equivalent();
             }
         } else if is_open && let Some(prepared_at) = staged.preparation.prepared_at {
@@ -101,7 +97,7 @@ impl TaskMachine {
 
     /// Activates a staged specification that has the same workload as the active one. The process keeps running.
     pub(super) fn activate_equivalent(&mut self) {
-        let Some(state) = &mut self.deployment else { return };
+        let state = &mut self.deployment;
         let Some(staged) = state.staged.take() else { return };
         self.spec = staged.spec;
         state.requested_revision = self.spec.revision;
@@ -114,11 +110,10 @@ impl TaskMachine {
 
     /// Activates the staged specification, and replaces the process.
     fn switch(&mut self, now: u64) {
-        let has_been_ready = self.deployment.as_ref().is_some_and(|state| state.has_been_ready);
-        if has_been_ready && self.pending_trial().is_none() && !self.verdict().is_persistent() {
+        if self.deployment.has_been_ready && self.pending_trial().is_none() && !self.verdict().is_persistent() {
             self.mark_good();
         }
-        let Some(state) = &mut self.deployment else { return };
+        let state = &mut self.deployment;
         let Some(staged) = state.staged.take() else { return };
         state.trial = staged.trial;
         state.is_new = false;
@@ -138,17 +133,14 @@ impl TaskMachine {
         self.reset_calendar_for(&spec);
         self.spec = spec;
         self.restart(RestartReason::Deployment, now);
-        let Some(state) = &mut self.deployment else { return };
-        state.requested_revision = self.spec.revision;
-        state.preparation = Preparation::default();
-        let unix_ms = state.observed.unix_ms;
-        self.advance_schedule(unix_ms);
+        self.deployment.requested_revision = self.spec.revision;
+        self.deployment.preparation = Preparation::default();
+        self.advance_schedule(self.observed.unix_ms);
     }
 
     /// Restarts an outdated run once the active specification is prepared.
     fn replace_outdated_run(&mut self, now: u64) {
-        let is_prepared = self.deployment.as_ref().is_some_and(|state| state.preparation.prepared_at.is_some());
-        if is_prepared && self.is_run_outdated() {
+        if self.deployment.preparation.prepared_at.is_some() && self.is_run_outdated() {
             let is_orphan = self.run.as_ref().is_some_and(Run::is_orphan);
             self.restart(if is_orphan { RestartReason::Deployment } else { RestartReason::Secrets }, now);
         }

@@ -1,12 +1,11 @@
 //! The last good specification, the trial of the active one, and the local rollback.
 
+use super::TaskMachine;
 use super::deployment::{Staged, copy_assignment};
 use super::preparation::Preparation;
-use super::{Run, TaskMachine};
-use crate::tasks::process::lifecycle::RunOutcome;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
-use longshore_wire::verdict::{Cause, STABLE_RUN_MS};
+use longshore_wire::verdict::STABLE_RUN_MS;
 use std::time::Duration;
 
 /// The timers of the current run. They start again after a pause or a restart of the worker.
@@ -21,13 +20,13 @@ pub(super) struct RunTimers {
 impl TaskMachine {
     /// Returns the trial that the active specification has yet to pass, provided that the last good one could start.
     pub(super) fn pending_trial(&self) -> Option<Trial> {
-        let state = self.deployment.as_ref()?;
+        let state = &self.deployment;
         let last_good = state.last_good.as_ref()?;
         if last_good.is_same_workload(&self.spec) || !self.has_inputs(last_good) { None } else { state.trial }
     }
 
     fn min_ready_ms(&self) -> u64 {
-        self.deployment.as_ref().and_then(|state| state.min_ready_ms).unwrap_or(MIN_READY_TIME_MS)
+        self.deployment.min_ready_ms.unwrap_or(MIN_READY_TIME_MS)
     }
 
     /// How long a run must last to end a series of failures. Runs that never become healthy are a crash loop, however
@@ -38,7 +37,7 @@ impl TaskMachine {
 
     /// Records that the active specification works.
     pub(super) fn mark_good(&mut self) {
-        let Some(state) = &mut self.deployment else { return };
+        let state = &mut self.deployment;
         if !can_return_to(&self.spec) || self.history.result == Some(TaskState::Complete) {
             state.last_good = None;
         } else if state
@@ -63,19 +62,19 @@ impl TaskMachine {
             return self.roll_back(message, self.history.exit_code, now);
         }
         let (min_ready_ms, stable_run_ms) = (self.min_ready_ms(), self.stable_run_ms());
-        let (Some(state), Some(run)) = (&mut self.deployment, &mut self.run) else { return };
+        let (state, Some(run)) = (&mut self.deployment, &mut self.run) else { return };
         // A reboot resets the clock, so the length of a run that it ends is unknown afterwards.
         if run.is_confirmed && now >= run.stable_at(stable_run_ms) {
             self.history.failures = 0;
         }
         let previous = std::mem::take(&mut state.timers);
-        match run.state().0 {
+        match run.state() {
             TaskState::Running if run.is_confirmed && !run.is_orphan() && !run.has_service_in_trouble() => {
                 let ready_since = previous.ready_since.unwrap_or(now);
                 state.timers.ready_since = Some(ready_since);
                 state.has_been_ready = true;
                 // After a failed check, the next ones decide: either one passes, or the run becomes unhealthy.
-                if now >= ready_since.saturating_add(min_ready_ms) && !run.is_check_failing {
+                if now >= ready_since.saturating_add(min_ready_ms) && !run.is_check_failing() {
                     self.history.evidence.has_been_healthy = true;
                     self.mark_good();
                 }
@@ -95,7 +94,7 @@ impl TaskMachine {
 
     /// Returns when [`TaskMachine::advance_trial`], last called at `now`, must be called again.
     pub(super) fn trial_deadline(&self, now: u64) -> Option<u64> {
-        let RunTimers { waiting_since, ready_since } = self.deployment.as_ref()?.timers;
+        let RunTimers { waiting_since, ready_since } = self.deployment.timers;
         let fails_at =
             waiting_since.zip(self.pending_trial()).map(|(since, trial)| since.saturating_add(trial.deadline_ms));
         let passes_at = ready_since.map(|since| since.saturating_add(self.min_ready_ms()));
@@ -104,53 +103,11 @@ impl TaskMachine {
         [fails_at, passes_at, stable_at].into_iter().flatten().filter(|time| *time > now).min()
     }
 
-    /// Records the outcome of a run of a deployed task, and rolls the task back if the run has failed its trial.
-    pub(super) fn finish_deployed_run(&mut self, run: &Run, outcome: RunOutcome, now: u64) {
-        let is_replaced = self.is_replaced(run);
-        if is_replaced {
-            self.reset_history();
-        }
-        let failures = self.history.failures;
-        self.record_outcome(run, outcome.clone(), now);
-        let Some(state) = &mut self.deployment else { return };
-        state.restart = None;
-        state.timers = RunTimers::default();
-        if is_replaced && self.history.exit_code.is_some() {
-            let message = self.with_warnings(None, &self.delivery_status(TaskState::Pending));
-            self.history.evidence.failure = Some((Cause::Undrained, message.unwrap_or_default()));
-        }
-        if is_replaced || self.stop_requested || run.spec.settings.schedule.is_some() {
-            return;
-        }
-        if run.is_interrupted(&outcome) {
-            // Otherwise a few power cuts would look like a crash loop, which ignores the window.
-            self.history.failures = self.history.failures.min(failures);
-        }
-        if !self.judge_run(run, &outcome, now) {
-            if self.history.result == Some(TaskState::Complete) {
-                self.mark_good();
-            }
-        } else if self.pending_trial().is_some() {
-            let exit_code = if let RunOutcome::Exited { code, .. } = outcome { code } else { None };
-            let message = self.history.evidence.failure.take().map(|(_, message)| message);
-            self.roll_back(run.failure.clone().or(message).unwrap_or_default(), exit_code, now);
-        } else if run.spec.secrets != self.spec.secrets && !run.must_finish() && self.has_inputs(&self.spec) {
-            // The process has exited before it could be restarted for the new values.
-            self.reset_history();
-        }
-    }
-
     /// Returns to the last good specification after the active one has failed its trial.
-    fn roll_back(&mut self, reason: String, exit_code: Option<i32>, now: u64) {
-        let Some(state) = &mut self.deployment else { return };
+    pub(super) fn roll_back(&mut self, reason: String, exit_code: Option<i32>, now: u64) {
+        let state = &mut self.deployment;
         let Some(mut last_good) = state.last_good.clone() else { return };
-        let staged = state.staged.get_or_insert_with(|| Staged {
-            spec: self.spec.clone(),
-            trial: state.trial,
-            trial_failure: None,
-            trial_exit_code: None,
-            preparation: Preparation::default(),
-        });
+        let staged = state.staged.get_or_insert_with(|| Staged::new(self.spec.clone(), state.trial));
         // If another specification has been staged during the trial, that one still gets its turn.
         if staged.spec.is_same_workload(&self.spec) {
             staged.trial_failure = Some(reason);
@@ -163,9 +120,7 @@ impl TaskMachine {
         // This rollback is a later choice than that of the failed version, on whose data the last good one starts.
         last_good.data.chosen_revision = last_good.data.chosen_revision.max(self.spec.data.chosen_revision + 1);
         self.activate(last_good, now);
-        if let Some(state) = &mut self.deployment {
-            state.requested_revision = requested_revision;
-        }
+        self.deployment.requested_revision = requested_revision;
     }
 }
 

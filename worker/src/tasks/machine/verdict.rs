@@ -1,6 +1,6 @@
 //! Judges whether the task works. The local rollback, the window and the cluster all go by this verdict.
 
-use super::{Run, StopReason, TaskMachine};
+use super::{Run, StopReason, TaskMachine, Waiting};
 use crate::tasks::process::lifecycle::{RunOutcome, StopCause};
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, UNKNOWN_TIME_ZONE_REASON};
@@ -34,14 +34,13 @@ impl TaskMachine {
         let history = &self.history;
         let failed =
             |cause, course, message: Option<&String>| Verdict::failed(cause, course, message.cloned().map(Into::into));
-        let is_idle = self.run.is_none() && history.result.is_none();
-        match self.blocked_state() {
-            Some((_, Some(reason))) if is_idle => {
-                let cause = if history.data_conflict.is_some() { Cause::NewerData } else { Cause::Unprepared };
-                return failed(cause, Course::Persistent, Some(&reason));
-            }
-            Some(_) if is_idle => return Verdict::Pending,
-            _ => (),
+        if let (None, None, Some(missing)) = (&self.run, history.result, self.missing_input())
+            && missing != Waiting::Resend
+        {
+            let cause = if missing == Waiting::NewerData { Cause::NewerData } else { Cause::Unprepared };
+            return self
+                .input_failure(missing)
+                .map_or(Verdict::Pending, |it| failed(cause, Course::Persistent, Some(&it)));
         }
         if let Some(run) = self.run.as_ref().filter(|run| run.failure.is_some() && run.spec.settings.schedule.is_none())
         {
@@ -49,7 +48,7 @@ impl TaskMachine {
             let course = if history.failures >= CRASH_LOOP_FAILURES { Course::Persistent } else { Course::Retrying };
             return failed(cause, course, Some(&message));
         }
-        let state = self.run.as_ref().filter(|run| !run.is_health_unknown()).map(|run| run.state().0);
+        let state = self.run.as_ref().filter(|run| !run.is_health_unknown()).map(Run::state);
         let is_ready = matches!(state, Some(TaskState::Running | TaskState::Paused));
         // Under the policy `always`, a process that works may end itself often.
         let ends_itself =
@@ -79,6 +78,17 @@ impl TaskMachine {
         }
     }
 
+    /// Returns why a missing input does not arrive by itself, if that is so.
+    pub(super) fn input_failure(&self, missing: Waiting) -> Option<String> {
+        match missing {
+            Waiting::NewerData => self.history.data_conflict.clone(),
+            Waiting::Secret => super::missing_secret(&self.spec),
+            Waiting::Archive => self.observed.download_failure.clone(),
+            Waiting::Preparation => self.deployment.preparation.failure.clone(),
+            _ => None,
+        }
+    }
+
     /// Says how the task differs from its specification, without having failed.
     pub(super) fn impairment(&self) -> Option<String> {
         let of_run = self.run.iter().flat_map(|run| {
@@ -94,7 +104,7 @@ impl TaskMachine {
         let uses_local_zone =
             self.spec.settings.schedule.as_ref().is_some_and(|schedule| schedule.time_zone == LOCAL_TIME_ZONE)
                 || self.window().is_some_and(|window| window.time_zone == LOCAL_TIME_ZONE);
-        (uses_local_zone && !longshore_archive::is_local_time_zone_known()).then(|| UNKNOWN_TIME_ZONE_REASON.to_owned())
+        (uses_local_zone && !self.observed.time_zone.is_known()).then(|| UNKNOWN_TIME_ZONE_REASON.to_owned())
     }
 
     /// Without a timeout, a run that hangs holds back all later runs and every change.
@@ -107,7 +117,7 @@ impl TaskMachine {
 
     /// A scheduled task has no readiness to test, so it is healthy unless its last run has failed.
     fn schedule_verdict(&self) -> Verdict {
-        let started = self.deployment.as_ref().map_or(0, |state| state.started_revision);
+        let started = self.deployment.started_revision;
         let last_run = self.calendar.as_ref().and_then(|calendar| calendar.last_result());
         match last_run.filter(|run| run.revision >= started && run.failure.is_some()) {
             Some(run) => Verdict::failed(Cause::RunFailed, Course::Retrying, run.failure.clone()),

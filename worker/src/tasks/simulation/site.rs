@@ -7,6 +7,7 @@ use super::task::{Data, Task};
 use crate::tasks::machine::{Action, TaskMachine};
 use crate::tasks::process::clock;
 use crate::tasks::process::lifecycle::{Lease, STOP_GRACE_PERIOD};
+use longshore_archive::LocalZone;
 use longshore_wire::deployment::Deployment;
 use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::level::CURRENT;
@@ -46,8 +47,7 @@ pub(super) struct Host {
     /// The boot clock in milliseconds, which restarts at each reboot.
     pub(super) now: u64,
     pub(super) unix_ms: u64,
-    /// The machine's own time zone, if it has one.
-    pub(super) time_zone: Option<&'static str>,
+    pub(super) time_zone: LocalZone,
     /// Since when the worker has had no session, by the boot clock.
     pub(super) offline_since: Option<u64>,
     /// The labels that the worker has received.
@@ -114,7 +114,7 @@ impl Site {
             now: 0,
             unix_ms: START_UNIX_MS,
             // Kathmandu is an odd number of minutes ahead, so its local window is open while that of UTC is closed.
-            time_zone: random.pick(&[Some("Europe/Berlin"), Some("Asia/Kathmandu"), None]),
+            time_zone: LocalZone::named(random.pick(&["Europe/Berlin", "Asia/Kathmandu", "UTC"])),
             offline_since: None,
             labels: Arc::default(),
             archives: BTreeSet::new(),
@@ -152,8 +152,7 @@ impl Site {
                 self.host.ignore_newer_fields(&mut deployment.spec);
                 deployment.min_ready_ms.take_if(|_| self.host.level < CURRENT);
                 let id = deployment.spec.task.clone();
-                let task =
-                    self.tasks.entry(id).or_insert_with(|| Task::new(TaskMachine::deployed((*deployment).clone())));
+                let task = self.tasks.entry(id).or_insert_with(|| Task::new(TaskMachine::new((*deployment).clone())));
                 task.stored_values.extend(values);
                 task.deploy((*deployment).clone(), now);
                 let lineage = self.data.get(&deployment.spec.instance).and_then(|data| data.lineage.as_ref());
@@ -167,9 +166,9 @@ impl Site {
             Message::Start(mut spec, values) => {
                 self.host.ignore_newer_fields(&mut spec);
                 let task = self.tasks.entry(spec.task.clone());
-                let task = task.or_insert_with(|| Task::new(TaskMachine::new((*spec).clone())));
+                let task = task.or_insert_with(|| Task::new(TaskMachine::from_start((*spec).clone())));
                 task.stored_values.extend(values);
-                task.machine.apply_spec(*spec, now);
+                task.machine.start(*spec, now);
             }
             Message::SetState(desired) => self.desired_state = desired,
             Message::Stop(id) => {

@@ -5,9 +5,8 @@ use super::site::Host;
 use crate::tasks::data::lineage::Lineage;
 use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
 use crate::tasks::process::lifecycle::{DesiredState, RunOutcome, StopCause};
-use longshore_archive::window;
 use longshore_wire::data::DataPolicy;
-use longshore_wire::deployment::{Deployment, LOCAL_TIME_ZONE, MIN_READY_TIME_MS};
+use longshore_wire::deployment::{Deployment, MIN_READY_TIME_MS};
 use longshore_wire::task::TaskSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -231,17 +230,10 @@ impl Task {
     /// Passes the simulated worker's current state to the task's state machine.
     fn observe(&mut self, host: &Host) {
         let &Host { offline_since, unix_ms, .. } = host;
-        let window = self.machine.window().map(|window| {
-            let mut window = window.clone();
-            if window.time_zone == LOCAL_TIME_ZONE {
-                window.time_zone = host.time_zone.unwrap_or("UTC").to_owned();
-            }
-            window::state(&window, unix_ms)
-        });
         self.machine.observe(Environment {
             archives: &host.archives,
             offline_since,
-            window,
+            time_zone: host.time_zone.clone(),
             unix_ms,
             window_time_ms: unix_ms,
         });
@@ -353,7 +345,7 @@ impl Task {
         if process.is_working(now)
             && desired.stop.is_some()
             && !self.machine.is_finished()
-            && self.machine.is_deployed()
+            && host.level >= longshore_wire::level::SAFE_CHANGES
         {
             let successor = self.prepare(self.machine.spec(), host, app);
             self.transitions.push_back(Transition::Replacing(successor.map(drop)));

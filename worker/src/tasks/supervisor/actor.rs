@@ -13,7 +13,7 @@ use super::janitor::Garbage;
 use super::{Message, RequiredLeases, record};
 use crate::data_dir::is_valid_task_id;
 use crate::tasks::data::data_key;
-use crate::tasks::machine::{Action, TaskMachine};
+use crate::tasks::machine::{Action, Run, TaskMachine, Waiting};
 use crate::tasks::process::clock::{boot_ms, millis};
 use crate::tasks::process::lifecycle::Lease;
 use crate::tasks::process::{blocking, kill_user_processes};
@@ -134,41 +134,39 @@ impl Actor {
         self.offline_since = if is_connected { None } else { self.offline_since.or(Some(now)) };
         let node_state = self.context.status.subscribe().borrow().state;
         let mut to_remove = Vec::new();
-        let mut data_in_use: BTreeSet<_> =
-            self.machines().filter_map(TaskMachine::run).map(|run| data_key(run.spec())).collect();
-        let with_containers = self.tasks.iter().filter(|(_, task)| task.project.has_containers());
-        let held_by_projects =
-            Vec::from_iter(with_containers.map(|(id, it)| (data_key(it.machine.spec()), id.clone())));
-        let is_held_by_other = |task: &Task, id: &TaskId| {
-            held_by_projects.iter().any(|(key, holder)| holder != id && *key == data_key(task.machine.spec()))
+        let held_data = |(id, task): (&TaskId, &Task)| {
+            let of_project = task.project.has_containers().then(|| task.machine.spec());
+            Some((data_key(task.machine.run().map(Run::spec).or(of_project)?), id.clone()))
         };
+        let mut data_in_use = Vec::from_iter(self.tasks.iter().filter_map(held_data));
         for (id, task) in &mut self.tasks {
             task.update_listeners(now).await;
             task.handle_label_change().await;
             task.observe(self.offline_since, now);
-            match task.tick(now) {
-                Some(Action::Start) if is_winding_down => {}
-                Some(Action::Start) if task.services.check_start(task.machine.spec()).is_err() => {}
+            let spec = task.machine.spec();
+            let obstacle = if is_winding_down {
+                Some((Waiting::WorkerStopping, "its worker is being drained or stopped".to_owned()))
+            } else if let Err(reason) = task.services.check_start(spec) {
+                Some((Waiting::Services, reason))
+            } else if data_in_use.iter().any(|(key, holder)| holder != id && *key == data_key(spec)) {
                 // After the short id changes, the task with the old name must release the data directory first.
-                Some(Action::Start) if data_in_use.contains(&data_key(task.machine.spec())) => {}
-                Some(Action::Start) if is_held_by_other(task, id) => {}
-                Some(Action::Start) => match task.poll_archive_check() {
-                    Some(true) if !task.lacks_secrets().await => {
-                        task.start(&mut self.runs).await;
-                        task.data = DataWatch::default();
-                        data_in_use.extend(task.machine.run().map(|run| data_key(run.spec())));
-                    }
-                    // A deployed task observes the eviction of its archive, and waits for a new copy.
-                    Some(false) if task.machine.is_deployed() => {}
-                    // The report then lacks this revision, so the owner resends the task with its archive and secrets.
-                    Some(has_archive) => {
-                        let corrupt_file = if has_archive { "secrets file" } else { "archive" };
-                        if !task.machine.await_resend(corrupt_file) {
-                            to_remove.push(id.clone());
-                        }
-                    }
-                    None => {}
-                },
+                Some((Waiting::DataInUse, "another task still uses its data directory".to_owned()))
+            } else {
+                None
+            };
+            task.machine.set_obstacle(obstacle);
+            match task.tick(now) {
+                // If the check fails, the task observes the eviction of its archive, and waits for a new copy.
+                Some(Action::Start) if task.poll_archive_check() != Some(true) => {}
+                Some(Action::Start) if task.lacks_secrets().await => {
+                    task.machine.await_resend();
+                    self.context.sockets.supervisor_wakeup().notify_one();
+                }
+                Some(Action::Start) => {
+                    task.start(&mut self.runs).await;
+                    task.data = DataWatch::default();
+                    data_in_use.extend(task.machine.run().map(|run| (data_key(run.spec()), id.clone())));
+                }
                 Some(Action::TakeDown) => task.project.take_down(&task.machine),
                 Some(Action::Remove) => to_remove.push(id.clone()),
                 None => {}

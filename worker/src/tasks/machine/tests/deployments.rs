@@ -5,12 +5,15 @@ mod secrets;
 mod trials;
 
 use super::*;
-use longshore_archive::window::WindowState;
+use longshore_archive::LocalZone;
 use longshore_wire::Digest;
 use longshore_wire::deployment::{
     Deployment, DeploymentStatus, Download, MIN_READY_TIME_MS, OFFLINE_AFTER_MS, Phase, WaveWait, Window,
 };
 use longshore_wire::schedule::Schedule;
+
+/// A time at which the window of [`in_window`] opens.
+const WINDOW_OPENS_MS: u64 = (20_000 * 24 + 1) * 3_600_000;
 
 /// A task on a simulated worker. Its processes exit as soon as they are asked to, unless `is_slow_to_stop` is set.
 struct Site {
@@ -65,7 +68,7 @@ impl Site {
     /// Returns a connected worker that has all archives, and has not acted on the deployment yet.
     fn new(deployment: Deployment) -> Self {
         Self {
-            machine: TaskMachine::deployed(deployment),
+            machine: TaskMachine::new(deployment),
             now: 0,
             archives: (1..10).map(|version| Digest([version; 32])).collect(),
             offline_since: None,
@@ -92,14 +95,12 @@ impl Site {
     fn settle(&mut self) {
         let now = self.now;
         loop {
-            let state = WindowState { is_open: self.is_window_open, next_open_ms: Some(77), changes_ms: None };
-            let window = self.machine.window().map(|_| Ok(state));
             let archives = &self.archives;
             self.machine.observe(Environment {
-                window_time_ms: now,
+                window_time_ms: if self.is_window_open { WINDOW_OPENS_MS } else { WINDOW_OPENS_MS - 3_600_000 },
                 archives,
                 offline_since: self.offline_since,
-                window,
+                time_zone: LocalZone::named("UTC"),
                 unix_ms: now,
             });
             self.machine.advance_schedule(now);
@@ -210,7 +211,10 @@ fn switch_waits_for_the_window_and_then_for_the_wave_or_for_being_offline() {
     for (wave_wait, starts) in [(WaveWait::WhileConnected, &[1, 2][..]), (WaveWait::Always, &[1])] {
         let mut site = Site::running(deployment(1, 1));
         site.deploy(Deployment { wave_wait, ..in_window(deployment(2, 5)) });
-        assert_eq!((site.phase(), site.progress().change.unwrap().opens_ms), (Some(Phase::Staged), Some(77)));
+        assert_eq!(
+            (site.phase(), site.progress().change.unwrap().opens_ms),
+            (Some(Phase::Staged), Some(WINDOW_OPENS_MS))
+        );
         site.wait(3_600_000);
         site.is_window_open = true;
         site.offline_since = Some(site.now);
@@ -384,13 +388,13 @@ fn earlier_release_sees_the_active_version_under_the_revision_that_requested_it(
     site.deploy(in_window(deployment(2, 5)));
     assert_eq!(reload(&site.machine).status(0).revision, 5);
     for mut machine in [fall_back(&site.machine), site.machine.clone()] {
-        machine.apply_spec(deployment(2, 5).spec, 0);
+        machine.start(deployment(2, 5).spec, 0);
         assert_eq!((machine.status(0).revision, machine.status(0).deployment), (3, None));
         assert!(stop_deadlines(&machine).is_some(), "a start command makes the pending change");
     }
     site.deploy(deployment(1, 6));
     let mut machine = fall_back(&site.machine);
-    machine.apply_spec(deployment(1, 6).spec, 0);
+    machine.start(deployment(1, 6).spec, 0);
     assert_eq!((machine.status(0).revision, stop_deadlines(&machine)), (6, None));
 }
 

@@ -50,8 +50,8 @@ impl Actor {
         if !spec.secrets.is_empty() {
             self.store_secrets(&spec.task, secrets, secrets::versions([&spec])).await?;
         }
-        let mut machine = self.known_machine(&spec, epoch).unwrap_or_else(|| TaskMachine::new(spec.clone()));
-        machine.apply_spec(spec, boot_ms());
+        let mut machine = self.known_machine(&spec, epoch).unwrap_or_else(|| TaskMachine::from_start(spec.clone()));
+        machine.start(spec, boot_ms());
         self.commit(machine).await
     }
 
@@ -71,7 +71,7 @@ impl Actor {
                 machine.deploy(deployment.clone(), boot_ms());
                 machine
             }
-            None => TaskMachine::deployed(deployment.clone()),
+            None => TaskMachine::new(deployment.clone()),
         };
         // If the record cannot be read, the task's start fails and says why.
         if machine.may_inherit(&deployment)

@@ -4,7 +4,7 @@ use crate::tasks::machine::{Environment, PrepareJob, TaskMachine};
 use crate::tasks::process::clock::unix_ms;
 use crate::tasks::setup::Context;
 use crate::tasks::setup::prepare::{PrepareError, prepare};
-use longshore_archive::window;
+use longshore_archive::LocalZone;
 use longshore_spawn::JoinSet;
 use longshore_wire::{Digest, Labels};
 use std::collections::BTreeMap;
@@ -45,24 +45,18 @@ impl DeploymentDriver {
     /// Passes the worker's state and the results of finished jobs to the state machine. `offline_since` is when the
     /// worker lost its session, if it has none.
     pub(super) fn feed(&mut self, machine: &mut TaskMachine, offline_since: Option<u64>, now: u64) {
-        if !machine.is_deployed() {
-            return;
-        }
         if self.labels.has_changed().unwrap_or(false) {
             self.labels.mark_unchanged();
             machine.labels_changed();
         }
         self.collect_results(machine, now);
-        let unix_ms = unix_ms();
-        let window_time_ms = self.context.cluster_clock.unix_ms();
-        let window = machine.window().map(|window| window::state(window, window_time_ms));
         let archives = &self.context.archives;
         machine.observe(Environment {
             archives: &archives.cached().borrow(),
             offline_since,
-            window,
-            unix_ms,
-            window_time_ms,
+            time_zone: LocalZone::system(),
+            unix_ms: unix_ms(),
+            window_time_ms: self.context.cluster_clock.unix_ms(),
         });
         if let Some(digest) = machine.awaited_archive() {
             if let Some((bytes, size)) = archives.download_progress(digest) {
@@ -100,7 +94,7 @@ impl DeploymentDriver {
                     tracing::warn!(%task, reason, "cannot prepare the task's new specification");
                     machine.finish_preparation(*id, Err(reason), now);
                 }
-                Ok(Err(PrepareError::SecretsLost)) => drop(machine.await_resend("secrets file")),
+                Ok(Err(PrepareError::SecretsLost)) => machine.await_resend(),
                 // The state machine observes the eviction, and waits for a new copy.
                 Ok(Err(PrepareError::ArchiveLost)) => {}
                 Err(oneshot::error::TryRecvError::Closed) => {

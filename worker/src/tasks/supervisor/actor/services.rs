@@ -28,7 +28,7 @@ impl Task {
 
     /// Publishes the services of the version that the task runs, and whether they take new connections.
     pub(super) fn update_providers(&mut self, node_state: NodeState) {
-        let refusal = match self.machine.run().map(|run| run.state().0) {
+        let refusal = match self.machine.run().map(Run::state) {
             None => Some("it is not running"),
             Some(TaskState::Running) if matches!(node_state, NodeState::Stopping | NodeState::Stopped) => {
                 Some("its worker is being drained")
@@ -77,9 +77,7 @@ impl Task {
             deployment.data = self.data.contents(&self.machine);
             deployment.data_note = deployment.data_note.take().or_else(|| self.project.data_note());
         }
-        let is_waiting = status.state == TaskState::Pending && self.machine.run().is_none();
-        let obstacle = if is_waiting { self.services.check_start(self.machine.spec()).err() } else { None };
-        if let Some(problem) = obstacle.or_else(|| self.project.obstacle()).or_else(|| self.services.warning()) {
+        if let Some(problem) = self.project.obstacle().or_else(|| self.services.warning()) {
             let rest = status.message.map(|message| format!("; {message}")).unwrap_or_default();
             status.message = Some((problem + &rest).into());
         }

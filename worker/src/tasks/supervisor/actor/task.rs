@@ -21,7 +21,7 @@ use crate::tasks::supervisor::health::HealthMonitor;
 use crate::tasks::supervisor::record;
 use longshore_spawn::JoinSet;
 use longshore_wire::delivery::{Backlog, Blockage};
-use longshore_wire::task::{NodeState, TaskSpec, TaskState};
+use longshore_wire::task::{TaskSpec, TaskState};
 use longshore_wire::{Digest, Labels, TaskId};
 use std::collections::BTreeMap;
 use std::io;
@@ -171,10 +171,8 @@ impl Task {
     /// Makes the process write under the revision that the status reports. The cluster rejects writes under an earlier
     /// revision once it has that report.
     pub(super) fn update_fence(&self) {
-        if let Some(socket) = &self.socket
-            && self.machine.is_deployed()
-        {
-            socket.state().set_revision(self.machine.spec().revision);
+        if let Some(socket) = &self.socket {
+            socket.state().set_revision(self.machine.acknowledged_revision());
         }
     }
 
@@ -243,11 +241,7 @@ impl Task {
             self.machine.handle_claim_response(response);
         }
         self.machine.advance_schedule(unix_ms());
-        let mut claim = self.machine.claim_to_send(now);
-        // A draining worker starts no runs, so it leaves the tick to the task's next worker.
-        if claim.is_some() && self.context.status.subscribe().borrow().state == NodeState::Stopping {
-            claim = None;
-        }
+        let claim = self.machine.claim_to_send(now);
         if self.pending_claim.as_ref().map(|pending| &pending.claim) != claim.as_ref() {
             self.pending_claim = claim.map(|claim| PendingClaim::start(claim, &self.context));
         }
@@ -309,7 +303,7 @@ impl Task {
                 socket.state().set_partitions(run.partitions());
             }
         }
-        let intake = match self.machine.run().map(|run| run.state().0) {
+        let intake = match self.machine.run().map(Run::state) {
             _ if self.machine.is_finished() => IntakeState::Closed,
             Some(TaskState::Starting) => IntakeState::Starting,
             Some(TaskState::Running) => IntakeState::Ready,
