@@ -217,6 +217,12 @@ responses! {
         pub upgrade: Option<Rollout>,
         /// The most recent rollout of secrets. It can run alongside a rollout of a specification.
         pub secret_rollout: Option<Rollout>,
+        /// Why the tasks that have missed the last rollout do not catch up. An upgrade or an update tries again.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub halted: Option<String>,
+        /// The `freeze` of the request that has started the last change.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub freeze: Option<String>,
         /// The stored rollout options, if there are any.
         pub rollout_options: Option<RolloutOptions>,
         /// The maintenance window.

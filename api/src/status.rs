@@ -191,11 +191,11 @@ enums! {
         AdmissionWaiting,
         /// An instance has no task on any worker, or none for one value of its `per` label.
         InstanceDown,
-        /// Some tasks or partitions have no worker, or do not fit.
+        /// Some tasks or partitions have no worker, or a matching worker cannot run its task.
         TaskUnplaced,
         /// A task or job has failed, or the last scheduled run has.
         TaskFailed,
-        /// A task is restarting after a crash, or has crashed repeatedly and not yet run for a minute.
+        /// A task is restarting after a crash, or has crashed repeatedly and not yet been healthy in a run of a minute.
         TaskCrashing,
         /// A task fails its health check.
         TaskUnhealthy,
@@ -217,7 +217,7 @@ enums! {
         RolloutFailed,
         /// A rollout waits to be promoted.
         RolloutHeld,
-        /// A rollout cannot proceed, or a change cannot be sent to its worker.
+        /// A rollout or a catch-up cannot proceed, a change cannot be sent to its worker, or that has missed two windows.
         RolloutStalled,
         /// A worker cannot prepare a change, has rolled it back, or fails with it.
         ChangeFailed,
@@ -249,5 +249,9 @@ enums! {
         AccessRestored,
         /// A scheduled flow has had no successful run for longer than its `schedule.overdue`.
         RunOverdue,
+        /// A machine that is no longer a node keeps trying to connect, and may still run its tasks.
+        WorkerRejected,
+        /// The cluster ignores a worker's configured labels or its `node.ephemeral`.
+        SettingIgnored,
     }
 }

@@ -121,6 +121,12 @@ responses! {
         pub since: Option<u64>,
         /// Why the task is not in its desired state.
         pub reason: Option<String>,
+        /// Why the task's worker does not start it. Releases before 0.7 omit this.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub waiting: Option<WaitReason>,
+        /// Whether the instance's `freeze` matches the task's worker.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub frozen: bool,
         /// Set if the task started without its previous data, or with that of an adopted project.
         pub data_note: Option<String>,
         /// The number of times that the worker has restarted the task.
@@ -344,6 +350,36 @@ enums! {
         Stopped,
         /// The service has no container.
         Missing,
+    }
+
+    /// Why a task that has not ended has no process.
+    pub enum WaitReason {
+        /// A newer version has run on its data.
+        NewerData,
+        /// A secret has no value for its worker.
+        Secret,
+        /// Its archive is being downloaded.
+        Archive,
+        /// Its worker is checking that a new scheduled task can run.
+        Preparation,
+        /// One of its files is corrupt, and is being sent again.
+        Resend,
+        /// Its instance is paused.
+        Paused,
+        /// No run of its schedule is due.
+        Schedule,
+        /// It has no recent lease.
+        Lease,
+        /// The delay before a restart has not passed.
+        Backoff,
+        /// Its worker is being drained, or is shutting down.
+        WorkerStopping,
+        /// Its worker cannot provide the addresses of the services that it uses.
+        Services,
+        /// Another task still uses its data directory.
+        DataInUse,
+        /// The cluster has yet to confirm that no other worker has had the due run.
+        Claim,
     }
 
     /// Whether a task works.

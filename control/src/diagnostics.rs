@@ -3,6 +3,7 @@
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::peers::Peers;
+use crate::rejections::Rejections;
 use crate::resources::snapshot_schedule::Schedule;
 use crate::secret_keys::SecretKeys;
 use crate::workers::Proxies;
@@ -26,6 +27,7 @@ pub(crate) struct DiagnosticsCollector {
     pub(crate) group: Group,
     pub(crate) peers: Peers,
     pub(crate) proxies: Proxies,
+    pub(crate) rejections: Rejections,
     pub(crate) secret_keys: SecretKeys,
     pub(crate) snapshot_schedule: Schedule,
     pub(crate) tls: Option<ServerTls>,
@@ -47,6 +49,7 @@ impl DiagnosticsCollector {
         };
         self.proxies.add_machine_faults(&mut report);
         let state = self.group.state();
+        report.rejected = self.rejections.list(&state);
         report.awaited =
             state.nodes().workers().filter(|node| self.proxies.awaits(&state, node)).map(|node| node.id).collect();
         for (_, usage) in self.proxies.service_usage() {

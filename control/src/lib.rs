@@ -28,6 +28,7 @@ mod metrics;
 mod node;
 mod options;
 mod peers;
+mod rejections;
 mod resources;
 mod secret_keys;
 mod services;
@@ -39,6 +40,6 @@ pub use api::ApiError;
 pub use consensus::GroupError;
 pub use lifecycle::StopReason;
 /// `FEATURE_LEVEL` is the highest feature level that this binary supports.
-pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, PlacementSpec, Selector};
+pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, PlacementSpec, Selector, UpgradeOptions};
 pub use node::{ControlNode, StartError};
 pub use options::{ApiListen, Bootstrap, Listen, Options, SnapshotOptions, Timers};

@@ -83,9 +83,9 @@ pub(crate) struct Start {
     #[arg(long, value_name = "N")]
     pub(crate) app_version: Option<u32>,
     /// Number of workers to run on: all, one, a number, or partitions:N or partitions:TOPIC to spread partitions
-    /// across workers
-    #[arg(long, default_value = "all", help_heading = PLACEMENT)]
-    pub(crate) on: String,
+    /// across workers [default: all]
+    #[arg(long, help_heading = PLACEMENT)]
+    pub(crate) on: Option<String>,
     /// Run the number of tasks in --on for each value of this label, for example `--on 1 --per site`. Only labels from
     /// `node label` or a join token count
     #[arg(long, value_name = "LABEL", value_parser = parse_per, help_heading = PLACEMENT)]

@@ -29,14 +29,17 @@ pub(crate) struct StorableOptions {
     /// Change only the tasks on matching workers, or N tasks, and then wait for `flow promote`
     #[arg(long, value_name = "SELECTOR|N", value_parser = parse_canary, help_heading = ROLLOUTS)]
     pub(crate) canary: Option<String>,
+    /// Keep the tasks on matching workers at their version and arguments; unless stored, until the next change
+    #[arg(long, value_name = "SELECTOR", value_parser = super::parse_selector, help_heading = ROLLOUTS)]
+    pub(crate) freeze: Option<String>,
 }
 
 /// Options that control one rollout. They take precedence over the instance's stored options.
 #[derive(Debug, Default, Args)]
 // clap does not fill the group of a struct that flattens another one.
 #[group(id = "rollout", args = [
-    "batch", "max_failures", "deadline", "min_ready", "auto_rollback", "canary", "no_auto_rollback", "no_canary",
-    "now", "wait", "detach",
+    "batch", "max_failures", "deadline", "min_ready", "auto_rollback", "canary", "freeze", "no_auto_rollback",
+    "no_canary", "no_freeze", "now", "wait", "detach",
 ])]
 pub(crate) struct RolloutOptions {
     #[command(flatten)]
@@ -47,6 +50,9 @@ pub(crate) struct RolloutOptions {
     /// Skip the canary of the instance's stored options
     #[arg(long, conflicts_with = "canary", help_heading = ROLLOUTS)]
     pub(crate) no_canary: bool,
+    /// End the `--freeze` of an earlier command; a stored one stays
+    #[arg(long, conflicts_with = "freeze", help_heading = ROLLOUTS)]
+    pub(crate) no_freeze: bool,
     /// Ignore the instance's maintenance window
     #[arg(long, help_heading = ROLLOUTS)]
     pub(crate) now: bool,

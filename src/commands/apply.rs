@@ -20,6 +20,7 @@ pub(crate) use file::ApplyFile;
 use super::Remote;
 use super::failures::Failures;
 use super::flow::follow::follow;
+use super::flow::wait::Proof;
 use super::flow::{delivery, progress, wait, warn, warnings};
 use crate::args::Globals;
 use crate::args::apply::Apply;
@@ -29,8 +30,9 @@ use crate::output;
 use longshore_api::instances::{self, Instance, InstanceState, Rollout};
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, cluster};
-use longshore_control::Batch;
-use longshore_wire::level::{MIN_READY, SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
+use longshore_control::{Batch, UpgradeOptions};
+use longshore_wire::deployment::MIN_READY_TIME_MS;
+use longshore_wire::level::{CATCH_UP_WAVES, MIN_READY, SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
 use plan::{FlowStep, Plan, TopicStep};
 use report::Report;
 use std::path::PathBuf;
@@ -45,6 +47,7 @@ struct Watched {
     /// The rollout to follow before waiting for the tasks, and the instance's revision from before that rollout
     /// started.
     rollout: Option<(Rollout, u64)>,
+    is_new: bool,
 }
 
 /// Runs `longshore apply`: loads the apply file, and makes the cluster match it.
@@ -107,20 +110,20 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
     let mut stopped = Vec::new();
     for name in &plan.prune {
         let response = delivery::stop_with_warnings(client, name).await?;
-        stopped.push(Watched { instance: response.instance, rollout: None });
+        stopped.push(Watched { instance: response.instance, rollout: None, is_new: false });
     }
-    wait_for_instances(client, stopped, &args.waves).await?;
+    wait_for_instances(remote, &apps, stopped, &args.waves).await?;
     let mut watched = Vec::new();
     for step in plan.flows {
         watched.push(match step {
             FlowStep::Unchanged(instance) => {
                 let rollout = progress::active_rollout(&instance).map(|rollout| (rollout.clone(), rollout.id));
-                Watched { instance: *instance, rollout }
+                Watched { instance: *instance, rollout, is_new: false }
             }
             FlowStep::Start { archive, flow, mut request } => {
                 request.version = versions.get(&archive).copied();
                 let instance = client.call(instances::START, [&apps.app_name(archive), &flow]).body(&request).await?;
-                Watched { instance, rollout: None }
+                Watched { instance, rollout: None, is_new: true }
             }
             FlowStep::Update { archive, name, mut request } => {
                 request.version = request.version.or(versions.get(&archive).copied());
@@ -132,11 +135,11 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
                 let is_relevant = |rollout: &&Rollout| rollout.id > since || rollout.state.is_in_progress();
                 let rollout =
                     progress::spec_rollout(&instance).filter(is_relevant).map(|rollout| (rollout.clone(), since));
-                Watched { instance, rollout }
+                Watched { instance, rollout, is_new: false }
             }
         });
     }
-    wait_for_instances(client, watched, &args.waves).await
+    wait_for_instances(remote, &apps, watched, &args.waves).await
 }
 
 /// Returns the lowest feature level that supports the file's keys and the command's options.
@@ -144,7 +147,10 @@ fn required_level(file: &ApplyFile, waves: &RolloutOptions) -> u32 {
     let has_rollout_keys = file.flows.values().any(|flow| flow.rollout.is_some() || flow.window.is_some());
     let stores_min_ready =
         file.flows.values().any(|flow| flow.rollout.as_ref().is_some_and(|it| it.min_ready_ms.is_some()));
-    if stores_min_ready || waves.storable.min_ready.is_some() {
+    let stores_freeze = file.flows.values().any(|flow| flow.rollout.as_ref().is_some_and(|it| it.freeze.is_some()));
+    if stores_freeze || waves.storable.freeze.is_some() || waves.no_freeze {
+        CATCH_UP_WAVES
+    } else if stores_min_ready || waves.storable.min_ready.is_some() {
         MIN_READY
     } else if has_rollout_keys || waves.storable.canary.is_some() {
         SAFE_CHANGES
@@ -175,10 +181,16 @@ async fn check_feature_level(client: &Client, required: u32) -> anyhow::Result<(
 }
 
 /// Waits for every instance, even after one has failed, and warns about the tasks that are left behind.
-async fn wait_for_instances(client: &Client, watched: Vec<Watched>, waves: &RolloutOptions) -> anyhow::Result<()> {
+async fn wait_for_instances(
+    remote: &Remote,
+    apps: &Apps,
+    watched: Vec<Watched>,
+    waves: &RolloutOptions,
+) -> anyhow::Result<()> {
+    let client = &remote.api;
     let mut since_change = Instant::now();
     let mut failures = Failures::default();
-    for Watched { mut instance, rollout } in watched {
+    for Watched { mut instance, rollout, is_new } in watched {
         let mut result = Ok(());
         if !waves.detach {
             if let Some((rollout, since)) = rollout {
@@ -187,9 +199,9 @@ async fn wait_for_instances(client: &Client, watched: Vec<Watched>, waves: &Roll
             }
             // A rollout that waits for promotion or its window has gone as far as `apply` takes it.
             if result.is_ok() && progress::suspended_rollout(&instance).is_none() {
-                let stored = instance.rollout_options.as_ref().and_then(|it| it.deadline_ms).map(Duration::from_millis);
-                let timeout = waves.storable.deadline.or(stored).unwrap_or(client.timeout());
-                result = wait_for_tasks(client, &mut instance, since_change + timeout).await;
+                let deadline = since_change + time_for_verdicts(remote, apps, &instance, waves);
+                let proof = waves.storable.min_ready.filter(|_| is_new).map_or(Proof::Verdict, Proof::ReadyFor);
+                result = wait_for_tasks(client, &mut instance, deadline, proof).await;
             }
         }
         warnings::print_after_change(&instance);
@@ -198,12 +210,33 @@ async fn wait_for_instances(client: &Client, watched: Vec<Watched>, waves: &Roll
     Ok(failures.report()?)
 }
 
+/// How long an instance's tasks may take to become healthy, as in a wave.
+fn time_for_verdicts(remote: &Remote, apps: &Apps, instance: &Instance, waves: &RolloutOptions) -> Duration {
+    let stored = instance.rollout_options.clone().unwrap_or_default();
+    let deadline =
+        waves.storable.deadline.or(stored.deadline_ms.map(Duration::from_millis)).or(remote.explicit_timeout);
+    let min_ready = Duration::from_millis(stored.min_ready_ms.unwrap_or(MIN_READY_TIME_MS));
+    let flow = apps.resolved.get(&instance.instance);
+    deadline.unwrap_or(Duration::from_millis(UpgradeOptions::default().deadline_ms))
+        + Duration::from_millis(flow.map_or(0, |flow| flow.declared.settings.start_allowance_ms()))
+        + waves.storable.min_ready.map_or(min_ready, |given| given.max(min_ready))
+}
+
 /// Waits for the tasks on connected workers. Fails if one has failed, or does not run what the file declares.
-async fn wait_for_tasks(client: &Client, instance: &mut Instance, deadline: Instant) -> anyhow::Result<()> {
-    *instance = wait::until_settled_on_connected_workers(client, instance.clone(), deadline).await?;
+async fn wait_for_tasks(
+    client: &Client,
+    instance: &mut Instance,
+    deadline: Instant,
+    proof: Proof,
+) -> anyhow::Result<()> {
+    *instance = wait::until_settled_on_connected_workers(client, instance.clone(), deadline, proof).await?;
     warn_if_incomplete(instance);
     warnings::print_task_notes(instance);
-    let failed = instance.tasks.iter().filter(|task| task.change_failure.is_some() && !wait::is_offline(task)).count();
+    let failed = instance
+        .tasks
+        .iter()
+        .filter(|task| task.change_failure.is_some() && !wait::is_offline(task) && !task.frozen)
+        .count();
     if failed == 0 || instance.wanted == InstanceState::Stopped {
         return Ok(());
     }

@@ -35,6 +35,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         }
         Flow::Start(args) => {
             let mut instance = start(&remote.api, &args).await?;
+            instance.plan.iter().for_each(plan::print_warnings);
             print_lease_note(&instance);
             for (heading, warning) in warnings(&instance) {
                 output::message(&format!("{heading}: {warning}"));
@@ -207,7 +208,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
         instance: args.name.clone(),
         version: args.app_version,
         args: arguments::resolve(client, (app, args.app_version), flow, &args.args).await?,
-        on: Some(Placement::Text(args.on.clone())),
+        on: args.on.clone().map(Placement::Text),
         per: args.per.clone(),
         selector: args.selector.clone(),
         when_lost: args.when_lost.as_deref().map(parse_when_lost),

@@ -10,12 +10,18 @@ use longshore_api::{Consistency, ReadQuery};
 pub(crate) struct Remote {
     pub(crate) api: longshore_api::Client,
     pub(crate) format: Format,
+    /// `--timeout`, unless it is the default.
+    pub(crate) explicit_timeout: Option<std::time::Duration>,
 }
 
 impl Remote {
     /// Builds the client that the global options select.
     pub(crate) async fn new(globals: &Globals) -> anyhow::Result<Self> {
-        Ok(Self { api: client::control_client(globals).await?, format: globals.format() })
+        Ok(Self {
+            api: client::control_client(globals).await?,
+            format: globals.format(),
+            explicit_timeout: globals.explicit_timeout,
+        })
     }
 
     /// Awaits a read request. Notes that a `--local` result may be stale, and suggests `--local` if there is no quorum.

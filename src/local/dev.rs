@@ -214,7 +214,7 @@ async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<Strin
         per: None,
         flow: app.clone(),
         name: Some(app.clone()),
-        on: "all".to_owned(),
+        on: Some("all".to_owned()),
         selector: is_project.then(|| "name=worker-1".to_owned()),
         args: args.args.clone(),
         ..Start::default()

@@ -8,4 +8,6 @@ mod fleet;
 mod min_ready;
 mod preparation;
 mod secrets;
+mod surprises;
+mod waves;
 mod windows;

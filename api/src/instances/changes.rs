@@ -21,6 +21,9 @@ responses! {
         pub end: Vec<String>,
         /// The names of the workers that get a new task, sorted.
         pub start: Vec<String>,
+        /// The names of the workers whose task is frozen, sorted.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub frozen: Vec<String>,
         /// The number of tasks that keep running without a restart.
         pub unchanged: usize,
         /// The secrets whose value changes for some tasks.

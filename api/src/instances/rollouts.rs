@@ -27,6 +27,10 @@ requests! {
         /// empty string means no canary.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub canary: Option<String>,
+        /// A selector for workers whose tasks keep their version and arguments until the next change, in addition to
+        /// the stored one. An empty string ends the freeze of an earlier request.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub freeze: Option<String>,
         /// Whether to ignore the instance's maintenance window.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub now: bool,
@@ -63,6 +67,9 @@ responses! {
         pub auto_rollback: Option<bool>,
         /// The first wave, after which a rollout waits for promotion: a number of tasks, or a selector.
         pub canary: Option<String>,
+        /// A selector for the workers whose tasks keep their version and arguments.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub freeze: Option<String>,
     }
 
     /// A recurring maintenance window. Tasks switch to a new specification only while it is open.
@@ -114,7 +121,10 @@ responses! {
         pub complete: usize,
         /// The number of tasks that will be updated when their workers reconnect.
         pub away: usize,
-        /// The number of failed tasks.
+        /// The number of tasks that keep another version or other arguments, because they are frozen.
+        #[serde(default)]
+        pub frozen: usize,
+        /// The number of failed tasks, including those that have caught up since the rollout was complete.
         pub failures: usize,
         /// A description of the last failure. Before a promotion: why its canaries no longer work, if they do not.
         pub reason: Option<String>,

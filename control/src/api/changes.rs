@@ -76,6 +76,7 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         may_restart: sorted_names(state, plan.may_restart),
         end: sorted_names(state, plan.end),
         start: sorted_names(state, plan.start),
+        frozen: sorted_names(state, plan.frozen),
         warnings: plan.warnings,
         unchanged: plan.unchanged,
         separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect(),

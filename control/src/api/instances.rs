@@ -1,5 +1,6 @@
 //! `/v1/instances`: starts flows, and lists, pauses, resumes and stops their instances.
 
+mod defaults;
 mod describe;
 mod options;
 mod progress;
@@ -7,6 +8,7 @@ mod rollouts;
 mod safety;
 
 pub(super) use progress::rollout_state;
+pub(super) use safety::halted_catch_up;
 
 use super::requests::data::expiry_warning;
 use super::site::Site;
@@ -62,7 +64,8 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
     } = input.body;
     let [app, flow] = input.path;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
-    let state = api.group.state();
+    let state = api.read(Consistency::Linearizable).await?;
+    let given = defaults::Given { on: on.is_some(), selector: selector.is_some() };
     let spec = InstanceSpec {
         instance: instance.clone(),
         app,
@@ -79,27 +82,31 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         window: window.map(|window| options::parse_window(window, None)).transpose()?,
         ..on.map(parse_placement).transpose()?.unwrap_or_default()
     };
+    let warning = defaults::check(&state, &spec, given)?;
     if dry_run {
         mark_audited();
-        let state = api.read(Consistency::Linearizable).await?;
         state.check_command(&Command::StartInstance(spec.clone()))?;
         let state = state.dry_run_start(&spec, now_ms())?;
-        return Ok(Reply::json(&describe_dry_start(&api, &state, &instance)?).status(StatusCode::OK));
+        let planned = state.flows().find_instance(&instance)?;
+        let warnings = warning.into_iter().chain(state.flows().min_ready_warning(None, planned, &[])).collect();
+        let described = Instance { dry_run: true, ..describe::instance(&api, &state, planned) };
+        return Ok(Reply::json(&with_warnings(described, warnings)).status(StatusCode::OK));
     }
-    Ok(Reply::json(&commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?))
+    let described = commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?;
+    Ok(Reply::json(&with_warnings(described, Vec::from_iter(warning))))
 }
 
-/// Describes the instance that a dry run has started in `state`. It has a plan only if there is a warning.
-fn describe_dry_start(api: &Context, state: &longshore_state::State, name: &str) -> Result<Instance, Problem> {
-    let instance = state.flows().find_instance(name)?;
-    let plan = state.flows().min_ready_warning(None, instance, &[]).map(|warning| instances::InstancePlan {
-        instance: name.to_owned(),
+/// A new instance has a plan only if there is a warning.
+fn with_warnings(instance: Instance, warnings: Vec<String>) -> Instance {
+    let assigned = instance.tasks.iter().filter(|task| task.assigned);
+    let plan = (!warnings.is_empty()).then(|| instances::InstancePlan {
+        instance: instance.instance.clone(),
         to_version: instance.version,
-        start: changes::sorted_names(state, state.flows().placed_tasks(instance).map(|(_, node)| node.id)),
-        warnings: vec![warning],
+        start: assigned.filter_map(|task| task.node_name.clone()).collect(),
+        warnings,
         ..instances::InstancePlan::default()
     });
-    Ok(Instance { dry_run: true, plan, ..describe::instance(api, state, instance) })
+    Instance { plan, ..instance }
 }
 
 /// Validates the requested length of a task lease, in milliseconds.

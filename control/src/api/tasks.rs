@@ -238,6 +238,8 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         state: api_task_state(view.state),
         since: view.since_ms,
         reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
+        waiting: status.and_then(|status| status.deployment.as_ref()?.waiting).map(verdicts::wait_reason),
+        frozen: node.zip(state.flows().instance(&task.instance)).is_some_and(|(node, it)| it.freeze().matches(node)),
         data_note: task.data_note.clone().or_else(|| Some(task.reported_data_note()?.text.to_string())),
         restarts: status.map_or(0, |status| status.restarts),
         pid: None,

@@ -1,8 +1,9 @@
-//! Converts a task's verdict and its stage in a rollout to the API's types.
+//! Converts a task's verdict, its reason to wait and its stage in a rollout to the API's types.
 
 use crate::clock::now_ms;
 use longshore_api::tasks as api;
 use longshore_state::{Stage, State, Task};
+use longshore_wire::deployment::Waiting;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::{Course, Verdict};
 
@@ -34,5 +35,23 @@ pub(super) const fn stage(stage: &Stage) -> api::RolloutStage {
         Stage::Passed => api::RolloutStage::Passed,
         Stage::Failed(_) => api::RolloutStage::Failed,
         Stage::Skipped(_) => api::RolloutStage::Skipped,
+    }
+}
+
+pub(super) const fn wait_reason(reason: Waiting) -> api::WaitReason {
+    match reason {
+        Waiting::NewerData => api::WaitReason::NewerData,
+        Waiting::Secret => api::WaitReason::Secret,
+        Waiting::Archive => api::WaitReason::Archive,
+        Waiting::Preparation => api::WaitReason::Preparation,
+        Waiting::Resend => api::WaitReason::Resend,
+        Waiting::Paused => api::WaitReason::Paused,
+        Waiting::Schedule => api::WaitReason::Schedule,
+        Waiting::Lease => api::WaitReason::Lease,
+        Waiting::Backoff => api::WaitReason::Backoff,
+        Waiting::WorkerStopping => api::WaitReason::WorkerStopping,
+        Waiting::Services => api::WaitReason::Services,
+        Waiting::DataInUse => api::WaitReason::DataInUse,
+        Waiting::Claim => api::WaitReason::Claim,
     }
 }

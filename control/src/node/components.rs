@@ -8,6 +8,7 @@ use crate::leader::LeaderContext;
 use crate::lifecycle::{LeaveRequest, Lifecycle};
 use crate::options::{ApiListen, Bootstrap, Listen, Timers, default_advertise_uri};
 use crate::peers::Peers;
+use crate::rejections::Rejections;
 use crate::resources::audit;
 use crate::resources::blobs::{Blobs, Replication};
 use crate::resources::files::Files;
@@ -341,6 +342,7 @@ impl CoreComponents {
                 group: group.clone(),
                 peers: peers.clone(),
                 proxies: proxies.clone(),
+                rejections: Rejections::default(),
                 secret_keys: secret_keys.clone(),
                 snapshot_schedule: self.snapshot_schedule.clone(),
                 tls: sockets.tls.clone(),
@@ -391,6 +393,7 @@ impl CoreComponents {
             self.lifecycle.clone(),
         );
         Arc::new(Acceptor {
+            rejections: dependents.diagnostics.rejections.clone(),
             me: self.identity.clone(),
             group: self.group.clone(),
             peers: self.peers.clone(),

@@ -11,6 +11,7 @@ use super::{admission, credentials};
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::peers::Peers;
+use crate::rejections::Rejections;
 use crate::workers::redirect;
 use longshore_transport::{
     AuthenticatedLink, CloseInfo, Identity, KnownCredential, Link, Listener, PendingConnection, ProofThrottle,
@@ -34,6 +35,7 @@ pub(crate) struct Acceptor {
     pub(crate) workers: Arc<WorkerContext>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) live_sessions: LiveSessions,
+    pub(crate) rejections: Rejections,
     pub(crate) session_options: SessionOptions,
     /// Rate-limits failed authentication attempts across all connections, including tunnels and dialed workers.
     pub(crate) proof_throttle: ProofThrottle,
@@ -68,6 +70,12 @@ impl Verifiers for Acceptor {
     fn add_to_waiting_list(&self, hello: &Hello, remote: Option<SocketAddr>) {
         if let Some(ticket) = admission::find_ticket(&self.group.state(), hello) {
             self.lifecycle.spawn_task(admission::add_to_waiting_list(self.group.clone(), hello.node, ticket, remote));
+        }
+    }
+
+    fn note_revoked(&self, hello: &Hello, remote: Option<SocketAddr>) {
+        if hello.role == Role::Worker {
+            self.rejections.record(hello.node, &hello.credential, remote);
         }
     }
 
@@ -143,6 +151,7 @@ impl Acceptor {
             && let Err(failure) = self.group.state().auth().check_shared_credential(peer.node, &peer.credential)
         {
             tracing::warn!(node = %peer.node, "session rejected: {failure}");
+            self.rejections.record(peer.node, &peer.credential, peer.remote);
             return self.reject(authenticated, failure.into());
         }
         if authenticated.peer.role == Role::Control {

@@ -46,6 +46,12 @@ pub fn state(window: &Window, unix_ms: u64, local: &LocalZone) -> Result<WindowS
     Ok(WindowState { is_open, next_open_ms, changes_ms: if is_open { last_close_ms } else { next_open_ms } })
 }
 
+/// Returns when the second of the occurrences that begin after `unix_ms` ends.
+pub fn second_close_ms(window: &Window, unix_ms: u64, local: &LocalZone) -> Option<u64> {
+    let openings = parse(window, local).ok().filter(|_| timetable::is_clock_set(unix_ms))?;
+    Some(openings.next_tick_after(openings.next_tick_after(unix_ms)?)? + window.length_ms)
+}
+
 /// Returns the times at which a window opens.
 fn parse(Window { cron, length_ms, time_zone }: &Window, local: &LocalZone) -> Result<CronSchedule, String> {
     if !(MIN_LENGTH_MS..=MAX_LENGTH_MS).contains(length_ms) {

@@ -31,6 +31,8 @@ pub struct InstancePlan {
     pub end: Vec<NodeId>,
     /// The workers that get a new task.
     pub start: Vec<NodeId>,
+    /// The workers whose tasks are frozen. Set only for the instance that the command names.
+    pub frozen: Vec<NodeId>,
     /// The number of tasks whose processes keep running.
     pub unchanged: usize,
     /// The secrets whose values change for at least one task.
@@ -86,6 +88,7 @@ impl State {
                 plan.from_version = instance.version;
                 plan.to_version = instance.version;
             }
+            self.plan_freeze(&after, instance, named.is_some(), &mut plan);
             if is_relabelling {
                 let is_unassigned = |task: &Task| after.flows.task(&task.id).is_some_and(|task| !task.assigned);
                 plan.end.extend(
@@ -113,6 +116,7 @@ impl State {
             plan.unchanged = staying.saturating_sub(plan.restart.len());
             if named.is_some()
                 || !(plan.end.is_empty()
+                    && plan.restart.is_empty()
                     && plan.start.is_empty()
                     && plan.secrets.is_empty()
                     && plan.separated.is_empty()
@@ -160,6 +164,24 @@ impl State {
             .map(|(_, node)| node.id)
             .collect();
         true
+    }
+
+    /// Spares the tasks that are frozen in `after`, and adds those that catch up because they no longer are.
+    fn plan_freeze(&self, after: &Self, instance: &Instance, is_named: bool, plan: &mut InstancePlan) {
+        let Some(earlier) = self.flows.instance(&instance.name) else { return };
+        let (before, freeze) = (earlier.freeze(), instance.freeze());
+        let mut restart = BTreeSet::from_iter(plan.restart.iter().copied());
+        let ending = BTreeSet::from_iter(plan.end.iter().copied());
+        let to = instance.running_rollout().map_or(instance.spec(), Rollout::spec);
+        for (task, node) in self.flows.placed_tasks(instance).filter(|(_, node)| !ending.contains(&node.id)) {
+            if after.nodes().node(node.id).is_some_and(|relabelled| freeze.matches(relabelled)) {
+                restart.remove(&node.id);
+                plan.frozen.extend(is_named.then_some(node.id));
+            } else if before.matches(node) && after.flows.would_restart(instance, task, to) {
+                restart.insert(node.id);
+            }
+        }
+        plan.restart = restart.into_iter().collect();
     }
 
     /// Adds the tasks with templates on those of `workers` whose labels differ in `after`.

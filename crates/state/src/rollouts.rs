@@ -28,6 +28,7 @@ use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::{Rollout, Track};
 use crate::flows::tasks::Task;
 use crate::machine::State;
+use crate::nodes::record::Node;
 use crate::secrets::SecretCommand;
 use crate::timers::Timers;
 use draft::Draft;
@@ -46,7 +47,7 @@ impl State {
     }
 }
 
-impl Rollouts<'_> {
+impl<'a> Rollouts<'a> {
     /// Returns the command to commit for an operator's request: with its first steps, if it concerns a rollout. If its
     /// outcome is `Reply::Stale`, plan again from a newer state.
     ///
@@ -103,6 +104,44 @@ impl Rollouts<'_> {
             return self.state.flows.legacy_canary_problem(instance, rollout);
         }
         request::canary_problem(&self.state.flows, instance, rollout)
+    }
+
+    /// Why tasks wait for a wave that will not come by itself: that of the running rollout, or else of the catch-up.
+    pub fn stall_reason(self, instance: &Instance, now_ms: u64) -> Option<String> {
+        let flows = &self.state.flows;
+        let running = instance.active_rollout(Track::Spec);
+        if let Some(halted) = flows.halted_rollout(instance, Track::Spec).filter(|_| running.is_none()) {
+            flows.stragglers(instance).next()?;
+            let reason = halted.reason.as_deref().unwrap_or("no reason was reported");
+            return Some(format!(
+                "version {} has failed on more workers than `max_failures` allows: {reason}",
+                halted.to
+            ));
+        }
+        // A reboot or a short outage needs no operator.
+        let deadline_ms = running.or(flows.missed_rollout(instance, Track::Spec))?.options.deadline_ms;
+        let lost = self.blocking_workers(instance);
+        let overdue = lost.iter().find(|node| now_ms.saturating_sub(node.since_ms) >= deadline_ms)?;
+        let more = if lost.len() > 1 { format!(" and {} more", lost.len() - 1) } else { String::new() };
+        Some(format!(
+            "the contact to '{}'{more} was lost during the switch, which may have failed; a higher `--max-failures` continues the rollout",
+            overdue.name
+        ))
+    }
+
+    /// The lost workers that leave the next wave no room.
+    fn blocking_workers(self, instance: &Instance) -> Vec<&'a Node> {
+        let state = self.state;
+        let is_unjudged = |(task, node): (&Task, &Node)| {
+            node.is_disconnected() && task.turn_since(Track::Spec, 0).is_some_and(|turn| turn.result.is_none())
+        };
+        if state.flows.has_legacy_rollouts() || !state.flows.placed_tasks(instance).any(is_unjudged) {
+            return Vec::new();
+        }
+        let survey = Survey::new(state, instance, Track::Spec, instance.active_rollout(Track::Spec));
+        let input = survey.input(&mut Timers::default());
+        let is_blocked = planner::waits_for_lost_workers(&input);
+        planner::lost_workers(&input).filter(|_| is_blocked).filter_map(|worker| state.nodes().node(worker)).collect()
     }
 
     /// Whether every connected worker has staged the running rollout's target, and waits for the window to open.

@@ -128,6 +128,9 @@ pub struct DeploymentStatus {
     /// The verdict on the active specification. Workers before 0.6.0 send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verdict: Option<Verdict>,
+    /// Why the task does not start. Workers before 0.7.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "deserialize_known_variant")]
+    pub waiting: Option<Waiting>,
     /// How the task differs from its specification without having failed, for example by a limit that is not enforced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub impairment: Option<StatusMessage>,
@@ -147,6 +150,37 @@ pub struct DeploymentStatus {
     pub change: Option<Change>,
 }
 
+/// The one reason for which a task has no process, although it has not ended. Its worker decides on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Waiting {
+    /// A newer version has run on its data.
+    NewerData,
+    /// A secret has no value for this worker.
+    Secret,
+    /// Its archive is being downloaded.
+    Archive,
+    /// The worker is checking that a new scheduled task can run.
+    Preparation,
+    /// A file of the task is corrupt, and the owner must send the task again.
+    Resend,
+    Paused,
+    /// No run of its schedule is due.
+    Schedule,
+    /// It is exclusive, and has no recent lease.
+    Lease,
+    /// The delay before a restart has not passed.
+    Backoff,
+    /// The worker is being drained, or is shutting down.
+    WorkerStopping,
+    /// The worker cannot provide the addresses of the services that it uses.
+    Services,
+    /// Another task still uses its data directory.
+    DataInUse,
+    /// The cluster has yet to confirm that no other worker has had the due run.
+    Claim,
+}
+
 /// The progress of a task's switch to a new specification or new secret values, until the switch takes effect.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Change {
@@ -161,6 +195,9 @@ pub struct Change {
     /// In [`Phase::Staged`] and [`Phase::Due`]: when the window next opens, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opens_ms: Option<u64>,
+    /// In [`Phase::Staged`]: whether the worker has been off or offline throughout two windows in a row.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_missed_windows: bool,
     /// The cause of [`Phase::PrepareFailed`] or [`Phase::RolledBack`], or the current step of [`Phase::Preparing`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<StatusMessage>,

@@ -35,6 +35,9 @@ pub struct Diagnostics {
     pub connections: Vec<(TaskId, String, StatusMessage)>,
     /// The workers that the state shows as connected, but that have not attached since this node became their owner.
     pub awaited: Vec<NodeId>,
+    /// The machines that are no nodes of the cluster, and have just been rejected although they have proved a secret,
+    /// each with its last name and its address.
+    pub rejected: Vec<(NodeId, String, Option<String>)>,
     /// Whether a list was cut short.
     pub truncated: bool,
 }

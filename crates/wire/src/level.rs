@@ -45,6 +45,8 @@ pub const MIN_READY: u32 = 11;
 pub const RESTART_SERVICE: u32 = MIN_READY;
 /// The feature level that adds `adopt`, a login for each registry, and the details of a version.
 pub const ADOPTION: u32 = MIN_READY;
+/// The feature level that adds `freeze`, waves for the tasks that catch up, and a task's reason to wait.
+pub const CATCH_UP_WAVES: u32 = MIN_READY;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = MIN_READY;
 

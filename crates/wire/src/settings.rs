@@ -66,6 +66,15 @@ pub struct TaskSettings {
 }
 
 impl TaskSettings {
+    /// The time that the flow asks for to become ready, which is added to every deadline.
+    pub fn start_allowance_ms(&self) -> u64 {
+        let ready_delay_ms = match self.ready {
+            Ready::After(millis) => millis,
+            Ready::Socket => 0,
+        };
+        ready_delay_ms.saturating_add(self.health.as_ref().and_then(|health| health.start_timeout_ms).unwrap_or(0))
+    }
+
     /// Whether a right on a declared topic is granted.
     pub fn allows(&self, topic: &str, right: TopicRight) -> bool {
         self.topic_rights.get(topic).is_none_or(|rights| rights.contains(&right))

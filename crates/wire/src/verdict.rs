@@ -11,7 +11,7 @@ use std::fmt;
 
 /// A fault is persistent after this many consecutive failures.
 pub const CRASH_LOOP_FAILURES: u32 = 3;
-/// A run of this length ends a series of failures, and resets the restart backoff.
+/// A healthy run of this length ends a series of failures, and resets the restart backoff.
 pub const STABLE_RUN_MS: u64 = 60_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

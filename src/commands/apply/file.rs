@@ -238,9 +238,10 @@ impl ApplyFile {
             flow: raw.flow.unwrap_or_else(|| default("main")),
             per: raw.per.map(|label| self.parse_value(label, per)).transpose()?.map(Spanned::into_inner),
             on,
-            selector: raw
-                .selector
-                .map_or_else(|| Ok(default("")), |text| self.parse_value(text, |text| parse_selector(&text)))?,
+            selector: raw.selector.map_or_else(
+                || Ok(default("")),
+                |text| self.parse_value(text, |text| parse_selector(&text, "select all workers")),
+            )?,
             when_lost: raw.when_lost.map(|text| self.parse_value(text, when_lost)).transpose()?,
             lease: raw.lease.map(|text| self.parse_value(text, |text| args::flow::parse_lease(&text))).transpose()?,
             args: raw.args,
@@ -290,9 +291,10 @@ fn parse_placement(value: Value) -> Result<PlacementSpec, String> {
     text_or_number(value)?.parse()
 }
 
-fn parse_selector(text: &str) -> Result<String, String> {
+/// `default` says what omitting the key does.
+fn parse_selector(text: &str, default: &str) -> Result<String, String> {
     if text.trim().is_empty() {
-        return Err("the selector is empty; omit it to select all workers".to_owned());
+        return Err(format!("the selector is empty; omit it to {default}"));
     }
     let text = args::parse_selector(text)?;
     Selector::parse_for_flow(&text).map(|_| text).map_err(|failure| failure.message)
@@ -346,6 +348,7 @@ mod tests {
             ("on = 1.5", "line 4: flows.web.on: expected a string"),
             ("rollout = { batch = 0 }", "line 4: flows.web.rollout.batch: invalid batch size"),
             ("rollout.canary = '10%'", "line 4: flows.web.rollout.canary: expected a number of tasks"),
+            ("rollout.freeze = ''", "line 4: flows.web.rollout.freeze: the selector is empty"),
             ("rollout.deadline = '1ms'", "line 4: flows.web.rollout.deadline: the deadline must be"),
             ("rollout.min_ready = '5'", "line 4: flows.web.rollout.min_ready: invalid duration"),
             ("rollout.auto-rollback = true", "line 4: flows.web.rollout.auto-rollback: unknown key; did you mean"),

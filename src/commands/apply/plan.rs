@@ -283,9 +283,13 @@ impl Plan {
             field_change("owner", &instance.owner, &file.name),
         ]);
         fields.extend(changed_fields(compare_args(&base.args, &resolved.args)));
+        let is_same_target = fields.is_empty();
         let waits_for = progress::suspended_rollout(instance)
             .map(|rollout| if rollout.state == RolloutState::Held { "promotion" } else { "window" });
         fields.extend(rollout_change(instance, waits_for, &args.waves));
+        if args.waves.storable.freeze.is_some() || args.waves.no_freeze {
+            fields.extend(changed_fields([field_change("freeze", &instance.freeze, &args.waves.storable.freeze)]));
+        }
         let option_changes = compare_options(instance.rollout_options.as_ref(), flow.rollout.as_ref());
         let window_changes = compare_windows(instance.window.as_ref(), entry.window());
         // Unchanged settings are not sent, because an older control node would reject them.
@@ -311,6 +315,9 @@ impl Plan {
         if fields.is_empty() && !concerns_canary {
             self.plan_unchanged(instance, waits_for);
             return Ok(());
+        }
+        if let Some(waits_for) = waits_for.filter(|_| is_same_target && !args.waves.now) {
+            self.report.waiting.push(WaitingRollout { instance: name.clone(), waits_for });
         }
         let plan = preview::update(client, entry, instance, &request).await;
         let plan = plan.map_err(|error| error.context(file.location(flow.offset)))?;
@@ -436,16 +443,19 @@ impl FlowEntry<'_> {
     }
 }
 
-/// What the command does to the instance's last rollout: it retries a failed one, and gives a running one its options.
+/// What the command does to the instance's last rollout: it retries one that has failed or whose catch-up is halted, and
+/// gives one that is in progress its options.
 fn rollout_change(instance: &Instance, waits_for: Option<&str>, waves: &RolloutOptions) -> Option<FieldChange> {
-    match (progress::spec_rollout(instance)?.state, waits_for) {
-        (RolloutState::Failed, _) => Some(field_change("rollout", "failed", "running")),
+    match (progress::spec_rollout(instance).map(|rollout| rollout.state), waits_for) {
+        (Some(RolloutState::Failed), _) => Some(field_change("rollout", "failed", "running")),
         (_, Some("window")) if waves.now => Some(field_change("rollout", "waiting", "running")),
-        (RolloutState::Running, None) => {
-            let given = options::to_stored(&waves.storable)?;
-            Some(field_change("rollout", "running", format!("running with {}", options::describe_stored(&given))))
+        (Some(state @ (RolloutState::Running | RolloutState::Held)), _) => {
+            let mut given = options::to_stored(&waves.storable).unwrap_or_default();
+            given.auto_rollback = options::to_request(waves).auto_rollback;
+            let flags = Some(options::describe_stored(&given)).filter(|flags| !flags.is_empty())?;
+            Some(field_change("rollout", state, format!("{state} with {flags}")))
         }
-        _ => None,
+        _ => instance.halted.as_ref().map(|_| field_change("rollout", "halted", "running")),
     }
 }
 

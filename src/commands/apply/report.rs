@@ -116,6 +116,7 @@ pub(super) fn compare_options(from: Option<&RolloutOptions>, to: Option<&Rollout
             ("rollout.min_ready", json!(stored.min_ready_ms.map(options::format_millis))),
             ("rollout.auto_rollback", json!(stored.auto_rollback)),
             ("rollout.canary", json!(stored.canary)),
+            ("rollout.freeze", json!(stored.freeze)),
         ]
     };
     let pairs = values(from).into_iter().zip(values(to));

@@ -39,7 +39,11 @@ pub(in crate::commands) async fn follow(
         let noun = progress::noun(&rollout);
         let has_stalled = rollout.waits.is_some() && last_change.elapsed() > client.timeout();
         if instance.wanted == InstanceState::Paused || has_stalled {
-            let advice = format!("is waiting, and will resume automatically; see `longshore flow show {name}`");
+            let advice = if instance.wanted == InstanceState::Paused {
+                format!("is waiting for `longshore flow resume {name}`")
+            } else {
+                format!("is waiting, and will resume automatically; see `longshore flow show {name}`")
+            };
             return Err(match reverted(&rollout).map(|failed| describe_failure(instance, &failed)) {
                 Some(failure) => CliError::new(Exit::Failed, format!("{name}: {failure}. The rollback {advice}")),
                 None => CliError::new(Exit::TimedOut, format!("the {noun} of {name} {advice}")),
@@ -124,7 +128,14 @@ fn describe_automatic_rollback(instance: &Instance, rollback: &Rollout, failed: 
     let result = if rollback.state == RolloutState::Failed {
         format!("The rollback also failed: {}", progress::describe(instance, rollback))
     } else {
-        format!("It was rolled back to {}", describe_spec(instance, instance.version, instance.specification))
+        let current = describe_spec(instance, instance.version, instance.specification);
+        match rollback.away {
+            0 => format!("It was rolled back to {current}"),
+            away => format!(
+                "It was rolled back to {current}, except on {} not connected",
+                output::format_count(away, "worker")
+            ),
+        }
     };
     let task = display_text(failed.failed_task.as_ref().unwrap_or(&instance.instance));
     format!("{name}: {}. {result}; `longshore task logs {task}` shows the output", describe_failure(instance, failed))

@@ -21,6 +21,7 @@ pub(in crate::commands) fn to_request(waves: &RolloutOptions) -> StartRollout {
         min_ready_ms: given.min_ready_ms,
         auto_rollback: if waves.no_auto_rollback { Some(false) } else { given.auto_rollback },
         canary: if waves.no_canary { Some(String::new()) } else { given.canary },
+        freeze: if waves.no_freeze { Some(String::new()) } else { given.freeze },
         now: waves.now,
         ..StartRollout::default()
     }
@@ -35,6 +36,7 @@ pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instan
         min_ready_ms: options.min_ready.map(to_millis),
         auto_rollback: options.auto_rollback.then_some(true),
         canary: options.canary.clone(),
+        freeze: options.freeze.clone(),
     };
     (stored != instances::RolloutOptions::default()).then_some(stored)
 }
@@ -109,6 +111,7 @@ pub(in crate::commands) fn describe_stored(options: &instances::RolloutOptions) 
         options.min_ready_ms.map(|millis| format!("--min-ready {}", format_millis(millis).replace(' ', ""))),
         options.auto_rollback.map(|is_on| if is_on { "--auto-rollback" } else { "--no-auto-rollback" }.to_owned()),
         options.canary.as_ref().map(|canary| format!("--canary '{canary}'")),
+        options.freeze.as_ref().map(|selector| format!("--freeze '{selector}'")),
     ];
     output::sanitize(&flags.into_iter().flatten().collect::<Vec<_>>().join(" "))
 }

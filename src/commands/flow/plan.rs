@@ -46,7 +46,9 @@ pub(in crate::commands) fn print_warnings(plan: &InstancePlan) {
 
 fn describe_effects(plan: &InstancePlan) -> Vec<String> {
     let mut effects = Vec::new();
-    for (verb, workers) in [("restarts", &plan.restart), ("ends", &plan.end), ("starts", &plan.start)] {
+    for (verb, workers) in
+        [("restarts", &plan.restart), ("ends", &plan.end), ("starts", &plan.start), ("freezes", &plan.frozen)]
+    {
         if !workers.is_empty() {
             effects.push(format!("{verb} {}: {}", format_count(workers.len(), "task"), format_names(workers)));
         }
@@ -189,7 +191,7 @@ pub(in crate::commands) async fn add_new_archive(
         let worker = task::worker_name(task);
         let spec = instance.specifications.iter().find(|spec| Some(spec.number) == task.specification);
         let is_kept = spec.is_some_and(|spec| spec.version == task.version && keeps_process(spec));
-        if !is_kept && !plan.restart.contains(&worker) && !plan.end.contains(&worker) {
+        if !is_kept && [&plan.restart, &plan.end, &plan.frozen].iter().all(|listed| !listed.contains(&worker)) {
             plan.restart.push(worker);
             plan.unchanged = plan.unchanged.saturating_sub(1);
         }

@@ -39,7 +39,7 @@ pub(in crate::commands) fn suspended_rollout(instance: &Instance) -> Option<&Rol
 /// Whether a rollout waits for the instance's maintenance window to open. Between two waves in an open window, it does
 /// not.
 pub(super) fn waits_for_window(instance: &Instance, rollout: &Rollout) -> bool {
-    let mut connected = instance.tasks.iter().filter(|task| !wait::is_offline(task));
+    let mut connected = instance.tasks.iter().filter(|task| !wait::is_offline(task) && !task.frozen);
     rollout.state == RolloutState::Running
         && rollout.waiting_for_window
         && !connected.any(|task| task::phase(task) == Some(ChangePhase::Due))
@@ -144,10 +144,13 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     if let Some(step) = describe_preparation(instance) {
         text += &format!(", {step}");
     }
-    if away != 0 && state == RolloutState::Held {
+    if away != 0 && (state == RolloutState::Held || instance.halted.is_some()) {
         text += &format!(", {away} not connected");
     } else if away != 0 && state != RolloutState::Failed {
         text += &format!(", {away} will follow when their workers connect");
+    }
+    if rollout.frozen != 0 {
+        text += &format!(", {} frozen", rollout.frozen);
     }
     if excused != 0 {
         text += &format!(", {excused} already failing before");

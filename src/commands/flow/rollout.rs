@@ -2,6 +2,7 @@
 
 use super::follow::follow;
 use super::progress::{self, has_failed, spec_rollout};
+use super::wait::Proof;
 use super::{Remote, arguments, display_text, options, parse_when_lost, plan, specifications, wait, warn, warnings};
 use crate::args::flow::{Promote, Rollback, Update, Upgrade};
 use crate::args::rollout::RolloutOptions;
@@ -40,7 +41,11 @@ async fn upgrade_instance(
     if rollout.is_none() && !waves.detach {
         output::message(&format!("{} is already at version {}", display_text(&name), instance.version));
     }
-    announce_and_follow(client, instance, rollout, (before.revision, waves)).await
+    let instance = announce_and_follow(client, instance, rollout, (before.revision, waves)).await?;
+    if !waves.detach {
+        wait::check_any_task_works(&instance)?;
+    }
+    Ok(instance)
 }
 
 /// Upgrades the instances of a newly deployed app one by one. After a failure, the remaining instances are skipped.
@@ -144,8 +149,8 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
     let mut instance = announce_and_follow(client, instance, rollout, (before.revision, &args.waves)).await?;
     // The rollout does not wait for tasks that have no worker yet, so wait for them here.
     if has_rollout && !args.waves.detach && instance.pending > 0 && progress::suspended_rollout(&instance).is_none() {
-        instance =
-            wait::until_settled_on_connected_workers(client, instance, Instant::now() + client.timeout()).await?;
+        let deadline = Instant::now() + client.timeout();
+        instance = wait::until_settled_on_connected_workers(client, instance, deadline, Proof::Ready).await?;
     }
     remote.print(&instance, |_| Ok(()))
 }
@@ -154,7 +159,11 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
 fn compare_settings(before: &Instance, after: &Instance) -> Vec<String> {
     let window = |instance: &Instance| instance.window.as_ref().map(options::describe_window);
     let stored = |instance: &Instance| instance.rollout_options.as_ref().map(options::describe_stored);
-    let settings = [("window", window(before), window(after)), ("stored options", stored(before), stored(after))];
+    let settings = [
+        ("window", window(before), window(after)),
+        ("stored options", stored(before), stored(after)),
+        ("freeze", before.freeze.clone(), after.freeze.clone()),
+    ];
     let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
     let changed = settings.into_iter().filter(|(_, old, new)| old != new);
     changed.map(|(name, old, new)| format!("{name}: {} -> {}", or_none(old), or_none(new))).collect()

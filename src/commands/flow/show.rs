@@ -108,6 +108,8 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     rows.extend(schedule::schedule_rows(instance));
     rows.extend(instance.owner.as_ref().map(|owner| ("owner", display_text(owner))));
     rows.extend(instance.window.as_ref().map(|window| ("window", options::describe_window(window))));
+    rows.extend(instance.freeze.as_ref().map(|it| ("freeze", format!("{}, until the next change", display_text(it)))));
+    rows.extend(instance.halted.as_ref().map(|reason| ("catch-up", format!("halted: {}", display_text(reason)))));
     rows.extend(instance.rollout_options.as_ref().map(|stored| ("options", options::describe_stored(stored))));
     rows.extend(delivery::rows(instance));
     rows.extend(rollout_rows(instance));

@@ -28,6 +28,16 @@ enum Scope {
     ConnectedWorkers,
 }
 
+/// What shows that a running task works.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands) enum Proof {
+    Ready,
+    /// Its worker has found it healthy.
+    Verdict,
+    /// No task has failed for this long. A first start has no rollout that could tell the workers of such a time.
+    ReadyFor(Duration),
+}
+
 /// Keeps the user informed of work that has no eligible worker, so that the last reason printed is the current one.
 struct PendingNotes {
     started: Instant,
@@ -69,7 +79,7 @@ async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instanc
 
 /// Waits until every task has reached the desired state or exited. Fails if a task has failed.
 pub(super) async fn until_settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
-    poll_until_settled(client, instance, Instant::now() + client.timeout(), Scope::AllWorkers).await
+    poll_until_settled(client, instance, Instant::now() + client.timeout(), Scope::AllWorkers, Proof::Ready).await
 }
 
 /// Like [`until_settled`], but does not wait for disconnected workers, or for a first worker to match `--on all`.
@@ -77,8 +87,9 @@ pub(in crate::commands) async fn until_settled_on_connected_workers(
     client: &Client,
     instance: Instance,
     deadline: Instant,
+    proof: Proof,
 ) -> anyhow::Result<Instance> {
-    poll_until_settled(client, instance, deadline, Scope::ConnectedWorkers).await
+    poll_until_settled(client, instance, deadline, Scope::ConnectedWorkers, proof).await
 }
 
 /// Like [`first_blocker`], but ignores disconnected workers and the lack of a first worker for `--on all` or `--per`.
@@ -110,6 +121,7 @@ async fn poll_until_settled(
     mut instance: Instance,
     mut deadline: Instant,
     scope: Scope,
+    proof: Proof,
 ) -> anyhow::Result<Instance> {
     let name = display_text(&instance.instance);
     let desired = instance.wanted;
@@ -120,9 +132,14 @@ async fn poll_until_settled(
     let started = Instant::now();
     let mut status = Progress::new(name.clone(), 0);
     let mut pending_notes = PendingNotes { started, printed: None };
-    let find_blocker = |instance: &Instance, is_fresh| match scope {
-        Scope::ConnectedWorkers if is_fresh => first_blocker_on_connected_workers(instance),
-        _ => first_blocker(instance),
+    let mut ready_since = None;
+    let mut find_blocker = |instance: &Instance, is_fresh| {
+        let blocker = match scope {
+            Scope::ConnectedWorkers if is_fresh => first_blocker_on_connected_workers(instance),
+            _ => first_blocker(instance),
+        };
+        ready_since = ready_since.or(Some(Instant::now())).filter(|_| blocker.is_none());
+        blocker.or_else(|| first_unproven(instance, proof, ready_since?.elapsed()))
     };
     while let Some(blocker) = find_blocker(&instance, is_fresh) {
         // Only a download that has reported bytes is shown, since most finish at once.
@@ -213,17 +230,48 @@ fn first_blocker(instance: &Instance) -> Option<String> {
     reason.map(output::sanitize).or_else(|| instance.tasks.iter().find(is_unsettled).map(describe_task))
 }
 
+/// Describes the first running task that has yet to show that it works. All tasks have been ready for `ready_time`.
+fn first_unproven(instance: &Instance, proof: Proof, ready_time: Duration) -> Option<String> {
+    let is_unproven = |task: &&Task| match (task.verdict, proof) {
+        (_, Proof::Ready) => false,
+        (Some(Verdict::Retrying | Verdict::Failed), _) => !has_failed(task),
+        (_, Proof::ReadyFor(min_ready)) => ready_time < min_ready,
+        (verdict, Proof::Verdict) => verdict == Some(Verdict::Pending),
+    };
+    let mut running = instance.tasks.iter().filter(|task| task.assigned && task.state == TaskState::Running);
+    let task = running.find(|task| task.schedule.is_none() && is_unproven(task))?;
+    Some(format!("{}, but has yet to stay healthy for `min_ready`", describe_task(task)))
+}
+
+/// Fails if the instance has tasks on connected workers, and all of them are failing.
+pub(super) fn check_any_task_works(instance: &Instance) -> Result<(), CliError> {
+    let tasks = || instance.tasks.iter().filter(|task| task.assigned && task.schedule.is_none() && !is_offline(task));
+    let is_failing = |task: &Task| matches!(task.verdict, Some(Verdict::Retrying | Verdict::Failed));
+    let Some(task) = tasks().next().filter(|_| tasks().all(is_failing)) else { return Ok(()) };
+    let message = format!(
+        "{}: every task keeps failing; {}; see `longshore task logs {}`",
+        display_text(&instance.instance),
+        describe_task(task),
+        display_text(&task.task)
+    );
+    Err(CliError::new(Exit::Failed, message))
+}
+
 /// Whether a scheduled task is waiting for its next run, even if its last run failed.
 fn awaits_next_run(task: &Task) -> bool {
     let has_next_run = task.schedule.as_ref().is_some_and(|schedule| schedule.next_run.is_some());
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
 }
 
-/// A task that has a process again may have overcome its failures. One that is still stopping may have yet to say why.
+/// A task that has a process again may have overcome its failures, unless it names a present one, as a project does.
 pub(super) fn has_failed(task: &Task) -> bool {
-    let has_process = matches!(task.state, TaskState::Starting | TaskState::Running | TaskState::Paused);
-    let awaits_reason = task.state == TaskState::Stopping && task.reason.is_none();
-    task.assigned && !has_process && !awaits_reason && legacy::verdict(task) == Verdict::Failed
+    let may_recover = match task.state {
+        TaskState::Starting | TaskState::Paused => true,
+        TaskState::Running => task.reason.is_none() || task.change.is_some() || task.frozen,
+        TaskState::Stopping => task.reason.is_none(),
+        _ => false,
+    };
+    task.assigned && !may_recover && legacy::verdict(task) == Verdict::Failed
 }
 
 /// Returns an error that describes the first failed task, if any task has failed.

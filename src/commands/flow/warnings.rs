@@ -224,7 +224,7 @@ pub(in crate::commands) fn print_task_notes(instance: &Instance) {
 
 /// Describes the first task that runs but reports a problem, such as a template with a wrong value.
 fn describe_running_with_reason(instance: &Instance) -> Option<String> {
-    let is_settled = |task: &&Task| task.state == TaskState::Running && task.change.is_none();
+    let is_settled = |task: &&Task| task.state == TaskState::Running && task.change.is_none() && !task.frozen;
     let task = instance.tasks.iter().filter(is_settled).find(|task| task.reason.is_some())?;
     Some(format!("task {}: {}", name_task(task), task.reason.as_ref()?))
 }

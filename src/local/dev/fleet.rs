@@ -49,7 +49,7 @@ pub(super) async fn launch(
     waves.storable.batch = Some("100%".to_owned());
     waves.no_canary = true;
     waves.detach = true;
-    let remote = Remote { api: client.clone(), format: Format::Table };
+    let remote = Remote { api: client.clone(), format: Format::Table, explicit_timeout: None };
     apply(&remote, &file, apps, &Apply { prune: file.name.is_some(), waves, ..Apply::default() }).await?;
     output::message("Task output:");
     Ok(file.flows.into_keys().collect())

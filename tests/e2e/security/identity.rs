@@ -79,6 +79,7 @@ fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
     let mut shop = restart_as(shop, "hq", "backup=stolen");
     wait_problems(&cli, "duplicate_name", 1);
     shop.wait_log(&["strict mode ignores node.labels"]);
+    wait_problems(&cli, "setting_ignored", 1);
     let node = cli.json(&["node", "show", "ulm"]);
     assert_eq!([&node["labels"], &node["labels_ignored"], &node["name_ignored"]], ["site=ulm", "backup=stolen", "hq"]);
     put(&cli, &["till/key"], "till");
@@ -98,6 +99,7 @@ fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
     let mut newcomer = cluster.worker("newcomer", "worker.secret", "");
     newcomer.start(&[]);
     newcomer.wait_log(&["registers no new worker"]);
+    wait_problems(&cli, "worker_rejected", 1);
     let twin = join(&cluster, &format!("{} --set node.name=hq", create_token(&cluster, &["twin"])), "twin");
     assert!(twin.status.code() == Some(4) && stderr(&twin).contains("must be unique"), "{}", stderr(&twin));
 
@@ -107,6 +109,7 @@ fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
     assert!(removed["revoked_credentials"][0].is_string() && removed["valid_credentials"] == json!([]), "{removed}");
     shop.start(&[]);
     shop.wait_log(&["was revoked"]);
+    wait_problems(&cli, "worker_rejected", 2);
 }
 
 #[test]
@@ -114,8 +117,10 @@ fn without_strict_mode_a_shared_name_is_a_problem_and_gives_no_labels_of_a_contr
     let cluster = start_cluster();
     let cli = cluster.cli(0);
     let _office = add_worker(&cluster, "hq", "");
-    let shop = restart_as(add_worker(&cluster, "ulm", ""), "control-1", "");
+    let shop = add_worker(&cluster, "ulm", "").with_env("LONGSHORE_NODE__EPHEMERAL", "true");
+    let shop = restart_as(shop, "control-1", "");
     wait_problems(&cli, "duplicate_name", 1);
+    wait_problems(&cli, "setting_ignored", 1);
     cli.text(&["node", "label", "control-1", "vault"]);
     assert_eq!(cli.json(&["node", "show", "ulm"])["labels"], "site=ulm");
 

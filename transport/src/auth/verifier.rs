@@ -49,6 +49,9 @@ pub trait Verifiers: Send + Sync {
     /// Called when a client's proof matches one of [`Verifiers::unadmitted_verifiers`]. The client is then rejected.
     fn add_to_waiting_list(&self, _hello: &Hello, _remote: Option<SocketAddr>) {}
 
+    /// Called when a client has proved the secret of a revoked credential. The client is then rejected.
+    fn note_revoked(&self, _hello: &Hello, _remote: Option<SocketAddr>) {}
+
     /// Whether the node is registered in the cluster. Such a node has its own quota in the [`ProofThrottle`], which
     /// clients with other node ids cannot use up.
     fn is_known_node(&self, _node: NodeId) -> bool {

@@ -104,6 +104,9 @@ async fn authenticate(
         return rejected(RejectCode::Credential, wrong_secret_message(hello));
     };
     drop(permit);
+    if known.revoked {
+        verifiers.note_revoked(hello, exchange.link.info.remote);
+    }
     authorize(hello, known, secret)?;
 
     exchange.send(&Message::Welcome(Proof { proof: server_proof(&secret.verifier, &transcript) })).await?;

@@ -39,17 +39,16 @@ mod stored;
 mod switch;
 mod trial;
 mod verdict;
-mod waiting;
 
 pub(super) use delivery::Throughput;
 pub(super) use environment::Environment;
 pub(super) use health::HealthVerdict;
 pub(super) use longshore_wire::delivery::EventLosses;
+pub(super) use longshore_wire::deployment::Waiting;
 pub(super) use preparation::PrepareJob;
 pub(super) use project::Remains;
 pub(super) use run::{Run, SocketActivity};
 pub(super) use stored::StoredTask;
-pub(super) use waiting::Waiting;
 
 use super::process::lifecycle::Lease;
 use calendar::Calendar;

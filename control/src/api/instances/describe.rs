@@ -49,6 +49,8 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
             .secret_rollout
             .as_ref()
             .map(|secrets| progress::secret_rollout(state, instance, secrets)),
+        halted: safety::halted_catch_up(state, instance, now_ms()),
+        freeze: instance.change_freeze.clone(),
         rollout_options: options::describe_stored(&instance.rollout_defaults),
         window: instance.window.clone().map(options::describe_window),
         rollback: safety::rollback_preview(state, instance),

@@ -21,19 +21,20 @@ pub(super) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Pro
         deadline_ms: request.deadline_ms.map(check_deadline).transpose()?,
         min_ready_ms: request.min_ready_ms,
         auto_rollback: request.auto_rollback,
-        canary: None,
+        ..RolloutDefaults::default()
     })
 }
 
 /// Parses what a rollout waits for: `canary` selects the tasks that change first, before an operator promotes the
-/// rollout, and `now` ignores the maintenance window.
+/// rollout, `now` ignores the maintenance window, and `freeze` selects the tasks that do not change.
 pub(super) fn parse_gates(request: &StartRollout, state: &State) -> Result<RolloutGates, Problem> {
     let canary = request.canary.as_deref().map(|text| parse_canary(text, state)).transpose()?;
+    let freeze = request.freeze.as_deref().map(|text| parse_freeze(text, state)).transpose()?;
     if state.level() < SAFE_CHANGES {
         // There are no canaries or windows yet, so a request to skip them must not require the higher level.
-        return Ok(RolloutGates { canary: canary.filter(|canary| *canary != Canary::Off), now: false });
+        return Ok(RolloutGates { canary: canary.filter(|canary| *canary != Canary::Off), now: false, freeze });
     }
-    Ok(RolloutGates { canary, now: request.now })
+    Ok(RolloutGates { canary, now: request.now, freeze })
 }
 
 /// Parses the rollout options to store with an instance.
@@ -46,6 +47,7 @@ pub(super) fn parse_stored(options: api::RolloutOptions, state: &State) -> Resul
         min_ready_ms: options.min_ready_ms,
         auto_rollback: options.auto_rollback,
         canary: canary.filter(|canary| *canary != Canary::Off),
+        freeze: options.freeze.map(|text| parse_freeze(&text, state)).transpose()?.filter(|text| !text.is_empty()),
     })
 }
 
@@ -61,6 +63,7 @@ pub(super) fn describe_stored(stored: &RolloutDefaults) -> Option<api::RolloutOp
         min_ready_ms: stored.min_ready_ms,
         auto_rollback: stored.auto_rollback,
         canary: describe_canary(stored.canary.as_ref()),
+        freeze: stored.freeze.clone(),
     };
     (options != api::RolloutOptions::default()).then_some(options)
 }
@@ -110,6 +113,11 @@ fn parse_canary(text: &str, state: &State) -> Result<Canary, Problem> {
         Canary::Selector(selector) => Ok(Canary::Selector(parse_selector(&selector, state)?.to_string())),
         canary => Ok(canary),
     }
+}
+
+/// Returns the canonical form of a selector, which is empty for none.
+fn parse_freeze(text: &str, state: &State) -> Result<String, Problem> {
+    Ok(parse_selector(text.trim(), state)?.to_string())
 }
 
 #[cfg(test)]

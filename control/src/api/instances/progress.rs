@@ -1,6 +1,7 @@
 //! Describes the progress of rollouts.
 
 use super::options::describe_canary;
+use crate::clock::now_ms;
 use longshore_api::instances as api;
 use longshore_state::{Instance, Rollout, RolloutState, SecretRollout, SecretRolloutKind, State, Task};
 use longshore_wire::deployment::Phase;
@@ -53,7 +54,12 @@ fn spec_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::R
     if rollout.awaits_promotion() {
         described.reason = state.rollouts().canary_problem(instance, rollout);
     }
-    let connected = state.flows().placed_tasks(instance).filter(|(_, node)| !node.is_disconnected());
+    if rollout.state == RolloutState::Running && described.waits.is_none() {
+        described.waits = state.rollouts().stall_reason(instance, now_ms());
+    }
+    let freeze = instance.freeze();
+    let connected =
+        state.flows().placed_tasks(instance).filter(|(_, node)| !node.is_disconnected() && !freeze.matches(node));
     for change in connected.filter_map(|(task, _)| task.change()) {
         described.staged += usize::from(matches!(change.phase, Phase::Staged | Phase::Due));
         described.downloading += usize::from(change.phase == Phase::Downloading);
@@ -104,11 +110,14 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         }),
         ..api::Rollout::default()
     };
+    let is_of_spec = instance.rollout.as_ref().is_some_and(|last| last.revision == rollout.revision);
     for (task, node) in state.flows().placed_tasks(instance) {
         let is_working =
             task.state() == TaskState::Running || (task.is_on_schedule() && !state.flows().verdict(task).is_failing());
         described.tasks += 1;
-        if has_target(task) {
+        if is_of_spec && state.flows().is_frozen_behind(instance, task, node) {
+            described.frozen += 1;
+        } else if has_target(task) {
             described.ready += usize::from(task.is_done() || (is_working && !node.is_disconnected()));
             described.complete += usize::from(task.has_completed());
         } else {

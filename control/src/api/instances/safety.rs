@@ -40,6 +40,13 @@ pub(super) fn failed_changes(state: &State, instance: &Instance) -> Option<api::
     (!failed.is_empty()).then(|| api::FailedChanges { count: failed.len(), tasks: listed.collect() })
 }
 
+/// Says why the tasks that have missed the last rollout do not catch up, if they do not.
+pub(in crate::api) fn halted_catch_up(state: &State, instance: &Instance, now_ms: u64) -> Option<String> {
+    let has_waves =
+        instance.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running && !it.awaits_promotion());
+    if has_waves { None } else { state.rollouts().stall_reason(instance, now_ms) }
+}
+
 /// Describes the instance's workers that stop a task before its replacement is prepared, because their feature level or
 /// the cluster's is too low. Returns `None` if there are none.
 pub(super) fn unprotected_workers(state: &State, instance: &Instance) -> Option<api::UnprotectedWorkers> {
@@ -76,7 +83,7 @@ fn protections(state: &State, instance: &Instance) -> Vec<api::Protection> {
 
 /// Describes what a rollback would change. Returns `None` if there is nothing to roll back.
 pub(super) fn rollback_preview(state: &State, instance: &Instance) -> Option<api::RollbackPreview> {
-    if instance.desired_state == DesiredInstanceState::Stopped {
+    if instance.desired_state == DesiredInstanceState::Stopped || instance.is_rolled_back() {
         return None;
     }
     if instance.rolls_back_secrets() {

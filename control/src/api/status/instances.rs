@@ -2,14 +2,16 @@
 
 use super::finding::{Finding, Headline, Scope};
 use super::scan::Inputs;
+use crate::api::instances::halted_catch_up;
 use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
 use longshore_state::placement::UnplacedCause;
 use longshore_state::{
-    DesiredInstanceState, Distribution, IncidentKey, IncidentKind, Instance, LossHistory, Node, OverdueRun, Rollout,
+    DesiredInstanceState, Distribution, IncidentKey, IncidentKind, Instance, LossHistory, OverdueRun, Rollout,
     RolloutState, SecretRollout, SecretRolloutKind, Selector, SkipReason, State, Task,
 };
 use longshore_wire::NodeId;
 use longshore_wire::level::INCIDENTS;
+use longshore_wire::task::DesiredNodeState;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         if let Some(rollout) = &instance.rollout {
             found.extend(check_rollout(state, instance, rollout, &format!("version {}", rollout.to)));
         }
+        found.extend(check_stall(inputs, instance));
         if let Some(secrets) = &instance.secret_rollout {
             found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secrets(secrets)));
         }
@@ -42,21 +45,36 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     }
 }
 
+/// Compares the workers that should have a task with those that do.
 fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
     let state = &*inputs.state;
     let name = &instance.name;
-    let Some(unplaced) = state.unplaced(instance, inputs.now_ms) else { return Vec::new() };
     let advice = format!("See which workers are excluded, and why: `longshore flow show {name}`");
-    if instance.on == Distribution::All
-        && unplaced.cause == UnplacedCause::InsufficientResources
-        && state.flows().tasks_of_instance(name).any(|task| task.assigned)
-        && let Some(workers) = state.skipped_workers(instance).get(&SkipReason::InsufficientResources)
-    {
-        let headline = || Headline::counted(name, "worker", "without enough memory or CPU for its reservation");
-        let finding =
-            |node: &&Node| Finding::new(Kind::TaskUnplaced, headline(), &advice).scope(Scope::Worker(node.id));
-        return workers.iter().map(finding).collect();
+    let is_on_all = instance.on == Distribution::All;
+    if !state.flows().tasks_of_instance(name).any(|task| task.assigned) || (!is_on_all && instance.per.is_none()) {
+        return check_unplaced(inputs, instance, &advice);
     }
+    let mut findings = if is_on_all { Vec::new() } else { check_unplaced(inputs, instance, &advice) };
+    for (reason, workers) in state.skipped_workers(instance) {
+        let predicate = match (reason, state.runtime_of(instance), &instance.per) {
+            (SkipReason::NoRuntime, Some(runtime), None) => format!("without the runtime '{runtime}'"),
+            (SkipReason::InsufficientResources, ..) => "without enough memory or CPU for its reservation".to_owned(),
+            (SkipReason::MissingLabel, _, Some(label)) => format!("whose label `{label}` the cluster has not set"),
+            // An operator has asked for the others, or they are listed as a worker's or a group's problem.
+            _ => continue,
+        };
+        for node in workers.into_iter().filter(|node| node.desired_state == DesiredNodeState::Ready) {
+            let finding = Finding::new(Kind::TaskUnplaced, Headline::counted(name, "worker", &predicate), &advice);
+            findings.push(finding.scope(Scope::Worker(node.id)));
+        }
+    }
+    findings
+}
+
+fn check_unplaced(inputs: &Inputs, instance: &Instance, advice: &str) -> Vec<Finding> {
+    let state = &*inputs.state;
+    let name = &instance.name;
+    let Some(unplaced) = state.unplaced(instance, inputs.now_ms) else { return Vec::new() };
     let selector = Selector::parse_for_flow(&instance.selector).unwrap_or_default();
     let mut holders = HashSet::new();
     // A relabelled worker's task still holds up its old group.
@@ -91,7 +109,7 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
             _ => format!("{name} runs nowhere"),
         };
         let kind = if is_down { Kind::InstanceDown } else { Kind::TaskUnplaced };
-        let finding = Finding::new(kind, Headline::counted(&prefix, noun, "without a worker"), &advice);
+        let finding = Finding::new(kind, Headline::counted(&prefix, noun, "without a worker"), advice);
         let finding = finding.critical_if(is_down).detail(reason.to_owned());
         Some(Finding { amount: count, scope: Scope::Candidates(workers), ..finding })
     };
@@ -153,6 +171,25 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
     let task = rollout.failed_task.clone().or_else(|| rollout.undoes.as_ref()?.failed_task.clone());
     let workers = state.flows().tasks_of_instance(name).map(|task| task.node).collect();
     Some(Finding { task, scope: Scope::Placed(workers), ..finding })
+}
+
+fn check_stall(inputs: &Inputs, instance: &Instance) -> Option<Finding> {
+    let (state, name) = (&*inputs.state, &instance.name);
+    let (message, advice, reason) = match halted_catch_up(state, instance, inputs.now_ms) {
+        Some(reason) => (
+            format!("{name}: the workers that have missed version {} do not catch up", instance.version),
+            "Fix the cause and repeat the change, or roll back",
+            reason,
+        ),
+        None => (
+            format!("{name}: the rollout of version {} cannot proceed", instance.rollout.as_ref()?.to),
+            "It continues when they reconnect, or are removed",
+            state.rollouts().stall_reason(instance, inputs.now_ms)?,
+        ),
+    };
+    let workers = state.flows().tasks_of_instance(name).map(|task| task.node).collect();
+    let finding = Finding::fixed(Kind::RolloutStalled, message, format!("{advice}; see `longshore flow show {name}`"));
+    Some(finding.detail(reason).scope(Scope::Placed(workers)))
 }
 
 fn overdue(instance: &Instance, run: &OverdueRun) -> Finding {

@@ -6,7 +6,7 @@ use crate::api::{changes, delivery};
 use longshore_api::status::ProblemKind as Kind;
 use longshore_state::{DesiredInstanceState, Instance, RolloutState, State, Task, TaskView};
 use longshore_wire::NodeId;
-use longshore_wire::deployment::{LOCAL_TIME_ZONE, Phase, UNKNOWN_TIME_ZONE_REASON};
+use longshore_wire::deployment::{LOCAL_TIME_ZONE, Phase, UNKNOWN_TIME_ZONE_REASON, Waiting};
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Cause;
 use std::collections::HashMap;
@@ -38,6 +38,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<(NodeId
         let age_ms = view.since_ms.map_or(0, |since_ms| worker_now_ms.abs_diff(since_ms));
         findings.extend(check_process(inputs, task, &view, age_ms));
         findings.extend(check_change(state, task, &view));
+        findings.extend(check_windows(state, instance, task));
         findings.extend(check_impairment(instance, task));
         check_secrets(state, instance, task, findings);
     }
@@ -111,9 +112,12 @@ fn is_stuck(inputs: &Inputs, task: &Task, displayed_state: TaskState, age_ms: u6
     let Some(status) = task.current_status() else { return has_obstacle };
     let is_slow = age_ms >= PENDING_GRACE_MS;
     // A download over a thin link, and the wait for a window, may take hours.
-    let is_waiting = match displayed_state {
-        TaskState::Fetching => is_slow && status.message.is_some(),
-        _ => status.restarts > 1 || (is_slow && task.change().is_none()),
+    let is_waiting = match status.deployment.as_ref().and_then(|reported| reported.waiting) {
+        _ if displayed_state == TaskState::Fetching => is_slow && status.message.is_some(),
+        Some(Waiting::Preparation) => false,
+        Some(_) => status.restarts > 1 || is_slow,
+        // Workers before 0.7.0 give no reason.
+        None => status.restarts > 1 || (is_slow && task.change().is_none()),
     };
     has_obstacle || is_waiting
 }
@@ -132,6 +136,17 @@ fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> 
     let error = task.start_error.as_ref()?;
     let finding = Finding::for_task(Kind::RolloutStalled, task, "cannot receive the last change", advice());
     matches!(view.state, TaskState::Running | TaskState::Scheduled).then(|| finding.detail(error.to_string()))
+}
+
+fn check_windows(state: &State, instance: &Instance, task: &Task) -> Option<Finding> {
+    task.change().filter(|change| change.has_missed_windows)?;
+    let name = &instance.name;
+    let advice = format!(
+        "Choose a window in which the machine is on and connected, or switch now with `longshore flow upgrade {name} --to {} --now`",
+        task.version
+    );
+    let is_frozen = instance.freeze().matches(state.nodes().node(task.node)?);
+    (!is_frozen).then(|| Finding::for_task(Kind::RolloutStalled, task, "missed the last two windows", advice))
 }
 
 fn check_impairment(instance: &Instance, task: &Task) -> Option<Finding> {

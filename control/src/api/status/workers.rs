@@ -9,6 +9,7 @@ use longshore_state::{Node, Task};
 use longshore_wire::NodeId;
 use longshore_wire::info::{DiskFault, DiskLevel};
 use longshore_wire::task::{DesiredNodeState, NodeState};
+use std::collections::BTreeMap;
 
 /// The time that a new worker may take to attach to its owner.
 const LAUNCH_GRACE_MS: u64 = 15_000;
@@ -18,6 +19,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         findings.extend(check_connection(inputs, node));
         findings.extend(check_missing_data(inputs, node));
         findings.extend(check_name(inputs, node));
+        findings.extend(check_ignored_settings(node));
         if let Some(clone) = &node.clone {
             let texts = ["shares its node id with another machine", "share their node ids with other machines"];
             let advice = "Its disk was copied after it had joined. On the copy, stop the worker, move its configuration and data aside, and run `longshore join`. Make images with `longshore join --at-boot`, and copy them before their first boot";
@@ -45,6 +47,37 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         }
     }
     check_outboxes(inputs, findings);
+    check_rejected(inputs, findings);
+}
+
+/// A machine runs its tasks until the cluster stops them, which it cannot do without a session.
+fn check_rejected(inputs: &Inputs, findings: &mut Vec<Finding>) {
+    let rejected = inputs.reports().flat_map(|(_, report)| &report.rejected);
+    let machines: BTreeMap<_, _> = rejected.map(|(id, name, address)| (id, (name, address))).collect();
+    for (name, address) in machines.into_values() {
+        let message = format!("{name} is not in the cluster, but keeps trying to connect, and may still run its tasks");
+        let advice = "Switch the machine off, or join it again with a new token, which stops its old tasks";
+        let detail = address.as_ref().map(|address| format!("It connects from {address}"));
+        let finding = Finding::fixed(Kind::WorkerRejected, message, advice).detail(detail);
+        findings.push(finding.about(Subject::Worker, name));
+    }
+}
+
+fn check_ignored_settings(node: &Node) -> impl Iterator<Item = Finding> {
+    let unset = node.ignored_labels.pairs().map(|(name, _)| name).filter(|name| node.set_labels.get(name).is_none());
+    let unset = unset.collect::<Vec<_>>().join(", ");
+    let labels = (!unset.is_empty()).then(|| {
+        let texts =
+            ["has labels of its own, which strict mode ignores", "have labels of their own, which strict mode ignores"];
+        let advice = "Set them with `longshore node label`, or remove them from its node.labels";
+        warning(Kind::SettingIgnored, node.id, texts, advice).detail(unset)
+    });
+    let ephemeral = node.is_ephemeral_ignored.then(|| {
+        let texts = ["has set node.ephemeral too late", "have set node.ephemeral too late"];
+        let advice = "It counts only when a worker first connects. Unset it, or remove the worker and join it again";
+        warning(Kind::SettingIgnored, node.id, texts, advice)
+    });
+    labels.into_iter().chain(ephemeral)
 }
 
 /// Returns the kind, the texts for one and for several nodes, and the advice.

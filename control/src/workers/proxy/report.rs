@@ -88,6 +88,7 @@ mod tests {
             reported_epoch: Epoch(1),
             labels: Default::default(),
             ignored_labels: Default::default(),
+            is_ephemeral_ignored: false,
             ignored_name: None,
             set_labels: Default::default(),
             platform: Default::default(),

@@ -14,7 +14,7 @@ use crate::auth::admission::{Admission, AdmissionStatus, Ticket};
 use crate::auth::credentials::{Credential, Holder};
 use crate::auth::hold::held_failure;
 use crate::nodes::record::{Identity, Node, WorkerNode};
-use longshore_wire::level::IDENTITY;
+use longshore_wire::level::{CATCH_UP_WAVES, IDENTITY};
 use longshore_wire::{Code, Failure, Labels, NodeId, Role};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +23,13 @@ impl Auth {
     /// Whether registering this worker would leave its name, labels and lifetime as they are.
     pub fn has_current_identity(&self, worker: &WorkerNode) -> bool {
         let (Some(node), Ok(identity)) = (self.nodes.node(worker.node), self.identify(worker)) else { return false };
-        let Identity { name, labels, ignored_name, ignored_labels, ephemeral } = identity;
+        let Identity { name, labels, ignored_name, ignored_labels, ephemeral, is_ephemeral_ignored } = identity;
         node.name == name
             && *node.labels == labels
             && node.ignored_name == ignored_name
             && *node.ignored_labels == ignored_labels
             && node.ephemeral == ephemeral
+            && node.is_ephemeral_ignored == is_ephemeral_ignored
     }
 
     /// Checks that a worker may register.
@@ -80,6 +81,7 @@ impl Auth {
             ignored_name: None,
             ignored_labels: Labels::default(),
             ephemeral: worker.ephemeral,
+            is_ephemeral_ignored: false,
         };
         if self.nodes.level() < IDENTITY {
             return Ok(identity);
@@ -103,6 +105,7 @@ impl Auth {
         }
         if record.is_some_and(|node| !node.ephemeral && (is_strict || !node.set_labels.is_empty())) {
             identity.ephemeral = false;
+            identity.is_ephemeral_ignored = worker.ephemeral && self.nodes.level() >= CATCH_UP_WAVES;
         }
         Ok(identity)
     }

@@ -14,8 +14,8 @@ use crate::topics::TopicCommand;
 use longshore_wire::data::is_default;
 use longshore_wire::kv::TxnOp;
 use longshore_wire::level::{
-    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, MIN_READY, PLANNED_ROLLOUTS, SAFE_CHANGES, SHORT_LEASES, SITE_TOKENS,
-    TASK_CONFIG, TOPICS, WORKER_LEVELS,
+    CATCH_UP_WAVES, DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, MIN_READY, PLANNED_ROLLOUTS, SAFE_CHANGES, SHORT_LEASES,
+    SITE_TOKENS, TASK_CONFIG, TOPICS, WORKER_LEVELS,
 };
 
 impl Command {
@@ -120,7 +120,9 @@ impl Command {
                 rollout_defaults,
                 window,
             }) => {
-                if rollout_defaults.min_ready_ms.is_some() {
+                if rollout_defaults.freeze.is_some() {
+                    CATCH_UP_WAVES
+                } else if rollout_defaults.min_ready_ms.is_some() {
                     MIN_READY
                 } else if window.is_some() || per.is_some() || !is_default(rollout_defaults) {
                     SAFE_CHANGES
@@ -136,6 +138,7 @@ impl Command {
                     FIRST
                 }
             }
+            Self::Update(update) if update.has_freeze() => CATCH_UP_WAVES,
             Self::Update(update) if update.has_min_ready() => MIN_READY,
             Self::Update(update) if update.changes_settings() || !is_default(&update.gates) => SAFE_CHANGES,
             Self::Update(update) if update.per.is_some() => SAFE_CHANGES,
@@ -146,7 +149,9 @@ impl Command {
                 options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _, min_ready_ms, auto_rollback },
                 gates,
             } => {
-                if min_ready_ms.is_some() {
+                if gates.freeze.is_some() {
+                    CATCH_UP_WAVES
+                } else if min_ready_ms.is_some() {
                     MIN_READY
                 } else if !is_default(gates) {
                     SAFE_CHANGES

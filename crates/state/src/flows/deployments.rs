@@ -9,7 +9,7 @@ use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, NO_SECRET_VALUE, Phase, Trial, WaveWait};
 use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::task::{Ready, TaskSpec, TaskStatus};
+use longshore_wire::task::{TaskSpec, TaskStatus};
 use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -58,7 +58,7 @@ pub(crate) struct DeploymentRecord {
     /// For `legacy`: whether the rollout has counted a failure of this task while it was staged.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failure_counted: bool,
-    /// Set if the task switches outside a wave, so that no rollout evaluates it.
+    /// Set if the task switches after its rollout is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) catch_up: Option<CatchUp>,
     /// The last time that the task was sent new secret values.
@@ -66,7 +66,7 @@ pub(crate) struct DeploymentRecord {
     pub(crate) secret_update: Option<SecretUpdate>,
 }
 
-/// The outcome of a task's switch to a new specification outside a rollout wave, after it missed the rollout.
+/// The outcome of a task's switch to a new specification after it has missed the rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct CatchUp {
     /// When the worker first reported the new specification, in Unix milliseconds.
@@ -349,12 +349,7 @@ impl Flows {
 
 /// How long a task of this flow may take to become ready, counted from when it is prepared.
 pub(crate) fn ready_deadline_ms(flow: &Flow, options: &UpgradeOptions) -> u64 {
-    let ready_delay_ms = match flow.settings.ready {
-        Ready::After(millis) => millis,
-        Ready::Socket => 0,
-    };
-    let start_timeout_ms = flow.settings.health.as_ref().and_then(|health| health.start_timeout_ms);
-    options.deadline_ms.saturating_add(ready_delay_ms).saturating_add(start_timeout_ms.unwrap_or(0))
+    options.deadline_ms.saturating_add(flow.settings.start_allowance_ms())
 }
 
 /// The most specific explanation in the status of a failing task.

@@ -51,6 +51,8 @@ impl Flows {
             version,
             previous: None,
             rollout: None,
+            previous_rollout: None,
+            change_freeze: None,
             flow: spec.flow.clone(),
             args: spec.args.clone(),
             when_lost,
@@ -135,6 +137,7 @@ impl Flows {
             instance.desired_state = desired_state;
             if desired_state == DesiredInstanceState::Stopped {
                 instance.rollout = None;
+                instance.previous_rollout = None;
                 instance.secret_rollout = None;
             }
         });
@@ -266,6 +269,7 @@ pub(crate) fn check_settings(
         let message = "a window cannot be used with leased tasks, which may move and restart at any time; use `--when-lost wait`, or no window";
         return Err(Failure::new(Code::Invalid, message));
     }
+    defaults.freeze.as_deref().map(Selector::parse_for_flow).transpose()?;
     defaults.canary.as_ref().map_or(Ok(()), Canary::check)
 }
 

@@ -330,6 +330,9 @@ pub struct RolloutDefaults {
     pub auto_rollback: Option<bool>,
     /// The tasks that try each new specification first.
     pub canary: Option<Canary>,
+    /// The selector of the workers whose tasks keep their version and arguments.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze: Option<String>,
 }
 
 impl RolloutDefaults {
@@ -359,6 +362,9 @@ pub struct RolloutGates {
     pub canary: Option<Canary>,
     /// Whether tasks switch without waiting for the instance's maintenance window.
     pub now: bool,
+    /// Replaces [`Instance::change_freeze`](crate::Instance::change_freeze). An empty text removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze: Option<String>,
 }
 
 /// The tasks that form the first wave of a rollout, which then waits for `flow promote`. The text form is a number or a

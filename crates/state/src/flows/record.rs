@@ -85,6 +85,9 @@ pub struct Instance {
     pub previous: Option<u32>,
     /// The most recent rollout of a specification.
     pub rollout: Option<Rollout>,
+    /// While that one is unfinished, the last rollout to the current specification, with which tasks still catch up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) previous_rollout: Option<Box<Rollout>>,
     pub flow: String,
     /// The explicitly provided arguments, without defaults.
     pub args: BTreeMap<String, Value>,
@@ -143,6 +146,9 @@ pub struct Instance {
     /// The options for rollouts that do not set their own.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rollout_defaults: RolloutDefaults,
+    /// The selector that a command has frozen until the next change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub change_freeze: Option<String>,
     /// The maintenance window in which tasks switch to a new specification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<Window>,
@@ -153,7 +159,7 @@ pub struct Instance {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) withdrawn_secrets: BTreeSet<u64>,
     /// For each worker whose task has ended during the unfinished rollout, the newer specification that it had started.
-    /// The next task there starts with it, because it may have migrated the data.
+    /// The next task there starts with it, because it may have migrated the data. So does that of a frozen worker.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) started_specs: BTreeMap<NodeId, u32>,
     /// A rollout plan that was made from a state before this revision is stale.

@@ -216,6 +216,10 @@ impl Flows {
             if self.level() < longshore_wire::level::ADOPTION {
                 reported.data_note = None;
             }
+            if self.level() < longshore_wire::level::CATCH_UP_WAVES {
+                reported.waiting = None;
+                reported.change.iter_mut().for_each(|change| change.has_missed_windows = false);
+            }
             let secrets = std::mem::take(&mut reported.secrets).into_iter();
             let valid = secrets.filter(|(declared, _)| declared.len() <= MAX_DECLARED_SECRET_BYTES);
             reported.secrets = valid.take(MAX_SECRETS_PER_FLOW).collect();

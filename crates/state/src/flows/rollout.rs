@@ -4,6 +4,7 @@
 //! one that is known to work.
 
 mod apply;
+mod catch_up;
 mod change;
 mod checks;
 mod moves;
@@ -11,6 +12,7 @@ mod new_tasks;
 mod steps;
 mod warnings;
 
+pub use catch_up::Freeze;
 pub use change::Update;
 pub(crate) use moves::TargetPlacement;
 pub use steps::RolloutPlan;

@@ -308,8 +308,9 @@ impl Flows {
             task.set_spec(instance, self.spec_for_new_task(instance, task.node));
             task.deployment = None;
         }
+        let is_frozen = self.nodes().node(task.node).is_some_and(|node| instance.freeze().matches(node));
         let revision = self.next_revision(ctx);
-        if task.phase() == Some(Phase::RolledBack) {
+        if task.phase() == Some(Phase::RolledBack) && !is_frozen {
             // The switch to the desired specification is the restart.
             let record = task.reissue(revision);
             record.attempt = revision;

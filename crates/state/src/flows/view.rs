@@ -118,7 +118,10 @@ impl Flows {
         }
         let secrets = self.resolver().secret_error(task).or_else(|| self.resolver().withheld_secret_reason(task));
         let secrets = task.lost_secret_reason().or(secrets);
-        let notes = [change_reason(task), secrets.or_else(|| secrets_change_reason(task))];
+        let held_back = self.held_back_reason(task);
+        let is_staged = matches!(task.phase(), Some(Phase::Staged | Phase::Due));
+        let change = change_reason(task).filter(|_| held_back.is_none() || !is_staged);
+        let notes = [held_back, change, secrets.or_else(|| secrets_change_reason(task))];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("; ");
         // The worker may have put the reason of a failed change into its message too.
         reason.take_if(|reason| notes.contains(reason.as_str()));

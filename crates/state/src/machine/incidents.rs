@@ -10,7 +10,7 @@ use crate::machine::State;
 use crate::nodes::diff_key;
 use crate::outcome::ApplyContext;
 use longshore_wire::NodeId;
-use longshore_wire::level::INCIDENTS;
+use longshore_wire::level::{CATCH_UP_WAVES, INCIDENTS};
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::topic::EVENTS;
 
@@ -75,8 +75,11 @@ impl State {
         }
         let tasks = self.flows.tasks.clone();
         for item in before.tasks.diff(&tasks) {
-            let Some(old) = before.tasks.get(diff_key(&item)) else { continue };
             let new = tasks.get(diff_key(&item)).map(|task| &**task);
+            let Some(old) = before.tasks.get(diff_key(&item)) else {
+                new.into_iter().for_each(|task| self.track_moved_task(ctx, before, task));
+                continue;
+            };
             if let Some(text) = self.describe_lost_run(old, new) {
                 self.record_task_loss(ctx, before, RUN_LOST, (&old.instance, old.node), text);
             }
@@ -91,6 +94,16 @@ impl State {
             if let Some(new) = new.filter(|new| new.reported_data_note() != old.reported_data_note()) {
                 self.track_data_note(ctx, before, new);
             }
+        }
+    }
+
+    /// Records that a new task does not get the files which its predecessor has on another worker.
+    fn track_moved_task(&mut self, ctx: ApplyContext, before: &Flows, task: &Task) {
+        if let Some(note) = &task.data_note
+            && self.level() >= CATCH_UP_WAVES
+            && self.flows.has_left_files_behind(task)
+        {
+            self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), note);
         }
     }
 

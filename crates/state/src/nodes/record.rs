@@ -42,6 +42,9 @@ pub struct Node {
     /// The name in the node's own configuration, if the cluster has not accepted it (workers).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ignored_name: Option<Arc<str>>,
+    /// Whether the cluster ignores that the node is configured as ephemeral (workers).
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub is_ephemeral_ignored: bool,
     /// The labels that operators have set. They override those from the configuration.
     pub set_labels: Arc<Labels>,
     /// The reported labels `arch` and `os` (workers). All other labels override them.
@@ -98,6 +101,7 @@ impl Node {
             reported_epoch: Epoch::default(),
             labels: Default::default(),
             ignored_labels: Default::default(),
+            is_ephemeral_ignored: false,
             ignored_name: None,
             set_labels: Default::default(),
             platform: Default::default(),
@@ -255,6 +259,7 @@ pub(crate) struct Identity {
     pub(crate) ignored_name: Option<Arc<str>>,
     pub(crate) ignored_labels: Labels,
     pub(crate) ephemeral: bool,
+    pub(crate) is_ephemeral_ignored: bool,
 }
 
 /// One secret of a credential, as the control nodes store it.

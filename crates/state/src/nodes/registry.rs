@@ -100,6 +100,7 @@ impl Nodes {
         node.labels = Arc::new(identity.labels);
         node.ignored_labels = Arc::new(identity.ignored_labels);
         node.ephemeral = identity.ephemeral;
+        node.is_ephemeral_ignored = identity.is_ephemeral_ignored;
         node.release.clone_from(&worker.release);
         node.runtimes = worker.runtimes.as_slice().into();
         node.credential = worker.credential.as_str().into();

@@ -8,7 +8,7 @@ use super::terms;
 use crate::flows::deployments::Terms;
 use crate::flows::options::{Distribution, UpgradeOptions};
 use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::rollout::{Purpose, Rollout, RolloutPlan, RolloutState, Step, TaskStep, Track};
+use crate::flows::rollout::{Purpose, Rollout, RolloutPlan, Step, TaskStep, Track};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::ApplyContext;
@@ -129,7 +129,7 @@ impl Draft {
         if !has_work(&self.state, &instance, track) {
             return Ok(());
         }
-        let rollout = active_rollout(&instance, track);
+        let rollout = instance.active_rollout(track);
         let must_wait = match rollout {
             Some(rollout) => self.state.flows.rollout_wait_reason(&instance, rollout).is_some(),
             None => instance.desired_state == DesiredInstanceState::Paused,
@@ -147,8 +147,8 @@ impl Draft {
         let survey = Survey::new(&state, &instance, track, rollout);
         let mut input = survey.input(timers);
         mark_other_wave(&state, &instance, track, &mut input, timers);
-        if rollout.is_none() {
-            return self.send_wave(&survey, track, &planner::next_wave(&input), timers);
+        if survey.waves.is_none() {
+            return self.send_wave(&survey, track, &planner::next_wave(&input, input.tally), timers);
         }
         let Decision { results, reason, next } = planner::plan(&input);
         self.push_tasks(
@@ -168,6 +168,7 @@ impl Draft {
                 let terms = Terms { wave_wait: WaveWait::Always, ..Terms::default() };
                 return self.push_tasks(vec![(worker, TaskStep::Deploy(survey.to, terms))]);
             }
+            (Next::Wave(wave), _) if rollout.is_none() => return self.send_wave(&survey, track, &wave, timers),
             (Next::Wave(wave), _) => return self.start_wave(&survey, track, &wave, timers),
             (Next::AwaitPromotion, _) => self.push(Step::AwaitPromotion)?,
             (Next::Fail, Track::Spec) => self.fail()?,
@@ -194,7 +195,7 @@ impl Draft {
     /// Gives the target's number to the tasks that stay and need no restart. Before the promotion, only to canaries.
     fn adopt_unchanged(&mut self, timers: &mut Timers) -> Result<(), Failure> {
         let (state, instance) = (self.state.clone(), self.instance());
-        let survey = Survey::new(&state, &instance, Track::Spec, active_rollout(&instance, Track::Spec));
+        let survey = Survey::new(&state, &instance, Track::Spec, instance.active_rollout(Track::Spec));
         let leaving = survey
             .moving_placement()
             .map(|placement| state.flows.moves().workers_to_remove(&instance, survey.to, placement));
@@ -233,7 +234,7 @@ impl Draft {
     /// Sends the target to the tasks that a wave stages or switches.
     fn send_wave(&mut self, survey: &Survey, track: Track, wave: &Wave, timers: &mut Timers) -> Result<(), Failure> {
         let (state, instance, to) = (&self.state, self.instance(), survey.to);
-        let (mut sent, mut restarted, mut evaluated) = (Vec::new(), Vec::new(), Vec::new());
+        let [mut sent, mut restarted, mut enrolled, mut watched] = [const { Vec::new() }; 4];
         let staged = wave.stage.iter().map(|worker| (*worker, true));
         for (worker, is_staged) in staged.chain(wave.switch.iter().map(|worker| (*worker, false))) {
             let Some((task, node)) = state.flows.task_at(&instance.name, worker).zip(state.nodes().node(worker)) else {
@@ -251,22 +252,26 @@ impl Draft {
             if need == Need::Restart {
                 restarted.push((worker, TaskStep::Restart));
             }
-            if active_rollout(&instance, track).is_some() {
-                evaluated.push((worker, TaskStep::Enroll(track, survey.baseline(task))));
-            } else if track == Track::Spec {
-                evaluated.push((worker, TaskStep::Watch));
+            if survey.waves.is_some() {
+                enrolled.push((worker, TaskStep::Enroll(track, survey.baseline(task))));
+            }
+            if track == Track::Spec && instance.active_rollout(track).is_none() {
+                watched.push((worker, TaskStep::Watch));
             }
         }
-        [sent, restarted, evaluated].into_iter().try_for_each(|steps| self.push_tasks(steps))
+        [sent, restarted, enrolled, watched].into_iter().try_for_each(|steps| self.push_tasks(steps))
     }
 
     fn fail(&mut self) -> Result<(), Failure> {
         let is_adopting = self.state.flows.adopts_in_rollout(&self.instance());
+        let is_stranded = is_stranded(&self.state, &self.instance());
         self.push(Step::Fail(Track::Spec))?;
         let instance = self.instance();
         let current = instance.spec();
         match &instance.rollout {
-            Some(failed) if failed.options.auto_rollback && failed.spec() != current && !is_adopting => {
+            Some(failed)
+                if (failed.options.auto_rollback || is_stranded) && failed.spec() != current && !is_adopting =>
+            {
                 self.choose(current)?;
                 self.push(Step::Begin(current, Purpose::AutoRollback, None))?;
                 self.push(Step::SetOptions(UpgradeOptions { auto_rollback: false, ..failed.options }, false))
@@ -290,24 +295,43 @@ impl Draft {
     }
 }
 
+/// Whether a move has stopped every task that worked, for replacements that could not start. Undoing it has the result
+/// that a failed preparation has on one worker: the old version runs.
+fn is_stranded(state: &State, instance: &Instance) -> bool {
+    let has_never_run = |task: &Task| {
+        task.leased
+            && task.deployment.is_none()
+            && task.status.as_ref().is_none_or(|status| {
+                status.exit_code.is_none()
+                    && matches!(status.state, TaskState::Pending | TaskState::Fetching | TaskState::Failed)
+            })
+    };
+    instance.moving_rollout().is_some_and(|rollout| rollout.wave > 0 && !rollout.is_rollback)
+        && state.flows.assigned_tasks(instance).all(has_never_run)
+}
+
 /// The context for steps that are only tried. No step depends on the time.
 pub(super) fn draft_context(state: &State) -> ApplyContext {
     ApplyContext { index: state.applied() + 1, now_ms: 0, reply_budget: 0 }
 }
 
-/// The rollout that has waves. While it awaits promotion or has failed, other tasks catch up as if there were none.
-fn active_rollout(instance: &Instance, track: Track) -> Option<&Rollout> {
-    instance.rollout_of(track).filter(|rollout| rollout.state == RolloutState::Running && !rollout.awaits_promotion())
-}
-
 /// A quick test that spares an idle instance the survey, which the leader would repeat several times a second.
 fn has_work(state: &State, instance: &Instance, track: Track) -> bool {
     let is_connected = |task: &Task| state.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
+    let freeze = instance.freeze();
+    let is_frozen = |task: &Task| state.nodes().node(task.node).is_some_and(|node| freeze.matches(node));
+    let missed = state.flows.missed_rollout(instance, track).map(|rollout| rollout.revision);
+    let has_open_turn = |task: &Task| {
+        task.should_run()
+            && task.turn_since(track, 0).is_some_and(|turn| Some(turn.rollout) == missed && turn.result.is_none())
+    };
     let is_behind = |task: &Task| match track {
-        Track::Spec => terms::is_pending(task) || (task.spec() != instance.spec() && is_connected(task)),
+        _ if has_open_turn(task) && is_connected(task) => true,
+        Track::Spec if terms::is_pending(task) => true,
+        Track::Spec => task.spec() != instance.spec() && is_connected(task) && !is_frozen(task),
         Track::Secrets => !task.previous_secrets.is_empty() && is_connected(task),
     };
-    active_rollout(instance, track).is_some() || state.flows.tasks_of_instance(&instance.name).any(is_behind)
+    instance.active_rollout(track).is_some() || state.flows.tasks_of_instance(&instance.name).any(is_behind)
 }
 
 /// Marks the members that the instance's other rollout is restarting, so that both together leave each site a task.
@@ -316,7 +340,7 @@ fn mark_other_wave(state: &State, instance: &Instance, track: Track, input: &mut
     if !has_work(state, instance, other) {
         return;
     }
-    let others = Survey::new(state, instance, other, active_rollout(instance, other)).input(timers).members;
+    let others = Survey::new(state, instance, other, instance.active_rollout(other)).input(timers).members;
     let mut changing = BTreeSet::new();
     for member in others.iter().filter(|member| member.availability == Availability::Changing) {
         let Some(task) = state.flows.task_at(&instance.name, member.worker) else { continue };

@@ -69,8 +69,10 @@ pub(super) fn resolve_canary(
     let is_testable = tasks().next().is_some() && flows.process_differs(instance, instance.spec(), to);
     let is_canary = canary.matcher();
     let placement = TargetPlacement::for_spec(flows, instance, to);
+    let freeze = instance.freeze();
     let stays = |node| placement.as_ref().is_none_or(|placement| placement.matches(node));
-    let mut workers = tasks().map(|(_, node)| node).filter(|node| is_canary(node) && stays(node)).peekable();
+    let matching = || tasks().map(|(_, node)| node).filter(|node| is_canary(node) && stays(node));
+    let mut workers = matching().filter(|node| !freeze.matches(node)).peekable();
     let is_promoted = inherited.is_none()
         && instance.running_rollout().is_some_and(|running| !flows.process_differs(instance, running.spec(), to));
     let refusal = if given.is_none() && (!is_testable || is_promoted) {
@@ -79,6 +81,8 @@ pub(super) fn resolve_canary(
         "`--canary` cannot apply to a change of placement alone; omit it, and limit the waves with `--batch`".to_owned()
     } else if !is_testable && tasks().any(|(task, _)| flows.would_restart(instance, task, to)) {
         format!("`--canary` cannot apply: the tasks of '{name}' restart only with what the others already run; omit it")
+    } else if workers.peek().is_none() && matching().next().is_some() {
+        format!("the canary `{canary}` matches only frozen tasks of '{name}'; choose another `--canary`")
     } else if workers.peek().is_none() {
         format!("the canary `{canary}` matches no task of '{name}'; see `longshore flow show {name}`")
     } else if is_testable && workers.all(|node| node.is_disconnected()) {

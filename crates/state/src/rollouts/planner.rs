@@ -9,8 +9,11 @@
 //! 4. While there are canaries, only they change, and none may fail. The rollout then awaits promotion.
 //! 5. If a task must exit before its replacement is placed, its worker stages the target before the first wave.
 //! 6. When no task on a connected worker is left, the rollout is complete, unless tasks have failed and none has passed.
+//! 7. The other tasks catch up by the same rules. They return one by one, so each starts as soon as there is room.
 //!
-//! A lost worker is ignored once another task has passed. Until then, the change may be what took it down.
+//! The change may be what took a lost worker down. Until a task has passed, such a worker is awaited, and then fails.
+//! Later it only takes up room, so the change is never unproven or failed on more tasks than one wave and the
+//! tolerated failures.
 
 use super::stage::{Skip, Stage};
 use crate::flows::rollout::TurnResult;
@@ -46,6 +49,8 @@ pub(super) struct Policy {
     pub(super) needs_proof: bool,
     /// Until the canaries have passed: how many of the members that can be canaries become one.
     pub(super) canaries: Option<usize>,
+    /// Whether the rollout has ended, so that there are only further waves.
+    pub(super) is_catch_up: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -69,14 +74,15 @@ pub(super) struct Member<'a> {
 /// Where a task is relative to the waves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
-    /// It is new. Its worker would start with a change that it was sent now, whatever the window.
-    Unreported,
+    /// No wave can take it yet. It is new, and would start with the change whatever the window, or its new secret values
+    /// come first.
+    Deferred,
     /// No wave can take it until its worker reports the window as open.
     BeforeWindow,
     /// The next wave can take it.
     Eligible,
-    /// It only gives up a change that has not taken effect. Nothing restarts, so no limit applies.
-    Unstaging,
+    /// No limit applies: it only gives up a change that has not taken effect, or an erased secret value.
+    Exempt,
     InWave,
     /// Its result is in the tally.
     Counted,
@@ -117,6 +123,12 @@ pub(super) struct Wave {
     pub(super) switch: Vec<NodeId>,
     pub(super) add: Vec<NodeId>,
     pub(super) remove: Vec<NodeId>,
+}
+
+impl Policy {
+    const fn is_exceeded_by(self, tally: Tally) -> bool {
+        self.stops_early && tally.failed > if self.canaries.is_some() { 0 } else { self.max_failures }
+    }
 }
 
 impl Member<'_> {
@@ -161,8 +173,9 @@ pub(super) fn plan(input: &Input) -> Decision {
         decision.reason = Some((None, reason.clone()));
     }
 
-    let max_failures = if policy.canaries.is_some() { 0 } else { policy.max_failures };
-    if tally.failed > max_failures && policy.stops_early {
+    if policy.is_catch_up {
+        decision.next = Next::Wave(next_wave(input, tally));
+    } else if policy.is_exceeded_by(tally) {
         decision.next = Next::Fail;
     } else if is_wave_active {
         return decision;
@@ -175,7 +188,7 @@ pub(super) fn plan(input: &Input) -> Decision {
 
 fn after_wave(input: &Input, tally: Tally) -> Next {
     let policy = input.policy;
-    let wave = next_wave(input);
+    let wave = next_wave(input, tally);
     let has_failures = tally.failed > 0 || (policy.needs_proof && tally.already_failing > 0);
     if let Some(worker) = input.preflight {
         Next::Preflight(worker)
@@ -199,14 +212,38 @@ fn expects_canary(input: &Input) -> bool {
     input.members.iter().any(|member| member.can_be_canary) || (input.members.is_empty() && input.joining.is_empty())
 }
 
-/// Chooses the next wave. A catch-up consists of this alone: it has no batch size, and nothing stops it.
-pub(super) fn next_wave(input: &Input) -> Wave {
+/// How many more tasks may change now. Lost ones use up the tolerated failures first.
+fn room(input: &Input, tally: Tally) -> usize {
+    let policy = input.policy;
+    if policy.is_exceeded_by(tally) {
+        return 0;
+    }
+    let active = input.members.iter().filter(|it| it.position == Position::InWave && it.stage.is_active()).count();
+    let tolerated = policy.max_failures.saturating_sub(tally.failed);
+    policy.batch.saturating_sub(active + lost_workers(input).count().saturating_sub(tolerated))
+}
+
+/// The workers that have disconnected between their switch and their verdict, if the change can be to blame.
+pub(super) fn lost_workers<'a>(input: &'a Input) -> impl Iterator<Item = NodeId> + 'a {
+    let lost = input.members.iter().filter(|member| matches!(member.stage, Stage::Skipped(Skip::Lost { .. })));
+    lost.filter(|_| input.policy.needs_proof).map(|member| member.worker)
+}
+
+/// Whether tasks wait for a wave that has no room until a lost worker returns.
+pub(super) fn waits_for_lost_workers(input: &Input) -> bool {
+    room(input, input.tally) == 0
+        && input.members.iter().all(|member| !member.stage.is_active())
+        && (candidates(input).next().is_some() || !input.leaving.is_empty())
+}
+
+pub(super) fn next_wave(input: &Input, tally: Tally) -> Wave {
+    let may_stage = !input.policy.is_exceeded_by(tally);
     let mut wave = Wave::default();
     let mut eligible = Vec::new();
     for member in candidates(input) {
         match member.position {
-            Position::BeforeWindow if member.stage == Stage::Waiting => wave.stage.push(member.worker),
-            Position::Unstaging => wave.switch.push(member.worker),
+            Position::BeforeWindow if may_stage && member.stage == Stage::Waiting => wave.stage.push(member.worker),
+            Position::Exempt => wave.switch.push(member.worker),
             Position::Eligible => eligible.push(member),
             _ => (),
         }
@@ -220,7 +257,7 @@ pub(super) fn next_wave(input: &Input) -> Wave {
     });
 
     let mut sites = Sites::new(input);
-    let mut room = missing_canaries(input).unwrap_or(input.policy.batch);
+    let mut room = room(input, tally).min(missing_canaries(input).unwrap_or(usize::MAX));
     let replaced = sites.take(eligible, room);
     room -= replaced.len();
     wave.switch.extend(replaced);

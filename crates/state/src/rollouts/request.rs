@@ -12,6 +12,7 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::{Baseline, Purpose, Rollout, RolloutPlan, Step, TaskStep, Track, TurnResult, Update};
 use crate::flows::tasks::Task;
 use crate::machine::State;
+use crate::nodes::selector::Selector;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::{Lifetime, Verdict};
@@ -36,6 +37,7 @@ pub(super) fn upgrade(
     gates: &RolloutGates,
 ) -> Result<(), Failure> {
     if target == UpgradeTarget::Previous {
+        set_freeze(draft, gates, false)?;
         return roll_back(draft, UpgradeOptions { auto_rollback: false, ..options });
     }
     let instance = draft.instance();
@@ -63,16 +65,19 @@ pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> 
     // A canary that the command stores is no reason to refuse its change of placement.
     let only_stores_canary = update.rollout_defaults.as_ref().is_some_and(|stored| stored.canary == gates.canary)
         && !draft.state.flows.work_differs(&instance, &instance.specification(instance.spec()), &desired);
-    let gates = &RolloutGates { canary: gates.canary.clone().filter(|_| !only_stores_canary), now: gates.now };
+    let gates = &RolloutGates {
+        canary: gates.canary.clone().filter(|_| !only_stores_canary),
+        // A selector that the command stores must end when it is no longer stored.
+        freeze: gates.freeze.clone().filter(|given| Some(given) != defaults.freeze.as_ref()),
+        now: gates.now,
+    };
     // The options of a command that only stores them, or only sets the window, start no rollout.
     let continues_rollout = update.rollout_defaults.is_none() && instance.running_rollout().is_some();
     if update.changes_settings() && !update.changes_spec() && !gates.now && !continues_rollout {
-        return Ok(());
+        return set_freeze(draft, gates, false);
     }
-    change(
-        draft,
-        &Change { desired, options: *options, gates, names_version: update.version.is_some(), is_upgrade: false },
-    )
+    let names_version = update.version.is_some();
+    change(draft, &Change { desired, options: *options, gates, names_version, is_upgrade: false })
 }
 
 /// Promotes a rollout. Unless `force` is set, its canaries must still show that the target works.
@@ -149,8 +154,14 @@ fn roll_back(draft: &mut Draft, options: UpgradeOptions) -> Result<(), Failure> 
         return draft.push(Step::BeginSecretRollback(options));
     }
     let name = &instance.name;
+    let advice = format!("choose one with `longshore flow upgrade {name} --to VERSION`");
+    if instance.is_rolled_back() {
+        return Err(conflict(format!(
+            "nothing to undo: the last change of '{name}' was rolled back automatically, to version {}; for an earlier version, {advice}",
+            instance.version
+        )));
+    }
     let Some(to) = instance.rollback_spec() else {
-        let advice = format!("choose one with `longshore flow upgrade {name} --to VERSION`");
         return Err(conflict(format!("the instance '{name}' has no previous version; {advice}")));
     };
     draft.choose(to)?;
@@ -167,6 +178,9 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
     let Change { options, gates, .. } = *change;
     let mut instance = Instance::clone(&draft.instance());
     let to = instance.find_or_add_spec(BTreeMap::new(), change.desired.clone());
+    let is_new_target = to != instance.spec() && instance.unfinished_rollout().is_none_or(|last| last.spec() != to);
+    set_freeze(draft, gates, is_new_target)?;
+    instance.change_freeze.clone_from(&draft.instance().change_freeze);
     let running = instance.running_rollout().filter(|running| running.spec() == to);
     let now = gates.now || running.is_some_and(|running| running.now);
     if !running.is_some_and(Rollout::is_rollback) {
@@ -192,22 +206,41 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
     }
 
     let flows: &Flows = &draft.state.flows;
-    let is_behind = |task: &Task| {
-        task.has_newer_data() || task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged))
-    };
-    let retries_tasks = (change.is_upgrade || now) && flows.placed_tasks(&instance).any(|(task, _)| is_behind(task));
-    let purpose = match instance.unfinished_rollout() {
-        _ if to != instance.spec() => Purpose::Change,
-        Some(last) if !last.is_retry => Purpose::Change,
-        // Every task has what the command asks for.
-        None if !retries_tasks => return Ok(()),
-        _ => Purpose::Retry,
-    };
+    let Some(purpose) = purpose(flows, &instance, to, change) else { return Ok(()) };
     flows.check_target(&instance, to)?;
     flows.check_room(&instance, to)?;
     let canary = resolve_canary(flows, &instance, to, gates.canary.as_ref())?;
     draft.push(Step::Begin(to, purpose, canary))?;
     draft.push(Step::SetOptions(options, now))
+}
+
+/// The purpose of the rollout that a command starts; `None` if every connected task has what it asks for.
+fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Option<Purpose> {
+    let now = change.gates.now;
+    let freeze = instance.freeze();
+    let is_behind = |task: &Task| {
+        task.has_newer_data() || task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged))
+    };
+    let retries_tasks = (change.is_upgrade || now)
+        && flows.placed_tasks(instance).any(|(task, node)| is_behind(task) && !freeze.matches(node));
+    let mut stragglers = flows.stragglers(instance).peekable();
+    let is_halted = flows.halted_rollout(instance, Track::Spec).is_some() && stragglers.peek().is_some();
+    match instance.unfinished_rollout() {
+        _ if to != instance.spec() => Some(Purpose::Change),
+        Some(last) if !last.is_retry => Some(Purpose::Change),
+        Some(_) => Some(Purpose::Retry),
+        None if is_halted => Some(Purpose::Resume),
+        None => (retries_tasks || stragglers.any(|(_, node)| !node.is_disconnected())).then_some(Purpose::Retry),
+    }
+}
+
+/// Applies a command's own freeze. That of an earlier command ends with the next change.
+fn set_freeze(draft: &mut Draft, gates: &RolloutGates, is_new_target: bool) -> Result<(), Failure> {
+    let current = draft.instance().change_freeze.clone();
+    let kept = current.clone().filter(|_| !is_new_target);
+    let selector = gates.freeze.clone().or(kept).filter(|text| !text.is_empty());
+    selector.as_deref().map(Selector::parse_for_flow).transpose()?;
+    if selector == current { Ok(()) } else { draft.push(Step::SetFreeze(selector)) }
 }
 
 /// Whether a running rollout already does what the given canary asks for. Another one starts the rollout again.

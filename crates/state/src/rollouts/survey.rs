@@ -1,7 +1,7 @@
 //! Builds the planner's input: what each task needs, and its stage.
 //!
 //! Without a running rollout, the target is the instance's current specification or its newest secret values, and the
-//! tasks that have missed them *catch up*.
+//! tasks that have missed them *catch up*, in further waves of the rollout that has brought them.
 //!
 //! Rollouts that follow each other without one completing form a *series*. A task that an earlier one of the series has
 //! changed must prove itself again, and is not skipped for a failure that the series has caused.
@@ -14,7 +14,7 @@ use super::terms;
 use crate::flows::deployments::ready_deadline_ms;
 use crate::flows::options::{Batch, Canary, UpgradeOptions};
 use crate::flows::record::Instance;
-use crate::flows::rollout::{Baseline, CanaryPhase, Rollout, TargetPlacement, Track, Turn, TurnResult};
+use crate::flows::rollout::{Baseline, CanaryPhase, Freeze, Rollout, TargetPlacement, Track, Turn, TurnResult};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
@@ -37,6 +37,11 @@ pub(super) struct Survey<'a> {
     track: Track,
     /// `None` for a catch-up.
     rollout: Option<&'a Rollout>,
+    /// The rollout in which tasks take their turns: `rollout`, or else the one with which they catch up.
+    pub(super) waves: Option<&'a Rollout>,
+    freeze: Freeze,
+    /// Whether a connected task has yet to catch up.
+    has_stragglers: OnceCell<bool>,
     /// The target specification.
     pub(super) to: u32,
     placement: OnceCell<Option<TargetPlacement<'a>>>,
@@ -65,7 +70,17 @@ impl<'a> Survey<'a> {
             (Track::Spec, Some(rollout)) => rollout.spec(),
             _ => instance.spec(),
         };
-        Self { state, instance, track, rollout, to, placement: OnceCell::new() }
+        Self {
+            state,
+            instance,
+            track,
+            rollout,
+            waves: rollout.or_else(|| state.flows.missed_rollout(instance, track)),
+            freeze: instance.freeze(),
+            has_stragglers: OnceCell::new(),
+            to,
+            placement: OnceCell::new(),
+        }
     }
 
     pub(super) fn input(&self, timers: &mut Timers) -> Input<'a> {
@@ -91,7 +106,7 @@ impl<'a> Survey<'a> {
         let can_be_canary = self.canary_matcher();
         let mut member = |(task, node): (&'a Task, &'a Node)| {
             let stage = self.stage(task, node, downloaded_bytes, timers);
-            let position = self.position(task, self.need(task, node, timers), &stage);
+            let position = self.position(task, node, self.need(task, node, timers), &stage);
             let availability = self.availability(task, node, position == Position::InWave && stage.is_active());
             Member {
                 worker: node.id,
@@ -106,7 +121,7 @@ impl<'a> Survey<'a> {
         let leaving =
             removed.iter().filter_map(|id| state.flows.task_at(&instance.name, *id).zip(state.nodes().node(*id)));
         let leaving = leaving.map(member).collect();
-        let tally = self.rollout.map(|it| Tally {
+        let tally = self.waves.map(|it| Tally {
             passed: it.succeeded.saturating_sub(relapsed),
             failed: it.failures,
             already_failing: it.already_failing,
@@ -116,21 +131,30 @@ impl<'a> Survey<'a> {
     }
 
     pub(super) fn need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
-        match (self.track, self.rollout) {
+        let turn = self.turn(task);
+        let need = match (self.track, self.rollout) {
             (Track::Secrets, Some(_)) if self.state.flows.resolver().awaits_secrets(task) => Need::Change,
-            (_, Some(_)) if self.turn(task).is_some() => Need::Sent,
-            (Track::Secrets, Some(_)) => Need::Nothing,
             (Track::Secrets, None) if self.state.flows.must_catch_up_secrets(self.instance, task, node) => Need::Change,
-            (Track::Secrets, None) => secrets_revision(task).map_or(Need::Nothing, |_| Need::Sent),
+            _ if turn.is_some() => Need::Sent,
+            (Track::Secrets, _) if self.waves.is_none() && secrets_revision(task).is_some() => Need::Sent,
+            (Track::Secrets, _) => Need::Nothing,
             (Track::Spec, Some(rollout)) => self.rollout_need(rollout, task),
             (Track::Spec, None) => self.catch_up_need(task, node, timers),
-        }
+        };
+        let would_switch = match need {
+            Need::Change | Need::Restart => true,
+            Need::Sent => terms::is_pending(task) && turn.is_none_or(|turn| turn.result.is_none()),
+            Need::Nothing | Need::Renumber | Need::Verify | Need::Unstage => false,
+        };
+        if would_switch && self.track == Track::Spec && self.freeze.matches(node) { Need::Nothing } else { need }
     }
 
     /// The need of a task that has had no turn in this rollout. A *series* is the rollout and the unfinished ones that
     /// it has replaced: what they started has yet to be judged.
     fn rollout_need(&self, rollout: &Rollout, task: &Task) -> Need {
-        let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
+        let is_of_series = task
+            .turn_since(Track::Spec, rollout.first_revision)
+            .is_some_and(|turn| !rollout.is_retry || turn.result != Some(TurnResult::Passed));
         let is_target_new = !self.has_target_work(self.instance.spec());
         let is_unproven = || {
             let has_failed = self.state.flows.verdict(task).fault().is_some();
@@ -143,10 +167,7 @@ impl<'a> Survey<'a> {
         if (is_refused || (is_of_series && is_unproven())) && keeps_process() {
             Need::Restart
         } else if !self.has_target_work(task.spec()) {
-            let runs_target = task.is_before_switch()
-                && task.running_version() == rollout.to
-                && self.has_target_work(task.running_spec());
-            if runs_target { Need::Unstage } else { Need::Change }
+            self.change_need(task)
         } else if is_of_series || is_target_new {
             if task.runs_desired_spec() { Need::Verify } else { Need::Change }
         } else if rollout.is_retry && task.change().is_some() {
@@ -158,10 +179,22 @@ impl<'a> Survey<'a> {
         }
     }
 
+    /// The need of a task that was last sent other work than the target's.
+    fn change_need(&self, task: &Task) -> Need {
+        let runs_target = task.is_before_switch()
+            && task.running_version() == self.instance.specification(self.to).version
+            && self.has_target_work(task.running_spec());
+        if runs_target { Need::Unstage } else { Need::Change }
+    }
+
     fn catch_up_need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
         if task.spec() == self.to {
             let is_watched = task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some());
-            return if is_watched || task.is_staged() { Need::Sent } else { Need::Nothing };
+            return match self.waves {
+                Some(_) if task.is_staged() && task.phase() != Some(Phase::RolledBack) => Need::Change,
+                None if task.is_staged() || is_watched => Need::Sent,
+                _ => Need::Nothing,
+            };
         }
         if node.is_disconnected() || !self.placement().is_some_and(|it| it.keeps(&self.state.flows, task, node)) {
             return Need::Nothing;
@@ -178,7 +211,7 @@ impl<'a> Survey<'a> {
                 return Need::Nothing;
             }
         }
-        if self.has_target_work(task.spec()) { Need::Renumber } else { Need::Change }
+        if self.has_target_work(task.spec()) { Need::Renumber } else { self.change_need(task) }
     }
 
     /// `downloaded_bytes` is that of [`Attempt`].
@@ -210,7 +243,7 @@ impl<'a> Survey<'a> {
             task,
             node,
             baseline,
-            since: task.attempt().max(self.rollout.map_or(0, |rollout| rollout.first_revision)),
+            since: task.attempt().max(self.waves.map_or(0, |rollout| rollout.first_revision)),
             stall_deadline_ms: self.options().deadline_ms,
             ready_deadline_ms: self.ready_deadline_ms(task.version),
             // The longer a version is watched, the likelier is an outage that it has not caused.
@@ -221,7 +254,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn position(&self, task: &Task, need: Need, stage: &Stage) -> Position {
+    fn position(&self, task: &Task, node: &Node, need: Need, stage: &Stage) -> Position {
         let is_of_spec = self.track == Track::Spec;
         let is_due = task.phase() == Some(Phase::Due) && has_current_terms(task);
         match need {
@@ -235,11 +268,24 @@ impl<'a> Survey<'a> {
                 let is_on_its_way = task.status.is_none()
                     && task.start_error.is_none()
                     && self.state.flows.resolver().secret_error(task).is_none();
-                if is_on_its_way { Position::Unreported } else { Position::BeforeWindow }
+                if is_on_its_way { Position::Deferred } else { Position::BeforeWindow }
             }
-            Need::Unstage => Position::Unstaging,
+            // The new version may need the new values.
+            Need::Change if is_of_spec && self.rollout.is_none() && self.is_catching_up_secrets(task, node) => {
+                Position::Deferred
+            }
+            Need::Change if !is_of_spec && self.rollout.is_none() && self.state.flows.has_erased_secret(task) => {
+                Position::Exempt
+            }
+            Need::Unstage => Position::Exempt,
             _ => Position::Eligible,
         }
+    }
+
+    fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
+        let flows = &self.state.flows;
+        flows.must_catch_up_secrets(self.instance, task, node)
+            && flows.halted_rollout(self.instance, Track::Secrets).is_none()
     }
 
     fn availability(&self, task: &Task, node: &Node, is_in_active_wave: bool) -> Availability {
@@ -271,11 +317,12 @@ impl<'a> Survey<'a> {
         self.rollout.filter(|rollout| rollout.canary_phase == Some(CanaryPhase::Testing))?.canary.as_ref()
     }
 
-    /// A worker can have a canary if the canary's selector and the target's both match it.
+    /// A worker can have a canary if the canary's selector and the target's both match it, and it is not frozen.
     pub(super) fn canary_matcher(&self) -> impl Fn(&Node) -> bool {
         let selector = self.canary().map(Canary::matcher);
         move |node| {
             selector.as_ref().is_some_and(|matches| matches(node))
+                && !self.freeze.matches(node)
                 && self.moving_placement().is_none_or(|placement| placement.matches(node))
         }
     }
@@ -295,18 +342,21 @@ impl<'a> Survey<'a> {
         let is_of_spec = self.track == Track::Spec;
         let erases = !is_of_spec && self.instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
         Policy {
-            batch: if self.rollout.is_some() { options.batch.size_for(task_count) } else { usize::MAX },
+            batch: if self.waves.is_some() { options.batch.size_for(task_count) } else { usize::MAX },
             spares_sites: options.batch != Batch::Percent(100) || matches!(self.canary(), Some(Canary::Count(_))),
             max_failures: options.max_failures,
             stops_early: !erases,
-            needs_proof: is_of_spec && self.rollout.is_some_and(|rollout| !rollout.is_rollback),
+            needs_proof: is_of_spec && self.waves.is_some_and(|rollout| !rollout.is_rollback),
             canaries: self.canary().map(|canary| if let Canary::Count(count) = canary { *count } else { usize::MAX }),
+            is_catch_up: self.rollout.is_none(),
         }
     }
 
     /// A catch-up has the options of the rollout that it has missed.
     fn options(&self) -> UpgradeOptions {
-        self.instance.rollout_of(self.track).map_or_else(UpgradeOptions::default, |rollout| rollout.options)
+        self.waves
+            .or(self.instance.rollout_of(self.track))
+            .map_or_else(UpgradeOptions::default, |rollout| rollout.options)
     }
 
     fn ready_deadline_ms(&self, version: u32) -> u64 {
@@ -316,15 +366,22 @@ impl<'a> Survey<'a> {
     }
 
     fn turn(&self, task: &Task) -> Option<Turn> {
-        let turn = task.turn_since(self.track, self.rollout?.revision)?;
+        let revision = self.waves?.revision;
+        let turn = task.turn_since(self.track, revision).filter(|turn| turn.rollout == revision)?;
+        // A task that can start a change on which it has failed, for example with a new label, catches up anew.
+        let is_prepared = task.is_staged()
+            && (matches!(task.phase(), Some(Phase::Staged | Phase::Due)) || !self.state.flows.can_stage(task.node));
+        if self.track == Track::Spec && self.rollout.is_none() && turn.result.is_some() && is_prepared {
+            return None;
+        }
         let turn = if self.has_relapsed(task) { Turn { result: None, ..turn } } else { turn };
         (self.track == Track::Secrets || task.spec() == self.to).then_some(turn)
     }
 
     /// Whether a task that has passed is failing now, which cancels its pass. A rollout with a window runs for days,
-    /// so a single crash does not count there.
+    /// so a single crash does not count there. After the rollout, a failure counts only while it can stop another task.
     fn has_relapsed(&self, task: &Task) -> bool {
-        let Some(rollout) = self.rollout.filter(|rollout| self.track == Track::Spec && !rollout.is_rollback) else {
+        let Some(rollout) = self.waves.filter(|rollout| self.track == Track::Spec && !rollout.is_rollback) else {
             return false;
         };
         let has_passed =
@@ -333,7 +390,11 @@ impl<'a> Survey<'a> {
             && task.runs_desired_spec()
             && !is_kept_since(task, task.attempt().max(rollout.first_revision))
             && secrets_revision(task).is_none_or(|revision| revision <= task.attempt());
-        if !has_passed || !is_own_process {
+        let has_stragglers = || self.state.flows.stragglers(self.instance).any(|(_, node)| !node.is_disconnected());
+        if !has_passed
+            || !is_own_process
+            || (self.rollout.is_none() && !self.has_stragglers.get_or_init(has_stragglers))
+        {
             return false;
         }
         let verdict = self.state.flows.verdict(task);

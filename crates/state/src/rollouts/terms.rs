@@ -3,7 +3,8 @@
 //! - It switches only while its task is in a wave. A task leaves its wave if its worker disconnects or its window
 //!   closes, and a later wave or the catch-up takes it again.
 //! - Offline, it may switch in the window if it can roll back by itself.
-//! - It never switches to the target of a rollout that has failed, awaits promotion, or was replaced.
+//! - It never switches to the target of a rollout that has failed, awaits promotion or was replaced, or of a halted
+//!   catch-up, or while it is frozen.
 //!
 //! The terms are derived anew in every plan, so a changed option reaches the tasks that are already staged.
 
@@ -53,10 +54,14 @@ pub(super) fn staged(flows: &Flows, instance: &Instance, task: &Task, to: u32) -
 /// The terms that a task with a pending change must have now.
 pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &Node) -> Terms {
     let (to, last) = (task.spec(), task.terms());
-    let is_target = rollout_to(instance, to).is_some_and(|it| task.turn_since(Track::Spec, it.revision).is_some())
-        || !flows.work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()));
     let has_window_closed = last.uses_window && task.phase() == Some(Phase::Staged) && has_current_terms(task);
     let is_in_wave = last.wave_wait == WaveWait::Never && !node.is_disconnected() && !has_window_closed;
+    let has_turn = rollout_to(instance, to).is_some_and(|it| task.turn_since(Track::Spec, it.revision).is_some());
+    let catches_up = || {
+        !flows.work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()))
+            && (is_in_wave || flows.halted_rollout(instance, Track::Spec).is_none())
+    };
+    let is_target = (has_turn || catches_up()) && !instance.freeze().matches(node);
     if !is_target && (flows.can_stage(node.id) || !is_in_wave) {
         Terms { wave_wait: WaveWait::Always, ..last }
     } else if is_in_wave {

@@ -47,6 +47,7 @@ fn gates(line: &Line) -> RolloutGates {
     RolloutGates {
         canary: line.options.get("canary").map(|text| text.parse().unwrap()),
         now: line.option("now") == "yes",
+        freeze: line.options.get("freeze").cloned(),
     }
 }
 

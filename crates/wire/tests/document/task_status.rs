@@ -11,6 +11,7 @@ fn deployment_status_fields_are_documented() {
         download: Some(Download::default()),
         pull_progress: 1,
         opens_ms: Some(1),
+        has_missed_windows: true,
         reason,
         exit_code: Some(1),
     };
@@ -24,6 +25,7 @@ fn deployment_status_fields_are_documented() {
         verdict: Some(longshore_wire::verdict::Verdict::Healthy),
         impairment: Some(String::new().into()),
         lacks_time_zone: true,
+        waiting: Some(longshore_wire::deployment::Waiting::Lease),
         data: Some(Default::default()),
         data_note: Some(longshore_wire::data::DataNote { text: String::new().into(), is_loss: true }),
         is_failing: true,

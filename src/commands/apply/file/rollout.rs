@@ -1,6 +1,6 @@
 //! Parses the `rollout` and `window` tables of a flow in an apply file.
 
-use super::{ApplyFile, text_or_number};
+use super::{ApplyFile, parse_selector, text_or_number};
 use crate::args::parse_duration;
 use crate::args::rollout::{StorableOptions, parse_canary, parse_min_ready};
 use crate::commands::flow::options::{build_window, to_stored, warn_about_cron};
@@ -27,6 +27,8 @@ pub(super) struct RawRollout {
     auto_rollback: Option<bool>,
     /// The canary, which gets a change before all other tasks: a number of tasks, or a worker selector.
     canary: Option<Spanned<Value>>,
+    /// The selector of the workers whose tasks keep their version and arguments.
+    freeze: Option<Spanned<String>>,
 }
 
 /// A `window` table as deserialized, before validation. It sets the maintenance window in which tasks may switch
@@ -58,6 +60,7 @@ impl ApplyFile {
             min_ready: self.parse_optional(raw.min_ready, |text| parse_min_ready(&text))?,
             auto_rollback: raw.auto_rollback.unwrap_or_default(),
             canary: self.parse_optional(raw.canary, |value| parse_canary(&text_or_number(value)?))?,
+            freeze: self.parse_optional(raw.freeze, |text| parse_selector(&text, "freeze no worker"))?,
         }))
     }
 

@@ -32,6 +32,9 @@ pub(super) struct DeploymentState {
     pub(super) wave_wait: WaveWait,
     /// The recurring maintenance window to which a working task's change of specification is restricted, if any.
     pub(super) window: Option<Window>,
+    /// When the worker will have missed two windows in a row with a staged specification, in Unix milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) windows_missed_ms: Option<u64>,
     /// The test of becoming and staying ready that the active specification must pass, unless it is the last good one.
     pub(super) trial: Option<Trial>,
     /// How long a run must stay ready to count as working; `None` for the default.
@@ -232,6 +235,7 @@ impl TaskMachine {
         let is_retry = attempt > state.attempt;
         state.attempt = attempt;
         state.wave_wait = wave_wait;
+        state.windows_missed_ms.take_if(|_| state.window != window);
         state.window = window;
         state.next_min_ready_ms = min_ready_ms;
         if is_retry {

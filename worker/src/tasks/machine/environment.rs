@@ -119,6 +119,21 @@ impl TaskMachine {
             awaited_archive,
             ..previous
         };
+        self.deployment.windows_missed_ms = self.windows_missed_ms();
+    }
+
+    /// A window is missed unless the worker is connected at some time while it is open, so that a wave could take it.
+    fn windows_missed_ms(&self) -> Option<u64> {
+        let Observations { offline_since, time_zone, window_time_ms, .. } = &self.observed;
+        let window = self.window()?;
+        if offline_since.is_none() && self.observed.window_state()?.is_open {
+            return None;
+        }
+        self.deployment.windows_missed_ms.or_else(|| window::second_close_ms(window, *window_time_ms, time_zone))
+    }
+
+    pub(super) fn has_missed_windows(&self) -> bool {
+        self.deployment.windows_missed_ms.is_some_and(|time_ms| time_ms <= self.observed.window_time_ms)
     }
 
     /// Returns the archive of the desired specification while it is missing. The owner has the worker download it.

@@ -51,7 +51,6 @@ impl TaskMachine {
             return self.finish_scheduled_run(run, outcome, now);
         }
         let is_replaced = self.is_replaced(run);
-        let stable_at = run.stable_at(self.stable_run_ms());
         let policy = self.restart_policy_after(run, &outcome);
         let history = &mut self.history;
         if is_replaced {
@@ -82,9 +81,6 @@ impl TaskMachine {
         }
         history.exit_code = code;
         history.is_restart = true;
-        if now >= stable_at {
-            history.failures = 0;
-        }
         if let Some(reason) = &run.failure {
             return match policy {
                 RestartPolicy::Never => history.finish(TaskState::Failed, Some(reason.clone())),

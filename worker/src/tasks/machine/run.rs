@@ -151,9 +151,14 @@ impl Run {
         now.saturating_sub(self.launched_at)
     }
 
-    /// Returns when the run will have lasted for `stable_run_ms`.
-    pub(super) fn stable_at(&self, stable_run_ms: u64) -> u64 {
-        self.launched_at.saturating_add(stable_run_ms)
+    /// Returns why the worker is stopping the run as failed, if it is.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Returns from when the run ends a series of failures, provided that it is healthy.
+    pub(super) fn stable_at(&self) -> u64 {
+        self.launched_at.saturating_add(longshore_wire::verdict::STABLE_RUN_MS)
     }
 
     /// Whether the run must not execute twice, because it is scheduled or never restarts. It is not restarted for new

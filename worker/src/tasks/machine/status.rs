@@ -114,6 +114,7 @@ impl TaskMachine {
             secrets_change: self.secrets_change(),
             is_failing: verdict.is_persistent(),
             verdict: Some(verdict),
+            waiting: if let State::Waiting(reason) = self.state(now) { Some(reason) } else { None },
             impairment: self.impairment().map(Into::into),
             lacks_time_zone: !self.observed.time_zone.is_known(),
             data: None,
@@ -170,7 +171,9 @@ impl TaskMachine {
             (Some(Gate::Window), Some(Err(reason))) => {
                 with_reason(Phase::PrepareFailed, format!("this worker cannot evaluate the window: {reason}"))
             }
-            (Some(Gate::Window), _) => Change { opens_ms, ..Phase::Staged.into() },
+            (Some(Gate::Window), _) => {
+                Change { opens_ms, has_missed_windows: self.has_missed_windows(), ..Phase::Staged.into() }
+            }
             (Some(Gate::Wave), _) => Change { opens_ms, ..Phase::Due.into() },
             (Some(Gate::ScheduledRun), _) => Phase::AfterRun.into(),
             // The next tick makes the switch.

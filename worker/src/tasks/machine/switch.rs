@@ -2,6 +2,7 @@
 
 use super::deployment::{RestartReason, missing_secret};
 use super::preparation::Preparation;
+use super::trial::can_return_to;
 use super::{Run, TaskMachine};
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::deployment::WaveWait;
@@ -119,11 +120,11 @@ impl TaskMachine {
         state.is_new = false;
         state.has_been_ready = false;
         // A scheduled task has no readiness to test, so it passes its trial immediately. A version that was left by
-        // a rollback or a restore is not returned to later.
+        // a rollback or a restore is not returned to later: the one that replaces it takes its place.
         let is_withdrawn =
             state.trial.is_none() && state.last_good.as_ref().is_some_and(|good| good.version > staged.spec.version);
         if staged.spec.settings.schedule.is_some() || is_withdrawn {
-            state.last_good = None;
+            state.last_good = can_return_to(&staged.spec).then(|| staged.spec.clone());
         }
         self.activate(staged.spec, now);
     }

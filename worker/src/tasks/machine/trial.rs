@@ -5,7 +5,6 @@ use super::deployment::{Staged, copy_assignment};
 use super::preparation::Preparation;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
-use longshore_wire::verdict::STABLE_RUN_MS;
 use std::time::Duration;
 
 /// The timers of the current run. They start again after a pause or a restart of the worker.
@@ -27,12 +26,6 @@ impl TaskMachine {
 
     fn min_ready_ms(&self) -> u64 {
         self.deployment.min_ready_ms.unwrap_or(MIN_READY_TIME_MS)
-    }
-
-    /// How long a run must last to end a series of failures. Runs that never become healthy are a crash loop, however
-    /// long that takes.
-    pub(super) fn stable_run_ms(&self) -> u64 {
-        if self.history.evidence.has_been_healthy { STABLE_RUN_MS } else { STABLE_RUN_MS.max(self.min_ready_ms()) }
     }
 
     /// Records that the active specification works.
@@ -61,12 +54,8 @@ impl TaskMachine {
         {
             return self.roll_back(message, self.history.exit_code, now);
         }
-        let (min_ready_ms, stable_run_ms) = (self.min_ready_ms(), self.stable_run_ms());
+        let min_ready_ms = self.min_ready_ms();
         let (state, Some(run)) = (&mut self.deployment, &mut self.run) else { return };
-        // A reboot resets the clock, so the length of a run that it ends is unknown afterwards.
-        if run.is_confirmed && now >= run.stable_at(stable_run_ms) {
-            self.history.failures = 0;
-        }
         let previous = std::mem::take(&mut state.timers);
         match run.state() {
             TaskState::Running if run.is_confirmed && !run.is_orphan() && !run.has_service_in_trouble() => {
@@ -76,6 +65,9 @@ impl TaskMachine {
                 // After a failed check, the next ones decide: either one passes, or the run becomes unhealthy.
                 if now >= ready_since.saturating_add(min_ready_ms) && !run.is_check_failing() {
                     self.history.evidence.has_been_healthy = true;
+                    if now >= run.stable_at() {
+                        self.history.failures = 0;
+                    }
                     self.mark_good();
                 }
             }
@@ -98,7 +90,7 @@ impl TaskMachine {
         let fails_at =
             waiting_since.zip(self.pending_trial()).map(|(since, trial)| since.saturating_add(trial.deadline_ms));
         let passes_at = ready_since.map(|since| since.saturating_add(self.min_ready_ms()));
-        let stable_at = self.run.as_ref()?.stable_at(self.stable_run_ms());
+        let stable_at = self.run.as_ref()?.stable_at();
         let stable_at = (self.history.failures > 0).then_some(stable_at);
         [fails_at, passes_at, stable_at].into_iter().flatten().filter(|time| *time > now).min()
     }

@@ -58,7 +58,7 @@ impl TaskMachine {
             _ if let Some(course) = of_project => course,
             CRASH_LOOP_FAILURES.. if !ends_itself => Course::Persistent,
             0 => Course::Recovered,
-            1 if is_ready => Course::Recovered,
+            1 if is_ready && history.evidence.has_been_healthy => Course::Recovered,
             _ => Course::Retrying,
         };
         match (history.result, &history.evidence.failure) {

@@ -48,8 +48,8 @@ pub(super) enum Behavior {
 pub(super) struct Contents {
     /// The number of the first archive that had these contents.
     pub(super) first_archive: usize,
-    /// The index of the simulated worker on which the version misbehaves, and how it does.
-    pub(super) defect: Option<(usize, Behavior)>,
+    /// The sites on which the version misbehaves, and how.
+    pub(super) defect: Option<([bool; super::SITES], Behavior)>,
     /// Whether its template renders only with [`PRINTER_LABEL`].
     pub(super) needs_printer: bool,
     /// How many of [`SECRETS`] it declares.
@@ -96,7 +96,7 @@ impl Contents {
     /// What a process does on this site, provided that its secret values are right.
     pub(super) fn behavior(&self, site: usize) -> Behavior {
         match self.defect {
-            Some((affected, behavior)) if affected == site => behavior,
+            Some((affected, behavior)) if affected[site] => behavior,
             _ => Behavior::Works,
         }
     }

@@ -3,6 +3,7 @@
 //! 1. Every site reconnects, every instance is resumed, and the operator does nothing. Every rollout must end or await promotion.
 //!    Each task must then run its desired version with the newest secrets, or the cluster must show why it does not.
 //! 2. The operator repairs what only an operator can, and every site must run the newest version that works there:
+//!    - Every freeze ends.
 //!    - A right value is put for each secret entry, if any value is wrong, missing or outdated.
 //!    - A canary of the till is promoted, because an upgrade would inherit its placement.
 //!    - The till is upgraded to each version that is the newest to work on some site, oldest first, and then to the
@@ -20,8 +21,8 @@ use super::site::{Host, Site};
 use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
-    Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutGates, RolloutState, Task, Update,
-    UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutDefaults, RolloutGates, RolloutState, Task,
+    Update, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
@@ -67,10 +68,14 @@ pub(super) fn check(operator: &mut Operator) {
         if task.world.memory.had_restore && task.record.is_done() && task.actual.process.is_some() {
             continue;
         }
-        outdated_secrets_are_reported(&task);
-        // A worker of 0.4.2 gets no command for a version that lacks a secret, and reports no version.
-        if task.host.level >= SAFE_CHANGES || task.world.state().flows().resolver().secret_error(task.record).is_none()
-        {
+        // A worker of 0.4.2 gets no command for a version that lacks a secret, and reports no version. If a restore has
+        // lost its task, the cluster knows nothing of its process either, and reports the missing secret.
+        let gets_commands = task.host.level >= SAFE_CHANGES
+            || task.world.state().flows().resolver().secret_error(task.record).is_none();
+        if gets_commands || task.record.running_version() != task.record.version || !task.world.memory.had_restore {
+            outdated_secrets_are_reported(&task);
+        }
+        if gets_commands {
             running_version_is_reported(&task);
             missed_version_is_explained(&task);
             secrets_are_newest_unless_held_back(&task);
@@ -83,6 +88,7 @@ pub(super) fn check(operator: &mut Operator) {
         }
     }
     operator.world.trace(format_args!("the operator repairs"));
+    thaw(operator);
     repair_secrets(operator);
     if operator.world.state().flows().instance(TILL).unwrap().rollout.as_ref().is_some_and(Rollout::awaits_promotion) {
         operator.promote(TILL, true);
@@ -122,10 +128,18 @@ fn missed_version_is_explained(task: &Placed) {
     let is_complete = task.instance.rollout.as_ref().is_none_or(|rollout| rollout.state == RolloutState::Complete);
     if is_complete && task.record.running_version() != task.instance.version {
         assert!(
-            task.world.state().flows().change_failure(task.record).is_some(),
+            task.world.state().flows().change_failure(task.record).is_some() || is_held_back(task.world, task.record),
             "a missed version is not explained: {task}"
         );
     }
+}
+
+/// Whether the cluster shows a task as frozen, or its instance's catch-up as halted.
+fn is_held_back(world: &World, task: &Task) -> bool {
+    let state = world.state();
+    let instance = state.flows().instance(&task.instance).unwrap();
+    instance.freeze().matches(state.nodes().node(task.node).unwrap())
+        || state.rollouts().stall_reason(instance, 0).is_some()
 }
 
 /// The cluster names every secret of which a process lacks the newest value.
@@ -140,7 +154,8 @@ fn outdated_secrets_are_reported(task: &Placed) {
 fn secrets_are_newest_unless_held_back(task: &Placed) {
     let Some(name) = task.outdated_secrets().next() else { return };
     let instance = task.instance;
-    let has_failed = instance.secret_rollout.as_ref().is_some_and(|last| last.rollout.state == RolloutState::Failed);
+    let last = instance.secret_rollout.as_ref().map(|last| &last.rollout);
+    let has_failed = last.is_some_and(|it| it.state == RolloutState::Failed || it.failures > it.options.max_failures);
     let newest = &task.world.app.values[&task.newest_value(name).unwrap()];
     let was_rolled_back = newest.rolled_back_on.contains(instance.name.as_str());
     let active = task.actual.machine.spec();
@@ -209,6 +224,19 @@ fn runs_newest_working_version(task: &Placed) {
     assert!(task.outdated_secrets().next().is_none(), "a secret is outdated after the repair: {task}");
 }
 
+fn thaw(operator: &mut Operator) {
+    for name in operator.instances.clone() {
+        let stored = operator.world.state().flows().instance(name).unwrap().rollout_defaults.clone();
+        let update = Update {
+            instance: name.to_owned(),
+            rollout_defaults: Some(RolloutDefaults { freeze: None, ..stored }),
+            gates: RolloutGates { freeze: Some(String::new()), ..RolloutGates::default() },
+            ..Update::default()
+        };
+        assert!(operator.send(Command::Update(Box::new(update))));
+    }
+}
+
 /// Stores a working value for every secret entry if any value is wrong, missing or outdated, and waits for the
 /// rollouts.
 fn repair_secrets(operator: &mut Operator) {
@@ -265,7 +293,7 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
         min_ready_ms: None,
         auto_rollback: true,
     };
-    let gates = RolloutGates { canary: Some(Canary::Off), now: true };
+    let gates = RolloutGates { canary: Some(Canary::Off), now: true, freeze: None };
     let (instance, to) = (instance.to_owned(), UpgradeTarget::Version(version));
     if operator.roll_out(Command::Upgrade { instance: instance.clone(), to, options, gates: gates.clone() }) {
         return;
@@ -307,6 +335,7 @@ fn is_settled(world: &World, site: &Site) -> bool {
         let is_in_progress = |change: &Change| match change.phase {
             Phase::Staged | Phase::Due => {
                 record.spec() == world.state().flows().instance(&record.instance).unwrap().spec()
+                    && !is_held_back(world, record)
             }
             Phase::Downloading | Phase::Preparing | Phase::Switching => true,
             _ => false,
@@ -343,11 +372,12 @@ fn placed_tasks(world: &World) -> impl Iterator<Item = Placed<'_>> {
 }
 
 impl Placed<'_> {
-    /// Whether the task has exited with code 0, and its worker cannot have known that it must keep running.
+    /// Whether a version may have exited with code 0, and the worker cannot have known that it must keep running. No
+    /// rollback returns to what a job has replaced.
     fn passes_as_job(&self) -> bool {
         let is_told = self.world.has_all_protections(self.host.site) && !self.world.memory.had_idle_rollout;
-        let has_exited = self.world.app.contents(self.actual.machine.spec().version).behavior(self.host.site)
-            == Behavior::ExitsAtStart;
+        let mut versions = self.world.app.versions.range(..=self.actual.machine.spec().version);
+        let has_exited = versions.any(|(_, contents)| contents.behavior(self.host.site) == Behavior::ExitsAtStart);
         has_exited && !is_told && !self.world.app.has_health_check
     }
 

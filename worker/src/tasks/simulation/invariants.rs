@@ -1,11 +1,14 @@
 //! What must hold after every step. The checks look at the simulated processes, not at what the workers report.
 
-use super::app::{App, LEDGER, SITE_LABEL, TILL};
+use super::SITES;
+use super::app::{App, Behavior, LEDGER, SITE_LABEL, TILL};
 use super::site::Message;
 use super::task::Transition;
 use super::world::World;
-use longshore_state::{Batch, RolloutState, State};
+use longshore_state::{Batch, RolloutState, State, Task};
+use longshore_wire::TaskId;
 use longshore_wire::data::DataPolicy;
+use longshore_wire::deployment::Phase;
 use longshore_wire::task::{TaskSpec, TaskState};
 use longshore_wire::worker::LEASE_TERM_MS;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +26,8 @@ pub(super) struct Memory {
     pub(super) has_lost_versions: bool,
     /// Whether a rollout has started while no task of its instance was running.
     pub(super) had_idle_rollout: bool,
+    /// The tasks that worked when a wave took them, each with that wave's rollout.
+    pub(super) released: BTreeMap<TaskId, u64>,
     /// How often the process of each site and revision has taken its machine down while it could be rolled back.
     machine_crashes: BTreeMap<(usize, u64), u32>,
 }
@@ -72,18 +77,64 @@ pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
     let mut restarts = BTreeMap::<_, Vec<bool>>::new();
     for old in before.flows().tasks_of_instance(TILL) {
         let Some(new) = state.flows().task(&old.id) else { continue };
-        let is_released = !new.is_staged() && (old.is_staged() || new.revision > old.revision);
-        let is_replaced = world.app.contents(new.version) != world.app.contents(old.running_version());
         let node = before.nodes().node(old.node).unwrap();
         let is_ready = old.state() == TaskState::Running && !node.is_disconnected();
         let is_stable = old.current_status().is_some_and(|status| status.restarts == 0);
         if let Some(site) = node.set_labels.get(SITE_LABEL).flatten() {
-            restarts.entry(site).or_default().push(is_ready && is_stable && is_released && is_replaced);
+            restarts.entry(site).or_default().push(is_ready && is_stable && is_released(&world.app, old, new));
         }
     }
     for (site, restarts) in restarts {
         assert!(restarts.len() == 1 || restarts.contains(&false), "a wave takes all tasks of a site: {site}");
     }
+}
+
+/// A rollout and its catch-up take no frozen task, and bring a version that does not work to no more working sites than
+/// one wave and the tolerated failures. A switch of which the cluster has not learned, as in the window of an offline
+/// site, is the only exception.
+pub(super) fn bad_version_stays_within_one_wave(world: &mut World, before: &State) {
+    let World { cluster, memory, app, sites, .. } = world;
+    let (state, flows) = (&cluster.state, cluster.state.flows());
+    let Some((till, rollout)) = flows.instance(TILL).and_then(|till| Some((till, till.rollout.as_ref()?))) else {
+        return;
+    };
+    memory.released.retain(|task, revision| *revision == rollout.revision && flows.task(task).is_some());
+    let mut newly_released = Vec::new();
+    for old in
+        before.flows().tasks_of_instance(TILL).filter(|old| old.current_status().is_some() && !memory.had_legacy_rules)
+    {
+        let Some(new) = flows.task(&old.id).filter(|new| is_released(app, old, new)) else { continue };
+        if new.runs_desired_spec() || (new.spec() == old.spec() && !old.is_staged()) {
+            continue;
+        }
+        assert!(!till.freeze().matches(state.nodes().node(new.node).unwrap()), "a frozen task changes: {}", new.id);
+        let was_working = before.flows().verdict(old).fault().is_none() && before.flows().change_failure(old).is_none();
+        if was_working && new.version == rollout.to && !rollout.is_rollback() {
+            memory.released.insert(new.id.clone(), rollout.revision);
+            newly_released.push(&new.id);
+        }
+    }
+    let is_exposed = |task: &&Task| {
+        let site = sites.iter().position(|site| site.host.node == task.node);
+        let behavior = site.map(|site| app.contents(rollout.to).behavior(site));
+        let has_switched = task.change().map_or(task.runs_desired_spec(), |change| change.phase == Phase::RolledBack);
+        matches!(behavior, Some(Behavior::CrashesAtStart | Behavior::CrashesWhenReady | Behavior::NeverReady))
+            && memory.released.contains_key(&task.id)
+            && (has_switched || newly_released.contains(&&task.id))
+    };
+    let exposed = flows.placed_tasks(till).map(|(task, _)| task).filter(is_exposed).count();
+    let limit = rollout.options.batch.size_for(SITES).saturating_add(rollout.options.max_failures);
+    assert!(
+        newly_released.is_empty() || exposed <= limit,
+        "a bad version reaches too many sites: {exposed} of {limit}"
+    );
+}
+
+/// Whether a command has let a task switch to other contents.
+fn is_released(app: &App, old: &Task, new: &Task) -> bool {
+    !new.is_staged()
+        && (old.is_staged() || new.revision > old.revision)
+        && app.contents(new.version) != app.contents(old.running_version())
 }
 
 /// A version that takes its machine down at each start is rolled back like one that crashes.

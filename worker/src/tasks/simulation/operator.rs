@@ -82,7 +82,7 @@ impl<'a> Operator<'a> {
             other => panic!("{other:?} starts no rollout"),
         };
         let before = self.world.state().without_outcomes();
-        if !self.send(command.clone()) {
+        if before.check_command(&command).is_err() || !self.send(command.clone()) {
             return false;
         }
         self.world.memory.had_idle_rollout |=
@@ -112,6 +112,9 @@ impl<'a> Operator<'a> {
     /// Runs `flow promote`. Without `force`, the cluster must refuse if the only canary has failed since its switch.
     pub(super) fn promote(&mut self, instance: &str, force: bool) {
         let before = self.world.state().without_outcomes();
+        if force {
+            self.world.memory.released.clear();
+        }
         if !self.send(Command::Promote { instance: instance.to_owned(), force }) || force {
             return;
         }
@@ -170,6 +173,7 @@ impl<'a> Operator<'a> {
         self.world.run_for(RESTART_MS);
         self.world.trace(format_args!("operator: restores the snapshot"));
         self.world.memory.had_restore = true;
+        self.world.memory.released.clear();
         self.world.memory.has_lost_versions |=
             self.snapshot.flows().app(APP).unwrap().versions.len() < self.world.versions().len();
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
@@ -192,6 +196,7 @@ impl<'a> Operator<'a> {
     /// Starts an instance with random stored options.
     pub(super) fn start(&mut self, instance: &'static str) {
         let UpgradeOptions { batch, max_failures, min_ready_ms, .. } = self.random_options();
+        let has_freeze = self.world.state().level() >= longshore_wire::level::CATCH_UP_WAVES;
         let rollout_defaults = RolloutDefaults {
             batch: Some(batch),
             max_failures: Some(max_failures),
@@ -199,6 +204,7 @@ impl<'a> Operator<'a> {
             min_ready_ms,
             auto_rollback: Some(self.always_rolls_back),
             canary: self.world.random.one_in(8).then_some(Canary::Count(1)),
+            freeze: (has_freeze && self.world.random.one_in(8)).then(|| format!("{SITE_LABEL}=0")),
         };
         let spec = InstanceSpec {
             instance: instance.to_owned(),

@@ -146,7 +146,7 @@ fn send_command(operator: &mut Operator) {
     }
 }
 
-/// Returns the contents of a new version: good, defective on one site, not renderable everywhere, or unchanged.
+/// Returns the contents of a new version: good, defective on one site or on all others, not renderable everywhere, or unchanged.
 fn random_contents(World { random, app, .. }: &mut World) -> Contents {
     let secret_count = random.pick(&[1, 1, 2]);
     let good = Contents { first_archive: app.versions.len() + 1, secret_count, ..Contents::FIRST };
@@ -160,7 +160,10 @@ fn random_contents(World { random, app, .. }: &mut World) -> Contents {
     ]);
     match random.below(8) {
         0 | 1 => good,
-        2..=4 => Contents { defect: Some((random.index(SITES), behavior)), ..good },
+        2..=4 => {
+            let (site, is_spared) = (random.index(SITES), random.one_in(2));
+            Contents { defect: Some((std::array::from_fn(|other| (other == site) != is_spared), behavior)), ..good }
+        }
         5 | 6 => Contents { needs_printer: true, ..good },
         _ => *app.versions.values().nth(random.index(app.versions.len())).unwrap(),
     }
@@ -171,7 +174,7 @@ fn random_secret(World { random, .. }: &mut World) -> SecretName {
     secret_name(name, random.one_in(3).then(|| random.index(SITES)))
 }
 
-/// Picks a random canary setting for a rollout, and whether it ignores the maintenance window.
+/// Picks a random canary and freeze for a rollout, and whether it ignores the maintenance window.
 fn random_gates(World { random, .. }: &mut World) -> RolloutGates {
     let canary = match random.below(8) {
         0 => Some(Canary::Count(random.pick(&[1, 1, 2]))),
@@ -179,15 +182,21 @@ fn random_gates(World { random, .. }: &mut World) -> RolloutGates {
         2 => Some(Canary::Off),
         _ => None,
     };
-    RolloutGates { canary, now: random.one_in(6) }
+    let freeze = random.one_in(12).then(|| format!("{SITE_LABEL}={}", random.index(SITES)));
+    RolloutGates { canary, now: random.one_in(6), freeze }
 }
 
-/// Upgrades an instance with random rollout options.
+/// Upgrades an instance with random rollout options. Sometimes the whole fleet is cut off during its waves.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
     let to = UpgradeTarget::Version(version);
     let options = operator.random_options();
     let gates = random_gates(operator.world);
     operator.roll_out(Command::Upgrade { instance: instance.to_owned(), to, options, gates });
+    if operator.world.random.one_in(6) {
+        let delay_ms = operator.world.random.below(2 * DEADLINE_MS);
+        operator.world.run_for(delay_ms);
+        cut_off_fleet(operator.world);
+    }
 }
 
 /// Changes an instance's window, placement or argument.

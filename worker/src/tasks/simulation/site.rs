@@ -114,7 +114,7 @@ impl Site {
             now: 0,
             unix_ms: START_UNIX_MS,
             // Kathmandu is an odd number of minutes ahead, so its local window is open while that of UTC is closed.
-            time_zone: LocalZone::named(random.pick(&["Europe/Berlin", "Asia/Kathmandu", "UTC"])),
+            time_zone: LocalZone::named(random.pick(&["Europe/Berlin", "Asia/Kathmandu", "Nowhere"])),
             offline_since: None,
             labels: Arc::default(),
             archives: BTreeSet::new(),

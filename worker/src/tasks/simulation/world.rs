@@ -131,6 +131,7 @@ impl World {
             trace::print_changes(self, &before, &outcome);
         }
         invariants::wave_leaves_each_site_a_task(self, &before);
+        invariants::bad_version_stays_within_one_wave(self, &before);
         let changed = self.state().changed_workers(&before);
         for site in 0..self.sites.len() {
             if changed.as_ref().is_none_or(|changed| changed.contains(&self.sites[site].host.node)) {

@@ -61,6 +61,15 @@ impl Flows {
         self.known_data_on(node).next().is_some()
     }
 
+    /// Whether another worker of a task's group has files of its instance that no task uses.
+    pub(crate) fn has_left_files_behind(&self, task: &Task) -> bool {
+        let Some(instance) = self.instance(&task.instance) else { return false };
+        self.vacant_locations(instance).into_iter().any(|location| {
+            self.location_group(instance, location) == self.task_group(instance, task)
+                && self.locations.known.contains_key(&(location.node, task.instance.clone(), task.app.clone()))
+        })
+    }
+
     /// Whether a task has failed without leaving a file, so that its worker has no data to prefer.
     pub(super) fn has_failed_without_data(&self, task: &Task) -> bool {
         let reports_files = self.nodes().node(task.node).is_some_and(|node| node.supported_level() >= INCIDENTS);

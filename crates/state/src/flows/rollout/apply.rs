@@ -48,6 +48,7 @@ impl Flows {
                 rollout.options = *options;
                 rollout.now = *now;
             }
+            Step::SetFreeze(selector) => instance.change_freeze.clone_from(selector),
             Step::BeginSecretRollback(options) => {
                 let rollout = Rollout { options: *options, ..self.new_secret_rollout(ctx, &instance) };
                 return self.roll_back_secrets(ctx, instance, rollout).map(drop);
@@ -70,7 +71,7 @@ impl Flows {
                 rollout.wave_revision = revision;
             }
             Step::SetReason(track, reason, task) => {
-                let rollout = running(&mut instance, *track)?;
+                let rollout = self.with_waves(&mut instance, *track)?;
                 rollout.reason = Some(reason.clone());
                 rollout.failed_task.clone_from(task);
             }
@@ -94,7 +95,11 @@ impl Flows {
     ) -> Result<(), Failure> {
         self.check_runnable(&instance, to)?;
         let mut rollout = self.new_rollout(ctx, &instance, to, UpgradeOptions::default());
-        rollout.is_retry = purpose == Purpose::Retry;
+        rollout.is_retry = matches!(purpose, Purpose::Retry | Purpose::Resume);
+        instance.previous_rollout = self.missed_rollout(&instance, Track::Spec).cloned().map(Box::new);
+        if purpose == Purpose::Resume {
+            rollout.first_revision = instance.previous_rollout.as_ref().ok_or_else(misfit)?.first_revision;
+        }
         rollout.is_rollback = matches!(purpose, Purpose::Rollback | Purpose::AutoRollback);
         rollout.canary_phase = canary.is_some().then_some(CanaryPhase::Testing);
         rollout.canary = canary;
@@ -102,7 +107,7 @@ impl Flows {
             rollout.undoes = instance.rollout.clone().map(|failed| Box::new(Rollout { undoes: None, ..failed }));
         }
         if to <= instance.spec() {
-            instance.started_specs.clear();
+            self.forget_started_specs(&mut instance);
         }
         self.store_rollout(instance, rollout);
         Ok(())
@@ -123,8 +128,9 @@ impl Flows {
             self.update_version_warning(instance, &rollout);
             if state == RolloutState::Complete {
                 self.adopt_spec(instance, rollout.spec());
-                instance.started_specs.clear();
+                self.forget_started_specs(instance);
             }
+            instance.previous_rollout.take_if(|_| rollout.has_catch_up());
         }
         Ok(())
     }
@@ -156,13 +162,17 @@ impl Flows {
             _ if !task.should_run() => return Ok(()),
             TaskStep::Add => return Err(misfit()),
             TaskStep::Enroll(track, baseline) => {
-                let rollout = running(instance, track)?;
+                let rollout = self.with_waves(instance, track)?;
                 rollout.has_had_tasks = true;
                 *task.turn_mut(track) = Some(Turn { rollout: rollout.revision, baseline, result: None });
             }
             TaskStep::Record(track, result) => {
-                let rollout = running(instance, track)?;
                 let turn = task.turn_mut(track).as_mut().ok_or_else(misfit)?;
+                // A promotion accepts a canary of a rollout that has no waves at that moment.
+                let rollout = match result {
+                    TurnResult::Accepted => running(instance, track)?,
+                    _ => self.with_waves(instance, track)?,
+                };
                 let earlier = turn.result.replace(result);
                 ensure(turn.rollout == rollout.revision && matches!(earlier, None | Some(TurnResult::Passed)))?;
                 rollout.succeeded = rollout.succeeded.saturating_sub(earlier.is_some().into());
@@ -191,6 +201,17 @@ impl Flows {
         }
         self.insert_task(task);
         Ok(())
+    }
+
+    /// The rollout in which tasks take their turns: the active one, or else the one with which they catch up.
+    fn with_waves<'a>(&self, instance: &'a mut Instance, track: Track) -> Result<&'a mut Rollout, Failure> {
+        let rollout = instance.active_rollout(track).or_else(|| self.missed_rollout(instance, track));
+        let revision = rollout.ok_or_else(misfit)?.revision;
+        if instance.rollout_of(track).is_some_and(|last| last.revision == revision) {
+            instance.rollout_mut(track).ok_or_else(misfit)
+        } else {
+            instance.previous_rollout.as_deref_mut().ok_or_else(misfit)
+        }
     }
 
     fn node_ids(&self, workers: &[ShortId]) -> Result<Vec<NodeId>, Failure> {

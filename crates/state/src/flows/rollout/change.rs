@@ -62,6 +62,11 @@ impl Update {
         self.options.min_ready_ms.is_some() || stored.is_some()
     }
 
+    /// Whether the update uses or stores the option `freeze`.
+    pub(crate) fn has_freeze(&self) -> bool {
+        self.gates.freeze.is_some() || self.rollout_defaults.as_ref().is_some_and(|stored| stored.freeze.is_some())
+    }
+
     /// Whether the update sets any field of the specification.
     pub(crate) fn changes_spec(&self) -> bool {
         let changes_placement =
@@ -80,6 +85,11 @@ impl Instance {
     pub fn rollback_spec(&self) -> Option<u32> {
         let target = |last: &Rollout| if last.is_rollback { last.spec() } else { self.spec() };
         self.unfinished_rollout().filter(|last| !last.is_retry).map(target).or(self.previous_spec())
+    }
+
+    /// Whether the last change has been undone automatically, so that a rollback would undo the one before it.
+    pub fn is_rolled_back(&self) -> bool {
+        self.latest_rollout().is_some_and(|last| last.state == RolloutState::Complete && last.undoes.is_some())
     }
 
     /// Returns the number of the desired specification, storing it if necessary. The secrets pins are preserved, so a

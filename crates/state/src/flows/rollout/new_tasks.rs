@@ -5,27 +5,37 @@ use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
+use longshore_wire::level::CATCH_UP_WAVES;
 
 impl Flows {
     /// The number of the specification with which a task starts on this worker.
     pub(crate) fn spec_for_new_task(&self, instance: &Instance, worker: NodeId) -> u32 {
-        match instance.started_specs.get(&worker) {
-            Some(number) if self.forward_rollout(instance).is_some() && instance.specs.contains_key(number) => *number,
-            _ => instance.spec(),
-        }
+        let started = instance.started_spec(worker).filter(|_| self.forward_rollout(instance).is_some());
+        started.map_or(instance.spec(), |number| number.max(instance.spec()))
     }
 
-    /// Records the specification of a task that is ending, if a rollout has moved it past the instance's.
+    /// Records the specification of a task that is ending, if a rollout has moved it past the instance's, or none may
+    /// change it.
     pub(crate) fn record_started_spec(&mut self, name: &str, worker: NodeId) {
         let (Some(instance), Some(task)) = (self.instance(name), self.task_at(name, worker)) else { return };
-        let Some(rollout) = self.forward_rollout(instance) else { return };
         let started = task.running_spec();
-        let is_ahead = started > instance.spec() && task.attempt() >= rollout.first_revision;
-        if self.has_deployments() && task.status.is_some() && is_ahead {
+        let is_ahead = self
+            .forward_rollout(instance)
+            .is_some_and(|rollout| started > instance.spec() && task.attempt() >= rollout.first_revision);
+        let is_kept = self.level() >= CATCH_UP_WAVES
+            && task.revision > instance.revision
+            && (self.keeps_spec(instance, worker) || instance.started_specs.contains_key(&worker));
+        if self.has_deployments() && task.status.is_some() && (is_ahead || is_kept) {
             self.modify_instance(name, |instance| {
                 instance.started_specs.insert(worker, started);
             });
         }
+    }
+
+    /// Lets the next task of every worker that is not frozen start with the instance's specification.
+    pub(super) fn forget_started_specs(&self, instance: &mut Instance) {
+        let freeze = instance.freeze();
+        instance.started_specs.retain(|worker, _| self.nodes().node(*worker).is_some_and(|node| freeze.matches(node)));
     }
 
     /// Passes the specifications that a replaced worker had started on to its successor, which gets its data.
@@ -42,14 +52,18 @@ impl Flows {
         }
     }
 
-    /// Gives a task that its worker does not have yet its local rollback, and its turn in the unfinished rollout.
+    /// Gives a task that its worker does not have yet the specification that it must keep, its local rollback, and its
+    /// turn in the unfinished rollout.
     pub(crate) fn initialize_task(&self, instance: &Instance, task: &mut Task) {
         if self.has_legacy_rollouts() {
             return;
         }
+        if let Some(number) = instance.started_spec(task.node).filter(|_| self.keeps_spec(instance, task.node)) {
+            task.set_spec(instance, number);
+        }
         let rollout = instance.unfinished_rollout().and_then(|rollout| match task.spec() {
             number if number == rollout.spec() => Some(rollout.revision),
-            number => (number != instance.spec()).then_some(rollout.first_revision),
+            number => (number > instance.spec()).then_some(rollout.first_revision),
         });
         task.turn = rollout.map(|rollout| Turn { rollout, baseline: Baseline::Working, result: None });
         if instance.specification(task.spec()).protects_below > 0
@@ -65,6 +79,12 @@ impl Flows {
         let rollout =
             if self.has_legacy_rollouts() { instance.running_rollout() } else { instance.unfinished_rollout() };
         rollout.filter(|rollout| !rollout.is_rollback)
+    }
+}
+
+impl Instance {
+    fn started_spec(&self, worker: NodeId) -> Option<u32> {
+        self.started_specs.get(&worker).copied().filter(|number| self.specs.contains_key(number))
     }
 }
 

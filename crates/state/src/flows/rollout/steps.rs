@@ -32,6 +32,8 @@ pub(crate) enum Step {
     Begin(u32, Purpose, Option<Canary>),
     /// Sets the rollout's options, and whether it ignores the window.
     SetOptions(UpgradeOptions, bool),
+    /// Replaces the selector that is frozen until the next change.
+    SetFreeze(Option<String>),
     BeginSecretRollback(UpgradeOptions),
     StartWave(Track),
     /// Lets the placer add tasks up to this total.
@@ -66,7 +68,7 @@ pub(crate) enum TaskStep {
     Restart,
     /// Sends the worker the same attempt again, because a detail of the specification has changed.
     Resend,
-    /// Has a failure soon after the switch reported, because no wave evaluates it.
+    /// Has a failure soon after the switch reported as that of the change, although its rollout is complete.
     Watch,
     #[serde(rename = "deliver_secrets")]
     UpdateSecrets,
@@ -89,6 +91,8 @@ pub(crate) enum Purpose {
     Change,
     /// Brings the tasks that could not switch to the instance's current specification.
     Retry,
+    /// A retry that continues the series of a halted catch-up, so that the tasks which have halted it come first.
+    Resume,
     Rollback,
     /// Undoes the rollout that has just failed.
     AutoRollback,

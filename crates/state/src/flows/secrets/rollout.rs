@@ -274,16 +274,18 @@ impl Flows {
         let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {
             RolloutState::Running => true,
             // A later put that has failed must not leave an erased value in use.
-            RolloutState::Failed => {
-                task.previous_secrets.keys().all(|declared| self.resolver().previous_secret(task, declared).is_some())
-                    && !last.kind.erases()
-            }
+            RolloutState::Failed => !self.has_erased_secret(task) && !last.kind.erases(),
             RolloutState::Complete => false,
         });
         !is_left_to_rollout
             && !node.is_disconnected()
             && instance.desired_state == DesiredInstanceState::Running
             && self.resolver().awaits_secrets(task)
+    }
+
+    /// Whether a value that a task keeps until its wave has been revoked or removed.
+    pub(crate) fn has_erased_secret(&self, task: &Task) -> bool {
+        task.previous_secrets.keys().any(|declared| self.resolver().previous_secret(task, declared).is_none())
     }
 
     /// Gives a task the newest values. It keeps a previous one only if its worker may not receive the newest.

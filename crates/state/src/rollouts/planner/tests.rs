@@ -20,6 +20,7 @@ fn waiting(sites: &[&'static str], batch: usize) -> Input<'static> {
             stops_early: true,
             needs_proof: true,
             canaries: None,
+            is_catch_up: false,
         },
         tally: Tally::default(),
         members: (0..).zip(sites).map(member).collect(),
@@ -65,11 +66,37 @@ fn last_ready_task_waits_for_the_other_one_of_its_site() {
 }
 
 #[test]
-fn lost_worker_counts_only_until_a_task_has_passed() {
+fn lost_worker_fails_until_a_task_has_passed_and_then_takes_up_room() {
     let lost = |is_overdue| Stage::Skipped(Skip::Lost { is_overdue });
     assert_eq!(plan(&in_wave(&[lost(false)])).next, Next::Wait);
     assert_eq!(plan(&in_wave(&[lost(true)])).next, Next::Fail);
-    assert_eq!(plan(&in_wave(&[lost(true), Stage::Passed])).next, switch(&[2]));
+    let mut input = in_wave(&[lost(true), Stage::Passed]);
+    assert_eq!(plan(&input).next, Next::Wait);
+    assert!(waits_for_lost_workers(&input));
+    input.policy.max_failures = 1;
+    assert_eq!(plan(&input).next, switch(&[2]));
+    input.policy = Policy { max_failures: 0, batch: 2, ..input.policy };
+    assert_eq!(plan(&input).next, switch(&[2]));
+}
+
+#[test]
+fn canaries_obey_the_batch() {
+    let mut input = waiting(&["a", "b", "c"], 2);
+    input.policy.canaries = Some(usize::MAX);
+    assert_eq!(plan(&input).next, switch(&[0, 1]));
+}
+
+#[test]
+fn catch_up_fills_the_batch_until_too_many_tasks_have_failed() {
+    let mut input = in_wave(&[Stage::Verifying]);
+    input.policy.is_catch_up = true;
+    assert_eq!(plan(&input).next, switch(&[]));
+    input.policy.batch = 2;
+    assert_eq!(plan(&input).next, switch(&[1]));
+    input.members[0].stage = Stage::Failed("crashed".into());
+    assert_eq!(plan(&input).next, switch(&[]));
+    input.members[1].position = Position::Exempt;
+    assert_eq!(plan(&input).next, switch(&[1]));
 }
 
 #[test]

@@ -24,6 +24,8 @@ struct Site {
     /// Since when the worker has had no session, in boot-clock milliseconds. `None` while it has one.
     offline_since: Option<u64>,
     is_window_open: bool,
+    /// How many days have passed, as far as windows are concerned.
+    day: u64,
     is_slow_to_stop: bool,
     /// The error with which every preparation fails, if any.
     prepare_error: Option<&'static str>,
@@ -73,6 +75,7 @@ impl Site {
             archives: (1..10).map(|version| Digest([version; 32])).collect(),
             offline_since: None,
             is_window_open: false,
+            day: 0,
             is_slow_to_stop: false,
             prepare_error: None,
             starts: Vec::new(),
@@ -97,7 +100,8 @@ impl Site {
         loop {
             let archives = &self.archives;
             self.machine.observe(Environment {
-                window_time_ms: if self.is_window_open { WINDOW_OPENS_MS } else { WINDOW_OPENS_MS - 3_600_000 },
+                window_time_ms: WINDOW_OPENS_MS + self.day * 86_400_000
+                    - if self.is_window_open { 0 } else { 3_600_000 },
                 archives,
                 offline_since: self.offline_since,
                 time_zone: LocalZone::named("UTC"),
@@ -406,4 +410,26 @@ fn task_of_a_start_command_is_protected_by_its_first_deployment() {
     assert!(site.starts.is_empty());
     site.deploy(deployment(2, 5));
     assert_eq!(site.progress().last_good_version, Some(1));
+}
+
+#[test]
+fn two_windows_without_a_session_are_reported_until_one_is_attended() {
+    let waiting =
+        |version, revision| Deployment { wave_wait: WaveWait::Always, ..in_window(deployment(version, revision)) };
+    let has_missed = |site: &Site| site.progress().change.unwrap().has_missed_windows;
+    let mut site = Site::running(deployment(1, 1));
+    site.deploy(waiting(2, 5));
+    site.day = 1;
+    site.reboot();
+    site.deploy(waiting(3, 6));
+    assert!(!has_missed(&site));
+    site.day = 2;
+    site.reboot();
+    assert!(has_missed(&site));
+
+    site.is_window_open = true;
+    site.settle();
+    (site.is_window_open, site.day) = (false, 3);
+    site.settle();
+    assert!(!has_missed(&site));
 }

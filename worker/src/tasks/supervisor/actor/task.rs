@@ -201,6 +201,7 @@ impl Task {
             }
         }
         self.update_delivery(now);
+        let had_failed = self.machine.run().is_some_and(|run| run.failure().is_some());
         self.update_health(now);
         self.update_schedule(now);
         let mut activity = SocketActivity { drained: self.requests.is_drained(), ..SocketActivity::default() };
@@ -210,6 +211,12 @@ impl Task {
             activity.released = state.take_released();
         }
         let action = self.machine.tick(activity, now);
+        if !had_failed
+            && let Some((reason, log)) = self.machine.run().and_then(|run| run.failure()).zip(self.log_lines.as_ref())
+        {
+            // The reason may quote the output of a check, which must not forge further lines.
+            let _ = log.try_send(format!("stopping the task: {}", reason.replace(char::is_control, " ")));
+        }
         self.deployment.update_jobs(&self.machine);
         self.archive_check
             .take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);

@@ -212,3 +212,31 @@ fn task_does_not_become_healthy_while_its_latest_check_has_failed() {
         assert_eq!(site.progress().verdict, Some(verdict));
     }
 }
+
+#[test]
+fn run_that_never_becomes_ready_is_no_recovery() {
+    let mut checked = deployment(1, 1);
+    let probe = Probe::Tcp("127.0.0.1:80".into());
+    checked.spec.settings.health =
+        Some(HealthCheck { probe, interval_ms: 1000, timeout_ms: 1000, failures: 3, start_timeout_ms: None });
+    let mut site = Site::new(checked);
+    site.wait(1000);
+    site.machine.apply_verdict(HealthVerdict::Unhealthy("refused".into()), site.now);
+    site.wait(5 * MINUTE_MS);
+    assert_eq!(site.course(), Some(Course::Retrying));
+    site.machine.apply_verdict(HealthVerdict::Healthy, site.now);
+    site.wait(MIN_READY_TIME_MS);
+    assert_eq!(site.course(), Some(Course::Recovered));
+}
+
+#[test]
+fn target_of_a_rollback_is_returned_to_although_it_has_yet_to_run() {
+    let mut site = Site::running(deployment(2, 1));
+    site.is_slow_to_stop = true;
+    site.deploy(deployment(1, 5));
+    site.deploy(on_trial(deployment(3, 6)));
+    site.is_slow_to_stop = false;
+    site.wait(1000);
+    site.exit(1);
+    assert_eq!(site.starts, [2, 3, 1]);
+}

@@ -1,0 +1,110 @@
+//! Which tasks stay behind their instance's specification: those that are frozen, and those of a halted catch-up.
+//!
+//! A rollout is complete once no task on a connected worker is left. The others *catch up* later, in further waves of
+//! that rollout, and their failures count towards its limit. Beyond that limit, the catch-up is *halted*.
+
+use super::{Rollout, RolloutState, Track};
+use crate::flows::Flows;
+use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use crate::nodes::selector::Selector;
+use longshore_wire::NodeId;
+use longshore_wire::deployment::Phase;
+use longshore_wire::level::CATCH_UP_WAVES;
+
+/// The workers whose tasks keep their version and arguments.
+#[derive(Debug)]
+pub struct Freeze(Vec<Selector>);
+
+impl Freeze {
+    pub fn matches(&self, node: &Node) -> bool {
+        self.0.iter().any(|selector| selector.matches(node, node.state))
+    }
+}
+
+impl Rollout {
+    /// Whether the rollout has ended, and its target is the instance's specification.
+    pub(super) fn has_catch_up(&self) -> bool {
+        self.state == RolloutState::Complete || (self.is_retry && self.state == RolloutState::Failed)
+    }
+}
+
+impl Instance {
+    /// Combines the stored selector with that of the last change.
+    pub fn freeze(&self) -> Freeze {
+        let selectors = self.rollout_defaults.freeze.iter().chain(&self.change_freeze);
+        Freeze(selectors.filter_map(|text| Selector::parse_for_flow(text).ok()).collect())
+    }
+
+    /// The rollout that has waves. While it awaits promotion or has failed, other tasks catch up as if there were none.
+    pub(crate) fn active_rollout(&self, track: Track) -> Option<&Rollout> {
+        self.rollout_of(track).filter(|rollout| rollout.state == RolloutState::Running && !rollout.awaits_promotion())
+    }
+}
+
+impl Flows {
+    /// The rollout in whose waves tasks catch up. Without one, they all do so at once.
+    pub(crate) fn missed_rollout<'a>(&self, instance: &'a Instance, track: Track) -> Option<&'a Rollout> {
+        let earlier = instance.previous_rollout.as_deref().filter(|_| track == Track::Spec);
+        let last = instance.rollout_of(track).filter(|rollout| rollout.has_catch_up());
+        last.or(earlier).filter(|_| self.level() >= CATCH_UP_WAVES)
+    }
+
+    /// The missed rollout, if too many of its tasks have failed. Nothing halts the replacement of an erased value.
+    pub(crate) fn halted_rollout<'a>(&self, instance: &'a Instance, track: Track) -> Option<&'a Rollout> {
+        let erases = track == Track::Secrets && instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
+        self.missed_rollout(instance, track).filter(|it| it.failures > it.options.max_failures && !erases)
+    }
+
+    /// Whether a task has other work than specification `to`, and that has not failed on it.
+    pub(crate) fn is_behind(&self, instance: &Instance, task: &Task, to: u32) -> bool {
+        task.should_run()
+            && !task.phase().is_some_and(Phase::is_failure)
+            && task.running_spec() != to
+            && self.work_differs(instance, &instance.specification(task.running_spec()), &instance.specification(to))
+    }
+
+    /// The tasks that have missed the instance's specification, are not frozen, and have not been taken by a wave.
+    pub(crate) fn stragglers<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = (&'a Task, &'a Node)> {
+        let freeze = instance.freeze();
+        self.placed_tasks(instance).filter(move |(task, node)| self.has_missed(instance, task) && !freeze.matches(node))
+    }
+
+    fn has_missed(&self, instance: &Instance, task: &Task) -> bool {
+        let is_of_later_rollout = instance
+            .unfinished_rollout()
+            .is_some_and(|it| !it.is_retry && task.turn_since(Track::Spec, it.first_revision).is_some());
+        (task.spec() != instance.spec() || task.is_staged())
+            && !is_of_later_rollout
+            && self.is_behind(instance, task, instance.spec())
+    }
+
+    /// Whether a task stays behind the target of the running rollout, or else the instance's, because it is frozen.
+    pub fn is_frozen_behind(&self, instance: &Instance, task: &Task, node: &Node) -> bool {
+        let to = instance.running_rollout().map_or(instance.spec(), Rollout::spec);
+        self.is_behind(instance, task, to) && instance.freeze().matches(node)
+    }
+
+    /// Says why no wave brings a task the instance's specification or its secret values, if none does.
+    pub(crate) fn held_back_reason(&self, task: &Task) -> Option<String> {
+        let (instance, node) = self.instance(&task.instance).zip(self.nodes().node(task.node))?;
+        let is_halted =
+            |track| instance.active_rollout(track).is_none() && self.halted_rollout(instance, track).is_some();
+        if self.is_frozen_behind(instance, task, node) {
+            Some(format!("frozen at version {}", task.running_version()))
+        } else if is_halted(Track::Spec) && self.has_missed(instance, task) {
+            Some(format!("does not catch up with version {}, which has failed on too many workers", instance.version))
+        } else if is_halted(Track::Secrets) && self.resolver().awaits_secrets(task) {
+            Some("keeps its secret values, because the new ones have failed on too many workers".to_owned())
+        } else {
+            None
+        }
+    }
+
+    /// Whether the next task on this worker starts with the specification of its last one.
+    pub(crate) fn keeps_spec(&self, instance: &Instance, worker: NodeId) -> bool {
+        self.nodes().node(worker).is_some_and(|node| instance.freeze().matches(node))
+            || (instance.running_rollout().is_none() && self.halted_rollout(instance, Track::Spec).is_some())
+    }
+}
