@@ -65,7 +65,7 @@ fn defaults_and_drains_do_not_start_a_database_empty_unnoticed() {
     assert_mentions(&fleet.run("flow start pinned", 4), &["would start empty", "--on 1 --per site"]);
 
     let kept = fleet.wait_instance("kept", |flow| flow["tasks"][0]["verdict"] == "healthy");
-    fleet.run(&format!("node drain {} --wait", kept["tasks"][0]["node_name"].as_str().unwrap()), 0);
+    fleet.run(&format!("node drain {}", kept["tasks"][0]["node_name"].as_str().unwrap()), 0);
     assert_mentions(&wait_problem(&fleet, "data_lost"), &["earlier data is on"]);
     fleet.run("flow stop kept --wait", 0);
     assert_mentions(&fleet.run("flow start kept", 0), &["warning: the placement of 'kept' changes"]);

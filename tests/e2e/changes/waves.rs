@@ -54,7 +54,7 @@ fn frozen_task_keeps_its_version_through_a_reboot_and_a_drain_but_gets_secrets()
     fleet.reboot(0);
     fleet.expect_starts("till-w1", &["1 a", "1 b", "1 b"]);
     wait_task(&fleet.cli, "till", "w1", |task| task["node_state"] == "ready");
-    fleet.run("node drain w1 --wait", 0);
+    fleet.run("node drain w1", 0);
     fleet.run("node ready w1", 0);
     fleet.expect_starts("till-w1", &["1 a", "1 b", "1 b", "1 b"]);
 

@@ -32,6 +32,9 @@ pub(super) enum Kind {
     Fifo,
 }
 
+/// The offset of the last byte of a header's checksum.
+const CHECKSUM_END: usize = 155;
+
 /// What a tar holds.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Summary {
@@ -39,8 +42,14 @@ pub struct Summary {
     pub bytes: u64,
     /// When the newest file was modified, in Unix seconds. `None` if the tar has only directories.
     pub newest: Option<i64>,
-    /// Whether it has a comment, as those of `data save` do.
-    pub has_comment: bool,
+    /// Whether `data save` of any release has written it.
+    pub is_own: bool,
+}
+
+/// What a tar says about itself.
+pub(super) struct Origin {
+    pub(super) comment: Option<String>,
+    is_own: bool,
 }
 
 /// Reads a whole tar without unpacking it.
@@ -49,7 +58,7 @@ pub struct Summary {
 /// Fails if the input is not a complete tar, or has an entry that is invalid by itself.
 pub fn check(input: impl Read) -> Result<Summary, TarError> {
     let mut summary = Summary::default();
-    let comment = for_each_entry(input, |_, kind, modified, _| {
+    let Origin { is_own, .. } = for_each_entry(input, |_, kind, modified, _| {
         if let Kind::File(bytes) | Kind::Sparse(SparseMap { data_bytes: bytes, .. }) = kind {
             summary.bytes = summary.bytes.saturating_add(bytes);
         }
@@ -58,15 +67,14 @@ pub fn check(input: impl Read) -> Result<Summary, TarError> {
         }
         Ok(())
     })?;
-    Ok(Summary { has_comment: comment.is_some(), ..summary })
+    Ok(Summary { is_own, ..summary })
 }
 
-/// Calls `visit` with each entry, its relative path and its modification time, except for the root directory. Returns
-/// the tar's comment.
+/// Calls `visit` with each entry, its relative path and its modification time, except for the root directory.
 pub(super) fn for_each_entry(
     input: impl Read,
     mut visit: impl FnMut(&Path, Kind, Timespec, &mut Entry<'_, '_>) -> Result<(), TarError>,
-) -> Result<Option<String>, TarError> {
+) -> Result<Origin, TarError> {
     let mut comment = None;
     let failure = Cell::new(None);
     let content_bytes = Cell::new(0);
@@ -75,6 +83,8 @@ pub(super) fn for_each_entry(
     let mut head = Vec::new();
     input.by_ref().take(BLOCK_BYTES).read_to_end(&mut head).map_err(read_error)?;
     check_first_block(&head)?;
+    // Older releases wrote no comment. Their checksums end in a NUL, where the `tar` programs put a space.
+    let is_own = head.get(CHECKSUM_END) == Some(&0);
     let mut input = Cursor::new(head).chain(input);
     let mut archive =
         Archive::new(Source { input: &mut input, failure: &failure, content_bytes: &content_bytes, headers: &headers });
@@ -112,7 +122,7 @@ pub(super) fn for_each_entry(
     if skip_zeros(&mut BufReader::new(input)).map_err(read_error)? {
         return Err(TarError::Corrupt("data follows its end marker; to join tars, use `tar -A`".to_owned()));
     }
-    Ok(comment)
+    Ok(Origin { comment, is_own })
 }
 
 /// The input of the `tar` crate, which accepts a tar without an end marker, does not tell read errors from write

@@ -271,3 +271,11 @@ fn nothing_is_written_outside_the_directory() {
     assert_eq!(out.unwrap().join("a").symlink_metadata().unwrap().mode(), 0o100_755, "a file without setuid");
     assert_eq!(listing(&other), before);
 }
+
+#[test]
+fn empty_tar_is_recognized_as_ours_even_without_a_comment() {
+    let (source, out) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    pack(source.path(), None, out.as_file()).unwrap();
+    assert!(check(out.reopen().unwrap()).unwrap().is_own);
+    assert!(!check(&shell(source.path(), "tar -cf - .")[..]).unwrap().is_own);
+}

@@ -3,7 +3,7 @@
 //! Every ancestor of an entry must be a real directory, and a directory is never replaced. No path therefore leads
 //! through a link, even to a place inside the directory.
 
-use super::read::{Entry, Kind, for_each_entry, read_error};
+use super::read::{Entry, Kind, Origin, for_each_entry, read_error};
 use super::sparse::SparseMap;
 use super::{TarError, check_space};
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps, mkfifoat, utimensat};
@@ -35,7 +35,7 @@ pub fn unpack_with_owners(input: impl Read, root: &Path) -> Result<Option<String
 fn unpack_tree(input: impl Read, root: &Path, keep_owners: bool) -> Result<Option<String>, TarError> {
     let disk = File::open(root).map_err(|error| TarError::io("open", root, error))?;
     let mut unpacker = Unpacker { root, disk, dirs: BTreeMap::new() };
-    let comment = for_each_entry(input, |path, kind, modified, entry| {
+    let Origin { comment, .. } = for_each_entry(input, |path, kind, modified, entry| {
         unpacker.add(path, kind, modified, entry)?;
         if keep_owners {
             set_owner(&root.join(path), entry.header()).map_err(|error| TarError::io("unpack", path, error))?;

@@ -132,6 +132,10 @@ impl Policy {
 }
 
 impl Member<'_> {
+    const fn has_changed(&self) -> bool {
+        matches!(self.position, Position::InWave | Position::Counted)
+    }
+
     /// Whether the task is on a connected worker, and has yet to be part of a wave.
     fn awaits_wave(&self) -> bool {
         self.position != Position::InWave && matches!(self.stage, Stage::Waiting | Stage::Preparing | Stage::Staged)
@@ -249,7 +253,10 @@ pub(super) fn next_wave(input: &Input, tally: Tally) -> Wave {
         }
     }
     let is_testing = input.policy.canaries.is_some();
-    let mut eligible = in_turns(eligible);
+    // Canaries of earlier waves have used their sites' turns.
+    let canaries = input.members.iter().filter(|member| is_testing && member.has_changed());
+    let mut eligible = in_turns(canaries.chain(eligible).collect());
+    eligible.retain(|member| !member.has_changed());
     // Broken tasks go first, except as canaries, where they would prove nothing. The sort is stable.
     eligible.sort_by_key(|member| {
         let is_ready = member.availability == Availability::Ready;
@@ -290,8 +297,7 @@ fn has_tasks_left(input: &Input) -> bool {
 }
 
 fn missing_canaries(input: &Input) -> Option<usize> {
-    let has_changed = |member: &&Member| matches!(member.position, Position::InWave | Position::Counted);
-    Some(input.policy.canaries?.saturating_sub(input.members.iter().filter(has_changed).count()))
+    Some(input.policy.canaries?.saturating_sub(input.members.iter().filter(|member| member.has_changed()).count()))
 }
 
 /// Orders members so that the first of every site come before the second of any.

@@ -185,6 +185,8 @@ impl Attempt<'_> {
             Verdict::Failed(_) if is_kept && (!verdict.is_failing() || self.baseline == Baseline::Failing) => {
                 Stage::Passed
             }
+            // The change has not started this process, so it has time to show that it has recovered.
+            Verdict::Failed(_) if is_kept && is_ready && !verdict.is_persistent() => Stage::Verifying,
             Verdict::Failed(fault) => Stage::Failed(fault.to_string()),
             Verdict::Pending if is_ready => Stage::Verifying,
             Verdict::Pending => self.until_deadline(Stage::Verifying, timers),

@@ -38,7 +38,7 @@ fn check_backup(summary: &data_tar::Summary, max_age: Option<Duration>) -> Resul
     let newest_ms = summary.newest.map(|seconds| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));
     let age = |newest_ms| UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(Duration::from_millis(newest_ms));
     match newest_ms {
-        None if !summary.has_comment || max_age.is_some() => {
+        None if !summary.is_own || max_age.is_some() => {
             Err(CliError::usage("the tar has no files; use an earlier backup"))
         }
         Some(newest_ms) if max_age.is_some_and(|max_age| age(newest_ms) > max_age) => {

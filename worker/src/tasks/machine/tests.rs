@@ -62,6 +62,9 @@ fn restart_backoff_doubles_up_to_a_minute_and_resets_after_a_long_run() {
         start(&mut machine, now);
     }
     assert_eq!(machine.status(now).restarts, 8);
+    for age_ms in [STABLE_RUN_MS / 2, STABLE_RUN_MS] {
+        tick(&mut machine, now + age_ms);
+    }
     machine.finish_run(exited(1), now + STABLE_RUN_MS);
     assert_eq!(machine.deadline(now), Some(now + STABLE_RUN_MS + 1000));
 }
@@ -196,10 +199,10 @@ fn partition_is_reported_until_the_task_releases_it_or_exits() {
     let partitions = cooperative.run().unwrap().partitions();
     assert_eq!((partitions.held, partitions.to_release), ([(1, 1), (2, 7)].into(), [(0, 1)].into()));
     cooperative.tick(SocketActivity { released: [0].into(), ..SocketActivity::default() }, 6000);
-    assert_eq!((cooperative.status(6000).partitions, cooperative.deadline(6000)), (vec![1, 2], None));
+    assert_eq!((cooperative.status(6000).partitions, cooperative.run().unwrap().deadline()), (vec![1, 2], None));
 
     let mut slow = after_reassignment(true);
-    assert_eq!((stop_deadlines(&slow), slow.deadline(5000)), (None, Some(35_000)));
+    assert_eq!((stop_deadlines(&slow), slow.run().unwrap().deadline()), (None, Some(35_000)));
     tick(&mut slow, 35_000);
     for mut machine in [slow, after_reassignment(false)] {
         assert!(stop_deadlines(&machine).is_some());

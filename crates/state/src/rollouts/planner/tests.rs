@@ -80,10 +80,12 @@ fn lost_worker_fails_until_a_task_has_passed_and_then_takes_up_room() {
 }
 
 #[test]
-fn canaries_obey_the_batch() {
-    let mut input = waiting(&["a", "b", "c"], 2);
-    input.policy.canaries = Some(usize::MAX);
-    assert_eq!(plan(&input).next, switch(&[0, 1]));
+fn canaries_obey_the_batch_and_come_from_different_sites() {
+    let mut input = waiting(&["a", "a", "b"], 1);
+    input.policy.canaries = Some(2);
+    assert_eq!(plan(&input).next, switch(&[0]));
+    (input.members[0].position, input.members[0].stage) = (Position::Counted, Stage::Passed);
+    assert_eq!(plan(&input).next, switch(&[2]));
 }
 
 #[test]

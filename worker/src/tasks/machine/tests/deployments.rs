@@ -406,6 +406,7 @@ fn earlier_release_sees_the_active_version_under_the_revision_that_requested_it(
 fn task_of_a_start_command_is_protected_by_its_first_deployment() {
     let mut site = Site::new(deployment(1, 1));
     site.machine = started(deployment(1, 1).spec);
+    site.wait(1000);
     site.deploy(deployment(1, 3));
     assert!(site.starts.is_empty());
     site.deploy(deployment(2, 5));

@@ -39,8 +39,9 @@ async fn a_task_that_needs_a_site_is_pending_until_the_worker_has_one() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::start(dir.path(), "exec sleep 100").await;
     fixture.start_task(&calling_spec(&fixture, Reach::Site)).await.unwrap();
-    let message = fixture.wait_for_state(TaskState::Pending).await.message.unwrap().to_string();
+    let message = eventually("a reason", || fixture.status()?.message).await.to_string();
     assert!(message.contains("this worker has no site"), "{message}");
+    assert_eq!(fixture.status().unwrap().state, TaskState::Pending);
 
     let directory = ServiceDirectory { site: Some("berlin".into()), ..ServiceDirectory::default() };
     fixture.supervisor.context.services.directory.set(directory);
