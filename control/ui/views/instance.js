@@ -126,6 +126,8 @@ const details = (instance) => definitionList([
   ["When lost", instance.when_lost],
   ["Rollouts", instance.rollout_options && describeOptions(instance.rollout_options)],
   ["Window", instance.window && describeWindow(instance.window)],
+  ["Freeze", instance.freeze && html`<code>${instance.freeze}</code>, until the next change`],
+  ["Catch-up", instance.halted && `halted: ${instance.halted}`],
   ["Data", instance.data],
   ["Started", relativeTime(instance.started)],
   ["Arguments", argumentChips(instance.args)],

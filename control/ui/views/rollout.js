@@ -56,9 +56,9 @@ function rolloutState({ state, waiting_for_window: isWaiting }) {
 }
 
 /** @param {Rollout} rollout */
-function rolloutCounts({ kind, state, wave, tasks, ready, away, failures, specification, staged = 0, downloading = 0, excused = 0 }) {
+function rolloutCounts({ kind, state, wave, tasks, ready, away, failures, specification, staged = 0, downloading = 0, excused = 0, frozen = 0 }) {
   /** @type {[number, string][]} */
-  const counts = [[downloading, "downloading"], [staged, "prepared"], [failures, "failed"], [excused, "already failing"], [away, "on offline workers"]];
+  const counts = [[downloading, "downloading"], [staged, "prepared"], [failures, "failed"], [excused, "already failing"], [frozen, "frozen"], [away, "on offline workers"]];
   const parts = [
     `${formatNumber(tasks)} ready`,
     kind !== "secrets" && specification && `specification ${specification}`,

@@ -71,7 +71,7 @@ enum State<'a> {
     Due,
     /// It has completed, failed or stopped, and starts again only for a new command.
     Ended(TaskState),
-    /// Its Compose project is being taken down, or the cluster has yet to record its last losses.
+    /// Its Compose project is being taken down, or the cluster has yet to record how many of its events were lost.
     CleaningUp,
     /// Nothing of it is left on this worker.
     Gone,
@@ -119,7 +119,7 @@ impl TaskMachine {
         match (&self.run, self.history.result) {
             (Some(run), _) => State::Running(run),
             _ if self.has_unrecorded_losses() || self.must_take_down() => State::CleaningUp,
-            // Its project keeps running until the owner resends or stops the task.
+            // The worker has lost its specification. Its project keeps running until the owner resends or stops it.
             _ if self.is_orphan() && self.has_containers() => State::Waiting(Waiting::Resend),
             _ if self.stop_requested || self.is_orphan() || self.must_be_forgotten() => State::Gone,
             (None, Some(result)) => State::Ended(result),
@@ -141,10 +141,11 @@ impl TaskMachine {
             // It is exclusive, and the control nodes have granted no recent lease.
             Waiting::Lease
         } else if now < self.history.next_start {
-            // Its last run has failed or exited. The delay doubles from 1 s to 1 min.
+            // Its last run has ended, and its restart policy asks for another. The delay doubles from 1 s to 1 min.
             Waiting::Backoff
         } else if let Some((obstacle, _)) = self.observed.obstacle {
-            // The supervisor has found `WorkerStopping`, `Services` or `DataInUse`.
+            // The worker is shutting down (`WorkerStopping`), cannot provide the addresses of the services that the task
+            // uses (`Services`), or has another task on the same data directory (`DataInUse`).
             obstacle
         } else if self.pending_claim().is_some() {
             // A run of an exclusive schedule is due, and the cluster has yet to confirm that no other worker had it.
@@ -157,7 +158,7 @@ impl TaskMachine {
     /// Returns what the active specification lacks to start at all.
     fn missing_input(&self) -> Option<Waiting> {
         Some(if self.history.data_conflict.is_some() {
-            // A newer version has run on its data directory, and no operator has chosen this one since.
+            // Its last attempt to start found that a newer version has run on its data. No command has come since.
             Waiting::NewerData
         } else if missing_secret(&self.spec).is_some() {
             // A secret that it declares has no value for this worker.
@@ -166,7 +167,7 @@ impl TaskMachine {
             // Its app has yet to be downloaded.
             Waiting::Archive
         } else if self.is_unprepared_schedule() {
-            // A new scheduled task is checked first, or its errors would show only at its first tick.
+            // A new scheduled task is checked first, or its errors would show only at its first run.
             Waiting::Preparation
         } else if self.history.awaits_resend {
             // Its secrets file is corrupt, so the owner must send the task again.

@@ -52,7 +52,8 @@ impl TaskMachine {
     fn describe(&self, now: u64) -> (TaskState, Option<String>) {
         match self.state(now) {
             State::Running(run) => self.describe_run(run),
-            State::Waiting(_) | State::Due if self.spec.paused => (TaskState::Paused, None),
+            State::Waiting(reason) if self.spec.paused => (TaskState::Paused, self.describe_waiting(reason).1),
+            State::Due if self.spec.paused => (TaskState::Paused, None),
             State::Waiting(reason) => self.describe_waiting(reason),
             State::Due => (TaskState::Pending, self.history.message.clone()),
             State::Ended(result) => self.describe_result(result),
