@@ -19,7 +19,7 @@ pub(crate) use file::ApplyFile;
 
 use super::Remote;
 use super::failures::Failures;
-use super::flow::follow::follow;
+use super::flow::follow::{follow, follow_catch_up};
 use super::flow::wait::Proof;
 use super::flow::{delivery, progress, wait, warn, warnings};
 use crate::args::Globals;
@@ -199,9 +199,9 @@ async fn wait_for_instances(
             }
             // A rollout that waits for promotion or its window has gone as far as `apply` takes it.
             if result.is_ok() && progress::suspended_rollout(&instance).is_none() {
-                let deadline = since_change + time_for_verdicts(remote, apps, &instance, waves);
+                let timeout = time_for_verdicts(remote, apps, &instance, waves);
                 let proof = waves.storable.min_ready.filter(|_| is_new).map_or(Proof::Verdict, Proof::ReadyFor);
-                result = wait_for_tasks(client, &mut instance, deadline, proof).await;
+                result = wait_for_tasks(client, &mut instance, since_change, timeout, proof).await;
             }
         }
         warnings::print_after_change(&instance);
@@ -226,9 +226,13 @@ fn time_for_verdicts(remote: &Remote, apps: &Apps, instance: &Instance, waves: &
 async fn wait_for_tasks(
     client: &Client,
     instance: &mut Instance,
-    deadline: Instant,
+    since: Instant,
+    timeout: Duration,
     proof: Proof,
 ) -> anyhow::Result<()> {
+    let start = Instant::now();
+    follow_catch_up(client, instance, timeout).await?;
+    let deadline = since + start.elapsed() + timeout;
     *instance = wait::until_settled_on_connected_workers(client, instance.clone(), deadline, proof).await?;
     warn_if_incomplete(instance);
     warnings::print_task_notes(instance);
@@ -264,6 +268,7 @@ fn warn_if_incomplete(instance: &Instance) {
         let problem = if has_tasks { "has too few tasks" } else { "is not running on any worker" };
         warn(Some(&format!("{name} {problem}: {reason}")));
     }
+    warnings::print_missing_runtime(instance);
     if instance.wanted == InstanceState::Paused {
         warn(Some(&format!("{name} is paused; resume it with `longshore flow resume {name}`")));
     }

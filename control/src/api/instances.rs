@@ -82,18 +82,18 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         window: window.map(|window| options::parse_window(window, None)).transpose()?,
         ..on.map(parse_placement).transpose()?.unwrap_or_default()
     };
-    let warning = defaults::check(&state, &spec, given)?;
+    let mut warnings = defaults::check(&state, &spec, given)?;
     if dry_run {
         mark_audited();
         state.check_command(&Command::StartInstance(spec.clone()))?;
         let state = state.dry_run_start(&spec, now_ms())?;
         let planned = state.flows().find_instance(&instance)?;
-        let warnings = warning.into_iter().chain(state.flows().min_ready_warning(None, planned, &[])).collect();
+        warnings.extend(state.flows().min_ready_warning(None, planned, &[]));
         let described = Instance { dry_run: true, ..describe::instance(&api, &state, planned) };
         return Ok(Reply::json(&with_warnings(described, warnings)).status(StatusCode::OK));
     }
     let described = commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?;
-    Ok(Reply::json(&with_warnings(described, Vec::from_iter(warning))))
+    Ok(Reply::json(&with_warnings(described, warnings)))
 }
 
 /// A new instance has a plan only if there is a warning.

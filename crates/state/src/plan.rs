@@ -8,7 +8,7 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::ApplyContext;
 use crate::placement::Placer;
-use crate::rollouts::{missing_protections, unused_options};
+use crate::rollouts::{missing_protections, unused_options, uses_window};
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::RestartPolicy;
 use longshore_wire::{Failure, NodeId};
@@ -88,7 +88,11 @@ impl State {
                 plan.from_version = instance.version;
                 plan.to_version = instance.version;
             }
-            self.plan_freeze(&after, instance, named.is_some(), &mut plan);
+            let staged = self.plan_freeze(&after, instance, named.is_some(), &mut plan);
+            if staged > 0 {
+                let name = &instance.name;
+                plan.warnings.push(format!("the unfrozen tasks of '{name}' catch up in its maintenance window"));
+            }
             if is_relabelling {
                 let is_unassigned = |task: &Task| after.flows.task(&task.id).is_some_and(|task| !task.assigned);
                 plan.end.extend(
@@ -115,6 +119,7 @@ impl State {
                 self.flows.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());
             if named.is_some()
+                || staged > 0
                 || !(plan.end.is_empty()
                     && plan.restart.is_empty()
                     && plan.start.is_empty()
@@ -166,9 +171,11 @@ impl State {
         true
     }
 
-    /// Spares the tasks that are frozen in `after`, and adds those that catch up because they no longer are.
-    fn plan_freeze(&self, after: &Self, instance: &Instance, is_named: bool, plan: &mut InstancePlan) {
-        let Some(earlier) = self.flows.instance(&instance.name) else { return };
+    /// Spares the tasks that are frozen in `after`, and adds those that catch up because they no longer are. The
+    /// restarts for labels are immediate ones, so it only returns the number of those that wait for the window.
+    fn plan_freeze(&self, after: &Self, instance: &Instance, is_named: bool, plan: &mut InstancePlan) -> usize {
+        let Some(earlier) = self.flows.instance(&instance.name) else { return 0 };
+        let mut staged = 0;
         let (before, freeze) = (earlier.freeze(), instance.freeze());
         let mut restart = BTreeSet::from_iter(plan.restart.iter().copied());
         let ending = BTreeSet::from_iter(plan.end.iter().copied());
@@ -178,10 +185,15 @@ impl State {
                 restart.remove(&node.id);
                 plan.frozen.extend(is_named.then_some(node.id));
             } else if before.matches(node) && after.flows.would_restart(instance, task, to) {
-                restart.insert(node.id);
+                if !is_named && uses_window(&after.flows, instance, task, to) {
+                    staged += 1;
+                } else {
+                    restart.insert(node.id);
+                }
             }
         }
         plan.restart = restart.into_iter().collect();
+        staged
     }
 
     /// Adds the tasks with templates on those of `workers` whose labels differ in `after`.

@@ -21,6 +21,7 @@ mod terms;
 pub use options::{ChangeKind, resolve_options};
 pub(crate) use options::{missing_protections, unused_options};
 pub use stage::Stage;
+pub(crate) use terms::uses_window;
 
 use crate::command::Command;
 use crate::flows::legacy::evaluation::Evaluator;

@@ -52,7 +52,9 @@ pub(super) async fn update(
         // The deployed versions may not accept the new arguments, so the cluster plans only the placement.
         dry_run.args.clear();
         dry_run.unset_args.clear();
-        dry_run.rollout = StartRollout { freeze: request.rollout.freeze.clone(), ..StartRollout::default() };
+        // A new version ends the freeze of an earlier command.
+        let freeze = request.rollout.freeze.clone().or(instance.freeze.as_ref().map(|_| String::new()));
+        dry_run.rollout = StartRollout { freeze, ..StartRollout::default() };
     }
     let mut planned = client.call(instances::UPDATE, [entry.name]).body(&dry_run).await;
     if version.is_none() && planned.as_ref().is_err_and(|error| error.code() == Code::Conflict) {

@@ -5,12 +5,13 @@
 
 use super::progress::{self, describe_failure, describe_spec, is_of_secrets};
 use super::{delivery, display_text, wait, warn, warnings};
+use crate::commands::task;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Progress};
 use longshore_api::Client;
 use longshore_api::instances::{FailedRollout, Instance, InstanceState, Rollout, RolloutState, SecretOperation};
-use longshore_api::tasks::{Task, TaskState};
-use std::time::Instant;
+use longshore_api::tasks::{ChangePhase, Task, TaskState};
+use std::time::{Duration, Instant};
 
 /// Prints the progress of `rollout`, and of its automatic rollback. Fails if it fails or stalls.
 ///
@@ -61,6 +62,45 @@ pub(in crate::commands) async fn follow(
     warn(warnings::describe_already_failing(instance, &rollout).as_deref());
     warn(delivery::rollout_warning(client, instance, started.elapsed()).await.as_deref());
     Ok(report_result(instance, &rollout)?)
+}
+
+/// Waits until the connected workers that have missed the last rollout have switched. Fails if their catch-up is
+/// halted, or makes no progress for `timeout`.
+pub(in crate::commands) async fn follow_catch_up(
+    client: &Client,
+    instance: &mut Instance,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    let name = display_text(&instance.instance);
+    let mut last_line = String::new();
+    let mut last_change = Instant::now();
+    while instance.wanted == InstanceState::Running {
+        if let Some(reason) = &instance.halted {
+            let message = format!("{name}: the catch-up is halted: {}", output::sanitize(reason));
+            return Err(CliError::new(Exit::Failed, message).into());
+        }
+        let count = instance.tasks.iter().filter(|task| is_catching_up(instance, task)).count();
+        if count == 0 {
+            break;
+        }
+        let downloads = progress::describe_downloads(instance).map(|text| format!(", {text}")).unwrap_or_default();
+        let line = format!("{name}: {} catching up{downloads}", output::format_count(count, "task"));
+        if line != last_line {
+            output::message(&line);
+            (last_line, last_change) = (line, Instant::now());
+        } else if last_change.elapsed() > timeout {
+            return Err(CliError::new(Exit::TimedOut, format!("{line}; see `longshore flow show {name}`")).into());
+        }
+        *instance = wait::poll(client, instance).await?;
+    }
+    Ok(())
+}
+
+/// Whether a task has yet to switch to the instance's specification, and needs no window or operator to do so.
+fn is_catching_up(instance: &Instance, task: &Task) -> bool {
+    let is_behind = task.specification != instance.specification || task.version != instance.version;
+    let is_held = task.frozen || task.change_failure.is_some() || task::phase(task) == Some(ChangePhase::Staged);
+    is_behind && !is_held && task.assigned && !task.state.is_final() && !wait::is_offline(task)
 }
 
 /// Returns the current state of the followed rollout, or the rollout that continues it. Fails if it was superseded.

@@ -217,12 +217,15 @@ fn first_blocker(instance: &Instance) -> Option<String> {
         InstanceState::Running | InstanceState::Other => TaskState::Running,
     };
     let is_unsettled = |task: &&Task| {
-        let is_relevant = task.assigned || desired == TaskState::Stopped;
+        if desired == TaskState::Stopped {
+            // A connected worker also removes a task that has ended, and until then its app cannot be removed.
+            return !task.state.is_final() || !is_offline(task);
+        }
         // A scheduled task may still turn out to be unable to run.
         let is_preparing = matches!(task::phase(task), Some(ChangePhase::Downloading | ChangePhase::Preparing));
         let is_settled =
             if awaits_next_run(task) { desired == TaskState::Running && !is_preparing } else { task.state.is_final() };
-        is_relevant && task.state != desired && !is_settled && !has_failed(task)
+        task.assigned && task.state != desired && !is_settled && !has_failed(task)
     };
     // Pausing does not wait for work that no worker can take.
     let ignores_reason = desired == TaskState::Paused && has_no_eligible_worker(instance);
@@ -316,7 +319,10 @@ mod tests {
         assert_eq!(outcome(instance(InstanceState::Running, &[Running, Failed])), Some(false));
         assert_eq!(outcome(instance(InstanceState::Running, &[Running, Starting])), None);
         assert_eq!(outcome(instance(InstanceState::Stopped, &[Stopping])), None);
-        assert_eq!(outcome(instance(InstanceState::Stopped, &[Failed])), Some(true));
+        let mut stopped = instance(InstanceState::Stopped, &[Failed]);
+        assert_eq!(outcome(stopped.clone()), None);
+        stopped.tasks[0].node_state = Some(NodeState::NotConnected);
+        assert_eq!(outcome(stopped), Some(true));
         let mut job = instance(InstanceState::Running, &[TaskState::Pending]);
         job.tasks[0].change = Some(TaskChange { phase: ChangePhase::PrepareFailed, ..TaskChange::default() });
         assert_eq!(outcome(job.clone()), Some(false));

@@ -22,6 +22,14 @@ pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
     skipped.chain(warnings.map(|warning| ("warning", warning))).collect()
 }
 
+/// Warns about the matching workers that have no task because they lack the runtime.
+pub(in crate::commands) fn print_missing_runtime(instance: &Instance) {
+    for group in instance.skipped.iter().filter(|group| group.reason == SkipReason::NoRuntime) {
+        let workers = describe_skipped(group, &display_text(&instance.runtime));
+        warn(Some(&format!("{}: skipped {workers}", display_text(&instance.instance))));
+    }
+}
+
 /// Warns of secrets that the instance's selector does not keep from other workers.
 pub(crate) fn describe_claimable_secrets(instance: &Instance) -> Option<String> {
     if instance.claimable_secrets.is_empty() {

@@ -1,9 +1,9 @@
 //! Exit codes, defaults and `status` say what is really the case.
 
-use super::fleet::{Fleet, SERVICE_SCRIPT, assert_mentions};
+use super::fleet::{Fleet, SERVICE_SCRIPT, WITH_PASSWORD, assert_mentions};
 use crate::harness::apps::wait_logs;
 use crate::harness::process::wait_for;
-use crate::harness::secrets::wait_task;
+use crate::harness::secrets::{put, wait_task};
 
 const DATABASE_SCRIPT: &str = "#!/bin/sh\necho sale >>$LONGSHORE_DATA/rows\nexec sleep 600\n";
 
@@ -38,16 +38,19 @@ fn first_apply_waits_for_the_min_ready_of_its_command() {
 #[test]
 fn rollback_after_an_automatic_one_has_nothing_to_undo() {
     let fleet = Fleet::start(1, "");
-    fleet.deploy("till", "");
+    put(&fleet.cli, &["till/db"], "a");
+    fleet.deploy("till", WITH_PASSWORD);
     fleet.run("flow start till --min-ready 2s --auto-rollback --wait", 0);
-    fleet.deploy("till", "");
+    fleet.deploy("till", WITH_PASSWORD);
     fleet.run("flow upgrade till", 0);
     fleet.touch("crash-till-w1-3");
-    fleet.deploy("till", "");
+    fleet.deploy("till", WITH_PASSWORD);
     fleet.run("flow upgrade till", 1);
     assert_mentions(&fleet.run("flow rollback till", 4), &["nothing to undo"]);
     assert!(fleet.instance("till")["rollback"].is_null());
-    fleet.expect_starts("till-w1", &["1", "2", "3", "2"]);
+    put(&fleet.cli, &["till/db", "--revoke"], "b");
+    assert_mentions(&fleet.run("flow rollback till", 4), &["nothing to undo"]);
+    fleet.expect_starts("till-w1", &["1 a", "2 a", "3 a", "2 a", "2 b"]);
 }
 
 #[test]
@@ -80,6 +83,8 @@ fn matching_worker_without_the_runtime_is_a_problem() {
     let mut worker = fleet.workers.remove(1).with_env("LONGSHORE_WORKER__RUNTIMES", "compose");
     worker.start(&[]);
     assert_mentions(&wait_problem(&fleet, "task_unplaced"), &["w2", "without the runtime 'exec'"]);
+    let file = "[flows.till]\napp = 'till'\n";
+    assert_mentions(&fleet.apply(file, "", 0), &["skipped 1 without the runtime 'exec': w2"]);
 }
 
 #[test]

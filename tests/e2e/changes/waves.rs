@@ -29,12 +29,39 @@ fn returning_sites_catch_up_in_waves_until_too_many_have_failed() {
 
     // The site that has failed is tried first.
     assert_mentions(&fleet.apply(file, "", 1), &["halted"]);
+    fleet.run("flow update till --where name!=w9", 1);
     assert_eq!(reached(&fleet), 1);
     crash_triggers.iter().for_each(|trigger| fs::remove_file(trigger).unwrap());
     fleet.apply(file, "", 0);
     let till = fleet.instance("till");
     assert_eq!(json!([till["upgrade"]["ready"], till["halted"]]), json!([4, null]));
     fleet.expect_starts("till-w1", &["1", "2"]);
+}
+
+#[test]
+fn apply_waits_for_a_catch_up_whose_halt_also_protects_a_drained_worker() {
+    let fleet = Fleet::start(4, "");
+    let file = "[flows.till]\napp = 'till'\nrollout = { batch = 1, min_ready = '2s', freeze = 'frozen' }\n";
+    fleet.write_app("till", SERVICE_SCRIPT, "");
+    fleet.apply(file, "", 0);
+    fleet.run("node drain w4", 0);
+    fleet.run("node label w2 frozen", 0);
+    fleet.run("node label w3 frozen", 0);
+    for worker in ["w2", "w3", "w4"] {
+        fleet.touch(&format!("crash-till-{worker}-2"));
+    }
+    fleet.write_app("till", SERVICE_SCRIPT, "");
+    fleet.apply(file, "", 0);
+
+    fleet.run("node label w2 frozen-", 0);
+    fleet.run("node label w3 frozen-", 0);
+    assert_mentions(&fleet.apply(file, "", 1), &["halted"]);
+    fleet.run("node ready w4", 0);
+    fleet.expect_starts("till-w4", &["1", "1"]);
+
+    fleet.run("node label w4 frozen", 0);
+    fleet.run("flow stop till --wait", 0);
+    assert_mentions(&fleet.apply(file, "--dry-run", 0), &["frozen workers such as 'w4'"]);
 }
 
 #[test]
@@ -78,8 +105,9 @@ fn freeze_of_a_command_lasts_until_it_is_ended_or_the_next_change() {
 
     fleet.deploy("till", "");
     fleet.run("flow upgrade till --freeze name=w1", 0);
-    fleet.deploy("till", "");
-    fleet.run("flow upgrade till", 0);
+    fleet.write_app("till", SERVICE_SCRIPT, "");
+    let file = "[flows.till]\napp = 'till'\nrollout.min_ready = '0s'\n";
+    assert_mentions(&fleet.apply(file, "", 0), &["restarts 2 tasks"]);
     assert_eq!(fleet.starts("till-w1"), ["1", "2", "4"]);
 }
 

@@ -41,7 +41,8 @@ fn update_changes_count_and_arguments_and_rolls_back_a_detached_failure() {
     let text = run(&cli, "flow show web", 0);
     assert!(text.contains("code 7") && text.contains(r#"{"banner":"bad"}"#));
 
-    run(&cli, "flow rollback web", 0);
+    assert!(run(&cli, "flow rollback web", 4).contains("nothing to undo"));
+    run(&cli, "flow update web --on one", 0);
     assert_eq!(tasks(&cli.json(&["flow", "show", "web"])).len(), 1);
     run(&cli, "flow stop web --wait", 0);
 }

@@ -1,6 +1,8 @@
-//! Keeps the defaults of a start from moving a stopped instance away from its data.
+//! Keeps the start of a stopped instance from moving it away from its data, or dropping its protections, unnoticed.
 
-use longshore_state::{DesiredInstanceState, Distribution, InstanceSpec, Node, Selector, State};
+use longshore_state::{
+    DesiredInstanceState, Distribution, Instance, InstanceSpec, Node, RolloutDefaults, RolloutState, Selector, State,
+};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::{Code, Failure};
 
@@ -11,14 +13,47 @@ pub(super) struct Given {
     pub(super) selector: bool,
 }
 
-/// Returns a warning if a default changes the placement that the instance had before it was stopped.
+/// Returns warnings about what the instance loses of the time before it was stopped.
 ///
 /// # Errors
 /// If its data is pinned, and the default of `on` would start it on a worker without that data.
-pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<Option<String>, Failure> {
+pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<Vec<String>, Failure> {
+    let stopped = state
+        .flows()
+        .instance(&spec.instance)
+        .filter(|it| it.desired_state == DesiredInstanceState::Stopped && it.app == spec.app && it.flow == spec.flow);
+    let Some(stopped) = stopped else { return Ok(Vec::new()) };
+    Ok(check_placement(state, stopped, spec, given)?
+        .into_iter()
+        .chain(lost_protections(state, stopped, spec))
+        .collect())
+}
+
+/// A start has no rollout, and inherits no option.
+fn lost_protections(state: &State, stopped: &Instance, spec: &InstanceSpec) -> Option<String> {
+    let freeze = stopped.freeze();
+    let frozen = state.nodes().workers().find(|node| freeze.matches(node));
+    let unfinished =
+        stopped.rollout.as_ref().filter(|it| it.state != RolloutState::Complete && it.to != stopped.version);
+    let has_options = |options: &RolloutDefaults| *options != RolloutDefaults::default();
+    let losses = [
+        frozen.map(|node| format!("frozen workers such as '{}' start the same version as all others", node.name)),
+        unfinished.map(|rollout| format!("the rollout of version {} does not continue in waves", rollout.to)),
+        (stopped.window.is_some() && spec.window.is_none()).then(|| "it has no maintenance window any more".to_owned()),
+        (has_options(&stopped.rollout_defaults) && !has_options(&spec.rollout_defaults))
+            .then(|| "its stored rollout options are gone".to_owned()),
+    ];
+    let losses: Vec<String> = losses.into_iter().flatten().collect();
+    (!losses.is_empty()).then(|| format!("'{}' was stopped, and starts anew: {}", stopped.name, losses.join("; ")))
+}
+
+fn check_placement(
+    state: &State,
+    stopped: &Instance,
+    spec: &InstanceSpec,
+    given: Given,
+) -> Result<Option<String>, Failure> {
     let name = &spec.instance;
-    let stopped = state.flows().instance(name).filter(|it| it.desired_state == DesiredInstanceState::Stopped);
-    let Some(stopped) = stopped.filter(|it| it.app == spec.app && it.flow == spec.flow) else { return Ok(None) };
     let changes_count = !given.on && stopped.on != Distribution::All;
     let drops_per = stopped.per.is_some() && spec.per.is_none() && stopped.on == spec.on;
     let drops_selector = !given.selector && !stopped.selector.is_empty();

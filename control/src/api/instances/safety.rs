@@ -83,11 +83,14 @@ fn protections(state: &State, instance: &Instance) -> Vec<api::Protection> {
 
 /// Describes what a rollback would change. Returns `None` if there is nothing to roll back.
 pub(super) fn rollback_preview(state: &State, instance: &Instance) -> Option<api::RollbackPreview> {
-    if instance.desired_state == DesiredInstanceState::Stopped || instance.is_rolled_back() {
+    if instance.desired_state == DesiredInstanceState::Stopped {
         return None;
     }
     if instance.rolls_back_secrets() {
         return secret_rollback_preview(state, instance);
+    }
+    if instance.is_rolled_back() {
+        return None;
     }
     let to = specification(instance, instance.rollback_spec()?);
     let unfinished = instance.rollout.as_ref().filter(|rollout| rollout.state != RolloutState::Complete);

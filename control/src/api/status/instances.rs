@@ -175,17 +175,17 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: 
 
 fn check_stall(inputs: &Inputs, instance: &Instance) -> Option<Finding> {
     let (state, name) = (&*inputs.state, &instance.name);
-    let (message, advice, reason) = match halted_catch_up(state, instance, inputs.now_ms) {
-        Some(reason) => (
-            format!("{name}: the workers that have missed version {} do not catch up", instance.version),
-            "Fix the cause and repeat the change, or roll back",
-            reason,
-        ),
-        None => (
-            format!("{name}: the rollout of version {} cannot proceed", instance.rollout.as_ref()?.to),
-            "It continues when they reconnect, or are removed",
-            state.rollouts().stall_reason(instance, inputs.now_ms)?,
-        ),
+    let reason = state.rollouts().stall_reason(instance, inputs.now_ms)?;
+    let is_catch_up = halted_catch_up(state, instance, inputs.now_ms).is_some();
+    let message = if is_catch_up {
+        format!("{name}: the workers that have missed version {} do not catch up", instance.version)
+    } else {
+        format!("{name}: the rollout of version {} cannot proceed", instance.rollout.as_ref()?.to)
+    };
+    let advice = if is_catch_up && state.flows().is_catch_up_halted(instance) {
+        "Fix the cause and repeat the change, or roll back"
+    } else {
+        "It continues when the lost workers reconnect, or are removed"
     };
     let workers = state.flows().tasks_of_instance(name).map(|task| task.node).collect();
     let finding = Finding::fixed(Kind::RolloutStalled, message, format!("{advice}; see `longshore flow show {name}`"));

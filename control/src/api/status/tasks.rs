@@ -123,7 +123,12 @@ fn is_stuck(inputs: &Inputs, task: &Task, displayed_state: TaskState, age_ms: u6
 }
 
 fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> {
-    let advice = || format!("Remove the cause, or roll back; see `longshore task show {}`", task.id);
+    let advice = || {
+        let instance = state.flows().instance(&task.instance);
+        let is_frozen = instance.zip(state.nodes().node(task.node)).is_some_and(|(it, node)| it.freeze().matches(node));
+        let remedy = if is_frozen { "end the worker's freeze" } else { "roll back" };
+        format!("Remove the cause, or {remedy}; see `longshore task show {}`", task.id)
+    };
     if let Some(reason) = state.flows().change_failure(task) {
         let predicate = match task.change() {
             Some(change) if change.phase == Phase::RolledBack => {

@@ -159,7 +159,8 @@ pub struct Instance {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) withdrawn_secrets: BTreeSet<u64>,
     /// For each worker whose task has ended during the unfinished rollout, the newer specification that it had started.
-    /// The next task there starts with it, because it may have migrated the data. So does that of a frozen worker.
+    /// The next task there starts with it, because it may have migrated the data. Older ones are recorded for a freeze
+    /// or a halted catch-up.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) started_specs: BTreeMap<NodeId, u32>,
     /// A rollout plan that was made from a state before this revision is stale.

@@ -91,6 +91,9 @@ pub struct Rollout {
     /// Whether the rollout only retries tasks that could not switch to the instance's specification.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_retry: bool,
+    /// For a retry: whether the last change before it was rolled back automatically.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) follows_auto_rollback: bool,
     /// The task that `reason` is about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_task: Option<TaskId>,

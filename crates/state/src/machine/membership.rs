@@ -5,6 +5,7 @@ use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::credential::Verifier;
+use longshore_wire::level::CATCH_UP_WAVES;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Code, Failure, NodeId};
 
@@ -42,6 +43,9 @@ impl State {
             if self.nodes().node(*worker).is_some_and(|node| self.is_expirable(node)) {
                 self.remove_node(ctx, *worker)?;
                 self.auth_mut().admit_expired(ctx, *worker);
+                if self.level() >= CATCH_UP_WAVES {
+                    self.flows.move_started_specs(*worker, None);
+                }
             }
         }
         Ok(Reply::Done)

@@ -73,7 +73,7 @@ impl State {
         let waiting = self.flows.instances_waiting_for(old);
         let before = self.flows.clone();
         self.remove_node(ctx, old)?;
-        self.flows.move_started_specs(old, new);
+        self.flows.move_started_specs(old, Some(new));
         self.flows.move_pins(old, new, waiting);
         self.flows.expect_data_of_replaced(&before, old, new);
         if let Some(alias) = self.auth().replaced_worker(old).map(ReplacedWorker::alias) {

@@ -223,14 +223,13 @@ fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Opti
     };
     let retries_tasks = (change.is_upgrade || now)
         && flows.placed_tasks(instance).any(|(task, node)| is_behind(task) && !freeze.matches(node));
-    let mut stragglers = flows.stragglers(instance).peekable();
-    let is_halted = flows.halted_rollout(instance, Track::Spec).is_some() && stragglers.peek().is_some();
+    let has_stragglers =
+        || flows.is_catch_up_halted(instance) || flows.stragglers(instance).any(|(_, node)| !node.is_disconnected());
     match instance.unfinished_rollout() {
         _ if to != instance.spec() => Some(Purpose::Change),
         Some(last) if !last.is_retry => Some(Purpose::Change),
         Some(_) => Some(Purpose::Retry),
-        None if is_halted => Some(Purpose::Resume),
-        None => (retries_tasks || stragglers.any(|(_, node)| !node.is_disconnected())).then_some(Purpose::Retry),
+        None => (retries_tasks || has_stragglers()).then_some(Purpose::Retry),
     }
 }
 

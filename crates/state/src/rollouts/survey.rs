@@ -99,8 +99,13 @@ impl<'a> Survey<'a> {
         let downloaded_bytes = downloads.fold(0, |sum: u64, download| sum.wrapping_add(download.bytes));
         let is_leaving = BTreeSet::from_iter(removed.iter().copied());
         tasks.retain(|(_, node)| !is_leaving.contains(&node.id));
-        // Tasks that are not on the instance's specification come first, so earlier canaries are used again.
-        tasks.sort_by_key(|(task, node)| (task.running_spec() == instance.spec(), node.short_id));
+        // Tasks that have failed in this series come first, and then those that are not on the instance's
+        // specification, so earlier canaries are used again.
+        let has_failed = |task: &Task| {
+            let turn = self.rollout.and_then(|rollout| task.turn_since(self.track, rollout.first_revision));
+            turn.is_some_and(|turn| turn.result == Some(TurnResult::Failed))
+        };
+        tasks.sort_by_key(|(task, node)| (!has_failed(task), task.running_spec() == instance.spec(), node.short_id));
 
         let relapsed = tasks.iter().filter(|(task, _)| self.has_relapsed(task)).count();
         let can_be_canary = self.canary_matcher();

@@ -23,7 +23,7 @@ pub(super) fn is_pending(task: &Task) -> bool {
 }
 
 /// Whether a task's switch to specification `to` waits for the window. A return to an earlier one never does.
-pub(super) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> bool {
+pub(crate) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> bool {
     let applies = match rollout_to(instance, to) {
         Some(rollout) => instance.uses_window(rollout),
         None => instance.window.is_some() && !instance.specification(to).ignores_window,

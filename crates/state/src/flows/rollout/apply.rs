@@ -7,6 +7,7 @@ use crate::flows::options::{Canary, Distribution, UpgradeOptions};
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
+use longshore_wire::level::CATCH_UP_WAVES;
 use longshore_wire::{Code, Failure, NodeId, ShortId};
 use std::sync::Arc;
 
@@ -95,11 +96,12 @@ impl Flows {
     ) -> Result<(), Failure> {
         self.check_runnable(&instance, to)?;
         let mut rollout = self.new_rollout(ctx, &instance, to, UpgradeOptions::default());
-        rollout.is_retry = matches!(purpose, Purpose::Retry | Purpose::Resume);
-        instance.previous_rollout = self.missed_rollout(&instance, Track::Spec).cloned().map(Box::new);
-        if purpose == Purpose::Resume {
-            rollout.first_revision = instance.previous_rollout.as_ref().ok_or_else(misfit)?.first_revision;
+        rollout.is_retry = purpose == Purpose::Retry;
+        rollout.follows_auto_rollback = rollout.is_retry && self.level() >= CATCH_UP_WAVES && instance.is_rolled_back();
+        if let Some(first_revision) = self.open_series(&instance, to) {
+            rollout.first_revision = first_revision;
         }
+        instance.previous_rollout = self.missed_rollout(&instance, Track::Spec).cloned().map(Box::new);
         rollout.is_rollback = matches!(purpose, Purpose::Rollback | Purpose::AutoRollback);
         rollout.canary_phase = canary.is_some().then_some(CanaryPhase::Testing);
         rollout.canary = canary;
@@ -107,7 +109,7 @@ impl Flows {
             rollout.undoes = instance.rollout.clone().map(|failed| Box::new(Rollout { undoes: None, ..failed }));
         }
         if to <= instance.spec() {
-            self.forget_started_specs(&mut instance);
+            self.forget_started_specs(&mut instance, to);
         }
         self.store_rollout(instance, rollout);
         Ok(())
@@ -128,7 +130,7 @@ impl Flows {
             self.update_version_warning(instance, &rollout);
             if state == RolloutState::Complete {
                 self.adopt_spec(instance, rollout.spec());
-                self.forget_started_specs(instance);
+                self.forget_started_specs(instance, rollout.spec());
             }
             instance.previous_rollout.take_if(|_| rollout.has_catch_up());
         }

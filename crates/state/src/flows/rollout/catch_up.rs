@@ -57,6 +57,25 @@ impl Flows {
         self.missed_rollout(instance, track).filter(|it| it.failures > it.options.max_failures && !erases)
     }
 
+    /// Whether tasks stay behind the instance's specification because it has failed on too many others.
+    pub fn is_catch_up_halted(&self, instance: &Instance) -> bool {
+        self.halted_rollout(instance, Track::Spec).is_some() && self.stragglers(instance).next().is_some()
+    }
+
+    /// The first revision of the series that a new rollout to `to` continues. If it brings the same work as a catch-up
+    /// that is halted or has lost a worker, it must judge those tasks again before it takes others.
+    pub(super) fn open_series(&self, instance: &Instance, to: u32) -> Option<u64> {
+        let missed = self.missed_rollout(instance, Track::Spec).filter(|_| instance.unfinished_rollout().is_none())?;
+        let is_lost = |(task, node): (&Task, &Node)| {
+            node.is_disconnected()
+                && task.turn_since(Track::Spec, missed.revision).is_some_and(|turn| turn.result.is_none())
+        };
+        let is_open = self.is_catch_up_halted(instance) || self.placed_tasks(instance).any(is_lost);
+        let has_same_work =
+            !self.work_differs(instance, &instance.specification(instance.spec()), &instance.specification(to));
+        (is_open && has_same_work).then_some(missed.first_revision)
+    }
+
     /// Whether a task has other work than specification `to`, and that has not failed on it.
     pub(crate) fn is_behind(&self, instance: &Instance, task: &Task, to: u32) -> bool {
         task.should_run()
@@ -96,7 +115,7 @@ impl Flows {
         } else if is_halted(Track::Spec) && self.has_missed(instance, task) {
             Some(format!("does not catch up with version {}, which has failed on too many workers", instance.version))
         } else if is_halted(Track::Secrets) && self.resolver().awaits_secrets(task) {
-            Some("keeps its secret values, because the new ones have failed on too many workers".to_owned())
+            Some("keeps its secret values, because the new ones have failed on too many workers; `longshore secret put` tries again".to_owned())
         } else {
             None
         }

@@ -87,9 +87,12 @@ impl Instance {
         self.unfinished_rollout().filter(|last| !last.is_retry).map(target).or(self.previous_spec())
     }
 
-    /// Whether the last change has been undone automatically, so that a rollback would undo the one before it.
+    /// Whether the last change of the specification has been undone automatically, so that a rollback would undo the
+    /// one before it.
     pub fn is_rolled_back(&self) -> bool {
-        self.latest_rollout().is_some_and(|last| last.state == RolloutState::Complete && last.undoes.is_some())
+        self.rollout.as_ref().is_some_and(|last| {
+            last.follows_auto_rollback || (last.state == RolloutState::Complete && last.undoes.is_some())
+        })
     }
 
     /// Returns the number of the desired specification, storing it if necessary. The secrets pins are preserved, so a
@@ -166,6 +169,7 @@ impl Flows {
             now: false,
             already_failing: 0,
             is_retry: false,
+            follows_auto_rollback: false,
             failed_task: None,
         }
     }

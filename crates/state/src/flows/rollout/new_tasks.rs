@@ -6,6 +6,7 @@ use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
 use longshore_wire::level::CATCH_UP_WAVES;
+use longshore_wire::task::DesiredNodeState;
 
 impl Flows {
     /// The number of the specification with which a task starts on this worker.
@@ -14,8 +15,8 @@ impl Flows {
         started.map_or(instance.spec(), |number| number.max(instance.spec()))
     }
 
-    /// Records the specification of a task that is ending, if a rollout has moved it past the instance's, or none may
-    /// change it.
+    /// Records the specification of a task that is ending, if a rollout has moved it past the instance's, or its
+    /// successor may have to keep it.
     pub(crate) fn record_started_spec(&mut self, name: &str, worker: NodeId) {
         let (Some(instance), Some(task)) = (self.instance(name), self.task_at(name, worker)) else { return };
         let started = task.running_spec();
@@ -24,7 +25,9 @@ impl Flows {
             .is_some_and(|rollout| started > instance.spec() && task.attempt() >= rollout.first_revision);
         let is_kept = self.level() >= CATCH_UP_WAVES
             && task.revision > instance.revision
-            && (self.keeps_spec(instance, worker) || instance.started_specs.contains_key(&worker));
+            && (self.keeps_spec(instance, worker)
+                || self.is_set_aside(name, worker)
+                || instance.started_specs.contains_key(&worker));
         if self.has_deployments() && task.status.is_some() && (is_ahead || is_kept) {
             self.modify_instance(name, |instance| {
                 instance.started_specs.insert(worker, started);
@@ -32,14 +35,24 @@ impl Flows {
         }
     }
 
-    /// Lets the next task of every worker that is not frozen start with the instance's specification.
-    pub(super) fn forget_started_specs(&self, instance: &mut Instance) {
+    /// Forgets the recorded specifications, except those that a freeze or a halt may keep from being replaced by `to`.
+    pub(super) fn forget_started_specs(&self, instance: &mut Instance, to: u32) {
         let freeze = instance.freeze();
-        instance.started_specs.retain(|worker, _| self.nodes().node(*worker).is_some_and(|node| freeze.matches(node)));
+        instance.started_specs.retain(|worker, number| {
+            self.nodes().node(*worker).is_some_and(|node| freeze.matches(node))
+                || (*number <= to && self.is_set_aside(&instance.name, *worker))
+        });
     }
 
-    /// Passes the specifications that a replaced worker had started on to its successor, which gets its data.
-    pub(crate) fn move_started_specs(&mut self, old: NodeId, new: NodeId) {
+    /// Whether an operator has drained the worker or stopped its task, so that no wave reaches it.
+    fn is_set_aside(&self, name: &str, worker: NodeId) -> bool {
+        self.level() >= CATCH_UP_WAVES
+            && (self.nodes().node(worker).is_some_and(|node| node.desired_state == DesiredNodeState::Drained)
+                || self.task_at(name, worker).is_some_and(|task| task.assigned && task.stop.is_some()))
+    }
+
+    /// Passes the specifications that a removed worker had started on to its successor, if one gets its data.
+    pub(crate) fn move_started_specs(&mut self, old: NodeId, new: Option<NodeId>) {
         if self.has_legacy_rollouts() {
             return;
         }
@@ -47,7 +60,7 @@ impl Flows {
         for name in affected.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
             self.modify_instance(&name, |instance| {
                 let started = instance.started_specs.remove(&old);
-                instance.started_specs.extend(started.map(|number| (new, number)));
+                instance.started_specs.extend(new.zip(started));
             });
         }
     }

@@ -91,8 +91,6 @@ pub(crate) enum Purpose {
     Change,
     /// Brings the tasks that could not switch to the instance's current specification.
     Retry,
-    /// A retry that continues the series of a halted catch-up, so that the tasks which have halted it come first.
-    Resume,
     Rollback,
     /// Undoes the rollout that has just failed.
     AutoRollback,
