@@ -12,7 +12,7 @@ use longshore_api::tasks::{
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Selector, State, Task};
-use longshore_wire::deployment::{Change, Phase};
+use longshore_wire::deployment::{Change, Phase, Waiting};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, TaskId};
@@ -229,6 +229,14 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
     let blocked = delivery::blockage(state, task, node_state, now_ms());
     let backlog = state.flows().backlog(task, node_state, now_ms());
     let losses = task.losses();
+    let waiting = match status {
+        Some(status) => status.deployment.as_ref().and_then(|deployment| deployment.waiting),
+        // A new task is not sent to its worker without its secrets.
+        None if view.state == TaskState::Pending => {
+            state.flows().resolver().secret_error(task).map(|_| Waiting::Secret)
+        }
+        None => None,
+    };
     tasks::Task {
         task: task.id.to_string(),
         instance: task.instance.clone(),
@@ -238,7 +246,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         state: api_task_state(view.state),
         since: view.since_ms,
         reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
-        waiting: status.and_then(|status| status.deployment.as_ref()?.waiting).map(verdicts::wait_reason),
+        waiting: waiting.map(verdicts::wait_reason),
         frozen: node.zip(state.flows().instance(&task.instance)).is_some_and(|(node, it)| it.freeze().matches(node)),
         data_note: task.data_note.clone().or_else(|| Some(task.reported_data_note()?.text.to_string())),
         restarts: status.map_or(0, |status| status.restarts),

@@ -28,6 +28,14 @@ fn no_command_succeeds_while_the_only_task_keeps_crashing() {
 }
 
 #[test]
+fn task_that_is_not_sent_without_its_secret_says_so() {
+    let fleet = Fleet::start(1, "");
+    fleet.deploy("till", WITH_PASSWORD);
+    fleet.run("flow start till --paused", 0);
+    wait_task(&fleet.cli, "till", "w1", |task| task["waiting"] == "secret");
+}
+
+#[test]
 fn first_apply_waits_for_the_min_ready_of_its_command() {
     let fleet = Fleet::start(1, "");
     fleet.write_app("till", SERVICE_SCRIPT, "");
