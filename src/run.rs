@@ -7,6 +7,7 @@ mod allocator;
 mod certificates;
 pub(crate) mod descriptors;
 mod installed;
+mod last_good;
 mod misplaced_data;
 mod options;
 mod proxy;
@@ -23,13 +24,15 @@ pub(crate) use signals::Signals;
 
 use crate::args::local::{Run, UpgradePhase};
 use crate::error::{CliError, Exit};
+use last_good::Loaded;
 use longshore_config::ControlOnStop;
 use longshore_upgrade::{BinaryStore, Upgrader};
 use longshore_wire::Role;
 use roles::{ExitReason, Roles};
+use std::convert::Infallible;
 use std::time::Duration;
 
-/// Timeout for a graceful shutdown: ten seconds for tasks to exit, plus a margin for everything else.
+/// Timeout for a graceful shutdown, besides the time that tasks take to stop.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An upgraded binary that is still running this long after connecting is not in a crash loop.
@@ -41,12 +44,13 @@ const STABLE_AFTER_OFFLINE: Duration = Duration::from_mins(15);
 /// Runs `longshore run`: starts the configured roles, and runs until a signal, a failure or an upgrade.
 pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     upgrade::reap_children();
-    let config = upgrade::exec_upgraded_or_load_config(args)?;
+    let loaded = upgrade::exec_upgraded_or_load_config(args)?;
+    let config = &loaded.config;
     let binaries = BinaryStore::new(&config.node.data_dir);
     match args.upgrade {
-        Some(UpgradePhase::Try) => return upgrade::supervise_trial(&binaries, &config, None).await,
+        Some(UpgradePhase::Try) => return upgrade::supervise_trial(&binaries, config, None).await,
         Some(UpgradePhase::TryBriefly) => {
-            return upgrade::supervise_trial(&binaries, &config, Some(args.upgrade_lease.unwrap_or_default())).await;
+            return upgrade::supervise_trial(&binaries, config, Some(args.upgrade_lease.unwrap_or_default())).await;
         }
         Some(UpgradePhase::Prove | UpgradePhase::Run) => installed::link_runtime(&config.node.data_dir, args.upgrade),
         None => {}
@@ -62,7 +66,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     }
     allocator::return_freed_memory(config.has_role(Role::Control));
     let mut signals = Signals::new()?;
-    let starting = Roles::start(&config, args, &upgrades);
+    let starting = Roles::start(&loaded, args, &upgrades);
     let mut roles = tokio::select! {
         roles = starting => roles?,
         signal = signals.wait_for_shutdown() => return Err(CliError::new(Exit::Failed, format!("received {signal} while starting")).into()),
@@ -75,6 +79,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
             None
         }
         end = roles.stopped() => Some(end),
+        never = keep_good_config(&loaded, &roles) => match never {},
         () = wait_for_replacement(args.upgrade, &roles, &upgrades, &binaries) => Some(ExitReason::Replaced),
     };
     let lease = roles.shortest_dependent_lease();
@@ -118,6 +123,13 @@ async fn wait_for_replacement(phase: Option<UpgradePhase>, roles: &Roles, upgrad
             }
         },
     }
+}
+
+/// Stores the configuration as the last good one once the node has connected with it. Never returns.
+async fn keep_good_config(loaded: &Loaded, roles: &Roles) -> Infallible {
+    roles.connected().await;
+    loaded.mark_good();
+    std::future::pending().await
 }
 
 /// Waits until this binary has run long enough not to count as being in a crash loop.

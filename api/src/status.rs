@@ -251,7 +251,7 @@ enums! {
         RunOverdue,
         /// A machine that is no longer a node keeps trying to connect, and may still run its tasks.
         WorkerRejected,
-        /// The cluster ignores a worker's configured labels or its `node.ephemeral`.
+        /// A worker ignores its invalid configuration files, or the cluster its labels or its `node.ephemeral`.
         SettingIgnored,
     }
 }

@@ -12,6 +12,7 @@
 mod check;
 mod config;
 mod error;
+mod last_good;
 mod listen;
 mod load;
 mod proxy;
@@ -22,6 +23,7 @@ pub use config::{
     WorkerOnStop,
 };
 pub use error::ConfigError;
+pub use last_good::Files;
 pub use listen::Listen;
 pub use load::{load, load_ignoring_unknown, read_data_dir};
 pub use proxy::{Proxy, ProxyUrl};

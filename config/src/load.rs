@@ -7,6 +7,7 @@ use crate::check::complete_and_validate;
 use crate::{Config, ConfigError};
 use ::config::{Config as Layers, File, FileFormat};
 use longshore_wire::Role;
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,12 +53,12 @@ fn read_known_keys(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     Ok(files)
 }
 
-/// Reads only `node.data_dir`. The installed binary needs it to find an upgraded binary, and must not reject keys that
-/// only the upgraded one knows.
+/// Reads only `node.data_dir`. The installed binary needs it to find an upgraded binary, and a worker its last good
+/// configuration, so no other line can make this fail.
 pub fn read_data_dir(path: &Path, mut environment: impl Iterator<Item = (String, String)>) -> Option<PathBuf> {
     let mut dir = Config::default().node.data_dir;
     for (_, text) in read_files(path).ok()? {
-        let table: toml::Table = text.parse().ok()?;
+        let table: toml::Table = without_invalid_lines::<toml::Table>(text).parse().ok()?;
         if let Some(value) = table.get("node").and_then(|node| node.get("data_dir")) {
             dir = value.as_str()?.into();
         }
@@ -68,8 +69,21 @@ pub fn read_data_dir(path: &Path, mut environment: impl Iterator<Item = (String,
     Some(path.parent()?.join(dir))
 }
 
+/// Removes the line of each error from a TOML text, until the rest is a valid `T`.
+pub(crate) fn without_invalid_lines<T: DeserializeOwned>(mut text: String) -> String {
+    while let Err(error) = toml::from_str::<T>(&text) {
+        // An error at the end of the text is about its last line.
+        let Some(last) = text.trim_end().len().checked_sub(1) else { return String::new() };
+        let at = text.floor_char_boundary(error.span().map_or(0, |span| span.start).min(last));
+        let start = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
+        let end = text[at..].find('\n').map_or(text.len(), |newline| at + newline + 1);
+        text.replace_range(start..end, "");
+    }
+    text
+}
+
 /// Reads all configuration files, in the order in which they apply.
-fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
+pub(crate) fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     let conf_d = path.with_file_name("conf.d");
     let mut files = [vec![path.to_owned()], list_drop_ins(&conf_d)?].concat();
     for release in RELEASE_DIRS {
@@ -83,7 +97,7 @@ fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
 }
 
 /// Merges the files and the environment variables into one validated configuration.
-fn merge(
+pub(crate) fn merge(
     path: &Path,
     files: Vec<(PathBuf, String)>,
     environment: HashMap<String, String>,

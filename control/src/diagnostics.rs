@@ -18,7 +18,7 @@ use std::time::Duration;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limits of a report's lists, with which it fits into one message.
 const MAX_WORKERS: usize = 10_000;
-const MAX_CONNECTIONS: usize = 500;
+const MAX_MESSAGES: usize = 500;
 
 /// The sources of this node's [`Diagnostics`]. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -64,13 +64,14 @@ impl DiagnosticsCollector {
             }
         }
         let lengths = [report.disks.len(), report.disk_faults.len(), report.clocks.len(), report.awaited.len()];
-        report.truncated =
-            lengths.iter().any(|length| *length > MAX_WORKERS) || report.connections.len() > MAX_CONNECTIONS;
+        report.truncated = lengths.iter().any(|length| *length > MAX_WORKERS)
+            || report.connections.len().max(report.config_errors.len()) > MAX_MESSAGES;
+        report.config_errors.truncate(MAX_MESSAGES);
         report.disks.truncate(MAX_WORKERS);
         report.disk_faults.truncate(MAX_WORKERS);
         report.awaited.truncate(MAX_WORKERS);
         report.clocks.truncate(MAX_WORKERS);
-        report.connections.truncate(MAX_CONNECTIONS);
+        report.connections.truncate(MAX_MESSAGES);
         report
     }
 

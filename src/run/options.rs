@@ -261,6 +261,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         session: session_options(config, StreamBudget::for_connections(2 * config.worker.max_connections)),
         backoff: Backoff::new(config.timers.reconnect_min, config.timers.reconnect_max),
         release: RELEASE.to_owned(),
+        config_error: None,
         upgrades,
         on_stop: match config.worker.on_stop {
             WorkerOnStop::Keep => longshore_worker::OnStop::KeepTasks,

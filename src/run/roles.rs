@@ -1,6 +1,7 @@
 //! Starts, supervises and stops the control and worker roles of a process.
 
 use super::certificates::Certificates;
+use super::last_good::Loaded;
 use super::{control_options, worker_options};
 use crate::args::local::{BootstrapMode, Run};
 use crate::running;
@@ -32,7 +33,8 @@ pub(super) enum ExitReason {
 
 impl Roles {
     /// Starts the configured roles.
-    pub(super) async fn start(config: &Config, args: &Run, upgrades: &Upgrader) -> anyhow::Result<Self> {
+    pub(super) async fn start(loaded: &Loaded, args: &Run, upgrades: &Upgrader) -> anyhow::Result<Self> {
+        let config = &loaded.config;
         longshore_migrate::migrate_data_dir(&config.node.data_dir)?;
         let mut roles = Self { control: None, worker: None, certificates: Certificates::default() };
         if config.has_role(Role::Control) {
@@ -52,7 +54,8 @@ impl Roles {
             roles.control = Some(control);
         }
         if config.has_role(Role::Worker) {
-            let options = worker_options(config, upgrades.clone())?;
+            let mut options = worker_options(config, upgrades.clone())?;
+            options.config_error.clone_from(&loaded.error);
             roles.certificates.watch_client(&options.dial.tls);
             match Worker::start(options).await {
                 Ok(worker) => {

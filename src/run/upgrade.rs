@@ -11,6 +11,7 @@
 //! Each exec releases all locks and sockets of the previous binary. Tasks keep running, and the next binary adopts
 //! them.
 
+use super::last_good::Loaded;
 use super::options::environment;
 use super::{SHUTDOWN_TIMEOUT, Signals, load};
 use crate::args::local::{Run, UpgradePhase};
@@ -52,7 +53,7 @@ const MAX_TRIAL_WITH_LEASES: Duration = Duration::from_secs(12);
 
 /// Execs the upgraded binary if there is one, and otherwise loads the configuration. The exec comes first, because the
 /// configuration may contain keys that only the upgraded binary knows.
-pub(super) fn exec_upgraded_or_load_config(args: &Run) -> anyhow::Result<Config> {
+pub(super) fn exec_upgraded_or_load_config(args: &Run) -> anyhow::Result<Loaded> {
     let file = &args.config.file;
     let binaries = longshore_config::read_data_dir(file, environment()).map(|dir| BinaryStore::new(&dir));
     if let (Some(binaries), None) = (&binaries, args.upgrade) {
@@ -63,7 +64,9 @@ pub(super) fn exec_upgraded_or_load_config(args: &Run) -> anyhow::Result<Config>
         Some(UpgradePhase::Prove) => false,
         Some(UpgradePhase::Run) | None => binaries.is_some_and(|binaries| binaries.last_upgrade_failed()),
     };
-    if is_fallback { Ok(longshore_config::load_ignoring_unknown(file, environment())?) } else { load(&args.config) }
+    Loaded::new(file, || {
+        if is_fallback { Ok(longshore_config::load_ignoring_unknown(file, environment())?) } else { load(&args.config) }
+    })
 }
 
 /// Execs the binary from the last upgrade. Returns if there is none or if it cannot be used.

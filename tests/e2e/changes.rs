@@ -11,3 +11,4 @@ mod secrets;
 mod surprises;
 mod waves;
 mod windows;
+mod worker_restarts;

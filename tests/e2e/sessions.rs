@@ -5,3 +5,4 @@ mod owner_changes;
 mod python_worker;
 mod request_outcomes;
 mod successors;
+mod unattended;

@@ -1,7 +1,7 @@
 //! The worker's data directory: its lock, its layout, and atomic file replacement.
 //!
 //! ```text
-//! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>
+//! worker.lock  node-id  cluster.json  controls  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>
 //! trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  ports.json  served-ports.json
 //! tasks/<task>/log/<position>  config/  data/<app>/  data-<app>.json
@@ -69,6 +69,11 @@ impl DataDir {
     /// The file with the cluster id, the highest accepted epoch and the worker's short id.
     pub(crate) fn cluster_file(&self) -> PathBuf {
         self.root.join("cluster.json")
+    }
+
+    /// The file with the addresses of the control nodes.
+    pub(crate) fn controls_file(&self) -> PathBuf {
+        self.root.join("controls")
     }
 
     /// The file with the secrets that the worker has generated for itself.

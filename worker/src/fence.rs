@@ -171,7 +171,13 @@ impl Fence {
         let state = Arc::clone(&self.state);
         let write_task = longshore_spawn::spawn_blocking(move || {
             let _write_guard = write_guard;
-            replace_file(&path, &bytes)?;
+            match replace_file(&path, &bytes) {
+                // An operator must still reach the machine. After a restart, this is no worse than a corrupt file.
+                Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                    tracing::warn!(file = %path.display(), %error, "keeping the owner's epoch only in memory");
+                }
+                result => result?,
+            }
             state.send_replace(after);
             Ok(())
         });

@@ -108,7 +108,11 @@ impl Handlers {
             session,
             background,
         } = handler_options;
-        let machine = Arc::new(MachineMonitor::new(data_dir.root().to_owned(), options.release.clone()));
+        let machine = Arc::new(MachineMonitor::new(
+            data_dir.root().to_owned(),
+            options.release.clone(),
+            options.config_error.clone(),
+        ));
         let report_interval = if options.metered { info::METERED_REPORT_INTERVAL } else { info::REPORT_INTERVAL };
         background.spawn("machine report", Arc::clone(&machine).report_loop(session, report_interval));
         let allowed_dirs = AllowedDirs { worker_name: name.clone(), allowed: options.files.clone() };

@@ -15,6 +15,7 @@ mod connection;
 mod dispatch;
 mod error;
 mod heartbeat;
+mod known_controls;
 mod listen;
 mod report;
 mod secrets;
@@ -22,6 +23,7 @@ mod tickets;
 
 pub(crate) use connect::{AttachInfo, Connector};
 pub(crate) use dispatch::Dispatcher;
+pub(crate) use known_controls::KnownControls;
 pub(crate) use listen::Listeners;
 pub(crate) use report::Reporter;
 pub(crate) use secrets::Secrets;
@@ -181,6 +183,8 @@ impl Link {
         self.background.tracker.spawn(cancel.clone().run_until_cancelled_owned(announcer));
         let directories = connection.apply_directories(self.connector.dispatcher.directory.clone());
         self.background.tracker.spawn(cancel.clone().run_until_cancelled_owned(directories));
+        let addresses = Arc::clone(&self.connector).remember_controls(attached);
+        self.background.tracker.spawn(cancel.clone().run_until_cancelled_owned(addresses));
         let carrier = session.peer().carrier;
         tracing::info!(owner = accepted.owner_name, epoch = %accepted.epoch, %carrier, "connected to a control node");
         self.current_session.send_modify(|current| *current = Ok(session.clone()));

@@ -61,6 +61,8 @@ pub struct Options {
     pub backoff: Backoff,
     /// The release version of the running binary.
     pub release: String,
+    /// Why the configuration files are invalid, if these options come from the last good ones.
+    pub config_error: Option<String>,
     /// Receives and installs new binaries.
     pub upgrades: Upgrader,
     /// What happens to the tasks when the worker is stopped.

@@ -27,7 +27,7 @@ pub use guard::run_guard;
 pub(crate) use guard::{ExecGuard, ExecPlan};
 pub(crate) use process::cgroup::Cgroup;
 pub(crate) use process::clock::{boot_ms, unix_ms};
-pub(crate) use process::lifecycle::STOP_GRACE_PERIOD;
+pub(crate) use process::lifecycle::MAX_SHUTDOWN_GRACE;
 pub(crate) use process::systemd::TasksUnit;
 pub(crate) use process::{Process, inherited_env};
 pub(crate) use runtimes::Runtimes;

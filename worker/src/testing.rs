@@ -59,6 +59,7 @@ pub(crate) fn accepted(epoch: u64) -> Accepted {
         time_ms: None,
         name: None,
         index: 5,
+        controls: Vec::new(),
     }
 }
 

@@ -6,7 +6,7 @@ use crate::download::Downloader;
 use crate::error::StartError;
 use crate::fence::Fence;
 use crate::handlers::{HandlerOptions, Handlers};
-use crate::link::{AttachInfo, Connector, Dispatcher, Link, Listeners, Reporter, Secrets};
+use crate::link::{AttachInfo, Connector, Dispatcher, KnownControls, Link, Listeners, Reporter, Secrets};
 use crate::log_index::LogIndex;
 use crate::options::{OnStop, Options};
 use crate::services::directory::Directory;
@@ -15,7 +15,7 @@ use crate::services::{Services, ServicesOptions};
 use crate::socket::{CurrentSession, NodeLabels, OpenSocket, Outbox, OutboxOptions, SocketDir, Sockets, Uplink};
 use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
-use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE_PERIOD, Supervisor, TasksUnit};
+use crate::tasks::{Context, DataStore, MAX_SHUTDOWN_GRACE, Runtimes, Supervisor, TasksUnit};
 use crate::uplink_addresses::UplinkAddresses;
 use crate::users::AppUsers;
 use futures_util::future::BoxFuture;
@@ -34,8 +34,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::DropGuard;
 use ulid::Ulid;
 
-/// The share of the shutdown timeout that is reserved for the final report and for closing the session.
-const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a task may take to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the owner has to acknowledge the final report.
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running worker. Dropping it without [`Worker::stop`] behaves like a kill: its tasks keep running.
 pub struct Worker {
@@ -122,6 +124,7 @@ impl Worker {
             identity: identity(node, &options, &fence),
             secrets,
             discovery: Discovery::new(options.resolver),
+            known_controls: KnownControls::open(data_dir.controls_file(), &options.discovery).await,
             uris: options.discovery,
             dial_options: options.dial,
             session_options: options.session,
@@ -174,21 +177,22 @@ impl Worker {
         self.on_stop = OnStop::KeepTasks;
     }
 
-    /// Shuts down within `time_limit`: stops the tasks if [`Options::on_stop`] says so, sends a final report, closes
-    /// the session, and waits for the background loops.
+    /// Stops the tasks if [`Options::on_stop`] says so, each within its own timeout, and sends a final report. Then,
+    /// within `time_limit`, closes the session and waits for the background loops.
     pub fn stop(&self, time_limit: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let stop_by = Instant::now() + time_limit;
-            let report_budget = FINAL_REPORT_TIMEOUT.min(time_limit / 2);
             if self.on_stop == OnStop::StopTasks {
                 self.status.set_shutting_down(NodeState::Stopping);
-                let grace = STOP_GRACE_PERIOD.min(time_limit.saturating_sub(report_budget * 2));
-                if timeout_at(stop_by - report_budget, self.supervisor.stop_all(grace)).await.is_err() {
+                if timeout(MAX_SHUTDOWN_GRACE + KILL_TIMEOUT, self.supervisor.stop_all(MAX_SHUTDOWN_GRACE))
+                    .await
+                    .is_err()
+                {
                     tracing::error!("some tasks did not stop in time; the worker will adopt them at its next start");
                 }
                 self.status.set_shutting_down(NodeState::Stopped);
-                self.report_stopped(report_budget / 2).await;
+                self.report_stopped(FINAL_REPORT_TIMEOUT).await;
             }
+            let stop_by = Instant::now() + time_limit;
             let session = self.session.borrow().clone();
             self.background.stop.cancel();
             if let Ok(session) = session {

@@ -164,6 +164,7 @@ impl Attacher {
             time_ms: Some(crate::clock::now_ms()),
             index: self.group.committed_index(),
             name: (record.name != attach.name).then(|| record.name.clone()),
+            controls: super::redirect::fallback_addresses(&state),
         }))
     }
 

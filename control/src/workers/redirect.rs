@@ -63,6 +63,17 @@ pub(super) fn redirect_addresses(state: &State, me: NodeId, peer: NodeId) -> Vec
     others.into_iter().flat_map(|node| node.addresses.iter().cloned()).collect()
 }
 
+/// Returns the addresses with which a worker survives the loss of the control node that it was configured with. The
+/// first address of each comes before the second of any, because the worker dials only a few.
+pub(super) fn fallback_addresses(state: &State) -> Vec<ClusterUri> {
+    if state.nodes().controls().count() < 2 {
+        return Vec::new();
+    }
+    let mut addresses: Vec<_> = state.nodes().controls().flat_map(|node| node.addresses.iter().enumerate()).collect();
+    addresses.sort_by_key(|(position, _)| *position);
+    addresses.into_iter().map(|(_, address)| address.clone()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

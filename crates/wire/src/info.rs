@@ -1,7 +1,7 @@
 //! The hardware and resource usage that a worker reports.
 
 use crate::resources::Resources;
-use crate::{NodeId, shorten};
+use crate::{NodeId, StatusMessage, shorten};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -38,6 +38,9 @@ pub struct NodeInfo {
     /// The worker's clock when it sent this to its owner, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_ms: Option<u64>,
+    /// Why the worker's configuration files are invalid, if it runs with the last good ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config_error: Option<StatusMessage>,
 }
 
 /// Total and available memory, in bytes.

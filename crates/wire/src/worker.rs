@@ -86,6 +86,9 @@ pub struct Accepted {
     /// The worker's name in the cluster, if that is not the name in its attach request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The advertised addresses of the control nodes, if there are several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub controls: Vec<ClusterUri>,
 }
 
 /// A worker's full status: its state, tasks and archives.

@@ -180,9 +180,15 @@ fn worker_message_fields_are_documented() {
         index: 1,
         time_ms: Some(1),
         name: Some(String::new()),
+        controls: vec!["longshore://c1".parse().unwrap()],
     };
     assert_fields_documented("### Accepted", &accepted);
-    let info = NodeInfo { time_ms: Some(1), memory_limit: Some(1), ..NodeInfo::default() };
+    let info = NodeInfo {
+        time_ms: Some(1),
+        memory_limit: Some(1),
+        config_error: Some(String::new().into()),
+        ..NodeInfo::default()
+    };
     assert_fields_documented("### NodeInfo", &NodeInfo { disk_fault: Some(DiskFault::ReadOnly), ..info });
     assert_fields_documented("### Report", &report());
     assert_fields_documented("### ReportReply", &ReportReply { index: 1, same_name: Vec::new(), number: Some(1) });

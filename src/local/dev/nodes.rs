@@ -263,6 +263,7 @@ impl DevConfig {
             backoff: Backoff::default(),
             release: RELEASE.to_owned(),
             upgrades: UPGRADES_DISABLED,
+            config_error: None,
             on_stop: OnStop::StopTasks,
         })
     }

@@ -8,7 +8,7 @@ use crate::tasks::{Cgroup, unix_ms};
 use longshore_archive::space::disk_fault;
 use longshore_wire::diagnostics::clock_skew_ms;
 use longshore_wire::info::{Disk, DiskLevel, MemoryInfo, NodeInfo};
-use longshore_wire::{Code, Failure, class, encode, shorten};
+use longshore_wire::{Code, Failure, StatusMessage, class, encode, shorten};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -37,13 +37,14 @@ pub(crate) struct MachineMonitor {
     data_dir: PathBuf,
     /// The release version of the running binary.
     release: String,
+    config_error: Option<StatusMessage>,
     /// Held during collection, so that a hung disk blocks at most one thread.
     collect_lock: Arc<Mutex<()>>,
 }
 
 impl MachineMonitor {
-    pub(crate) fn new(data_dir: PathBuf, release: String) -> Self {
-        Self { data_dir, release, collect_lock: Arc::default() }
+    pub(crate) fn new(data_dir: PathBuf, release: String, config_error: Option<String>) -> Self {
+        Self { data_dir, release, config_error: config_error.map(Into::into), collect_lock: Arc::default() }
     }
 
     /// Collects the current machine information.
@@ -59,7 +60,7 @@ impl MachineMonitor {
             task.await
         };
         match timeout(COLLECT_TIMEOUT, collect).await {
-            Ok(Ok(info)) => Ok(info),
+            Ok(Ok(info)) => Ok(NodeInfo { config_error: self.config_error.clone(), ..info }),
             Ok(Err(error)) => Err(Failure::new(Code::Internal, format!("cannot collect machine information: {error}"))),
             Err(_) => {
                 Err(Failure::new(Code::Timeout, "timed out collecting machine information; a disk is not responding"))
@@ -135,6 +136,7 @@ fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
         uptime_s: System::uptime().unwrap_or_default(),
         release,
         time_ms: None,
+        config_error: None,
     }
 }
 
@@ -208,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn machine_info_is_plausible_and_within_the_size_limit() {
-        let machine = MachineMonitor::new(std::env::temp_dir(), "1.2.3".to_owned());
+        let machine = MachineMonitor::new(std::env::temp_dir(), "1.2.3".to_owned(), Some("x".repeat(9999)));
         let info = machine.info().await.unwrap();
         assert!(info.cpus > 0 && info.memory.total > 0 && info.uptime_s > 0 && info.disks[0].total > 0, "{info:?}");
         assert!(info.memory.available <= info.memory.total, "{info:?}");

@@ -5,6 +5,7 @@
 use super::connection::{Attached, Connection, Owner, OwnerDirective};
 use super::dispatch::{ControlSessionHandler, Dispatcher};
 use super::error::{ConnectError, OwnerHint, Redirect};
+use super::known_controls::KnownControls;
 use super::report::Reporter;
 use super::secrets::{Secrets, SessionSecret};
 use crate::fence::Fence;
@@ -70,6 +71,7 @@ pub(crate) struct Connector {
     pub(crate) discovery: Discovery,
     /// The configured cluster URIs, through which control nodes are discovered.
     pub(crate) uris: Vec<ClusterUri>,
+    pub(crate) known_controls: KnownControls,
     pub(crate) dial_options: DialOptions,
     pub(crate) session_options: SessionOptions,
     /// Persists the highest ownership epoch, so that a former owner of this worker is rejected.
@@ -83,8 +85,8 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Finds the owner through the configured URIs. Endpoints that match the hint are dialed first; the hint never adds
-    /// an address. If the hinted owner is down, the cost is one refused connection or the dial race's stagger delay.
+    /// Finds the owner through the configured URIs, or else the known control nodes. Endpoints that match the hint are
+    /// dialed first. If the hinted owner is down, the cost is one refused connection or the dial race's stagger delay.
     pub(super) async fn connect(
         &self,
         target: AttachTarget,
@@ -99,15 +101,45 @@ impl Connector {
             Some(timeout(HINT_LOOKUP_TIMEOUT, self.safe_endpoints(addresses, *carrier)).await.ok()?.0)
         };
         let (resolution, hinted) = tokio::join!(self.discovery.resolve_all(&self.uris), hinted);
-        let mut endpoints = resolution.map_err(ConnectError::new)?.endpoints;
+        let (mut endpoints, mut errors) = match resolution {
+            Ok(resolution) => (resolution.endpoints, Vec::new()),
+            Err(error) => (Vec::new(), vec![ConnectError::new(error)]),
+        };
         endpoints.sort_by_key(|endpoint| {
             let is_last_owner = owner_hint.is_some_and(|owner_hint| owner_hint.last_owner == Some(endpoint.address));
             (!is_last_owner, !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)))
         });
-        let no_endpoint = "the configured cluster URIs did not resolve to any endpoint";
-        self.attach_through(endpoints, &self.dial_options, target)
-            .await
-            .map_err(|errors| ConnectError::combine(errors, no_endpoint))
+        match self.attach_through(endpoints.clone(), &self.dial_options, target).await {
+            Ok(attached) => return Ok(attached),
+            Err(attach_errors) => errors.extend(attach_errors),
+        }
+        let has_answer = errors.iter().any(|error| error.is_final || error.retry_after.is_some());
+        if !has_answer {
+            let Redirect { addresses, carrier } = self.known_controls.get().await;
+            let (mut known, _) = self.safe_endpoints(&addresses, carrier).await;
+            known.retain(|endpoint| !endpoints.iter().any(|tried| is_same_listener(tried, endpoint)));
+            match self.attach_through(known, &self.fail_fast_dial_options(), target).await {
+                Ok(attached) => return Ok(attached),
+                Err(attach_errors) => errors.extend(attach_errors),
+            }
+        }
+        Err(ConnectError::combine(errors, "the configured cluster URIs did not resolve to any endpoint"))
+    }
+
+    /// Returns a future that stores the addresses of the control nodes. One that joins during the session is learned
+    /// when it becomes the owner's successor.
+    pub(super) fn remember_controls(self: Arc<Self>, attached: &Attached) -> impl Future<Output = ()> + use<> {
+        let (controls, carrier) = (attached.accepted.controls.clone(), attached.connection.carrier());
+        let mut successor = attached.successor.subscribe();
+        async move {
+            loop {
+                let next = successor.borrow_and_update().clone();
+                self.known_controls.set(controls.iter().chain(&next), carrier).await;
+                if successor.changed().await.is_err() {
+                    return;
+                }
+            }
+        }
     }
 
     /// Dials the addresses of a redirect, and falls back to the configured URIs if none responds. Any control node will

@@ -40,6 +40,11 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
             let (kind, texts, advice) = describe_disk_fault(fault);
             findings.push(warning(kind, worker, texts, advice).critical());
         }
+        for (worker, error) in &report.config_errors {
+            let texts = ["runs with its last good configuration", "run with their last good configurations"];
+            let advice = "Correct the configuration file, and restart the worker";
+            findings.push(warning(Kind::SettingIgnored, *worker, texts, advice).detail(error.to_string()));
+        }
         for &(worker, offset_ms) in &report.clocks {
             let advice = "Check the time synchronization (NTP): schedules and windows follow the worker's clock";
             let finding = warning(Kind::ClockSkew, worker, ["has a wrong clock", "have wrong clocks"], advice);

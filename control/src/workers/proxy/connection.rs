@@ -12,7 +12,7 @@ use longshore_wire::info::{DiskFault, DiskLevel, NodeInfo, NodeSummary};
 use longshore_wire::resources::Resources;
 use longshore_wire::service::UpstreamUsage;
 use longshore_wire::worker::{LEASE_WAIT_MS, Report};
-use longshore_wire::{ClusterUri, Code, Digest, Failure, NodeId, RequestId};
+use longshore_wire::{ClusterUri, Code, Digest, Failure, NodeId, RequestId, StatusMessage};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -74,6 +74,7 @@ struct ConnectionState {
     /// Free bytes in the worker's data directory, as it last reported.
     free_space: Option<u64>,
     disk_fault: Option<DiskFault>,
+    config_error: Option<StatusMessage>,
     disk_level: Option<DiskLevel>,
     /// How far the worker's clock was ahead at its last report, if it was wrong.
     clock_skew_ms: Option<i64>,
@@ -135,6 +136,7 @@ impl WorkerConnection {
             summary: None,
             free_space: None,
             disk_fault: None,
+            config_error: None,
             disk_level: None,
             clock_skew_ms: None,
             capacity: None,
@@ -264,6 +266,7 @@ impl WorkerConnection {
         state.summary = Some(Arc::new(info.summary(self.worker)));
         state.disk_level = info.disk_level();
         state.disk_fault = info.disk_fault;
+        state.config_error.clone_from(&info.config_error);
         state.clock_skew_ms = info.time_ms.and_then(|time_ms| clock_skew_ms(time_ms, now_ms()));
         state.free_space = info.disks.first().filter(|disk| disk.total > 0).map(|disk| disk.available);
         if state.capacity.replace(info.capacity()) != Some(info.capacity()) {
@@ -276,12 +279,13 @@ impl WorkerConnection {
         self.state().free_space
     }
 
-    /// Adds a full or failed disk, or a wrong clock to `report`, if the worker is connected.
+    /// Adds a full or failed disk, invalid configuration files or a wrong clock to `report`, if the worker is connected.
     pub(super) fn add_machine_faults(&self, report: &mut Diagnostics) {
         let state = self.state();
         if state.attached.is_some() {
             report.disks.extend(state.disk_level.map(|level| (self.worker, level, state.free_space.unwrap_or(0))));
             report.disk_faults.extend(state.disk_fault.map(|fault| (self.worker, fault)));
+            report.config_errors.extend(state.config_error.clone().map(|error| (self.worker, error)));
             report.clocks.extend(state.clock_skew_ms.map(|skew_ms| (self.worker, skew_ms)));
         }
     }

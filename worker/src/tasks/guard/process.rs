@@ -14,7 +14,9 @@ use crate::tasks::logs::LogWriter;
 use crate::tasks::process::cgroup::EnforcedLimits;
 use crate::tasks::process::clock::{BootTimer, boot_ms, millis};
 use crate::tasks::process::launch_spec::RenderedEnv;
-use crate::tasks::process::lifecycle::{Deadlines, DesiredState, RunOutcome, STOP_GRACE_PERIOD, StopCause};
+use crate::tasks::process::lifecycle::{
+    Deadlines, DesiredState, MAX_SHUTDOWN_GRACE, RunOutcome, STOP_GRACE_PERIOD, StopCause,
+};
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
 use crate::tasks::runtimes::compose::Order;
 use crate::tasks::runtimes::plan::{PauseMode, RunPlan};
@@ -296,7 +298,8 @@ impl Guard<'_> {
     /// Stops the task without a command from the worker. Docker stops a project's containers itself.
     fn stop_for_shutdown(&mut self) {
         let term = boot_ms();
-        let stop = Some(Deadlines { term, kill: term + millis(STOP_GRACE_PERIOD) });
+        let grace = self.plan.stop_timeout_ms.unwrap_or(millis(STOP_GRACE_PERIOD)).min(millis(MAX_SHUTDOWN_GRACE));
+        let stop = Some(Deadlines { term, kill: term + grace });
         let keeps_containers = self.desired.keeps_containers || self.desired.stop.is_none();
         self.apply_desired(DesiredState { stop, keeps_containers, ..self.desired });
     }

@@ -12,6 +12,8 @@ use std::time::Duration;
 pub(crate) const TROY_RUNTIME: &str = "troy";
 /// Default time between SIGTERM and SIGKILL.
 pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The maximum time between SIGTERM and SIGKILL at a shutdown. systemd usually kills a unit after 90 s.
+pub(crate) const MAX_SHUTDOWN_GRACE: Duration = Duration::from_secs(85);
 /// The maximum time between SIGTERM and SIGKILL: 30 days.
 pub(crate) const MAX_STOP_TIMEOUT_MS: u64 = 30 * 24 * 3600 * 1000;
 /// The default stop timeout of a Troy flow, which exits by itself if its drain stalls. It is less than the default

@@ -49,6 +49,9 @@ pub(crate) struct RunPlan {
     /// Sent instead of SIGTERM. It is fixed for the run, so a guard of an earlier release never has to understand it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) stop_signal: StopSignal,
+    /// The time between that signal and SIGKILL. Plans of releases before 0.7.0 have none.
+    #[serde(default)]
+    pub(crate) stop_timeout_ms: Option<u64>,
     /// The fingerprint of the rendered templates. `None` if the task has none, or once the run has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rendered: Option<Digest>,

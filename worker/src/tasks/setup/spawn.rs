@@ -13,7 +13,7 @@ use crate::tasks::process::bind_mounts::BindMounts;
 use crate::tasks::process::cgroup::Cgroup;
 use crate::tasks::process::inherited_env;
 use crate::tasks::process::launch_spec::{DATA_FROM_VAR, LaunchSpec, RenderedEnv};
-use crate::tasks::process::lifecycle::DesiredState;
+use crate::tasks::process::lifecycle::{DesiredState, stop_timeout_ms};
 use crate::tasks::runtimes::docker::Container;
 use crate::tasks::runtimes::engine::RegistryLogin;
 use crate::tasks::runtimes::error::SpawnError;
@@ -152,6 +152,7 @@ pub(crate) fn draft_plan(
         pause: PauseMode::Stop,
         cleanup: Vec::new(),
         stop_signal: spec.settings.stop_signal,
+        stop_timeout_ms: Some(stop_timeout_ms(spec)),
         rendered: render::fingerprint(rendered),
         endpoints: RunEndpoints { serves: rendered.ports.clone(), uses },
         journal: context.journal.then(|| JournalFields {

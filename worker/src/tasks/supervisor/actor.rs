@@ -15,7 +15,7 @@ use crate::data_dir::is_valid_task_id;
 use crate::tasks::data::data_key;
 use crate::tasks::machine::{Action, Run, TaskMachine, Waiting};
 use crate::tasks::process::clock::{boot_ms, millis};
-use crate::tasks::process::lifecycle::Lease;
+use crate::tasks::process::lifecycle::{Lease, stop_timeout_ms};
 use crate::tasks::process::{blocking, kill_user_processes};
 use crate::tasks::runtimes::compose::ProjectRecord;
 use crate::tasks::setup::{Context, secrets};
@@ -227,7 +227,8 @@ impl Actor {
             Message::StopAll { grace, done } => {
                 self.shutdown_waiters.get_or_insert_default().push(done);
                 for task in self.tasks.values_mut() {
-                    task.machine.interrupt(millis(grace), boot_ms());
+                    let own_timeout = task.machine.run().map_or(0, |run| stop_timeout_ms(run.spec()));
+                    task.machine.interrupt(millis(grace).min(own_timeout), boot_ms());
                     task.project.abandon();
                 }
             }
