@@ -104,8 +104,7 @@ impl Worker {
         let socket = sockets.open_local(supervisor.statuses(), &background.stop);
         let reporter = Reporter::new(status.subscribe(), supervisor.statuses(), &archives, log_index.clone());
 
-        let boot_id = RequestId::from(Ulid::generate());
-        let (on_stop, backoff) = (options.on_stop, options.backoff.clone());
+        let (boot_id, on_stop, backoff) = (RequestId::from(Ulid::generate()), options.on_stop, options.backoff.clone());
         let handler_options = HandlerOptions {
             options: &options,
             name: fence.worker_name(&options.name),

@@ -23,6 +23,8 @@ pub(crate) enum Timer {
     Wave(u64),
     /// Time that a task, identified by its revision and worker, has spent in the current rollout wave.
     InWave(u64, NodeId),
+    /// The same for a wave of secret values, which may come while the task downloads a version.
+    InSecretsWave(u64, NodeId),
     /// Time for which a task, identified by its revision and worker, has been continuously ready.
     Ready(u64, NodeId),
     /// Marks a task, identified by its revision and worker, that has been ready for at least `MIN_READY_TIME_MS`.

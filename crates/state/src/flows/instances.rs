@@ -28,11 +28,7 @@ impl Flows {
     pub(crate) fn start_instance(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
         let name = &spec.instance;
         self.check_syntax(spec)?;
-        let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
-        let missing =
-            || format!("the app '{0}' does not have the requested version; see `longshore app show {0}`", spec.app);
-        let app = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
-        let app = app.ok_or_else(|| Failure::new(Code::NotFound, missing()))?;
+        let app = self.requested_version(spec)?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
         if self.instance(name).is_some_and(|existing| existing.desired_state != DesiredInstanceState::Stopped) {
             let message = format!("instance '{name}' already exists; stop it, or choose another name with `--name`");
@@ -98,6 +94,14 @@ impl Flows {
         self.update_pins(name);
         self.prune_stopped_instances();
         Ok(Reply::Started { revision, version })
+    }
+
+    fn requested_version(&self, spec: &InstanceSpec) -> Result<&AppVersion, Failure> {
+        let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
+        let missing =
+            || format!("the app '{0}' does not have the requested version; see `longshore app show {0}`", spec.app);
+        let version = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
+        version.ok_or_else(|| Failure::new(Code::NotFound, missing()))
     }
 
     fn check_syntax(&self, spec: &InstanceSpec) -> Result<(), Failure> {

@@ -73,7 +73,10 @@ pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> 
     };
     // The options of a command that only stores them, or only sets the window, start no rollout.
     let continues_rollout = update.rollout_defaults.is_none() && instance.running_rollout().is_some();
-    if update.changes_settings() && !update.changes_spec() && !gates.now && !continues_rollout {
+    // Another freeze may release tasks, and only a rollout has canaries.
+    let unfreezes_for_canary = gates.freeze.is_some() && gates.canary.as_ref().is_some_and(|it| *it != Canary::Off);
+    if update.changes_settings() && !update.changes_spec() && !gates.now && !continues_rollout && !unfreezes_for_canary
+    {
         return set_freeze(draft, gates, false);
     }
     let names_version = update.version.is_some();

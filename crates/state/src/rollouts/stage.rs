@@ -11,7 +11,7 @@
 //! the leader adds only that a task is overdue, or that its worker is lost.
 
 use crate::flows::Flows;
-use crate::flows::rollout::Baseline;
+use crate::flows::rollout::{Baseline, Track};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::timers::{Timer, Timers};
@@ -70,6 +70,7 @@ pub(super) struct Attempt<'a> {
     pub(super) flows: &'a Flows,
     pub(super) task: &'a Task,
     pub(super) node: &'a Node,
+    pub(super) track: Track,
     pub(super) baseline: Baseline,
     /// A process that started before this revision has been kept, so its earlier failures are not the change's.
     pub(super) since: u64,
@@ -200,7 +201,11 @@ impl Attempt<'_> {
             let is_overdue = timers.poll(Timer::Lost(task.revision, node.id)) >= lost_deadline_ms;
             return Stage::Skipped(Skip::Lost { is_overdue });
         }
-        if timers.poll(Timer::InWave(task.revision, node.id)) < ready_deadline_ms {
+        let timer = match self.track {
+            Track::Spec => Timer::InWave(task.revision, node.id),
+            Track::Secrets => Timer::InSecretsWave(task.revision, node.id),
+        };
+        if timers.poll(timer) < ready_deadline_ms {
             return stage;
         }
         let detail = if stage == Stage::Switching {

@@ -21,7 +21,7 @@ use crate::nodes::record::Node;
 use crate::timers::{Timer, Timers};
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
-use longshore_wire::verdict::Cause;
+use longshore_wire::verdict::{Cause, Verdict};
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
@@ -175,7 +175,7 @@ impl<'a> Survey<'a> {
             self.change_need(task)
         } else if is_of_series || is_target_new {
             if task.runs_desired_spec() { Need::Verify } else { Need::Change }
-        } else if rollout.is_retry && task.change().is_some() {
+        } else if !rollout.is_rollback && self.to == self.instance.spec() && task.change().is_some() {
             Need::Change
         } else if task.spec() == self.to {
             Need::Nothing
@@ -247,6 +247,7 @@ impl<'a> Survey<'a> {
             flows: &self.state.flows,
             task,
             node,
+            track: self.track,
             baseline,
             since: task.attempt().max(self.waves.map_or(0, |rollout| rollout.first_revision)),
             stall_deadline_ms: self.options().deadline_ms,
@@ -307,9 +308,14 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// The task's condition before this series of rollouts.
+    /// The task's condition before this series of rollouts, unless one of them has repaired it.
     pub(super) fn baseline(&self, task: &Task) -> Baseline {
         match self.rollout.and_then(|rollout| task.turn_since(self.track, rollout.first_revision)) {
+            Some(Turn { baseline: Baseline::Failing, result: Some(TurnResult::Passed), .. })
+                if self.state.flows.verdict(task) == Verdict::Healthy =>
+            {
+                Baseline::Working
+            }
             Some(earlier) => earlier.baseline,
             None if self.state.flows.verdict(task).is_failing() => Baseline::Failing,
             None if self.track == Track::Spec && task.phase().is_some_and(Phase::is_failure) => Baseline::Behind,

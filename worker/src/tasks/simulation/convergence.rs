@@ -161,7 +161,12 @@ fn secrets_are_newest_unless_held_back(task: &Placed) {
     let active = task.actual.machine.spec();
     let can_restart = task.host.render(task.world.app.contents(active.version)).is_ok()
         && active.secrets.values().all(|version| *version != NO_SECRET_VALUE);
-    assert!(has_failed || was_rolled_back || !can_restart, "an older secret stays without a rollback: {task}: {name}");
+    // A worker of 0.4.2 gets no command for a task that waits for its wave. The cluster reports the older value.
+    let is_unreachable = task.host.level < SAFE_CHANGES && task.record.is_staged();
+    assert!(
+        has_failed || was_rolled_back || !can_restart || is_unreachable,
+        "an older secret stays without a rollback: {task}: {name}"
+    );
 }
 
 /// A worker stores no value that was revoked or removed, or is another site's.

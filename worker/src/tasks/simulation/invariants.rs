@@ -5,11 +5,13 @@ use super::app::{App, Behavior, LEDGER, SITE_LABEL, TILL};
 use super::site::Message;
 use super::task::Transition;
 use super::world::World;
-use longshore_state::{Batch, RolloutState, State, Task};
+use longshore_state::{Batch, RolloutState, Stage, State, Task};
 use longshore_wire::TaskId;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::Phase;
+use longshore_wire::level::PLANNED_ROLLOUTS;
 use longshore_wire::task::{TaskSpec, TaskState};
+use longshore_wire::verdict::Verdict;
 use longshore_wire::worker::LEASE_TERM_MS;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,7 +81,9 @@ pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
         let Some(new) = state.flows().task(&old.id) else { continue };
         let node = before.nodes().node(old.node).unwrap();
         let is_ready = old.state() == TaskState::Running && !node.is_disconnected();
-        let is_stable = old.current_status().is_some_and(|status| status.restarts == 0);
+        let is_stable = old.current_status().is_some_and(|status| {
+            status.restarts == 0 && status.deployment.as_ref().is_none_or(|it| it.secrets_change.is_none())
+        });
         if let Some(site) = node.set_labels.get(SITE_LABEL).flatten() {
             restarts.entry(site).or_default().push(is_ready && is_stable && is_released(&world.app, old, new));
         }
@@ -108,7 +112,8 @@ pub(super) fn bad_version_stays_within_one_wave(world: &mut World, before: &Stat
             continue;
         }
         assert!(!till.freeze().matches(state.nodes().node(new.node).unwrap()), "a frozen task changes: {}", new.id);
-        let was_working = before.flows().verdict(old).fault().is_none() && before.flows().change_failure(old).is_none();
+        let was_working =
+            before.flows().verdict(old) == Verdict::Healthy && before.flows().change_failure(old).is_none();
         if was_working && new.version == rollout.to && !rollout.is_rollback() {
             memory.released.insert(new.id.clone(), rollout.revision);
             newly_released.push(&new.id);
@@ -117,9 +122,17 @@ pub(super) fn bad_version_stays_within_one_wave(world: &mut World, before: &Stat
     let is_exposed = |task: &&Task| {
         let site = sites.iter().position(|site| site.host.node == task.node);
         let behavior = site.map(|site| app.contents(rollout.to).behavior(site));
-        let has_switched = task.change().map_or(task.runs_desired_spec(), |change| change.phase == Phase::RolledBack);
+        // A site that has refused an earlier version too, and has gone back by itself, stops no rollout.
+        let is_excused = || matches!(state.rollouts().stage(task), Some(Stage::Skipped(_)));
+        let has_switched =
+            task.change().map_or(task.runs_desired_spec(), |change| change.phase == Phase::RolledBack && !is_excused());
+        // An older worker reports no verdict, so it passes by the leader's clock while its outage is unnoticed.
+        let can_tell = site
+            .map(|site| &sites[site].host)
+            .is_some_and(|it| it.level >= PLANNED_ROLLOUTS || it.offline_since.is_none());
         matches!(behavior, Some(Behavior::CrashesAtStart | Behavior::CrashesWhenReady | Behavior::NeverReady))
             && memory.released.contains_key(&task.id)
+            && can_tell
             && (has_switched || newly_released.contains(&&task.id))
     };
     let exposed = flows.placed_tasks(till).map(|(task, _)| task).filter(is_exposed).count();

@@ -97,7 +97,11 @@ impl<'a> Operator<'a> {
             // A canary that already runs the target, and fails with it, starts the automatic rollback at once.
             let has_failed = |rollout: &Rollout| rollout.is_rollback() && Some(rollout.revision) != earlier;
             let has_canary = rollout.is_some_and(|rollout| rollout.canary == gates.canary || has_failed(rollout));
-            let changes_tasks = !plan.end.is_empty() || (!plan.restart.is_empty() && plan.secrets.is_empty());
+            // An offline site that is unfrozen catches up later, and a catch-up has no canary.
+            let freeze = before.flows().instance(name).unwrap().freeze();
+            let mut restarted = plan.restart.iter().map(|worker| before.nodes().node(*worker).unwrap());
+            let restarts = restarted.any(|node| !(node.is_disconnected() && freeze.matches(node)));
+            let changes_tasks = !plan.end.is_empty() || (restarts && plan.secrets.is_empty());
             assert!(has_canary || !changes_tasks, "a canary is ignored: {plan:?}");
         }
         true

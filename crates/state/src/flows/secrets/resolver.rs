@@ -110,10 +110,13 @@ impl<'a> SecretResolver<'a> {
             let (app, name) = split_declared(&task.app, declared);
             let node = self.flows.nodes().node(task.node)?;
             let newest = self.flows.secrets.resolve_newest(app, name, node, &BTreeSet::new())?;
+            // A task may have got a newer revision before the wave that brings this value.
+            let is_last_changed =
+                instance.secret_rollout.as_ref().is_some_and(|last| last.secrets.contains(&format!("{app}/{name}")));
             let has_newest = match task.deployment_status().and_then(|reported| reported.secrets.get(declared)) {
                 _ if task.lost_secrets.contains_key(declared) => true,
                 Some(version) => *version == newest.version,
-                None if is_in_transit && newest.version > task.status.as_ref()?.revision => false,
+                None if is_in_transit && (newest.version > task.status.as_ref()?.revision || is_last_changed) => false,
                 None => self.current_secret(task, declared)?.version == newest.version,
             };
             let is_withdrawn = instance.withdrawn_secrets.contains(&newest.version);
