@@ -29,12 +29,12 @@ fn worker_with_a_read_only_disk_follows_a_new_owner() {
     let is_root = rustix::process::geteuid().is_root();
     let Some(()) = or_skip(is_root.then_some(()).ok_or("mounting a file system needs root".to_owned())) else { return };
     let mut cluster = Cluster::start(1, Reachability::All);
-    let owner = cluster.worker_records(0).unwrap()[0]["owner"].as_str().unwrap().to_owned();
-    let index = cluster.controls.iter().position(|control| control.name == owner).unwrap();
     let _disk = ReadOnlyFile::mount(cluster.dir.path().join("worker-1"));
+    let worker = cluster.wait_spread(1).remove(0);
+    let index = cluster.controls.iter().position(|control| worker["owner_name"] == control.name).unwrap();
     cluster.controls[index].terminate();
     cluster.workers[0].wait_log(&["only in memory"]);
     let survivor = (index + 1) % 3;
-    cluster.wait_workers_failed_over(survivor, &owner);
+    cluster.wait_workers_failed_over(survivor, worker["owner"].as_str().unwrap());
     wait_for("a reply", || cluster.cli(survivor).try_json(&["request", "worker-1", "echo", "1"]));
 }
