@@ -14,6 +14,7 @@ pub(crate) mod flow;
 mod help;
 pub(crate) mod kv;
 pub(crate) mod local;
+pub(crate) mod maintenance;
 pub(crate) mod node;
 pub(crate) mod outcome;
 pub(crate) mod queue;
@@ -196,7 +197,7 @@ pub(crate) enum Command {
     Exec(fleet::Exec),
     /// Open a shell on a worker
     ///
-    /// Needs `worker.shell = true` on the worker. To disconnect, type Enter, then ~ and a period. If standard input is
+    /// Needs `node configure NODE --set worker.shell=true`. To disconnect, type Enter, then ~ and a period. If standard input is
     /// not a terminal, the shell reads a script from it.
     Shell(shell::Shell),
     /// Show and cancel the commands and files that wait for workers

@@ -1,7 +1,7 @@
 //! `longshore run`: loads the configuration, starts the node's roles, and stops them on a signal or a fatal error.
 //!
-//! The control role starts first and stops last. A second signal exits immediately. After an upgrade, the process execs
-//! the new binary.
+//! The control role starts first and stops last. A second signal exits immediately. After an upgrade or a change of
+//! settings, the process execs itself.
 
 mod allocator;
 mod certificates;
@@ -10,6 +10,7 @@ mod installed;
 mod last_good;
 mod misplaced_data;
 mod options;
+mod overlay;
 mod proxy;
 mod roles;
 mod signals;
@@ -17,9 +18,10 @@ pub(crate) mod systemd;
 mod upgrade;
 
 pub(crate) use options::{
-    RELEASE, check_certificates, control_options, create_private_dir, dial_options, load, resolver_options,
+    RELEASE, check_certificates, control_options, create_private_dir, dial_options, load, load_files, resolver_options,
     worker_options,
 };
+pub(crate) use overlay::{read_overlay, remove_from_overlay};
 pub(crate) use signals::Signals;
 
 use crate::args::local::{Run, UpgradePhase};
@@ -28,9 +30,13 @@ use last_good::Loaded;
 use longshore_config::ControlOnStop;
 use longshore_upgrade::{BinaryStore, Upgrader};
 use longshore_wire::Role;
+use longshore_wire::maintenance::WorkerSettings;
+use longshore_worker::{SettingsOptions, SettingsRequest};
+use overlay::Overlays;
 use roles::{ExitReason, Roles};
 use std::convert::Infallible;
 use std::time::Duration;
+use tokio::sync::mpsc;
 
 /// Timeout for a graceful shutdown, besides the time that tasks take to stop.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,7 +50,16 @@ const STABLE_AFTER_OFFLINE: Duration = Duration::from_mins(15);
 /// Runs `longshore run`: starts the configured roles, and runs until a signal, a failure or an upgrade.
 pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     upgrade::reap_children();
-    let loaded = upgrade::exec_upgraded_or_load_config(args)?;
+    let mut overlays = Overlays::open(&args.config.file, args.upgrade);
+    match run_phase(args, &mut overlays).await {
+        Err(error) if overlays.reject(&format!("{error:#}")) => Err(upgrade::exec_self(UpgradePhase::Revert)),
+        result => result,
+    }
+}
+
+/// Loads the configuration, and supervises a new binary or runs the roles.
+async fn run_phase(args: &Run, overlays: &mut Overlays) -> anyhow::Result<()> {
+    let loaded = upgrade::exec_upgraded_or_load_config(args, overlays)?;
     let config = &loaded.config;
     let binaries = BinaryStore::new(&config.node.data_dir);
     match args.upgrade {
@@ -52,26 +67,38 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
         Some(UpgradePhase::TryBriefly) => {
             return upgrade::supervise_trial(&binaries, config, Some(args.upgrade_lease.unwrap_or_default())).await;
         }
-        Some(UpgradePhase::Prove | UpgradePhase::Run) => installed::link_runtime(&config.node.data_dir, args.upgrade),
+        Some(_) => installed::link_runtime(&config.node.data_dir, args.upgrade),
         None => {}
     }
-    let upgrades = if config.node.upgrade {
-        Upgrader::new(binaries.clone())
-    } else {
-        Upgrader::disabled("the configuration disables upgrades (node.upgrade = false)")
-    };
     // Workers keep the limit, because their tasks would inherit it and some programs still use select(2).
     if config.has_role(Role::Control) {
         descriptors::raise_open_file_limit();
     }
     allocator::return_freed_memory(config.has_role(Role::Control));
+    run_roles(args, &loaded, &binaries, overlays).await
+}
+
+async fn run_roles(args: &Run, loaded: &Loaded, binaries: &BinaryStore, overlays: &mut Overlays) -> anyhow::Result<()> {
+    let config = &loaded.config;
+    let upgrades = if config.node.upgrade {
+        Upgrader::new(binaries.clone())
+    } else {
+        Upgrader::disabled("the configuration disables upgrades (node.upgrade = false)")
+    };
     let mut signals = Signals::new()?;
-    let starting = Roles::start(&loaded, args, &upgrades);
+    let (changes, change_requests) = mpsc::channel(1);
+    let starting = Roles::start(loaded, args, &upgrades, settings_options(loaded, overlays, changes));
     let mut roles = tokio::select! {
         roles = starting => roles?,
-        signal = signals.wait_for_shutdown() => return Err(CliError::new(Exit::Failed, format!("received {signal} while starting")).into()),
+        signal = signals.wait_for_shutdown() => {
+            let message = format!("received {signal} while starting");
+            overlays.reject(&message);
+            return Err(CliError::new(Exit::Failed, message).into());
+        }
     };
     systemd::notify(systemd::READY);
+    let node = overlay::Node { loaded, worker: roles.worker(), upgrades: &upgrades };
+    let is_on_trial = overlays.is_on_trial();
     let exit_reason = tokio::select! {
         biased;
         signal = signals.wait_for_shutdown() => {
@@ -79,17 +106,18 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
             None
         }
         end = roles.stopped() => Some(end),
-        never = keep_good_config(&loaded, &roles) => match never {},
-        () = wait_for_replacement(args.upgrade, &roles, &upgrades, &binaries) => Some(ExitReason::Replaced),
+        never = keep_good_config(loaded, &roles), if !is_on_trial => match never {},
+        () = wait_for_replacement(args.upgrade, &roles, &upgrades, binaries) => Some(ExitReason::Replaced),
+        result = overlays.serve(change_requests, node) => Some(result.map_or_else(ExitReason::Failed, |()| ExitReason::Reconfigured)),
     };
     let lease = roles.shortest_dependent_lease();
     if !matches!(exit_reason, Some(ExitReason::Failed(_))) {
         binaries.reset_start_count();
     }
-    if let Some(ExitReason::Replaced) = exit_reason {
-        roles.keep_tasks();
-    } else {
-        systemd::notify(systemd::STOPPING);
+    match exit_reason {
+        Some(ExitReason::Replaced | ExitReason::Reconfigured) => roles.keep_tasks(),
+        Some(ExitReason::Failed(_)) if overlays.is_on_trial() => roles.keep_tasks(),
+        _ => systemd::notify(systemd::STOPPING),
     }
     // A node leaves the cluster only on a signal, never after an error.
     let on_stop = if exit_reason.is_none() { config.control.on_stop } else { ControlOnStop::Stay };
@@ -102,11 +130,30 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     }
     match exit_reason {
         Some(ExitReason::Failed(error)) => Err(CliError::new(Exit::Failed, error).into()),
-        Some(ExitReason::Replaced) if args.upgrade != Some(UpgradePhase::Prove) => Err(upgrade::exec_supervisor(lease)),
-        Some(ExitReason::Left | ExitReason::Replaced) | None => {
+        Some(ExitReason::Reconfigured) if !upgrades.is_trial_in_progress() => {
+            Err(upgrade::exec_self(UpgradePhase::Configure))
+        }
+        Some(ExitReason::Replaced | ExitReason::Reconfigured) if args.upgrade != Some(UpgradePhase::Prove) => {
+            Err(upgrade::exec_supervisor(lease))
+        }
+        _ => {
             tracing::info!("stopped");
             Ok(())
         }
+    }
+}
+
+fn settings_options(loaded: &Loaded, overlays: &Overlays, changes: mpsc::Sender<SettingsRequest>) -> SettingsOptions {
+    let overlay = loaded.overlay.describe(&loaded.config);
+    if !overlay.is_empty() {
+        let keys = Vec::from_iter(overlay.keys().map(String::as_str)).join(",");
+        tracing::info!(keys, "`longshore node configure` has set these keys, which overrides the files");
+    }
+    SettingsOptions {
+        shown: WorkerSettings { effective: loaded.config.describe_access(), overlay },
+        error: loaded.error.clone(),
+        trial_uris: overlays.trial_uris(),
+        changes: Some(changes),
     }
 }
 

@@ -2,7 +2,7 @@
 
 mod node;
 
-pub use node::{CloneAlarm, MachineSummary, Node, NodeState, OtherRole, Role, Stranded, WantedState};
+pub use node::{CloneAlarm, MachineSummary, Node, NodeState, OtherRole, Role, Stranded, WantedState, WorkerSettings};
 
 use crate::instances::InstancePlan;
 use crate::{Consistency, ReadQuery, Summary};
@@ -22,6 +22,8 @@ routes! {
     CONNECT: POST "/v1/nodes/connect", Admin, ((), Json<Connect>) -> Json<Connected>;
     /// Shows a node by name, id or short id.
     SHOW: GET "/v1/nodes/{node}", Read, (ReadQuery, ()) -> Json<Node>, site();
+    /// Asks a connected worker for its settings.
+    SETTINGS: GET "/v1/nodes/{node}/settings", Read, ((), ()) -> Json<WorkerSettings>, site();
     /// Sets the desired state or labels of a node.
     UPDATE: PATCH "/v1/nodes/{node}", Operate, ((), Json<NodeUpdate>) -> Json<Node>, site();
     /// Removes a disconnected node.

@@ -1,11 +1,15 @@
-//! The queue: commands and files that wait for their workers, and the stored outcomes.
+//! The queue: commands, files, settings and reboots that wait for their workers, and the stored outcomes.
 
 use crate::files::SendFile;
-use crate::requests::{Exec, ExecLine};
+use crate::instances::Window;
+use crate::requests::{Batch, Exec, ExecLine};
 use crate::{Consistency, ReadQuery};
+use std::collections::BTreeMap;
 
 routes! {
-    /// Queues a command or a file. Each selected worker gets it at most once, when it is connected.
+    /// Queues a command, a file, settings or a reboot. Each selected worker gets it at most once, when it is connected.
+    ///
+    /// A site token can queue only commands and files.
     ADD: POST "/v1/queue", Admin, ((), Json<NewQueueEntry>) -> Json<QueueEntry>, site();
     /// Lists the queue's entries, oldest first.
     LIST: GET "/v1/queue", Read, (ReadQuery, ()) -> Json<Vec<QueueEntry>>, site();
@@ -16,17 +20,62 @@ routes! {
 }
 
 requests! {
-    /// A request to queue either a command or a file.
+    /// A request to queue one of a command, a file, settings and a reboot.
     pub struct NewQueueEntry {
         /// The command and its workers.
         pub exec: Option<Exec>,
         /// The uploaded file and its workers. Its `timeout` is not used.
         pub file: Option<SendFile>,
+        /// The change of settings and its workers.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub configure: Option<Configure>,
+        /// The reboot and its workers.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub reboot: Option<Reboot>,
+        /// Makes the batches waves, and ends the entry when more than this many targets are `failed` or `unknown`. By
+        /// default 0 for settings and reboots, and otherwise unlimited.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub max_failures: Option<usize>,
         /// How long the entry waits for its workers, such as `12h`: 7 days by default, 365 at most.
         pub expires: Option<String>,
         /// Whether to check only the workers and the quota. The file need not be uploaded, and the response has no id.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub dry_run: bool,
+    }
+
+    /// A change of workers' settings. Each worker restarts with it, and undoes it unless its owner reaches it again.
+    #[serde(default)]
+    pub struct Configure {
+        /// A selector for the workers; `""` for all.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// The names or ids of the workers, instead of a selector.
+        pub nodes: Vec<String>,
+        /// The number of workers in each wave, or a percentage; 10% by default.
+        pub batch: Option<Batch>,
+        /// The new values by `section.key`, as for `--set`. An empty one selects the default. `tls.ca_file` and
+        /// `tls.pin_file` take an absolute path, or the certificates in PEM.
+        pub set: BTreeMap<String, String>,
+        /// The keys for which the worker's own files apply again.
+        pub unset: Vec<String>,
+    }
+
+    /// A reboot of workers' machines, one of each site at a time.
+    #[serde(default)]
+    pub struct Reboot {
+        /// A selector for the workers; `""` for all.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// The names or ids of the workers, instead of a selector.
+        pub nodes: Vec<String>,
+        /// The number of machines in each wave, or a percentage; 10% by default.
+        pub batch: Option<Batch>,
+        /// Whether to reboot only the machines that need it when their turn comes.
+        pub if_required: bool,
+        /// The window in which each reboot must begin.
+        pub window: Option<Window>,
+        /// How long a machine may take to return with healthy tasks, in milliseconds; 15 minutes by default.
+        pub deadline_ms: Option<u64>,
     }
 
     /// Selects a page of an entry's targets.
@@ -59,6 +108,10 @@ enums! {
         Exec,
         /// It writes a file.
         File,
+        /// It changes settings.
+        Configure,
+        /// It reboots the machine.
+        Reboot,
     }
 
     /// The state of an entry of the queue.
@@ -81,9 +134,9 @@ enums! {
         Waiting,
         /// It was sent to the worker, which has not reported an outcome.
         Started,
-        /// The command exited with 0, or the file was written.
+        /// It has succeeded. For a command, that is exit code 0.
         Done,
-        /// The command exited with another code.
+        /// The command exited with another code, the settings were undone, or tasks did not survive the reboot.
         Failed,
         /// It has had no effect, and never will.
         NotDone,
@@ -93,15 +146,15 @@ enums! {
 }
 
 responses! {
-    /// A queued command or file.
+    /// An entry of the queue.
     pub struct QueueEntry {
         /// The entry's id, a ULID.
         pub id: String,
-        /// Whether it is a command or a file.
+        /// What it does.
         pub kind: QueueKind,
-        /// The executable, or the file's name.
+        /// The executable, the file's name, `node configure` or `node reboot`.
         pub name: String,
-        /// The executable and its arguments. Only admins see them, and a list has only their first 256 bytes.
+        /// The command with its arguments. Only admins see them, and a list has only their first 256 bytes.
         pub command: Option<Vec<String>>,
         /// The file's destination; empty for the worker's first allowed directory.
         pub to: Option<String>,
@@ -113,6 +166,9 @@ responses! {
         pub state: QueueState,
         /// The maximum number of workers that run it at a time.
         pub batch: Option<usize>,
+        /// The number of failures that it tolerates, if that is limited.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub max_failures: Option<usize>,
         /// When it was queued, in Unix milliseconds.
         pub created_ms: u64,
         /// When it stops waiting for workers, in Unix milliseconds.
@@ -133,7 +189,7 @@ responses! {
         pub started: usize,
         /// Targets that have succeeded.
         pub done: usize,
-        /// Targets whose command exited with a code other than 0.
+        /// Targets that have run and failed.
         pub failed: usize,
         /// Targets that have ended without any effect.
         pub not_done: usize,
@@ -161,7 +217,7 @@ responses! {
         pub line: ExecLine,
         /// The state on this worker.
         pub state: QueueTargetState,
-        /// What an unfinished target is waiting for.
+        /// What an unfinished target is waiting for, or the summary of a successful reboot or change of settings.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub note: Option<String>,
         /// When the target ended, or else when it started, in Unix milliseconds.

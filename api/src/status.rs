@@ -229,7 +229,7 @@ enums! {
         ServiceUnavailable,
         /// A task's latest connection to a service failed.
         ServiceFailing,
-        /// A queued command or file failed, expired, or ended with an unknown outcome in the last 24 hours.
+        /// An entry of the queue failed, expired, or ended with an unknown outcome in the last 24 hours.
         QueueFailed,
         /// A task could not restart, has a limit that is not enforced, or lacks the time or time zone that it needs.
         TaskImpaired,
@@ -253,5 +253,7 @@ enums! {
         WorkerRejected,
         /// A worker ignores its invalid configuration files, or the cluster its labels or its `node.ephemeral`.
         SettingIgnored,
+        /// A connected worker would reject the certificate at one of its configured addresses.
+        CertificateRejected,
     }
 }

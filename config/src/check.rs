@@ -11,9 +11,15 @@ const MAX_VOTERS: u32 = 9;
 
 /// Fills in derived defaults and validates the configuration. `path` is the main configuration file.
 pub(crate) fn complete_and_validate(path: &Path, config: &mut Config) -> Result<(), ConfigError> {
+    Validator { path }.check_required(config)?;
+    fill_defaults(config, path.parent().unwrap_or_else(|| Path::new("")));
+    validate(path, config)
+}
+
+/// Validates a configuration whose defaults are filled in.
+pub(crate) fn validate(path: &Path, config: &Config) -> Result<(), ConfigError> {
     let validator = Validator { path };
     validator.check_required(config)?;
-    fill_defaults(config, path.parent().unwrap_or_else(|| Path::new("")));
     validator.check_names(config)?;
     validator.check_tls(config)?;
     validator.check_constraints(config)

@@ -74,7 +74,7 @@ pub struct Node {
     pub labels: Labels,
     /// Whether the cluster removes this worker once it has been lost for `timers.ephemeral_grace`.
     pub ephemeral: bool,
-    /// Whether `longshore node upgrade` may replace the node's binary.
+    /// Whether the node accepts `longshore node upgrade`, `node configure` and `node reboot`.
     pub upgrade: bool,
 }
 

@@ -1,5 +1,6 @@
 //! The configuration of a node. It is merged from the defaults, the TOML file, `conf.d/*.toml` next to that file and
-//! `LONGSHORE_…` environment variables, in that order, and then validated as a whole.
+//! `LONGSHORE_…` environment variables, in that order, and then validated as a whole. A worker's [`Overlay`] overrides
+//! them all.
 //!
 //! A later source overrides individual keys, and replaces a list entirely. In the environment, `node.name` is
 //! `LONGSHORE_NODE__NAME`, with two underscores between section and key, and lists are comma-separated. Durations have
@@ -15,6 +16,7 @@ mod error;
 mod last_good;
 mod listen;
 mod load;
+mod overlay;
 mod proxy;
 mod values;
 
@@ -26,4 +28,5 @@ pub use error::ConfigError;
 pub use last_good::Files;
 pub use listen::Listen;
 pub use load::{load, load_ignoring_unknown, read_data_dir};
+pub use overlay::{Overlay, set_key};
 pub use proxy::{Proxy, ProxyUrl};

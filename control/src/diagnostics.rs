@@ -65,8 +65,10 @@ impl DiagnosticsCollector {
         }
         let lengths = [report.disks.len(), report.disk_faults.len(), report.clocks.len(), report.awaited.len()];
         report.truncated = lengths.iter().any(|length| *length > MAX_WORKERS)
-            || report.connections.len().max(report.config_errors.len()) > MAX_MESSAGES;
+            || report.connections.len().max(report.config_errors.len()).max(report.certificate_errors.len())
+                > MAX_MESSAGES;
         report.config_errors.truncate(MAX_MESSAGES);
+        report.certificate_errors.truncate(MAX_MESSAGES);
         report.disks.truncate(MAX_WORKERS);
         report.disk_faults.truncate(MAX_WORKERS);
         report.awaited.truncate(MAX_WORKERS);

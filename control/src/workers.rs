@@ -4,7 +4,8 @@
 //! attach ─▶ determines a connecting worker's owner ─▶ proxy: its session, commands and reports (one actor per worker)
 //! fanout ─▶ requests ─▶ route ─▶ the worker's session, on this node or on its owner
 //! redirect, drain, successors: direct workers to other control nodes
-//! queue: sends queued commands and files to the workers that have attached
+//! queue: sends the queue's entries to the workers that have attached
+//! certificates: makes workers test a new certificate
 //! logs: merges the output of tasks
 //! usage: asks workers for the CPU and memory usage of tasks
 //! service_catalog: the index of services, from which proxies compute the directories of their workers
@@ -14,6 +15,7 @@
 //! This module never accepts a connection (`sessions` does), and never changes the ring (`leader` does).
 
 mod attach;
+mod certificates;
 mod drain;
 mod fanout;
 mod logs;
@@ -29,13 +31,14 @@ mod successors;
 mod usage;
 
 pub(crate) use attach::Attacher;
+pub(crate) use certificates::CertificateAnnouncer;
 pub(crate) use drain::WorkerHandover;
 pub(crate) use fanout::{FanOut, FanOutRequest, ResponseEvent, WorkerResponse};
 pub(crate) use logs::{Follow, LogContent, LogItem, LogReader, LogSelection, Logs};
 pub(crate) use machines::collect_machines;
 pub(crate) use ownership::wake_proxies_on_change;
 pub(crate) use proxy::{AttachedSession, Proxies, ProxyOptions, WorkerConnection};
-pub(crate) use queue::QueueDispatcher;
+pub(crate) use queue::{QueueContext, QueueDispatcher};
 pub(crate) use requests::{WorkerRequest, WorkerRequests};
 pub(crate) use route::{Hop, Route, WorkerRouter};
 pub(crate) use service_catalog::{CatalogSnapshot, ServiceCatalog};

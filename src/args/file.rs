@@ -20,7 +20,7 @@ pub(crate) enum File {
 #[derive(Debug, Args)]
 #[command(
     after_help = "--timeout sets how long a worker may be disconnected before its transfer fails.\n\nWorkers reject file \
-transfers unless their configuration allows them: worker.files = [\"/srv/data\"]"
+transfers unless they are allowed: longshore node configure NODE --set worker.files=/srv/data"
 )]
 pub(crate) struct SendFile {
     /// Local file to send
@@ -66,7 +66,7 @@ pub(crate) struct FetchFile {
 longshore forward --service APP/NAME [NODE] PORT\n       longshore forward --stdio --service APP/NAME [NODE]")]
 #[command(
     after_help = "For OpenSSH and tools built on it:\n  ssh -o ProxyCommand='longshore forward --stdio %h %p' edge-7\n\nWorkers \
-reject forwarding to a port unless their configuration allows it: worker.forward = [22]\nA service needs no such setting."
+reject forwarding to a port unless it is allowed: longshore node configure NODE --set worker.forward=22\nA service needs no such setting."
 )]
 pub(crate) struct Forward {
     /// Use standard input and output instead of a local port

@@ -29,8 +29,8 @@ impl WorkerSelection {
 #[command(override_usage = "longshore exec [OPTIONS] <NODE...|--where SELECTOR|--all> -- COMMAND...")]
 #[command(
     after_help = "Each line of output is prefixed with the worker's name. The exit code is the highest across all workers. \
---timeout applies to each worker separately.\n\nWorkers reject commands unless their configuration allows them: \
-worker.exec = \"any\", or a list of executables."
+--timeout applies to each worker separately.\n\nWorkers reject commands unless they are allowed: \
+longshore node configure NODE --set worker.exec=any, or a list of executables."
 )]
 pub(crate) struct Exec {
     /// Names, node ids or short ids of workers

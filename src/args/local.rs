@@ -84,7 +84,7 @@ pub(crate) struct Run {
     pub(crate) upgrade_lease: Option<longshore_wire::lease::LeaseLength>,
 }
 
-/// The phase of a process in a binary upgrade. Binaries of all releases exchange these values, so they must not change.
+/// The phase of a process in a binary upgrade or a change of settings. Binaries of all releases exchange these values, so they must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum UpgradePhase {
     /// Start the new binary as a child process and supervise its trial.
@@ -96,6 +96,10 @@ pub(crate) enum UpgradePhase {
     Prove,
     /// Run as the selected binary, without checking for a newer one.
     Run,
+    /// Like `Run`, but with new settings on trial. A binary passes this only to itself.
+    Configure,
+    /// Like `Run`, but with the files from before a failed trial of settings. A binary passes this only to itself.
+    Revert,
 }
 
 /// The conditions under which `--bootstrap` creates a cluster.

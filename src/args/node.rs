@@ -1,6 +1,7 @@
 //! Arguments of `longshore node` and `longshore drain`.
 
 use super::fleet::WorkerSelection;
+use super::maintenance::{Configure, Reboot};
 use super::{ReadOptions, parse_duration};
 use clap::{Args, Subcommand};
 use longshore_control::Batch;
@@ -35,6 +36,10 @@ pub(crate) enum Node {
     Info(Info),
     /// Upgrade the binary on nodes while their tasks keep running
     Upgrade(Upgrade),
+    /// Change the settings of workers, and revert them where that cuts a worker off
+    Configure(Configure),
+    /// Reboot the machines of workers in waves, and stop if one does not return
+    Reboot(Reboot),
     /// Set and remove labels
     Label(Label),
     /// Make workers eligible for new tasks again after `standby` or `drain`

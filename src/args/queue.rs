@@ -13,12 +13,15 @@ pub(crate) struct QueueOptions {
     /// How long it waits in the queue, at most 365d [default: 7d]
     #[arg(long, requires = "queue", value_parser = parse_duration, value_name = "DURATION")]
     pub(crate) expires: Option<Duration>,
+    /// Go in waves of --batch, and do not start on further workers when more than this many have failed
+    #[arg(long, requires = "queue", value_name = "N")]
+    pub(crate) max_failures: Option<usize>,
 }
 
 /// The subcommands of `longshore queue`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Queue {
-    /// List queued commands and files, including finished ones
+    /// List the queue's entries, including finished ones
     List(ReadOptions),
     /// Show an entry's state and output on each worker
     Show {

@@ -42,7 +42,7 @@ pub(crate) enum Task {
     Logs(Logs),
     /// Run a command as a task's user with its variables, or in its container
     ///
-    /// Needs `worker.shell = true` on the task's worker. Exits with the command's exit code.
+    /// Needs `node configure NODE --set worker.shell=true` for the task's worker. Exits with the command's exit code.
     Exec(super::shell::TaskExec),
     /// Measure the CPU and memory usage of tasks
     Top(Top),

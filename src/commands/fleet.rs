@@ -7,6 +7,7 @@
 pub(super) mod data;
 mod exec;
 mod info;
+mod maintenance;
 mod queue;
 mod request;
 mod send;
@@ -16,6 +17,7 @@ mod upgrade;
 pub(crate) use data::data;
 pub(crate) use exec::exec;
 pub(crate) use info::info;
+pub(crate) use maintenance::{configure, reboot};
 pub(crate) use queue::queue;
 pub(crate) use request::request;
 pub(crate) use send::send;

@@ -10,13 +10,16 @@ mod remove;
 pub(crate) use drain::drain_local;
 
 use super::{Remote, fleet};
+use crate::args::ReadOptions;
 use crate::args::node::{self as args, NodeName};
 use crate::output::{self, Format, Table, cell};
 use longshore_api::nodes::{
-    self, Connect, Connected, Node, NodeQuery, NodeState, NodeUpdate, RemoveNodeQuery, WantedState,
+    self, Connect, Connected, Node, NodeQuery, NodeState, NodeUpdate, RemoveNodeQuery, Role, WantedState,
+    WorkerSettings,
 };
 use serde::Serialize;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// Runs a `longshore node` subcommand.
 pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()> {
@@ -41,10 +44,9 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
             }
             Ok(())
         }
-        args::Node::Show { node: NodeName { node }, read_options: reading } => {
-            let node = remote.fetch(remote.api.call(nodes::SHOW, [&node]).query(&reading.into()), reading).await?;
-            remote.print(&node, |node| print_fields(&machines::flatten(node)))
-        }
+        args::Node::Show { node: NodeName { node }, read_options: reading } => show(remote, &node, reading).await,
+        args::Node::Configure(args) => fleet::configure(remote, args).await,
+        args::Node::Reboot(args) => fleet::reboot(remote, args).await,
         args::Node::Info(args) => fleet::info(remote, &args.selection, &args.nodes).await,
         args::Node::Upgrade(args) => fleet::upgrade(remote, &args).await,
         args::Node::Waiting => admit::list_waiting(remote).await,
@@ -69,6 +71,42 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
     }
 }
 
+/// The JSON output of `longshore node show`.
+#[derive(Serialize)]
+struct ShownNode {
+    #[serde(flatten)]
+    node: Node,
+    #[serde(flatten)]
+    settings: Option<WorkerSettings>,
+}
+
+async fn show(remote: &Remote, name: &str, reading: ReadOptions) -> anyhow::Result<()> {
+    let node = remote.fetch(remote.api.call(nodes::SHOW, [name]).query(&reading.into()), reading).await?;
+    let worker = node.other_role.as_ref().filter(|other| other.role == Role::Worker).map(|other| &other.id);
+    let mut settings = None;
+    if let Some(worker) = worker.or(node.is_worker().then_some(&node.id))
+        && !matches!(node.state, NodeState::NotConnected | NodeState::Launching | NodeState::Unknown)
+    {
+        match remote.api.call(nodes::SETTINGS, [worker]).await {
+            Ok(reply) => settings = Some(reply),
+            Err(error) => {
+                output::message(&format!("its settings are not shown: {}", output::sanitize(error.message())))
+            }
+        }
+    }
+    remote.print(&ShownNode { node, settings }, |ShownNode { node, settings }| {
+        print_fields(&machines::flatten(node))?;
+        let Some(WorkerSettings { settings, overlay }) = settings else { return Ok(()) };
+        let mut table = Table::new(&["SETTING", "VALUE", "SOURCE"], remote.wide());
+        for (key, value) in BTreeMap::from_iter(settings.iter().chain(overlay)) {
+            let source = if overlay.contains_key(key) { "overlay" } else { "machine" };
+            table.add_row(vec![cell(key), cell(value), source.to_owned()]);
+        }
+        output::line("")?;
+        table.print()
+    })
+}
+
 /// Warns that a node that has left or was removed can return with its own credentials.
 pub(super) fn warn_of_valid_credentials(credentials: &[String]) {
     for credential in credentials {
@@ -83,7 +121,7 @@ pub(super) fn warn_of_valid_credentials(credentials: &[String]) {
 /// Prints the nodes as a table.
 fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
     let names = ["NAME", "SHORT ID", "ROLES", "STATE", "LAST SEEN", "OWNER", "TRANSPORT", "TASKS", "LABELS"];
-    let wide = ["(SYSTEM)", "(CPUS)", "(LOAD)", "(MEMORY)", "(DISK)", "(ADDRESS)", "(RTT MS)", "(VERSION)"];
+    let wide = ["(SYSTEM)", "(CPUS)", "(LOAD)", "(MEMORY)", "(DISK)", "(REBOOT)", "(ADDRESS)", "(RTT MS)", "(VERSION)"];
     let internal = ["(ID)", "(GENERATION)", "(EPOCH)", "(BUILD)"];
     let mut table = Table::new(&[&names[..], &wide[..], &internal[..]].concat(), remote.wide());
     for (control, node) in machines::rows(nodes) {
@@ -104,6 +142,7 @@ fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
             cell(&machine.map(|machine| machine.load)),
             cell(&machine.map(|machine| format_percent(machine.memory_used))),
             cell(&machine.map(|machine| format_percent(machine.disk_used))),
+            cell(&machine.map(|machine| if machine.reboot_required { "required" } else { "no" })),
             cell(&node.address),
             cell(&node.rtt_ms),
             cell(&node.version),

@@ -166,7 +166,7 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         );
         drop(fs::remove_file(&pending));
         let (credential, data_dir) = (config.auth.credential, config.node.data_dir);
-        return Ok(JoinOutcome { name, credential, config_changed: draft.install(file)?, data_dir });
+        return Ok(JoinOutcome { name, credential, config_changed: draft.install(file, &data_dir)?, data_dir });
     }
 
     let line = format!("{}\n", secret.text());
@@ -186,7 +186,7 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     write_private_file(&args.dir.join(secret_file), &line)?;
     draft.set("auth", "credential", &credential)?;
     draft.set("auth", "secret_file", secret_file)?;
-    let is_changed = draft.install(file)?;
+    let is_changed = draft.install(file, data)?;
     drop(fs::remove_file(&pending));
     if let Some(node) = stored_node_id(data) {
         output::message(&format!(

@@ -4,7 +4,8 @@
 //! same files, which is the service manager's, uses the last ones with which the worker has connected.
 
 use super::options::environment;
-use longshore_config::{Config, Files};
+use crate::args::local::UpgradePhase;
+use longshore_config::{Config, Files, Overlay};
 use longshore_transport::Secret;
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use longshore_wire::Role;
@@ -15,10 +16,13 @@ use std::{fs, io};
 const LAST_GOOD_FILE: &str = "config-last-good.json";
 /// The file in the data directory that holds the configuration with which the last start has failed.
 const REJECTED_FILE: &str = "config-rejected.json";
+const UNPROVEN_FILES: &str = "the files have changed, and the last `node configure` has failed with them";
 
 /// The configuration with which a node starts.
 pub(super) struct Loaded {
     pub(super) config: Config,
+    /// What `config` has from `node configure`.
+    pub(super) overlay: Overlay,
     /// Why the files are not used, if `config` is the last good configuration.
     pub(super) error: Option<String>,
     /// The files from which `config` was loaded, if they can become the last good ones.
@@ -26,21 +30,28 @@ pub(super) struct Loaded {
 }
 
 impl Loaded {
-    /// Calls `load` for the configuration at `path`, and falls back to the last good one.
-    pub(super) fn new(path: &Path, load: impl FnOnce() -> anyhow::Result<Config>) -> anyhow::Result<Self> {
+    /// Calls `load` for the files at `path`, falls back to the last good ones, and lays `overlay` over them.
+    pub(super) fn new(
+        path: &Path,
+        overlay: Overlay,
+        phase: Option<UpgradePhase>,
+        load: impl FnOnce() -> anyhow::Result<Config>,
+    ) -> anyhow::Result<Self> {
         let files = Files::read(path).ok();
-        let error = match load().and_then(check_worker_files) {
-            Ok(config) => {
-                // It usually does not exist.
-                let _ = fs::remove_file(config.node.data_dir.join(REJECTED_FILE));
-                return Ok(Self { files: files.filter(|_| config.node.roles == [Role::Worker]), config, error: None });
-            }
-            Err(error) => error,
-        };
-        let Some(config) = files.and_then(|files| fall_back(path, &files)) else { return Err(error) };
-        let error = format!("{error:#}");
-        tracing::error!(error, "the configuration is invalid; using the last good one");
-        Ok(Self { config, error: Some(error), files: None })
+        let complete = |config| check_worker_files(overlay.apply(path, config)?);
+        let loaded = load().and_then(complete);
+        // A trial of settings also reads the files anew, so they may be what has failed.
+        if (loaded.is_err() || phase == Some(UpgradePhase::Revert))
+            && let Some(Ok(config)) = files.as_ref().and_then(|files| fall_back(path, files, phase)).map(complete)
+        {
+            let error = loaded.map_or_else(|error| format!("{error:#}"), |_| UNPROVEN_FILES.to_owned());
+            tracing::error!(error, "the configuration is invalid; using the last good one");
+            return Ok(Self { config, overlay, error: Some(error), files: None });
+        }
+        let config = loaded?;
+        // It usually does not exist.
+        let _ = fs::remove_file(config.node.data_dir.join(REJECTED_FILE));
+        Ok(Self { files: files.filter(|_| config.node.roles == [Role::Worker]), config, overlay, error: None })
     }
 
     /// Stores the files as the last good ones.
@@ -64,10 +75,14 @@ fn check_worker_files(config: Config) -> anyhow::Result<Config> {
 }
 
 /// Returns the last good configuration, unless this is the first start with these invalid files.
-fn fall_back(path: &Path, invalid: &Files) -> Option<Config> {
+fn fall_back(path: &Path, invalid: &Files, phase: Option<UpgradePhase>) -> Option<Config> {
     let data_dir = longshore_config::read_data_dir(path, environment())?;
     let last_good = read(&data_dir.join(LAST_GOOD_FILE)).filter(|files| files != invalid)?;
     let config = last_good.load_instead_of(invalid, environment())?;
+    // Nobody is at the machine to see the error of such a start.
+    if matches!(phase, Some(UpgradePhase::Configure | UpgradePhase::Revert)) {
+        return Some(config);
+    }
     let rejected = data_dir.join(REJECTED_FILE);
     // A start that cannot be recorded would be the first one for ever.
     let is_repeated = read(&rejected).as_ref() == Some(invalid) || write(&rejected, invalid).is_err();

@@ -1,5 +1,6 @@
 //! Converts the configuration into the options of each component.
 
+use super::overlay::read_overlay;
 use super::proxy::proxy;
 use crate::args::{self, local::ConfigFile};
 use crate::error::CliError;
@@ -20,9 +21,15 @@ use std::path::{Path, PathBuf};
 /// The version, followed by `+` and the build as Semantic Versioning build metadata.
 pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("LONGSHORE_BUILD"));
 
-/// Loads the configuration file and applies overrides from the environment.
+/// Loads the effective configuration: the files, the environment, and the overlay of `node configure`.
 pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
-    let config = longshore_config::load(&args.file, environment())?;
+    let config = load_files(&args.file)?;
+    Ok(read_overlay(&config.node.data_dir)?.apply(&args.file, config)?)
+}
+
+/// Loads the configuration files, and applies overrides from the environment.
+pub(crate) fn load_files(file: &Path) -> anyhow::Result<Config> {
+    let config = longshore_config::load(file, environment())?;
     if config.api.loopback.is_some() {
         tracing::warn!("api.loopback is ignored: TCP always needs a token (`longshore token create`)");
     }
@@ -261,7 +268,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         session: session_options(config, StreamBudget::for_connections(2 * config.worker.max_connections)),
         backoff: Backoff::new(config.timers.reconnect_min, config.timers.reconnect_max),
         release: RELEASE.to_owned(),
-        config_error: None,
+        settings: Default::default(),
         upgrades,
         on_stop: match config.worker.on_stop {
             WorkerOnStop::Keep => longshore_worker::OnStop::KeepTasks,

@@ -10,7 +10,7 @@ use longshore_control::{ApiListen, ControlNode, StartError, StopReason};
 use longshore_upgrade::Upgrader;
 use longshore_wire::Role;
 use longshore_wire::lease::LeaseLength;
-use longshore_worker::Worker;
+use longshore_worker::{SettingsOptions, Worker};
 use std::future::pending;
 use std::time::Duration;
 
@@ -29,11 +29,18 @@ pub(super) enum ExitReason {
     Failed(String),
     /// Another binary is replacing this one.
     Replaced,
+    /// The process restarts to try new settings.
+    Reconfigured,
 }
 
 impl Roles {
     /// Starts the configured roles.
-    pub(super) async fn start(loaded: &Loaded, args: &Run, upgrades: &Upgrader) -> anyhow::Result<Self> {
+    pub(super) async fn start(
+        loaded: &Loaded,
+        args: &Run,
+        upgrades: &Upgrader,
+        settings: SettingsOptions,
+    ) -> anyhow::Result<Self> {
         let config = &loaded.config;
         longshore_migrate::migrate_data_dir(&config.node.data_dir)?;
         let mut roles = Self { control: None, worker: None, certificates: Certificates::default() };
@@ -54,8 +61,7 @@ impl Roles {
             roles.control = Some(control);
         }
         if config.has_role(Role::Worker) {
-            let mut options = worker_options(config, upgrades.clone())?;
-            options.config_error.clone_from(&loaded.error);
+            let options = longshore_worker::Options { settings, ..worker_options(config, upgrades.clone())? };
             roles.certificates.watch_client(&options.dial.tls);
             match Worker::start(options).await {
                 Ok(worker) => {
@@ -86,6 +92,10 @@ impl Roles {
         self.certificates.watch_server(options.api_tls.as_ref());
         self.certificates.watch_client(&options.dial.tls);
         Ok(ControlNode::start(options).await)
+    }
+
+    pub(super) const fn worker(&self) -> Option<&Worker> {
+        self.worker.as_ref()
     }
 
     /// Resolves when every role has connected to the cluster.

@@ -13,7 +13,8 @@
 
 use super::last_good::Loaded;
 use super::options::environment;
-use super::{SHUTDOWN_TIMEOUT, Signals, load};
+use super::overlay::Overlays;
+use super::{SHUTDOWN_TIMEOUT, Signals, load_files};
 use crate::args::local::{Run, UpgradePhase};
 use crate::output;
 use clap::ValueEnum as _;
@@ -50,10 +51,18 @@ const LOG_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum duration of a trial while leases depend on this node. A default lease has 25 s left when the node stops, and
 /// the remainder is needed to stop both binaries and reconnect. The limit is scaled down for shorter leases.
 const MAX_TRIAL_WITH_LEASES: Duration = Duration::from_secs(12);
+/// Follows the reason of a trial that has reached that limit.
+pub(super) const LEASE_LIMIT_HINT: &str =
+    " (the leases of exclusive tasks do not allow a longer trial; move or stop those tasks first)";
+
+/// How long the leases allow a trial to last. `lease` is the shortest that depends on this node.
+pub(super) fn trial_limit(lease: Option<LeaseLength>) -> Duration {
+    lease.map_or(Duration::MAX, |lease| lease.scale(MAX_TRIAL_WITH_LEASES))
+}
 
 /// Execs the upgraded binary if there is one, and otherwise loads the configuration. The exec comes first, because the
 /// configuration may contain keys that only the upgraded binary knows.
-pub(super) fn exec_upgraded_or_load_config(args: &Run) -> anyhow::Result<Loaded> {
+pub(super) fn exec_upgraded_or_load_config(args: &Run, overlays: &Overlays) -> anyhow::Result<Loaded> {
     let file = &args.config.file;
     let binaries = longshore_config::read_data_dir(file, environment()).map(|dir| BinaryStore::new(&dir));
     if let (Some(binaries), None) = (&binaries, args.upgrade) {
@@ -62,10 +71,10 @@ pub(super) fn exec_upgraded_or_load_config(args: &Run) -> anyhow::Result<Loaded>
     let is_fallback = match args.upgrade {
         Some(UpgradePhase::Try | UpgradePhase::TryBriefly) => true,
         Some(UpgradePhase::Prove) => false,
-        Some(UpgradePhase::Run) | None => binaries.is_some_and(|binaries| binaries.last_upgrade_failed()),
+        _ => binaries.is_some_and(|binaries| binaries.last_upgrade_failed()),
     };
-    Loaded::new(file, || {
-        if is_fallback { Ok(longshore_config::load_ignoring_unknown(file, environment())?) } else { load(&args.config) }
+    Loaded::new(file, overlays.active()?, args.upgrade, || {
+        if is_fallback { Ok(longshore_config::load_ignoring_unknown(file, environment())?) } else { load_files(file) }
     })
 }
 
@@ -100,6 +109,11 @@ pub(super) fn exec_supervisor(lease: Option<LeaseLength>) -> anyhow::Error {
     }
 }
 
+/// Re-execs this binary in the given phase. Returns only on failure.
+pub(super) fn exec_self(phase: UpgradePhase) -> anyhow::Error {
+    current_binary().map_or_else(Into::into, |current| exec_in_phase(&current, phase))
+}
+
 /// Runs the new binary as a child process, then execs the new binary if it connected, or the old one otherwise. Returns
 /// only on a shutdown signal or if the exec fails.
 pub(super) async fn supervise_trial(
@@ -107,7 +121,7 @@ pub(super) async fn supervise_trial(
     config: &Config,
     lease: Option<LeaseLength>,
 ) -> anyhow::Result<()> {
-    let limit = lease.map_or(Duration::MAX, |lease| lease.scale(MAX_TRIAL_WITH_LEASES));
+    let limit = trial_limit(lease);
     let grace = config.timers.upgrade_grace.min(limit);
     let level = config.control.feature_level.unwrap_or(FEATURE_LEVEL);
     let current = current_binary()?;
@@ -127,8 +141,8 @@ pub(super) async fn supervise_trial(
                     return Ok(());
                 }
             };
-            let hint = " (the leases of exclusive tasks do not allow a longer trial; move or stop those tasks first)";
-            let result = result.map_err(|reason| if started.elapsed() >= limit { reason + hint } else { reason });
+            let result =
+                result.map_err(|reason| if started.elapsed() >= limit { reason + LEASE_LIMIT_HINT } else { reason });
             trial
                 .stop(if result.is_ok() {
                     SHUTDOWN_TIMEOUT

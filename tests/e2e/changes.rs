@@ -3,10 +3,12 @@
 mod backups;
 mod canaries;
 mod catching_up;
+mod configure;
 mod data;
 mod fleet;
 mod min_ready;
 mod preparation;
+mod reboots;
 mod secrets;
 mod surprises;
 mod waves;

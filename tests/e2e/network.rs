@@ -4,6 +4,7 @@ mod dialback;
 mod discovery;
 mod forward_proxies;
 mod idle_traffic;
+mod moving;
 mod packet_loss;
 mod quic_migration;
 mod reverse_proxies;

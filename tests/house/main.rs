@@ -39,6 +39,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         &[
             "longshore-api",
             "longshore-archive",
+            "longshore-config",
             "longshore-delta",
             "longshore-discovery",
             "longshore-http",

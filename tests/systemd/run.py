@@ -115,6 +115,26 @@ def a_reboot_sends_one_sigterm_while_network_and_mounts_are_up(testbed):
     check_reboot(testbed, "first")
 
 
+def node_configure_keeps_the_service_and_its_tasks(testbed):
+    task, worker = start_task(testbed, "kept"), worker_pid(testbed)
+    testbed.cli("node", "configure", testbed.worker, "--set", "worker.shell=true", "--wait")
+    assert_equal((task_pid(testbed, "kept"), worker_pid(testbed)), (task, worker))
+    assert_equal(testbed.ssh("systemctl is-active longshore-worker"), "active")
+
+
+def node_reboot_waits_for_a_task_that_needs_30_seconds(testbed):
+    testbed.cli("flow", "start", "probe/slow", "--name", "slow", "--where", f"name={testbed.worker}", "--wait")
+    before = testbed.boot_id()
+    reboot = ("node", "reboot", testbed.worker, "--if-required", "--wait")
+    assert "no reboot is required" in testbed.cli(*reboot).stdout
+    testbed.ssh("mkdir /lib/modules/99.0.0-new")
+    assert "rebooted; kernel " in testbed.cli(*reboot).stdout
+    assert testbed.boot_id() not in ("", before)
+    assert_equal(testbed.ssh("cat /var/tmp/slow.stop").split(), ["TERM", "mounted", "online"])
+    assert "no reboot is required" in testbed.cli(*reboot).stdout
+    assert_equal(testbed.cli("shell", testbed.worker, "--", "echo", "allowed").stdout, "allowed\n")
+
+
 def purge_leaves_nothing(testbed):
     testbed.ssh("dpkg -P longshore")
     assert_equal(testbed.ssh("find /etc /var/lib -maxdepth 4 -name '*longshore*'; pgrep -x longshore-guard || :"), "")
@@ -159,6 +179,11 @@ SCENARIOS = {
         exec_timeout_is_enforced_while_the_worker_is_stopped,
         a_reinstall_through_exec_restarts_the_worker,
         a_reboot_sends_one_sigterm_while_network_and_mounts_are_up,
+    ),
+    "maintenance": (
+        "new.deb",
+        node_configure_keeps_the_service_and_its_tasks,
+        node_reboot_waits_for_a_task_that_needs_30_seconds,
     ),
     "compose": ("new.deb", *compose.CASES),
     "first-boot": ("new.deb", *first_boot.IMAGE_CASES),

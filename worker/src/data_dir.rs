@@ -148,7 +148,12 @@ impl DataDir {
 fn lock(root: &Path) -> Result<File, StartError> {
     let path = root.join(LOCK_FILE);
     let to_error = |source| StartError::DataDir { path: path.clone(), source };
-    let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path).map_err(to_error)?;
+    let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+    let file = match opened {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => File::open(&path).map_err(|_| error),
+        opened => opened,
+    };
+    let file = file.map_err(to_error)?;
     let started_at = Instant::now();
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -177,6 +182,10 @@ pub(crate) fn create_private_dir(path: &Path) -> io::Result<()> {
 /// Creates a directory that other users can traverse but not list.
 pub(crate) fn create_traversable_dir(path: &Path) -> io::Result<()> {
     create_private_dir(path)?;
+    // A read-only disk refuses even the mode that the directory has.
+    if fs::metadata(path)?.permissions().mode() & 0o7777 == 0o711 {
+        return Ok(());
+    }
     fs::set_permissions(path, Permissions::from_mode(0o711))
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! ask, more, stop ─▶ jobs ─▶ echo · node · app · exec · file · upgrade   a cancellable response, sent in parts
 //! streams ─────────────────▶ forward · files · exports · shell           a TCP connection, a file or a terminal
+//! configure, reboot ───────▶ the node's process · reboot                 repeated across the restart
 //! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
 //! ```
 //!
@@ -10,6 +11,7 @@
 //! everything that it has started. A handler never runs twice for one request, and blocks neither the session nor other
 //! handlers. Only `exec` commands outlive the worker process, because each has a guard process.
 
+mod advice;
 mod allowed_dirs;
 mod app;
 mod data_transfer;
@@ -20,6 +22,7 @@ mod forward;
 mod info;
 mod jobs;
 mod progress;
+mod reboot;
 mod shell;
 mod subprocess;
 mod upgrade;
@@ -28,7 +31,7 @@ use crate::background::Background;
 use crate::data_dir::DataDir;
 use crate::download::Downloader;
 use crate::fence::WorkerName;
-use crate::options::Options;
+use crate::options::{Options, SettingsRequest};
 use crate::socket::{CurrentSession, Outbox, Sockets};
 use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
@@ -46,12 +49,14 @@ use jobs::{Job, JobOutput, Jobs};
 use longshore_transport::{Request, Session, Stream};
 use longshore_wire::data::{DataCopy, DataRequest};
 use longshore_wire::job::{JobRequest, PartRequest, handler};
+use longshore_wire::maintenance::{Progress, WorkerSettings};
 use longshore_wire::outbox::parse_data_name;
-use longshore_wire::{Code, DecodeError, Failure, RequestId, class, decode, encode};
+use longshore_wire::{Code, DecodeError, Failure, RequestId, StatusMessage, class, decode, encode};
+use reboot::RebootHandler;
 use shell::ShellHandler;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use upgrade::UpgradeHandler;
 
 /// The dependencies of the handlers.
@@ -66,6 +71,8 @@ pub(crate) struct HandlerOptions<'a> {
     pub(crate) downloader: Downloader,
     pub(crate) sockets: &'a Sockets,
     pub(crate) session: watch::Receiver<CurrentSession>,
+    /// Why the worker would reject a control node's certificate.
+    pub(crate) certificate_error: watch::Receiver<Option<StatusMessage>>,
     pub(crate) background: Background,
 }
 
@@ -89,6 +96,9 @@ struct Inner {
     ports: PortForwarder,
     shells: ShellHandler,
     machine: Arc<MachineMonitor>,
+    reboots: RebootHandler,
+    settings: WorkerSettings,
+    settings_changes: Option<mpsc::Sender<SettingsRequest>>,
     background: Background,
 }
 
@@ -106,12 +116,14 @@ impl Handlers {
             downloader,
             sockets,
             session,
+            certificate_error,
             background,
         } = handler_options;
         let machine = Arc::new(MachineMonitor::new(
             data_dir.root().to_owned(),
             options.release.clone(),
-            options.config_error.clone(),
+            options.settings.error.clone(),
+            certificate_error,
         ));
         let report_interval = if options.metered { info::METERED_REPORT_INTERVAL } else { info::REPORT_INTERVAL };
         background.spawn("machine report", Arc::clone(&machine).report_loop(session, report_interval));
@@ -122,6 +134,13 @@ impl Handlers {
             data_transfer: DataTransferHandler { tasks: tasks.clone(), downloader: downloader.clone(), exports },
             jobs: Arc::new(Jobs::new(boot_id, background.clone())),
             outcomes: Outcomes::new(boot_id),
+            reboots: RebootHandler {
+                tasks: tasks.clone(),
+                upgrades: options.upgrades.clone(),
+                state: Default::default(),
+            },
+            settings: options.settings.shown.clone(),
+            settings_changes: options.settings.changes.clone(),
             files: FileHandler::new(allowed_dirs, data_dir.incoming_dir(), downloader.clone()),
             upgrade: UpgradeHandler { upgrades: options.upgrades.clone(), downloader: downloader.clone() },
             ports: PortForwarder::new(name.clone(), options.forward.clone(), options.max_connections),
@@ -155,6 +174,7 @@ impl Handlers {
                 let result = decode(&request.body).map_err(decode_failure).map(|job| self.0.jobs.stop(job));
                 return request.reply(result.map(|()| Bytes::new()));
             }
+            class::SETTINGS => return request.reply(Ok(encode(&self.0.settings).into())),
             class::ECHO => {
                 let body = std::mem::take(&mut request.body);
                 return request.reply(Ok(body));
@@ -171,6 +191,20 @@ impl Handlers {
             Ok(Err(part)) => request.reply(Ok(encode(&part).into())),
             Err(failure) => request.reply(Err(failure)),
         }
+    }
+
+    /// Handles the owner's request to change the settings or to reboot.
+    pub(crate) fn handle_maintenance(&self, session: &Session, request: Request) {
+        let (inner, class, body) = (Arc::clone(&self.0), request.class.clone(), request.body.clone());
+        let key = session.peer().key.clone();
+        request.spawn(async move {
+            let reply = match class.as_str() {
+                class::REBOOT_CHECK => encode(&inner.reboots.check(&decode(&body).map_err(decode_failure)?)),
+                class::REBOOT => encode(&inner.reboots.reboot(&decode(&body).map_err(decode_failure)?).await),
+                _ => encode(&inner.configure(key.open(&body).as_deref().map(Vec::as_slice)).await?),
+            };
+            Ok(reply.into())
+        });
     }
 
     /// Handles an incoming stream: a port forward, a shell or a file read.
@@ -275,6 +309,21 @@ impl Handlers {
             handler::UPGRADE => self.0.upgrade.run(&request, &output).await,
             other => Err(longshore_wire::legacy::unknown_service(other)),
         }
+    }
+}
+
+impl Inner {
+    /// Passes a change of settings to the code that has started the worker. It restarts the process, or replies.
+    async fn configure(&self, plaintext: Option<&[u8]>) -> Result<Progress, Failure> {
+        let Some(changes) = &self.settings_changes else {
+            return Ok(Progress::Failed(Failure::new(Code::Forbidden, "this worker has no configuration files")));
+        };
+        // Discard the decode error, because it might quote a password.
+        let change = plaintext.and_then(|plaintext| decode(plaintext).ok());
+        let change = change.ok_or_else(|| Failure::new(Code::Invalid, "cannot decrypt the settings"))?;
+        let (reply, progress) = oneshot::channel();
+        let _ = changes.send((change, reply)).await;
+        progress.await.map_err(|_| Failure::unknown(Code::Unavailable, "this worker is restarting"))
     }
 }
 

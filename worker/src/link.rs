@@ -10,6 +10,7 @@
 //! The loop resolves names again on every attempt and retries forever. It has no task logic: commands are passed to the
 //! supervisor.
 
+mod certificates;
 mod connect;
 mod connection;
 mod dispatch;
@@ -21,6 +22,7 @@ mod report;
 mod secrets;
 mod tickets;
 
+pub(crate) use certificates::watch_certificates;
 pub(crate) use connect::{AttachInfo, Connector};
 pub(crate) use dispatch::Dispatcher;
 pub(crate) use known_controls::KnownControls;
@@ -37,6 +39,7 @@ use connection::{Attached, Connection, OwnerDirective};
 use error::{ConnectError, OwnerHint, Redirect};
 use heartbeat::HeartbeatSender;
 use longshore_transport::Backoff;
+use longshore_wire::ClusterUri;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
@@ -58,6 +61,8 @@ pub(crate) struct Link {
     pub(crate) connector: Arc<Connector>,
     /// Connections that control nodes have opened.
     pub(crate) inbound: mpsc::Receiver<Connection>,
+    /// If set, the first session must be dialed through these URIs, which are on trial.
+    pub(crate) trial_uris: Option<Vec<ClusterUri>>,
     /// The backoff between attempts to connect to the cluster.
     pub(crate) backoff: Backoff,
     /// Publishes the session with the owner, or the reason why there is none.
@@ -118,6 +123,11 @@ impl Link {
         owner_hint: Option<Box<OwnerHint>>,
     ) -> Result<Attached, ConnectError> {
         let connector = &self.connector;
+        if let Some(uris) = &self.trial_uris {
+            let attached = connector.connect_only_through(uris).await?;
+            self.trial_uris = None;
+            return Ok(attached);
+        }
         let dial = async {
             match redirect {
                 Some(redirect) => connector.follow_redirect(&redirect, AttachTarget::AnyOwner).await,

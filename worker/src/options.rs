@@ -3,9 +3,11 @@
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{Backoff, DialOptions, ListenOptions, Secret, SessionOptions};
 use longshore_upgrade::Upgrader;
+use longshore_wire::maintenance::{Configure, Progress, WorkerSettings};
 use longshore_wire::{ClusterUri, Labels};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use tokio::sync::{mpsc, oneshot};
 
 /// The configuration with which a worker is started.
 pub struct Options {
@@ -61,12 +63,27 @@ pub struct Options {
     pub backoff: Backoff,
     /// The release version of the running binary.
     pub release: String,
-    /// Why the configuration files are invalid, if these options come from the last good ones.
-    pub config_error: Option<String>,
+    pub settings: SettingsOptions,
     /// Receives and installs new binaries.
     pub upgrades: Upgrader,
     /// What happens to the tasks when the worker is stopped.
     pub on_stop: OnStop,
+}
+
+/// A change of settings, and the sender of its reply.
+pub type SettingsRequest = (Configure, oneshot::Sender<Progress>);
+
+/// What the worker knows of the configuration from which its options come.
+#[derive(Default)]
+pub struct SettingsOptions {
+    /// What `longshore node show` lists.
+    pub shown: WorkerSettings,
+    /// Why the configuration files are not used, if the options come from the last good ones.
+    pub error: Option<String>,
+    /// If set, the first session must be dialed through these URIs, which are on trial.
+    pub trial_uris: Option<Vec<ClusterUri>>,
+    /// Takes the requests of `longshore node configure`. Without it they are refused.
+    pub changes: Option<mpsc::Sender<SettingsRequest>>,
 }
 
 /// A worker's listener and its advertised address.

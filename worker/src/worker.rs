@@ -6,7 +6,9 @@ use crate::download::Downloader;
 use crate::error::StartError;
 use crate::fence::Fence;
 use crate::handlers::{HandlerOptions, Handlers};
-use crate::link::{AttachInfo, Connector, Dispatcher, KnownControls, Link, Listeners, Reporter, Secrets};
+use crate::link::{
+    AttachInfo, Connector, Dispatcher, KnownControls, Link, Listeners, Reporter, Secrets, watch_certificates,
+};
 use crate::log_index::LogIndex;
 use crate::options::{OnStop, Options};
 use crate::services::directory::Directory;
@@ -105,6 +107,7 @@ impl Worker {
         let reporter = Reporter::new(status.subscribe(), supervisor.statuses(), &archives, log_index.clone());
 
         let (boot_id, on_stop, backoff) = (RequestId::from(Ulid::generate()), options.on_stop, options.backoff.clone());
+        let (rejection, certificate_error) = watch::channel(None);
         let handler_options = HandlerOptions {
             options: &options,
             name: fence.worker_name(&options.name),
@@ -115,6 +118,7 @@ impl Worker {
             downloader,
             sockets: &sockets,
             session: session.clone(),
+            certificate_error,
             background: background.clone(),
         };
         let dispatcher = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets), &services);
@@ -133,7 +137,9 @@ impl Worker {
             dispatcher: Arc::new(dispatcher),
         });
         let inbound = listeners.serve(&connector, &session, &background);
-        let link = Link { connector, inbound, backoff, current_session, background: background.clone() };
+        background.spawn("certificate check", watch_certificates(Arc::clone(&connector), session.clone(), rejection));
+        let trial_uris = options.settings.trial_uris;
+        let link = Link { connector, inbound, trial_uris, backoff, current_session, background: background.clone() };
         background.spawn("link", link.run());
         Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, background, on_stop, socket })
     }
@@ -162,6 +168,11 @@ impl Worker {
     pub async fn connected(&self) {
         // This fails only if the worker is stopping.
         let _ = self.session.clone().wait_for(Result::is_ok).await;
+    }
+
+    /// Why the worker has no session, if it has none.
+    pub fn connection_error(&self) -> Option<String> {
+        self.session.borrow().as_ref().err().cloned()
     }
 
     /// The shortest lease held by an exclusive task, which is the first to expire while this worker is down.
@@ -324,6 +335,7 @@ fn build_dispatcher(
         secrets,
         directory,
         providers,
+        new_certificate: Default::default(),
         background,
     }
 }

@@ -1,6 +1,7 @@
 //! The API representation of a node.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 
 responses! {
@@ -138,6 +139,17 @@ responses! {
         pub memory_used: f64,
         /// The fraction in use of the disk that holds the data directory, from 0 to 1.
         pub disk_used: f64,
+        /// Whether installed updates take effect only after a reboot.
+        #[serde(default)]
+        pub reboot_required: bool,
+    }
+
+    /// A worker's settings by `section.key`, without passwords. Lists are comma-separated.
+    pub struct WorkerSettings {
+        /// The effective addresses, proxy, certificate checks and allowed access.
+        pub settings: BTreeMap<String, String>,
+        /// What `node configure` has set. It overrides the worker's files.
+        pub overlay: BTreeMap<String, String>,
     }
 }
 

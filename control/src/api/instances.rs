@@ -7,6 +7,8 @@ mod progress;
 mod rollouts;
 mod safety;
 
+pub(super) use options::parse_window;
+
 pub(super) use progress::rollout_state;
 pub(super) use safety::halted_catch_up;
 

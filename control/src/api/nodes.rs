@@ -3,6 +3,7 @@
 mod change;
 mod describe;
 mod remove;
+mod settings;
 
 pub(super) use describe::disconnect_reason;
 
@@ -30,6 +31,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(nodes::LIST, list)
         .add(nodes::SUMMARY, summary)
         .add(nodes::SHOW, show)
+        .add(nodes::SETTINGS, settings::settings)
         .add(nodes::UPDATE, change::update)
         .add(nodes::UPDATE_ALL, change::update_all)
         .add(nodes::PLAN_LABELS, change::plan_labels)

@@ -33,6 +33,8 @@ async fn rotate(api: Api, Input { query, .. }: Input<0, RotateKeyQuery>) -> Resu
         match item {
             SealedItem::Secret { secret, .. } => secrets.insert(secret.to_string()),
             SealedItem::Webhook { name, .. } => webhooks.insert(name),
+            // The entry reports the missing key on each worker.
+            SealedItem::Queued(_) => false,
         };
     }
     Ok(SecretKeyRotated {

@@ -180,6 +180,7 @@ struct DependentComponents {
     credential_usage: CredentialUsage,
     /// Gathers the faults that are not replicated.
     diagnostics: DiagnosticsCollector,
+    certificates: workers::CertificateAnnouncer,
 }
 
 impl CoreComponents {
@@ -293,6 +294,7 @@ impl CoreComponents {
     /// Installs the handler for requests from other control nodes.
     fn serve_peers(&self, dependents: &DependentComponents, acceptor: &Arc<Acceptor>) {
         self.peers.set_default_handler(Arc::new(ControlHandler {
+            new_certificate: Arc::clone(&dependents.certificates.announced),
             router: dependents.router.clone(),
             requests: dependents.requests.clone(),
             replication: Arc::clone(&dependents.replication),
@@ -337,6 +339,12 @@ impl CoreComponents {
         let files = Files::new(node, peers.clone(), &self.dir, self.disk.clone());
         DependentComponents {
             replication,
+            certificates: workers::CertificateAnnouncer {
+                proxies: proxies.clone(),
+                peers: peers.clone(),
+                tls: sockets.tls.clone(),
+                announced: Arc::default(),
+            },
             diagnostics: DiagnosticsCollector {
                 me: node,
                 group: group.clone(),
@@ -420,9 +428,15 @@ impl CoreComponents {
         lifecycle.spawn("Raft group", watch_group(self.group.clone(), lifecycle.clone()));
         lifecycle
             .spawn("ownership loop", workers::wake_proxies_on_change(self.group.clone(), dependents.proxies.clone()));
-        let proxies = dependents.proxies.clone();
-        let queue =
-            workers::QueueDispatcher::new(self.registration.node, self.group.clone(), proxies, self.blobs.clone());
+        let queue = workers::QueueDispatcher::new(workers::QueueContext {
+            me: self.registration.node,
+            group: self.group.clone(),
+            peers: self.peers.clone(),
+            proxies: dependents.proxies.clone(),
+            blobs: self.blobs.clone(),
+            secret_keys: dependents.secret_keys.clone(),
+        });
+        lifecycle.spawn("certificate loop", dependents.certificates.clone().run());
         lifecycle.spawn("queue loop", queue.run());
         let registration_loop = consensus::maintain_registration(self.group.clone(), self.registration.clone());
         lifecycle.spawn("registration loop", registration_loop);

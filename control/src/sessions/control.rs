@@ -16,6 +16,7 @@ use longshore_wire::file::FileGet;
 use longshore_wire::peer::{CredentialUseRequest, Tunnel};
 use longshore_wire::{Code, DecodeError, Digest, Failure, NodeId, class, decode, encode};
 use std::sync::Arc;
+use tokio::sync::Notify;
 
 /// Handles the requests of all other control nodes. Cheap to clone.
 #[derive(Clone)]
@@ -30,6 +31,8 @@ pub(crate) struct ControlHandler {
     /// Reports which credentials are in use on this node.
     pub(crate) credentials: CredentialUsage,
     pub(crate) diagnostics: DiagnosticsCollector,
+    /// Notified when another control node announces its certificate.
+    pub(crate) new_certificate: Arc<Notify>,
 }
 
 /// A decoded request to open a stream.
@@ -60,6 +63,13 @@ impl SessionHandler for ControlHandler {
         }
         if request.class == class::DIAGNOSTICS {
             return request.reply(Ok(encode(&self.diagnostics.local()).into()));
+        }
+        if request.class == class::KERNEL_BOOT {
+            return request.reply(Ok(encode(&longshore_util::kernel::boot_id().unwrap_or_default()).into()));
+        }
+        if request.class == class::NEW_CERTIFICATE {
+            self.new_certificate.notify_one();
+            return request.reply(Ok(Bytes::new()));
         }
         if request.class == class::SERVICE_SUMMARIES {
             let page = decode(&request.body).map(|after| self.acceptor.workers.services.usage_page(after));

@@ -1,4 +1,4 @@
-//! Runs queued commands and files on the workers that this node owns (docs/internals/decisions/0039-queued-commands.md).
+//! Runs the queue's entries on the workers that this node owns (docs/internals/decisions/0039-queued-commands.md).
 //!
 //! ```text
 //! state ─▶ Dispatcher ─▶ one JobRunner for each worker: ping ─▶ commit Start ─▶ `ask`, `more` … ─▶ commit Finish
@@ -12,10 +12,12 @@ mod runner;
 use super::Proxies;
 use crate::clock::now_ms;
 use crate::consensus::Group;
+use crate::peers::Peers;
 use crate::resources::blobs::Blobs;
+use crate::secret_keys::SecretKeys;
 use longshore_spawn::JoinSet;
 use longshore_state::State;
-use longshore_state::queue::{Entry, Phase};
+use longshore_state::queue::{Entry, Phase, Reboots};
 use longshore_wire::NodeId;
 use runner::JobRunner;
 use std::collections::HashMap;
@@ -33,27 +35,37 @@ const SCAN_PAUSE_FACTOR: u32 = 10;
 const MAX_PROPOSALS: usize = 256;
 
 /// What all runners of this node share.
-struct Context {
-    me: NodeId,
-    group: Group,
-    proxies: Proxies,
-    blobs: Blobs,
-    proposal_permits: Semaphore,
+pub(crate) struct QueueContext {
+    pub(crate) me: NodeId,
+    pub(crate) group: Group,
+    pub(crate) peers: Peers,
+    pub(crate) proxies: Proxies,
+    pub(crate) blobs: Blobs,
+    pub(crate) secret_keys: SecretKeys,
 }
 
 /// Spawns a runner for each of this node's workers whose turn has come.
 pub(crate) struct QueueDispatcher {
-    context: Arc<Context>,
-    runners: JoinSet<()>,
+    context: Arc<QueueContext>,
+    proposal_permits: Arc<Semaphore>,
+    runners: JoinSet<Option<Duration>>,
     workers_by_task: HashMap<task::Id, NodeId>,
     /// The number of the entry that is running on each worker.
     active: HashMap<NodeId, u64>,
+    /// When to try again the targets that could not start, by worker and entry.
+    deferred: HashMap<(NodeId, u64), Instant>,
 }
 
 impl QueueDispatcher {
-    pub(crate) fn new(me: NodeId, group: Group, proxies: Proxies, blobs: Blobs) -> Self {
-        let context = Arc::new(Context { me, group, proxies, blobs, proposal_permits: Semaphore::new(MAX_PROPOSALS) });
-        Self { context, runners: JoinSet::new(), workers_by_task: HashMap::new(), active: HashMap::new() }
+    pub(crate) fn new(context: QueueContext) -> Self {
+        Self {
+            context: Arc::new(context),
+            proposal_permits: Arc::new(Semaphore::new(MAX_PROPOSALS)),
+            runners: JoinSet::new(),
+            workers_by_task: HashMap::new(),
+            active: HashMap::new(),
+            deferred: HashMap::new(),
+        }
     }
 
     pub(crate) async fn run(mut self) {
@@ -76,35 +88,49 @@ impl QueueDispatcher {
     }
 
     /// Frees the worker of a runner that has ended. After a panic, the next runner adopts its job.
-    fn release(&mut self, joined: Result<(task::Id, ()), task::JoinError>) {
-        let task = joined.map_or_else(|error| error.id(), |(task, ())| task);
-        if let Some(worker) = self.workers_by_task.remove(&task) {
-            self.active.remove(&worker);
+    fn release(&mut self, joined: Result<(task::Id, Option<Duration>), task::JoinError>) {
+        let (task, delay) = joined.unwrap_or_else(|error| (error.id(), None));
+        if let Some(worker) = self.workers_by_task.remove(&task)
+            && let Some(seq) = self.active.remove(&worker)
+            && let Some(delay) = delay
+        {
+            self.deferred.insert((worker, seq), Instant::now() + delay);
         }
     }
 
     fn scan(&mut self, state: &State) {
+        let now = Instant::now();
+        self.deferred.retain(|_, until| *until > now);
         let mut free_slots = HashMap::new();
-        for (worker, entry) in state.queue().heads() {
+        let mut reboots = Reboots::new(state.queue(), state.nodes());
+        for worker in state.queue().workers() {
             let Some((owner, epoch)) = state.nodes().owner_of(worker) else { continue };
             if owner != self.context.me || self.active.contains_key(&worker) {
                 continue;
             }
-            let Some(target) = entry.target(worker) else { continue };
-            let runner = || JobRunner::new(Arc::clone(&self.context), entry, worker);
-            let task = if let Phase::Started(attempt) = target.phase {
-                self.runners.spawn(runner().adopt(attempt, target.output.clone()))
-            } else {
-                let Some(attached) = self.context.proxies.attached(worker) else { continue };
-                let free = free_slots.entry(entry.seq).or_insert_with(|| self.free_slots(entry));
-                if *free == 0 {
-                    continue;
-                }
-                *free -= 1;
-                self.runners.spawn(runner().start(attached, epoch))
-            };
-            self.workers_by_task.insert(task.id(), worker);
-            self.active.insert(worker, entry.seq);
+            for entry in state.queue().due(worker) {
+                let Some(target) = entry.target(worker) else { continue };
+                let runner =
+                    || JobRunner::new(Arc::clone(&self.context), Arc::clone(&self.proposal_permits), entry, worker);
+                let task = if let Phase::Started(attempt) = target.phase {
+                    self.runners.spawn(runner().adopt(attempt, target.clone()))
+                } else {
+                    let Some(attached) = self.context.proxies.attached(worker) else { break };
+                    let free = free_slots.entry(entry.seq).or_insert_with(|| self.free_slots(entry));
+                    let is_held_back = entry.is_reboot() && reboots.obstacle(worker, &[]).is_some();
+                    if *free == 0 || is_held_back || self.deferred.contains_key(&(worker, entry.seq)) {
+                        continue;
+                    }
+                    *free -= 1;
+                    if entry.is_reboot() {
+                        reboots.insert(worker);
+                    }
+                    self.runners.spawn(runner().start(attached, epoch))
+                };
+                self.workers_by_task.insert(task.id(), worker);
+                self.active.insert(worker, entry.seq);
+                break;
+            }
         }
     }
 

@@ -16,13 +16,14 @@ import { WaitingWorkers } from "./waiting.js";
  * Describes what a node's state alone does not show.
  * @param {Node} node
  */
-export function nodeNote({ state, wanted, reason, clone }) {
+export function nodeNote({ state, wanted, reason, clone, machine }) {
   const isInDesiredState = !wanted || wanted === state || (wanted === "drained" && state === "stopped");
   const notes = [
     clone && "a second process uses this node id",
     reason,
     !isInDesiredState && wanted !== "ready" && `${wanted === "drained" ? "drain" : humanize(wanted)} requested`,
     state === "stopped" && "drained",
+    machine?.reboot_required && "needs a reboot",
   ];
   return notes.filter(Boolean).join("; ");
 }

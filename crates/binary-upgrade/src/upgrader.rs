@@ -59,6 +59,16 @@ impl Upgrader {
         Self(Err(reason))
     }
 
+    /// Why the node must not be changed from afar, if that is so.
+    pub fn disabled_reason(&self) -> Option<&'static str> {
+        self.0.as_ref().err().copied()
+    }
+
+    /// Whether a new binary has been started, but has not yet been accepted or rolled back.
+    pub fn is_trial_in_progress(&self) -> bool {
+        self.0.as_ref().is_ok_and(|inner| inner.store.is_trial_in_progress())
+    }
+
     /// Resolves when the node must stop and restart with the new binary.
     pub async fn restart_requested(&self) {
         match &self.0 {

@@ -66,9 +66,31 @@ fn encoding_error(cause: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{cause}; save the file as UTF-8"))
 }
 
+/// Reads only the certificates of a PEM file, which may also have a private key.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn read_certificates(path: impl AsRef<Path>) -> io::Result<String> {
+    Ok(certificates(&String::from_utf8_lossy(&read_pem(path)?)))
+}
+
+fn certificates(pem: &str) -> String {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let bodies = pem.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
+    bodies.flat_map(|(body, _)| [BEGIN, body, END, "\n"]).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn certificates_come_without_a_private_key() {
+        let section = |kind: &str| format!("-----BEGIN {kind}-----\nAAAA\n-----END {kind}-----\n");
+        let pem = ["CERTIFICATE", "PRIVATE KEY", "CERTIFICATE", "EC PRIVATE KEY"].map(section).concat();
+        assert_eq!(certificates(&pem), section("CERTIFICATE").repeat(2));
+    }
 
     #[test]
     fn encodings_with_a_bom_decode_to_the_same_text() {

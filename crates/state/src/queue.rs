@@ -1,26 +1,31 @@
-//! Commands and files that wait for their workers (docs/internals/decisions/0039-queued-commands.md).
+//! Commands, files, settings and reboots that wait for their workers (docs/internals/decisions/0039-queued-commands.md).
 //!
 //! ```text
 //! Waiting ── Start ──▶ Started ── Finish, removal, restore ──▶ Ended
 //!    │ ▲                  │                                      ▲
 //!    │ └──── Requeue ─────┘ only with proof that nothing ran     │
-//!    └── expiry, cancellation, removal, restore ─────────────────┘
+//!    └── expiry, cancellation, halt, removal, restore ───────────┘
 //! ```
 //!
-//! **Invariant:** a worker has at most one started target, and it is the oldest one that has not ended.
+//! **Invariant:** a worker has at most one started target, and it is the oldest one that has not ended. Only a reboot
+//! can be overtaken, because it may wait for days.
 
 mod apply;
 mod events;
 mod quota;
+mod reboots;
 mod record;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use apply::QueueUpdate;
 pub use quota::{MAX_FILE_BYTES, Usage};
-pub use record::{Action, Attempt, Blob, Counts, End, Entry, OutputTail, Phase, Request, Target, TargetState};
+pub use reboots::Reboots;
+pub use record::{Action, Attempt, Blob, Counts, End, Entry, Machine, OutputTail, Phase, Request, Target, TargetState};
 
+use crate::secrets::Sealed;
 use imbl::{OrdMap, OrdSet};
+use longshore_wire::level::{MAINTENANCE, SAFE_CHANGES};
 use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -44,6 +49,8 @@ pub enum QueueCommand {
         epoch: Epoch,
         #[serde(rename = "is_held")]
         needs_release: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        machine: Option<Arc<Machine>>,
     },
     /// Permits the owner to let a job with `needs_release` take effect.
     Release { job: Job },
@@ -55,6 +62,18 @@ pub enum QueueCommand {
     Finish { job: Job, end: End, output: OutputTail },
     /// Ends the waiting targets of expired entries, and removes the entries whose retention is over.
     Expire,
+}
+
+impl QueueCommand {
+    /// The feature level that the command needs. What follows an `Add` needs no more than that did.
+    pub(crate) fn level(&self) -> u32 {
+        match self {
+            Self::Add { request, .. } if request.action.is_maintenance() || request.max_failures.is_some() => {
+                MAINTENANCE
+            }
+            _ => SAFE_CHANGES,
+        }
+    }
 }
 
 /// One attempt to run an entry on a worker. Reports about a job that is no longer current are ignored.
@@ -94,17 +113,26 @@ impl Queue {
         self.entries().find(|entry| entry.request.id == id)
     }
 
-    /// The entry that a worker is running, or runs next.
-    pub fn head(&self, worker: NodeId) -> Option<&Entry> {
-        let (found, seq) = self.unfinished.get_next(&(worker, 0))?;
-        if *found == worker { self.entries.get(seq).map(Arc::as_ref) } else { None }
+    /// The entry that a worker is running, or else those that it may start next, oldest first.
+    pub fn due(&self, worker: NodeId) -> Vec<&Entry> {
+        let mut due = Vec::new();
+        let unfinished = self.unfinished.range((worker, 0)..=(worker, u64::MAX));
+        for entry in unfinished.filter_map(|(_, seq)| self.entries.get(seq)).map(Arc::as_ref) {
+            if entry.target(worker).is_some_and(|target| target.state() == TargetState::Started) {
+                return vec![entry];
+            }
+            due.push(entry);
+            if !entry.is_reboot() {
+                break;
+            }
+        }
+        due
     }
 
-    /// Iterates over the workers that have unfinished targets, each with its [`Self::head`].
-    pub fn heads(&self) -> impl Iterator<Item = (NodeId, &Entry)> {
+    /// Iterates over the workers that have unfinished targets.
+    pub fn workers(&self) -> impl Iterator<Item = NodeId> {
         let next_worker = |(worker, _): &&(NodeId, u64)| self.unfinished.get_next(&(*worker, u64::MAX));
-        let heads = std::iter::successors(self.unfinished.get_min(), next_worker);
-        heads.filter_map(|(worker, seq)| Some((*worker, self.entries.get(seq)?.as_ref())))
+        std::iter::successors(self.unfinished.get_min(), next_worker).map(|(worker, _)| *worker)
     }
 
     /// Returns the entry and the attempt of a job, unless the job has ended or was requeued.
@@ -130,6 +158,13 @@ impl Queue {
     /// Whether [`QueueCommand::Expire`] would change anything.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.entries().any(|entry| must_expire(entry, now_ms) || is_past_retention(entry, now_ms))
+    }
+
+    /// Replaces the ciphertext of an entry, if it still has one. `None` erases it.
+    pub(crate) fn reseal(&mut self, seq: u64, value: Option<Sealed>) {
+        if let Some(entry) = self.entry_mut(seq).filter(|entry| entry.request.sealed.is_some()) {
+            Arc::make_mut(&mut entry.request).sealed = value;
+        }
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
@@ -161,9 +196,14 @@ impl Queue {
         let Some(entry) = self.entry_mut(seq) else { return };
         entry.counts[target.state()] += 1;
         entry.target_bytes += quota::target_bytes(&target);
-        if let Some(old) = entry.targets.insert(worker, target) {
+        let old = entry.targets.insert(worker, target);
+        let has_left_wave = old.as_ref().is_some_and(|old| old.state() == TargetState::Started);
+        if let Some(old) = old {
             entry.counts[old.state()] -= 1;
             entry.target_bytes -= quota::target_bytes(&old);
+        }
+        if entry.counts[TargetState::Started] == 0 && has_left_wave {
+            entry.wave_size = 0;
         }
         if has_ended {
             self.unfinished.remove(&(worker, seq));

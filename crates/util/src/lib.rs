@@ -9,4 +9,5 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod atomic_file;
+pub mod kernel;
 pub mod token_bucket;

@@ -3,13 +3,13 @@
 //! | from → to | requests | notifications | streams |
 //! |---|---|---|---|
 //! | worker → control node | `attach`, `report`, `changes`, `heartbeat`, `lease`, `drain`, `drain_status`, `kv`, `topic`, `outbox`, `outbox.report`, `event`, `own_secret` | `node_info`, `pace` | `tunnel`, `blob.get`, `file.get`, `members` |
-//! | control node → its own worker | `order`, `fetch` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels` | `archive` |
+//! | control node → its own worker | `order`, `fetch`, `configure`, `reboot`, `reboot_check` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels`, `new_certificate` | `archive` |
 //! | joiner → control node | `join` | | |
 //! | client → control node | `kv` | | |
 //! | API caller, for one worker → control node | | | `forward`, `file.read`, `shell` |
 //! | client, control node → an addressed worker | `echo` | | |
-//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs`, `usage` | | `forward`, `file.read`, `shell` |
-//! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
+//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs`, `usage`, `settings` | | `forward`, `file.read`, `shell` |
+//! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `new_certificate`, `kernel_boot`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request
 //! can therefore never act as a command from the owner. The Raft group handles all classes that start with
@@ -106,6 +106,19 @@ pub const RESTART_SERVICE: &str = "restart_service";
 /// Lists the Compose projects that were started by hand. [`ProjectsRequest`](crate::adoption::ProjectsRequest) →
 /// [`ProjectsReply`](crate::adoption::ProjectsReply).
 pub const PROJECTS: &str = "projects";
+/// Reads a worker's settings. Empty → [`WorkerSettings`](crate::maintenance::WorkerSettings).
+pub const SETTINGS: &str = "settings";
+/// Changes a worker's settings. A sealed [`Configure`](crate::maintenance::Configure) →
+/// [`Progress`](crate::maintenance::Progress).
+pub const CONFIGURE: &str = "configure";
+/// Asks whether a reboot may begin. [`RebootOptions`](crate::maintenance::RebootOptions) →
+/// [`RebootCheck`](crate::maintenance::RebootCheck).
+pub const REBOOT_CHECK: &str = "reboot_check";
+/// Reboots a worker's machine. [`Reboot`](crate::maintenance::Reboot) → [`Progress`](crate::maintenance::Progress).
+pub const REBOOT: &str = "reboot";
+/// A control node may have another certificate now, so workers test whether they would accept it. Empty. It is a
+/// request between control nodes, and a notification to workers.
+pub const NEW_CERTIFICATE: &str = "new_certificate";
 /// A TCP connection to a port of the worker's machine. [`Forward`](crate::worker::Forward).
 pub const FORWARD: &str = "forward";
 /// An interactive command on a worker. [`ShellRequest`](crate::shell::ShellRequest); see [`crate::shell`].
@@ -154,7 +167,7 @@ pub const STOP: &str = "stop";
 
 /// Whether only control nodes may send this class to a worker.
 pub fn requires_control_role(class: &str) -> bool {
-    [ASK, MORE, STOP, LOGS, USAGE, RESTART_SERVICE, PROJECTS].contains(&class)
+    [ASK, MORE, STOP, LOGS, USAGE, RESTART_SERVICE, PROJECTS, SETTINGS].contains(&class)
 }
 
 /// A connection carried inside a stream. A worker sends the [`NodeId`](crate::NodeId) of the control node to reach.
@@ -172,6 +185,8 @@ pub const CREDENTIAL_USE: &str = "credential_use";
 /// Queries the machine summaries of a control node's workers. Empty → `Vec` of
 /// [`NodeSummary`](crate::info::NodeSummary).
 pub const NODE_SUMMARIES: &str = "node_summaries";
+/// Asks which machine a control node runs on. Empty → the boot id of its kernel.
+pub const KERNEL_BOOT: &str = "kernel_boot";
 /// Queries the faults that only this control node knows of. Empty → [`Diagnostics`](crate::diagnostics::Diagnostics).
 pub const DIAGNOSTICS: &str = "diagnostics";
 /// Replaces the control node's binary. [`UpgradeStep`](crate::upgrade::UpgradeStep) →

@@ -31,6 +31,8 @@ pub struct Diagnostics {
     pub disk_faults: Vec<(NodeId, DiskFault)>,
     /// The workers that run with their last good configuration, each with the error in its files.
     pub config_errors: Vec<(NodeId, StatusMessage)>,
+    /// The workers that would reject a control node's certificate when they dial again, each with the reason.
+    pub certificate_errors: Vec<(NodeId, StatusMessage)>,
     /// The workers whose clocks are off, each with the milliseconds by which it is ahead of this node.
     pub clocks: Vec<(NodeId, i64)>,
     /// The tasks whose latest connection to a service failed, each with the service and the error.

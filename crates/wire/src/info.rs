@@ -1,5 +1,6 @@
 //! The hardware and resource usage that a worker reports.
 
+use crate::data::is_default;
 use crate::resources::Resources;
 use crate::{NodeId, StatusMessage, shorten};
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,12 @@ pub struct NodeInfo {
     /// Why the worker's configuration files are invalid, if it runs with the last good ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config_error: Option<StatusMessage>,
+    /// Why the worker would reject the certificate at one of its configured addresses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_error: Option<StatusMessage>,
+    /// Whether installed updates take effect only after a reboot.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reboot_required: bool,
 }
 
 /// Total and available memory, in bytes.
@@ -112,6 +119,8 @@ pub struct NodeSummary {
     pub memory: f64,
     /// The fraction in use of the disk that holds the data directory, from 0 to 1.
     pub disk: f64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reboot_required: bool,
 }
 
 impl NodeInfo {
@@ -132,6 +141,7 @@ impl NodeInfo {
             load: self.load[0],
             memory: used_fraction(memory.total, memory.available),
             disk: disk.map_or(0.0, |disk| used_fraction(disk.total, disk.available)),
+            reboot_required: self.reboot_required,
         }
     }
 

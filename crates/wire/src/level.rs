@@ -47,6 +47,8 @@ pub const RESTART_SERVICE: u32 = MIN_READY;
 pub const ADOPTION: u32 = MIN_READY;
 /// The feature level that adds `freeze`, waves for the tasks that catch up, and a task's reason to wait.
 pub const CATCH_UP_WAVES: u32 = MIN_READY;
+/// The feature level that adds `node configure`, `node reboot`, and `max_failures` in the queue.
+pub const MAINTENANCE: u32 = MIN_READY;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = MIN_READY;
 

@@ -32,6 +32,7 @@ pub mod lease;
 pub mod legacy;
 pub mod level;
 pub mod log;
+pub mod maintenance;
 pub mod note;
 pub mod outbox;
 pub mod peer;

@@ -1,6 +1,8 @@
 //! Checks that docs/internals/protocol.md matches the code: numbers, names, limits, and every field of every message.
 #![allow(clippy::unwrap_used)]
 
+#[path = "document/maintenance.rs"]
+mod maintenance;
 #[path = "document/outbox.rs"]
 mod outbox;
 #[path = "document/peers.rs"]
@@ -187,6 +189,8 @@ fn worker_message_fields_are_documented() {
         time_ms: Some(1),
         memory_limit: Some(1),
         config_error: Some(String::new().into()),
+        certificate_error: Some(String::new().into()),
+        reboot_required: true,
         ..NodeInfo::default()
     };
     assert_fields_documented("### NodeInfo", &NodeInfo { disk_fault: Some(DiskFault::ReadOnly), ..info });

@@ -48,8 +48,15 @@ pub(crate) async fn queue(remote: &Remote, args: Queue, wait_limit: Option<Durat
 
 /// Returns a request that lacks only its command or file.
 pub(super) fn new_entry(options: &QueueOptions) -> NewQueueEntry {
-    let expires = options.expires.map(|expires| format!("{}ms", expires.as_millis()));
-    NewQueueEntry { expires, ..NewQueueEntry::default() }
+    NewQueueEntry {
+        expires: format_expires(options.expires),
+        max_failures: options.max_failures,
+        ..NewQueueEntry::default()
+    }
+}
+
+pub(super) fn format_expires(expires: Option<Duration>) -> Option<String> {
+    expires.map(|expires| format!("{}ms", expires.as_millis()))
 }
 
 /// Queues a request that refers to `uploaded_bytes` of a file, and prints its id.
@@ -57,14 +64,21 @@ pub(super) async fn add(remote: &Remote, request: &NewQueueEntry, uploaded_bytes
     let timeout = remote.api.timeout() + Duration::from_secs(uploaded_bytes / MIN_REPLICATION_BYTES_PER_SECOND);
     let entry = remote.api.call(queue::ADD, []).body(request).timeout(timeout).await?;
     remote.print(&entry, |entry| {
-        output::message(&format!(
-            "queued for {} until {}; see `longshore queue show {}`",
-            format_count(entry.workers, "worker"),
-            format_timestamp(entry.expires_ms),
-            entry.id
-        ));
+        announce(entry);
         output::line(&entry.id)
     })
+}
+
+/// Queues a request, and prints each worker's outcome.
+pub(super) async fn add_and_wait(remote: &Remote, request: &NewQueueEntry) -> anyhow::Result<()> {
+    let entry = remote.api.call(queue::ADD, []).body(request).await?;
+    announce(&entry);
+    wait::wait(remote, &entry.id, remote.explicit_timeout).await
+}
+
+fn announce(entry: &QueueEntry) {
+    let (workers, expires) = (format_count(entry.workers, "worker"), format_timestamp(entry.expires_ms));
+    output::message(&format!("queued for {workers} until {expires}; see `longshore queue show {}`", entry.id));
 }
 
 fn list(remote: &Remote, entries: &[QueueEntry]) -> anyhow::Result<()> {
@@ -158,7 +172,10 @@ fn format_action(entry: &QueueEntry) -> String {
         (None, None | Some("")) => entry.name.clone(),
         (None, Some(to)) => format!("{} to {to}", entry.name),
     };
-    sanitize(&format!("{} {subject}", entry.kind))
+    match entry.kind {
+        QueueKind::Configure | QueueKind::Reboot => sanitize(&subject),
+        kind => sanitize(&format!("{kind} {subject}")),
+    }
 }
 
 fn format_counts(QueueEntry { counts, .. }: &QueueEntry) -> String {

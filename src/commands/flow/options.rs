@@ -43,7 +43,10 @@ pub(in crate::commands) fn to_stored(options: &StorableOptions) -> Option<instan
 
 /// Returns the maintenance window that the command line sets, if any. Without `--time-zone` it keeps the zone of the
 /// `replaced` one.
-pub(super) fn to_window(options: &WindowOptions, replaced: Option<&Window>) -> Result<Option<Window>, CliError> {
+pub(in crate::commands) fn to_window(
+    options: &WindowOptions,
+    replaced: Option<&Window>,
+) -> Result<Option<Window>, CliError> {
     let Some(text) = &options.window else { return Ok(None) };
     let (cron, length) = match (parse_hours(text), options.window_length) {
         (Some(daily), None) => daily,

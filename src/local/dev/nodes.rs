@@ -263,7 +263,7 @@ impl DevConfig {
             backoff: Backoff::default(),
             release: RELEASE.to_owned(),
             upgrades: UPGRADES_DISABLED,
-            config_error: None,
+            settings: Default::default(),
             on_stop: OnStop::StopTasks,
         })
     }

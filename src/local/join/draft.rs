@@ -1,10 +1,10 @@
 //! The configuration that `join` is about to install: either a new one, or the existing one updated with the
 //! command-line options.
 
-use super::{settings, write_private_file};
-use crate::args::local::ConfigFile;
+use super::write_private_file;
 use crate::args::token::Join;
 use crate::error::CliError;
+use crate::output::sanitize;
 use crate::run;
 use anyhow::Context as _;
 use longshore_config::{Config, ProxyUrl};
@@ -25,13 +25,15 @@ pub(super) struct Draft {
     table: Table,
     /// The certificates from `--ca-file`, if they are to be copied next to the configuration.
     ca_copy: Option<String>,
+    /// The keys that were set. The overlay of `node configure` gives them up, or it would override them.
+    keys: Vec<String>,
 }
 
 impl Draft {
     pub(super) fn new(file: &Path, original: String) -> anyhow::Result<Self> {
         // Discard the parser's error, because it quotes the line, which may contain a password.
         let table = original.parse().ok().with_context(|| format!("{} is not valid TOML", file.display()))?;
-        Ok(Self { path: file.with_extension("toml.new"), original, table, ca_copy: None })
+        Ok(Self { path: file.with_extension("toml.new"), original, table, ca_copy: None, keys: Vec::new() })
     }
 
     /// Applies the command-line options, and returns the resulting configuration including environment overrides.
@@ -54,10 +56,12 @@ impl Draft {
             if key == "tls.ca_file" && args.ca_file.is_some() {
                 return Err(CliError::usage("--ca-file and --set tls.ca_file cannot be used together").into());
             }
-            settings::set(&mut self.table, key, text)?;
+            let set = longshore_config::set_key(&mut self.table, key, text);
+            set.map_err(|reason| CliError::usage(sanitize(&format!("--set {key}: {reason}"))))?;
+            self.keys.push(key.clone());
         }
         write_private_file(&self.path, &self.render()?)?;
-        let config = run::load(&ConfigFile { file: self.path.clone() })?;
+        let config = run::load_files(&self.path)?;
         // Persist proxy settings from the environment, because the systemd service does not inherit it.
         if let Some(url) = &config.proxy.url
             && config.proxy != longshore_config::load(&self.path, std::iter::empty())?.proxy
@@ -65,18 +69,20 @@ impl Draft {
             self.set("proxy", "url", url.with_password())?;
             self.set("proxy", "no_proxy", &config.proxy.no_proxy)?;
         }
-        Ok(config)
+        let mut overlay = run::read_overlay(&config.node.data_dir)?;
+        self.keys.iter().for_each(|key| _ = overlay.remove(key));
+        Ok(overlay.apply(&self.path, config)?)
     }
 
     /// Makes the worker trust the CA in `file`. The draft refers to the original file, so that a failed join leaves an
     /// earlier copy intact.
     fn set_ca_file(&mut self, args: &Join, file: &Path) -> anyhow::Result<()> {
         let read_error = || format!("--ca-file: cannot read {}", file.display());
-        let pem = longshore_input::read_pem(file).with_context(read_error)?;
+        let pem = longshore_input::read_certificates(file).with_context(read_error)?;
         let file = absolute(file).with_context(read_error)?;
         // The operator maintains a file in the configuration directory, so a copy would miss its renewal.
         if !file.starts_with(absolute(&args.dir)?) {
-            self.ca_copy = Some(certificates(&String::from_utf8_lossy(&pem)));
+            self.ca_copy = Some(pem);
         }
         self.set("tls", "ca_file", file)?;
         if args.uris.iter().any(|uri| uri.tls_verify.is_none()) {
@@ -92,24 +98,26 @@ impl Draft {
             let keys = self.table.entry(section).or_insert_with(|| Table::new().into()).as_table_mut();
             keys.with_context(|| format!("`{section}` in the configuration file is not a TOML table"))?
                 .insert(key.to_owned(), value);
+            self.keys.push(format!("{section}.{key}"));
         }
         Ok(())
     }
 
-    /// Writes the final file and backs up the previous one as `.old`. Returns whether the file changed.
-    pub(super) fn install(mut self, file: &Path) -> anyhow::Result<bool> {
+    /// Writes the final file and backs up the previous one as `.old`. Returns whether the settings changed.
+    pub(super) fn install(mut self, file: &Path, data_dir: &Path) -> anyhow::Result<bool> {
         if let Some(pem) = self.ca_copy.take() {
             write_private_file(&file.with_file_name(CA_FILE), &pem)?;
             self.set("tls", "ca_file", CA_FILE)?;
         }
         let text = self.render()?;
-        if file.exists() {
-            if text == self.original {
-                return Ok(false);
+        let is_changed = !file.exists() || text != self.original;
+        if is_changed {
+            if file.exists() {
+                write_private_file(&file.with_extension("toml.old"), &self.original)?;
             }
-            write_private_file(&file.with_extension("toml.old"), &self.original)?;
+            write_private_file(file, &text)?;
         }
-        write_private_file(file, &text).map(|()| true)
+        Ok(run::remove_from_overlay(data_dir, &self.keys)? || is_changed)
     }
 
     /// Renders the draft. If sections were only added, the original text and its comments are preserved.
@@ -123,26 +131,8 @@ impl Draft {
     }
 }
 
-/// Returns only the certificates of a PEM file, which may also have the CA's private key.
-fn certificates(pem: &str) -> String {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
-    let bodies = pem.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
-    bodies.flat_map(|(body, _)| [BEGIN, body, END, "\n"]).collect()
-}
-
 impl Drop for Draft {
     fn drop(&mut self) {
         drop(fs::remove_file(&self.path));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn copy_of_the_ca_file_has_no_private_key() {
-        let section = |kind: &str| format!("-----BEGIN {kind}-----\nAAAA\n-----END {kind}-----\n");
-        let pem = ["CERTIFICATE", "PRIVATE KEY", "CERTIFICATE", "EC PRIVATE KEY"].map(section).concat();
-        assert_eq!(super::certificates(&pem), section("CERTIFICATE").repeat(2));
     }
 }

@@ -91,7 +91,7 @@ pub(super) async fn prepare(globals: &Globals, mut args: Join, token: &JoinToken
     let pending = PendingJoin { token: token.to_string(), name: template };
     write_private_file(&pending_path(file), &serde_json::to_string_pretty(&pending)?)?;
     drop(fs::remove_file(args.dir.join(PENDING_SECRET_FILE)));
-    draft.install(file)?;
+    draft.install(file, &config.node.data_dir)?;
     settings::warn_of_unsaved_variables(file);
     if !token.has_hold() && token.replaces().is_none() {
         output::message(

@@ -103,6 +103,11 @@ impl Fleet {
         text
     }
 
+    /// Runs a command line that queues an entry, and returns its id.
+    pub(super) fn queue(&self, line: &str) -> String {
+        self.run(line, 0).lines().next().unwrap().to_owned()
+    }
+
     /// Returns the JSON output of `flow show` for an instance.
     pub(super) fn instance(&self, instance: &str) -> Value {
         self.cli.json(&["flow", "show", instance])

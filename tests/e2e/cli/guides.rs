@@ -7,6 +7,7 @@
 mod backups;
 mod compose;
 mod database;
+mod maintenance;
 mod monitoring;
 mod recovery;
 

@@ -128,7 +128,7 @@ fn a_rejected_or_interrupted_transfer_reports_why_and_leaves_no_file() {
     let both = cli.run(&["file", "send", local, "--all"]);
     let message = stderr(&both);
     assert!(
-        message.contains("1 done, 1 not done") && message.contains("w2") && message.contains("files = ["),
+        message.contains("1 done, 1 not done") && message.contains("w2") && message.contains("--set worker.files="),
         "{message}"
     );
     assert_eq!(both.status.code(), Some(7));

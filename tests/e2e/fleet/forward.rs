@@ -108,11 +108,7 @@ fn forwarded_connections_propagate_half_close_and_reset() {
     workers[0].wait_log(&["audit: forward", "who=\"socket\"", &format!("port={counting}")]);
 
     let rejected = cli.run(&["forward", "w1", "1"]);
-    assert!(
-        stderr(&rejected).contains(", 1]` under [worker]") && rejected.status.code() == Some(7),
-        "{}",
-        stderr(&rejected)
-    );
+    assert!(stderr(&rejected).contains(",1`") && rejected.status.code() == Some(7), "{}", stderr(&rejected));
     let no_listener = cli.run(&["forward", "--stdio", "w1", &closed.to_string()]);
     assert!(stderr(&no_listener).contains("nothing is listening on that port"), "{}", stderr(&no_listener));
     assert_eq!(no_listener.status.code(), Some(6));

@@ -155,7 +155,7 @@ fn a_shell_works_through_every_control_node_but_only_where_it_is_allowed() {
     }
     cluster.wait_workers_ready();
     for index in 0..3 {
-        for (node, code, text) in [("open", 42, "hello"), ("worker-1", 7, "shell = true")] {
+        for (node, code, text) in [("open", 42, "hello"), ("worker-1", 7, "--set worker.shell=true")] {
             // The workers may still be moving between owners.
             wait_for(&format!("a shell on {node}"), || {
                 let output = run_with_input(&cluster.cli(index), &["shell", node], b"echo hello >&2; exit 42\n");

@@ -177,7 +177,7 @@ impl TestCa {
     /// Writes a certificate for `name` with its key: `STEM.pem`, `STEM.key`, and both in `STEM.both.pem`.
     pub(crate) fn issue(&self, name: &str, stem: &Path) {
         let key = rcgen::KeyPair::generate().unwrap();
-        let params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
+        let params = rcgen::CertificateParams::new(Vec::from_iter(name.split(',').map(str::to_owned))).unwrap();
         let cert = params.signed_by(&key, &self.issuer).unwrap().pem();
         let key = key.serialize_pem();
         let write_atomically = |extension: &str, text: &str| {

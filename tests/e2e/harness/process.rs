@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 /// The path of the binary under test.
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
+/// Runs a command on a simulated machine that can be rebooted.
+pub(crate) const MACHINE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/harness/machine.sh");
 /// The timeout for every wait. It is generous because tests must not depend on the machine's speed.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -42,8 +44,8 @@ pub(crate) struct Process {
     log: PathBuf,
     /// The running process, or `None` while the node is stopped.
     child: Option<Child>,
-    /// The network namespace to run in.
-    namespace: Option<String>,
+    /// The command that runs the binary, if any.
+    wrapper: Vec<String>,
     /// Additional environment variables.
     env_vars: Vec<(String, String)>,
     /// The limit on open file descriptors.
@@ -59,14 +61,18 @@ impl Process {
             config,
             log,
             child: None,
-            namespace: None,
+            wrapper: Vec::new(),
             env_vars: Vec::new(),
             max_open_files: None,
         }
     }
 
-    pub(crate) fn in_namespace(mut self, namespace: &str) -> Self {
-        self.namespace = Some(namespace.to_owned());
+    pub(crate) fn in_namespace(self, namespace: &str) -> Self {
+        self.wrapped(&["ip", "netns", "exec", namespace])
+    }
+
+    pub(crate) fn wrapped(mut self, wrapper: &[&str]) -> Self {
+        self.wrapper = wrapper.iter().map(ToString::to_string).collect();
         self
     }
 
@@ -101,12 +107,10 @@ impl Process {
         assert!(self.child.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let limit = self.max_open_files.map(|limit| format!("ulimit -n {limit} && exec \"$@\""));
-        // Both wrappers exec the binary, so the child's pid is the node's pid.
-        let argv = match (&self.namespace, &limit) {
-            (Some(namespace), _) => vec!["ip", "netns", "exec", namespace, BINARY],
-            (None, Some(limit)) => vec!["sh", "-c", limit, "sh", BINARY],
-            (None, None) => vec![BINARY],
-        };
+        // The shell and `ip` exec the binary, so the child's pid is the node's pid.
+        let mut argv: Vec<&str> = self.wrapper.iter().map(String::as_str).collect();
+        argv.extend(limit.iter().flat_map(|limit| ["sh", "-c", limit, "sh"]));
+        argv.push(BINARY);
         let mut command = Command::new(argv[0]);
         command.args(&argv[1..]);
         self.apply_env(&mut command);

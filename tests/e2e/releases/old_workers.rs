@@ -97,5 +97,12 @@ fn workers_of_earlier_releases_get_only_the_tasks_that_they_understand() {
         let recorders = workers.each_ref().map(|(_, recorder)| Arc::clone(recorder));
         // The check blocks, and the sessions need this thread.
         tokio::task::spawn_blocking(move || assert_only_plain_task_starts(&cli, &recorders)).await.unwrap();
+        let cli = single.cli();
+        for change in [&["reboot"][..], &["configure", "--set", "worker.shell=true"]] {
+            let (cli, arguments) = (cli.clone(), [&["node"], change, &["--all", "--wait"]].concat());
+            let output = tokio::task::spawn_blocking(move || cli.run(&arguments)).await.unwrap();
+            let text = String::from_utf8_lossy(&output.stderr);
+            assert!(text.contains("2 not done") && text.contains("upgrade this worker"), "{text}");
+        }
     });
 }

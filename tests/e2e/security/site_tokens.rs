@@ -34,6 +34,7 @@ get /v1/services
 get /v1/apps/{app}/services/{service}
 post /v1/apps/{app}/services/{service}/streams
 get /v1/nodes/{node}
+get /v1/nodes/{node}/settings
 get /v1/tasks/{task}
 get /v1/tasks/{task}/logs
 get /v1/instances/{instance}

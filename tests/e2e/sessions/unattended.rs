@@ -25,7 +25,7 @@ fn worker_that_was_off_outlives_its_only_configured_control_node() {
 }
 
 #[test]
-fn worker_with_a_read_only_disk_follows_a_new_owner() {
+fn worker_with_a_read_only_disk_follows_a_new_owner_and_restarts() {
     let is_root = rustix::process::geteuid().is_root();
     let Some(()) = or_skip(is_root.then_some(()).ok_or("mounting a file system needs root".to_owned())) else { return };
     let mut cluster = Cluster::start(1, Reachability::All);
@@ -37,4 +37,11 @@ fn worker_with_a_read_only_disk_follows_a_new_owner() {
     let survivor = (index + 1) % 3;
     cluster.wait_workers_failed_over(survivor, worker["owner"].as_str().unwrap());
     wait_for("a reply", || cluster.cli(survivor).try_json(&["request", "worker-1", "echo", "1"]));
+
+    cluster.workers[0].kill();
+    cluster.workers[0].start(&[]);
+    wait_for("the restarted worker", || {
+        let worker = cluster.worker_records(survivor)?.remove(0);
+        if worker["generation"] == 2 && worker["state"] == "ready" { Ok(()) } else { Err(worker.to_string()) }
+    });
 }

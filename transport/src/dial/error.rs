@@ -70,6 +70,11 @@ impl DialError {
         }
     }
 
+    /// Whether this node has rejected the server's certificate.
+    pub fn is_rejected_certificate(&self) -> bool {
+        self.handshake_error().is_some_and(|error| error.is_certificate)
+    }
+
     /// Returns the underlying TLS handshake error, if the dial failed with one.
     fn handshake_error(&self) -> Option<&crate::tls::TlsHandshakeError> {
         let Self::Tls { source, .. } = self else { return None };

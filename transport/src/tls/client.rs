@@ -13,6 +13,7 @@ use rustls::{ClientConfig, RootCertStore};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use tokio::sync::Notify;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -36,6 +37,7 @@ struct Shared {
     options: ClientTlsOptions,
     watcher: FileWatcher,
     configs: RwLock<Arc<ModeConfigs>>,
+    reloaded: Notify,
 }
 
 /// One rustls configuration per verification mode.
@@ -58,7 +60,7 @@ impl ClientTls {
     pub fn new(options: ClientTlsOptions) -> Result<Self, TlsError> {
         let watcher = FileWatcher::new([&options.ca_file, &options.pin_file].into_iter().flatten().cloned());
         let configs = RwLock::new(Arc::new(ModeConfigs::load(&options)?));
-        Ok(Self(Arc::new(Shared { options, watcher, configs })))
+        Ok(Self(Arc::new(Shared { options, watcher, configs, reloaded: Notify::new() })))
     }
 
     /// Reloads the files for new connections, and returns whether it did. Does blocking IO.
@@ -72,7 +74,22 @@ impl ClientTls {
         // This also clears the TLS session cache, so every server must present its certificate again.
         let reloaded = Arc::new(ModeConfigs::load(&self.0.options)?);
         *self.0.configs.write().unwrap_or_else(PoisonError::into_inner) = reloaded;
+        self.0.reloaded.notify_one();
         Ok(true)
+    }
+
+    /// Resolves after a reload, for one waiter.
+    pub async fn reloaded(&self) {
+        self.0.reloaded.notified().await;
+    }
+
+    /// Returns the same settings without the cached sessions, with which a server would present no certificate. Does
+    /// blocking IO.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn without_sessions(&self) -> Result<Self, TlsError> {
+        Self::new(self.0.options.clone())
     }
 
     /// Returns a connector for a proxy. The Longshore handshake does not authenticate proxies, so a CA has to.
@@ -82,7 +99,7 @@ impl ClientTls {
     }
 
     /// Returns the verification mode for `endpoint`.
-    pub(crate) fn verify_mode(&self, endpoint: &Endpoint) -> TlsVerify {
+    pub fn verify_mode(&self, endpoint: &Endpoint) -> TlsVerify {
         endpoint.tls_verify.unwrap_or(self.0.options.verify)
     }
 

@@ -26,16 +26,18 @@ pub(crate) struct TlsHandshakeError {
     advice: &'static str,
     /// Whether no trusted CA has signed the server's certificate.
     pub(crate) is_unknown_issuer: bool,
+    /// Whether this node has rejected the server's certificate, for any reason.
+    pub(crate) is_certificate: bool,
 }
 
 impl TlsHandshakeError {
     /// Creates an error from static texts, for use in constants.
     const fn fixed(problem: &'static str, advice: &'static str) -> Self {
-        Self { problem: Cow::Borrowed(problem), advice, is_unknown_issuer: false }
+        Self { problem: Cow::Borrowed(problem), advice, is_unknown_issuer: false, is_certificate: false }
     }
 
     fn new(problem: impl Into<Cow<'static, str>>, advice: &'static str) -> Self {
-        Self { problem: problem.into(), advice, is_unknown_issuer: false }
+        Self { problem: problem.into(), advice, is_unknown_issuer: false, is_certificate: false }
     }
 
     /// Marks the error as caused by a certificate that no trusted CA has signed.
@@ -62,7 +64,9 @@ impl Verification {
     /// Adds a description and advice to a failed outbound handshake.
     pub(super) fn explain(&self, error: io::Error) -> io::Error {
         with_explanation(error, |cause| match cause {
-            Error::InvalidCertificate(cause) => Some(self.explain_certificate_error(cause)),
+            Error::InvalidCertificate(cause) => {
+                Some(TlsHandshakeError { is_certificate: true, ..self.explain_certificate_error(cause) })
+            }
             Error::AlertReceived(AlertDescription::ProtocolVersion)
             | Error::PeerIncompatible(
                 PeerIncompatible::ServerDoesNotSupportTls12Or13

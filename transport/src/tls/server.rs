@@ -147,6 +147,11 @@ impl ServerTls {
         certificate::not_after(self.current.get().cert.first()?)?.unix_duration().as_secs().try_into().ok()
     }
 
+    /// Returns the certificate chain, in DER.
+    pub fn chain(&self) -> Vec<Vec<u8>> {
+        self.current.get().cert.iter().map(|der| der.to_vec()).collect()
+    }
+
     /// Whether the certificate is a CA certificate (`CA:TRUE`), which rustls does not accept from a server.
     pub fn is_ca(&self) -> bool {
         self.current.get().cert.first().is_some_and(|der| certificate::is_ca(der))

@@ -3,6 +3,7 @@
 //! A path is resolved one component at a time with `openat`, never following a symbolic link. Another process therefore
 //! cannot redirect the path between the check and the use.
 
+use super::advice::configure_command;
 use crate::fence::WorkerName;
 use longshore_wire::{Code, Failure};
 use rustix::fd::OwnedFd;
@@ -102,10 +103,8 @@ impl AllowedDirs {
         let mut dirs: Vec<String> = self.allowed.iter().map(|dir| dir.display().to_string()).collect();
         let allowed = if dirs.is_empty() { "no directory".to_owned() } else { format!("only {}", dirs.join(", ")) };
         dirs.push(suggested_dir.display().to_string());
-        let message = format!(
-            "worker '{}' allows {allowed} for file transfers; in the configuration file on that machine, set `files = {dirs:?}` under [worker], and restart the worker",
-            self.worker_name
-        );
+        let (name, command) = (&self.worker_name, configure_command(&self.worker_name, "worker.files", &dirs));
+        let message = format!("worker '{name}' allows {allowed} for file transfers; allow this one with {command}");
         Failure::new(Code::Forbidden, message)
     }
 
@@ -174,6 +173,6 @@ mod tests {
             assert!(dirs.resolve("in", name).is_err(), "{name}");
         }
         let failure = AllowedDirs { worker_name: "w1".into(), allowed: vec![] }.resolve("/srv/a", "").unwrap_err();
-        assert!(failure.message.contains("files = [\"/srv\"]"), "{failure}");
+        assert!(failure.message.contains("--set worker.files=/srv`"), "{failure}");
     }
 }

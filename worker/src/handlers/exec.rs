@@ -1,6 +1,7 @@
 //! Runs commands on this machine as the worker's user. Only executables listed in `worker.exec` are allowed, and the
 //! default is none.
 
+use super::advice::configure_command;
 use super::jobs::JobOutput;
 use crate::download::Downloader;
 use crate::fence::WorkerName;
@@ -88,10 +89,11 @@ impl ExecHandler {
         if self.allowed.iter().any(|allowed| allowed == ALLOW_ANY || allowed == executable) {
             return Ok(());
         }
+        let name = &self.worker_name;
+        let allowed = [self.allowed.as_slice(), &[shorten(executable.to_owned(), MAX_LOGGED_COMMAND_BYTES)]].concat();
+        let command = configure_command(name, "worker.exec", &allowed);
         let message = format!(
-            "worker '{}' does not allow this command; in the configuration file on that machine, set `exec = [\"{}\"]` under [worker], or `exec = \"any\"` for all commands, and restart the worker",
-            self.worker_name,
-            shorten(executable.to_owned(), MAX_LOGGED_COMMAND_BYTES)
+            "worker '{name}' does not allow this command; allow it with {command}, or all with worker.exec=any"
         );
         Err(Failure::new(Code::Forbidden, message))
     }

@@ -1,6 +1,7 @@
 //! Forwards callers' streams to local TCP ports. Only ports listed in `worker.forward` are allowed, and the default is
 //! none.
 
+use super::advice::configure_command;
 use crate::descriptors::ConnectionDescriptor;
 use crate::fence::WorkerName;
 use crate::services::provider::loopback;
@@ -79,7 +80,7 @@ impl PortForwarder {
             return Err(busy(open, "upgrade the control nodes"));
         }
         let Ok(permit) = self.permits.try_acquire() else {
-            return Err(busy(self.max_connections, "raise worker.max_connections on that machine"));
+            return Err(busy(self.max_connections, "raise worker.max_connections with `longshore node configure`"));
         };
         let Some(descriptor) = ConnectionDescriptor::reserve() else {
             return Err(busy(open, "raise its limit of open files (LimitNOFILE= in the systemd unit, or ulimit -Hn)"));
@@ -91,11 +92,9 @@ impl PortForwarder {
         if self.allowed.contains(&port) {
             return Ok(());
         }
-        let ports = [&self.allowed[..], &[port]].concat();
-        let message = format!(
-            "worker '{}' does not allow connections to port {port}; in the configuration file on that machine, set `forward = {ports:?}` under [worker], and restart the worker",
-            self.worker_name
-        );
+        let ports: Vec<_> = self.allowed.iter().chain([&port]).map(ToString::to_string).collect();
+        let (name, command) = (&self.worker_name, configure_command(&self.worker_name, "worker.forward", &ports));
+        let message = format!("worker '{name}' does not allow connections to port {port}; allow them with {command}");
         Err(Failure::new(Code::Forbidden, message))
     }
 }

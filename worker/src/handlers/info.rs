@@ -4,7 +4,7 @@
 use crate::budget::list_dir;
 use crate::data_dir::{LOCK_FILE, TASKS_DIR};
 use crate::socket::CurrentSession;
-use crate::tasks::{Cgroup, unix_ms};
+use crate::tasks::{Cgroup, boot_ms, unix_ms};
 use longshore_archive::space::disk_fault;
 use longshore_wire::diagnostics::clock_skew_ms;
 use longshore_wire::info::{Disk, DiskLevel, MemoryInfo, NodeInfo};
@@ -31,6 +31,10 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LIST_LEN: usize = 16;
 /// The maximum length of each string in a report of machine information.
 const MAX_STRING_BYTES: usize = 96;
+/// The files with which Debian and Ubuntu, SUSE, and ostree or bootc ask for a reboot.
+const REBOOT_MARKERS: [&str; 3] = ["/run/reboot-required", "/run/reboot-needed", "/run/ostree/staged-deployment"];
+/// Has a directory for each installed kernel, also where no marker is written.
+const KERNELS_DIR: &str = "/lib/modules";
 
 /// Collects and reports information about this machine.
 pub(crate) struct MachineMonitor {
@@ -38,13 +42,20 @@ pub(crate) struct MachineMonitor {
     /// The release version of the running binary.
     release: String,
     config_error: Option<StatusMessage>,
+    certificate_error: watch::Receiver<Option<StatusMessage>>,
     /// Held during collection, so that a hung disk blocks at most one thread.
     collect_lock: Arc<Mutex<()>>,
 }
 
 impl MachineMonitor {
-    pub(crate) fn new(data_dir: PathBuf, release: String, config_error: Option<String>) -> Self {
-        Self { data_dir, release, config_error: config_error.map(Into::into), collect_lock: Arc::default() }
+    pub(crate) fn new(
+        data_dir: PathBuf,
+        release: String,
+        config_error: Option<String>,
+        certificate_error: watch::Receiver<Option<StatusMessage>>,
+    ) -> Self {
+        let config_error = config_error.map(Into::into);
+        Self { data_dir, release, config_error, certificate_error, collect_lock: Arc::default() }
     }
 
     /// Collects the current machine information.
@@ -60,7 +71,11 @@ impl MachineMonitor {
             task.await
         };
         match timeout(COLLECT_TIMEOUT, collect).await {
-            Ok(Ok(info)) => Ok(NodeInfo { config_error: self.config_error.clone(), ..info }),
+            Ok(Ok(info)) => Ok(NodeInfo {
+                config_error: self.config_error.clone(),
+                certificate_error: self.certificate_error.borrow().clone(),
+                ..info
+            }),
             Ok(Err(error)) => Err(Failure::new(Code::Internal, format!("cannot collect machine information: {error}"))),
             Err(_) => {
                 Err(Failure::new(Code::Timeout, "timed out collecting machine information; a disk is not responding"))
@@ -71,6 +86,7 @@ impl MachineMonitor {
     /// Sends machine information to the control node that manages this worker, for as long as the worker runs.
     pub(crate) async fn report_loop(self: Arc<Self>, mut session: watch::Receiver<CurrentSession>, interval: Duration) {
         let mut last_report: Option<(Instant, NodeInfo)> = None;
+        let mut certificate_error = self.certificate_error.clone();
         loop {
             let current = session.borrow_and_update().clone();
             if let Ok(session) = current
@@ -91,6 +107,7 @@ impl MachineMonitor {
                     Ok(()) => last_report = None,
                     Err(_) => return,
                 },
+                Ok(()) = certificate_error.changed() => last_report = None,
                 () = sleep(POLL_INTERVAL) => {}
             }
         }
@@ -111,6 +128,7 @@ fn has_changed(previous: &NodeInfo, current: &NodeInfo, elapsed: Duration) -> bo
     !current.is_same_machine(previous)
         || current.disk_level() != previous.disk_level()
         || current.disk_fault != previous.disk_fault
+        || current.reboot_required != previous.reboot_required
         || current.time_ms.is_some_and(|time_ms| clock_skew_ms(time_ms, expected_ms).is_some())
 }
 
@@ -137,7 +155,19 @@ fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
         release,
         time_ms: None,
         config_error: None,
+        certificate_error: None,
+        reboot_required: is_reboot_required(),
     }
+}
+
+/// Whether the package manager has asked for a reboot, or a kernel was installed since the boot.
+pub(super) fn is_reboot_required() -> bool {
+    let uptime = Duration::from_millis(boot_ms());
+    let is_new = |dir: PathBuf| {
+        let age = dir.metadata().ok().and_then(|metadata| metadata.created().ok()?.elapsed().ok());
+        age.is_some_and(|age| age < uptime) && !dir.ends_with(System::kernel_version().unwrap_or_default())
+    };
+    REBOOT_MARKERS.iter().any(|marker| Path::new(marker).exists()) || list_dir(Path::new(KERNELS_DIR)).any(is_new)
 }
 
 /// Returns the lowest cgroup limit that binds the tasks, as in a container, if it is below the machine's memory.
@@ -210,7 +240,9 @@ mod tests {
 
     #[tokio::test]
     async fn machine_info_is_plausible_and_within_the_size_limit() {
-        let machine = MachineMonitor::new(std::env::temp_dir(), "1.2.3".to_owned(), Some("x".repeat(9999)));
+        let (_sender, certificate_error) = watch::channel(Some("x".repeat(9999).into()));
+        let machine =
+            MachineMonitor::new(std::env::temp_dir(), "1.2.3".to_owned(), Some("x".repeat(9999)), certificate_error);
         let info = machine.info().await.unwrap();
         assert!(info.cpus > 0 && info.memory.total > 0 && info.uptime_s > 0 && info.disks[0].total > 0, "{info:?}");
         assert!(info.memory.available <= info.memory.total, "{info:?}");

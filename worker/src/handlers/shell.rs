@@ -56,7 +56,7 @@ impl ShellHandler {
         let name = &self.worker_name;
         if !self.is_allowed {
             let message = format!(
-                "worker '{name}' does not allow `shell` and `task exec` (worker.shell); in the configuration file on that machine, set `shell = true` under [worker], and restart the worker"
+                "worker '{name}' does not allow `shell` and `task exec`; allow them with `longshore node configure {name} --set worker.shell=true`"
             );
             return Err(Failure::new(Code::Forbidden, message));
         }

@@ -126,6 +126,13 @@ impl Connector {
         Err(ConnectError::combine(errors, "the configured cluster URIs did not resolve to any endpoint"))
     }
 
+    /// Finds the owner through these URIs, without any fallback.
+    pub(super) async fn connect_only_through(&self, uris: &[ClusterUri]) -> Result<Attached, ConnectError> {
+        let endpoints = self.discovery.resolve_all(uris).await.map_err(ConnectError::new)?.endpoints;
+        let attached = self.attach_through(endpoints, &self.dial_options, AttachTarget::AnyOwner).await;
+        attached.map_err(|errors| ConnectError::combine(errors, "the new cluster URIs did not resolve to any endpoint"))
+    }
+
     /// Returns a future that stores the addresses of the control nodes. One that joins during the session is learned
     /// when it becomes the owner's successor.
     pub(super) fn remember_controls(self: Arc<Self>, attached: &Attached) -> impl Future<Output = ()> + use<> {

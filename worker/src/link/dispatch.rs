@@ -21,7 +21,7 @@ use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 /// How long to wait for the sender of an archive to finish its stream.
@@ -40,6 +40,8 @@ pub(crate) struct Dispatcher {
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) directory: Directory,
     pub(crate) providers: Providers,
+    /// Notified when a control node may have a new certificate.
+    pub(crate) new_certificate: Notify,
     pub(crate) background: Background,
 }
 
@@ -90,6 +92,9 @@ impl SessionHandler for ControlSessionHandler {
             // A request addressed to this worker by id is for the handlers, and may come from a client. All other
             // requests come from the owner.
             _ if request.worker.is_some() => self.dispatcher.handlers.handle_request(request),
+            class::CONFIGURE | class::REBOOT_CHECK | class::REBOOT => {
+                self.dispatcher.handlers.handle_maintenance(session, request)
+            }
             class::ORDER => match decode::<OwnerCommand>(&request.body) {
                 Ok(OwnerCommand { epoch, command: order, secrets }) => {
                     let result = match unseal_secrets(session, &secrets) {
@@ -121,6 +126,9 @@ impl SessionHandler for ControlSessionHandler {
                 }
             });
             return;
+        }
+        if head.class == class::NEW_CERTIFICATE {
+            return self.dispatcher.new_certificate.notify_one();
         }
         if head.class == class::SERVICE_DIRECTORY {
             match session.peer().key.open(&body).and_then(|plaintext| decode(&plaintext).ok()) {

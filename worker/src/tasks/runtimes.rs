@@ -27,6 +27,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+/// The values that `worker.runtimes` can list.
+pub const RUNTIME_NAMES: [&str; 4] = ["exec", "troy", "docker", COMPOSE_RUNTIME];
 /// How often to check whether a missing runtime has become available.
 const DETECT_INTERVAL: Duration = Duration::from_secs(3);
 /// For this long after it starts, the worker offers the runtimes of its existing tasks even if they are missing.
@@ -69,8 +71,7 @@ pub(crate) struct Runtimes {
 impl Runtimes {
     /// Detects which of the allowed runtimes this machine has.
     pub(crate) fn detect(allowed: &[String], upgrades: Upgrader) -> Self {
-        for name in allowed.iter().filter(|name| !["exec", "troy", "docker", COMPOSE_RUNTIME].contains(&name.as_str()))
-        {
+        for name in allowed.iter().filter(|name| !RUNTIME_NAMES.contains(&name.as_str())) {
             tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
         }
         let allowed = allowed.iter().map(|name| (name.clone(), OnceLock::new())).collect();

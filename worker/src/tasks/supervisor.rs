@@ -151,6 +151,11 @@ impl Supervisor {
         self.statuses.clone()
     }
 
+    /// The containers of a task that is a Compose project.
+    pub(crate) fn containers(&self, task: &TaskId) -> Vec<ContainerStatus> {
+        self.containers.borrow().get(task).cloned().unwrap_or_default()
+    }
+
     /// Reads a page of a task's log, or waits for one as long as the request allows. The log remains readable after the task has exited.
     ///
     /// # Errors

@@ -75,7 +75,7 @@ pub(super) fn describe_canary(canary: Option<&Canary>) -> Option<String> {
 }
 
 /// Parses a maintenance window, and checks that it opens. Without a time zone it keeps that of the `replaced` one.
-pub(super) fn parse_window(
+pub(in crate::api) fn parse_window(
     api::Window { cron, length_ms, time_zone }: api::Window,
     replaced: Option<&Window>,
 ) -> Result<Window, Problem> {

@@ -140,6 +140,7 @@ pub(super) fn machine(summary: &NodeSummary) -> MachineSummary {
         load: Some(summary.load),
         memory_used: summary.memory,
         disk_used: summary.disk,
+        reboot_required: summary.reboot_required,
     }
 }
 

@@ -1,7 +1,8 @@
-//! `/v1/queue`: queues commands and files, shows their outcomes, and cancels them.
+//! `/v1/queue`: adds entries, shows their outcomes, and cancels them.
 
 mod add;
 mod describe;
+mod maintenance;
 
 use super::parse_field;
 use crate::api::{Api, Routes};
@@ -44,8 +45,7 @@ async fn show(api: Api, input: Input<1, QueueQuery>) -> Result<QueueDetails, Pro
             && query.ended_after.is_none_or(has_ended_after)
     };
     let mut selected = entry.targets(after).filter(|(worker, target)| is_selected(target) && viewer.sees(*worker));
-    let page = selected.by_ref().take(limit);
-    let targets: Vec<_> = page.map(|(worker, target)| viewer.target(entry, worker, target)).collect();
+    let targets = viewer.targets(entry, selected.by_ref().take(limit));
     let next = selected.next().and(targets.last()).map(|last| last.line.result.node.clone());
     Ok(QueueDetails { entry: viewer.entry(entry, usize::MAX), targets, next, index })
 }

@@ -1,4 +1,4 @@
-//! Checks the outcomes of queued commands and files. Arguments and output are for admins, and never appear here.
+//! Checks the outcomes of the queue's entries. Arguments and output are for admins, and never appear here.
 
 use super::finding::{Finding, Headline, Scope};
 use super::scan::Inputs;
@@ -39,13 +39,19 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
 }
 
 fn is_repetition(later: &Entry, entry: &Entry) -> bool {
-    later.request.action == entry.request.action && later.request.blob == entry.request.blob
+    let (action, earlier) = (&later.request.action, &entry.request.action);
+    if earlier.is_maintenance() {
+        // A failed change is corrected with other values.
+        return action.is_maintenance() && action.keys() == earlier.keys();
+    }
+    action == earlier && later.request.blob == entry.request.blob
 }
 
 /// Returns `None` for a success, and for an end that an operator has ordered.
 fn describe_failure(end: &End) -> Option<&'static str> {
     match (end, end.state()) {
         (End::Cancelled | End::TokenRevoked | End::Removed, _) | (_, TargetState::Done) => None,
+        (End::Halted, _) => Some("not reached after failures on others"),
         (End::Expired, _) => Some("not reached before it expired"),
         (_, TargetState::Unknown) => Some("with an unknown outcome"),
         (_, TargetState::NotDone) => Some("did not carry it out"),

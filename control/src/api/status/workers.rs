@@ -42,8 +42,17 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         }
         for (worker, error) in &report.config_errors {
             let texts = ["runs with its last good configuration", "run with their last good configurations"];
-            let advice = "Correct the configuration file, and restart the worker";
+            let advice = "Correct the file, and restart the worker; `longshore node configure NODE --set worker.shell=true` allows a shell for that";
             findings.push(warning(Kind::SettingIgnored, *worker, texts, advice).detail(error.to_string()));
+        }
+        for (worker, error) in &report.certificate_errors {
+            let texts = [
+                "would reject a certificate at its next reconnect",
+                "would reject a certificate at their next reconnect",
+            ];
+            let advice = "Put the previous certificate back, or send the new CA: `longshore node configure NODE --set tls.ca_file=@FILE`";
+            findings
+                .push(warning(Kind::CertificateRejected, *worker, texts, advice).critical().detail(error.to_string()));
         }
         for &(worker, offset_ms) in &report.clocks {
             let advice = "Check the time synchronization (NTP): schedules and windows follow the worker's clock";

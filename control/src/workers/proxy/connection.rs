@@ -75,6 +75,7 @@ struct ConnectionState {
     free_space: Option<u64>,
     disk_fault: Option<DiskFault>,
     config_error: Option<StatusMessage>,
+    certificate_error: Option<StatusMessage>,
     disk_level: Option<DiskLevel>,
     /// How far the worker's clock was ahead at its last report, if it was wrong.
     clock_skew_ms: Option<i64>,
@@ -137,6 +138,7 @@ impl WorkerConnection {
             free_space: None,
             disk_fault: None,
             config_error: None,
+            certificate_error: None,
             disk_level: None,
             clock_skew_ms: None,
             capacity: None,
@@ -267,6 +269,7 @@ impl WorkerConnection {
         state.disk_level = info.disk_level();
         state.disk_fault = info.disk_fault;
         state.config_error.clone_from(&info.config_error);
+        state.certificate_error.clone_from(&info.certificate_error);
         state.clock_skew_ms = info.time_ms.and_then(|time_ms| clock_skew_ms(time_ms, now_ms()));
         state.free_space = info.disks.first().filter(|disk| disk.total > 0).map(|disk| disk.available);
         if state.capacity.replace(info.capacity()) != Some(info.capacity()) {
@@ -279,13 +282,14 @@ impl WorkerConnection {
         self.state().free_space
     }
 
-    /// Adds a full or failed disk, invalid configuration files or a wrong clock to `report`, if the worker is connected.
+    /// Adds the faults of the disk, configuration, certificate checks and clock to `report`, if the worker is connected.
     pub(super) fn add_machine_faults(&self, report: &mut Diagnostics) {
         let state = self.state();
         if state.attached.is_some() {
             report.disks.extend(state.disk_level.map(|level| (self.worker, level, state.free_space.unwrap_or(0))));
             report.disk_faults.extend(state.disk_fault.map(|fault| (self.worker, fault)));
             report.config_errors.extend(state.config_error.clone().map(|error| (self.worker, error)));
+            report.certificate_errors.extend(state.certificate_error.clone().map(|error| (self.worker, error)));
             report.clocks.extend(state.clock_skew_ms.map(|skew_ms| (self.worker, skew_ms)));
         }
     }

@@ -34,6 +34,7 @@ pub(super) fn job_request(request: &Request, holder: NodeId, needs_release: bool
             };
             (handler, encode(&FileWrite { content, ..write.clone() }))
         }
+        Action::Configure { .. } | Action::Reboot { .. } => unreachable!("maintenance is not sent as a job"),
     };
     JobRequest {
         id: None,
@@ -54,7 +55,7 @@ pub(super) const fn outcome_timeout(action: &Action) -> Duration {
 const fn timeout_ms(action: &Action) -> u64 {
     match action {
         Action::Exec { timeout_ms, .. } => *timeout_ms,
-        Action::File { .. } => TRANSFER_TIMEOUT_MS,
+        _ => TRANSFER_TIMEOUT_MS,
     }
 }
 

@@ -5,19 +5,22 @@
 //! **Invariant:** only the runner that has committed a job's start sends it, once, to the process that the start
 //! names. A target is requeued only if its job can never have an effect.
 
-use super::Context;
+mod maintenance;
+
+use super::QueueContext;
 use super::messages::{self, DISCONNECT_GRACE_MS, PART_BYTES};
 use crate::workers::AttachedSession;
 use crate::workers::fanout::map_unknown_handler;
 use bytes::Bytes;
 use longshore_state::Command;
-use longshore_state::queue::{Action, Attempt, End, Entry, Job, OutputTail, QueueCommand, Request};
+use longshore_state::queue::{Action, Attempt, End, Entry, Job, Machine, OutputTail, QueueCommand, Request, Target};
 use longshore_transport::{Head, Session};
 use longshore_wire::job::{PartRequest, ResponsePart};
-use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::{Code, Epoch, Failure, NodeId, Outcome, RequestId, class, decode, encode, shorten};
+use longshore_wire::level::{MAINTENANCE, SAFE_CHANGES};
+use longshore_wire::{Code, Epoch, Failure, NodeId, Outcome, RequestId, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use ulid::Ulid;
 
@@ -48,7 +51,8 @@ enum Verdict {
 }
 
 pub(super) struct JobRunner {
-    context: Arc<Context>,
+    context: Arc<QueueContext>,
+    proposal_permits: Arc<Semaphore>,
     request: Arc<Request>,
     job: Job,
     /// The boot id of the worker process that the job is sent to.
@@ -59,12 +63,20 @@ pub(super) struct JobRunner {
     needs_release: bool,
     next_part: u32,
     output: OutputTail,
+    /// The machine before its reboot.
+    machine: Option<Arc<Machine>>,
 }
 
 impl JobRunner {
-    pub(super) fn new(context: Arc<Context>, entry: &Entry, worker: NodeId) -> Self {
+    pub(super) fn new(
+        context: Arc<QueueContext>,
+        proposal_permits: Arc<Semaphore>,
+        entry: &Entry,
+        worker: NodeId,
+    ) -> Self {
         Self {
             context,
+            proposal_permits,
             request: Arc::clone(&entry.request),
             job: Job { seq: entry.seq, worker, id: Ulid::generate().into() },
             boot: RequestId::default(),
@@ -72,60 +84,75 @@ impl JobRunner {
             needs_release: false,
             next_part: 0,
             output: OutputTail::default(),
+            machine: None,
         }
     }
 
-    /// Starts a waiting target, and follows its job.
-    pub(super) async fn start(mut self, attached: AttachedSession, epoch: Epoch) {
+    /// Starts a waiting target, and follows its job. Returns the time for which the worker has deferred it, if any.
+    pub(super) async fn start(mut self, attached: AttachedSession, epoch: Epoch) -> Option<Duration> {
         // The session of a machine that was just switched off still looks alive. A job sent there would end unknown.
         if self.send(&attached.session, class::ECHO, Vec::new(), ACK_TIMEOUT).await.is_err() {
-            return sleep(RETRY_DELAY).await;
+            return Some(RETRY_DELAY);
+        }
+        if let Action::Reboot { options, .. } = &Arc::clone(&self.request).action
+            && attached.level >= MAINTENANCE
+            && let Err(delay) = self.check_reboot(&attached, options).await
+        {
+            return Some(delay);
         }
         self.boot = attached.boot;
-        self.needs_release = !self.is_exec() && attached.level >= SAFE_CHANGES;
+        self.needs_release = matches!(self.request.action, Action::File { .. }) && attached.level >= SAFE_CHANGES;
         let start = QueueCommand::Start {
             job: self.job,
             boot: self.boot,
             owner: self.context.me,
             epoch,
             needs_release: self.needs_release,
+            machine: self.machine.clone(),
         };
         match self.propose(start).await {
             Ok(()) if self.context.group.state().queue().current(self.job).is_some() => {
                 self.supervise(Some(attached.session)).await;
             }
             Ok(()) => {}
-            Err(failure) if failure.outcome == Outcome::NotDone => sleep(RETRY_DELAY).await,
+            Err(failure) if failure.outcome == Outcome::NotDone => return Some(RETRY_DELAY),
+            // If the start was committed, another owner may already have sent the request.
+            Err(_) if self.request.action.is_maintenance() => return Some(RETRY_DELAY),
             Err(_) => self.commit(QueueCommand::Requeue { job: self.job }).await,
         }
+        None
     }
 
     /// Follows a job that an earlier owner, or an earlier process of this node, has started.
-    pub(super) async fn adopt(mut self, attempt: Attempt, output: OutputTail) {
+    pub(super) async fn adopt(mut self, attempt: Attempt, target: Target) -> Option<Duration> {
         self.job.id = attempt.job;
         self.boot = attempt.boot;
         self.next_part = attempt.next_part;
-        self.output = output;
+        self.output = target.output;
+        self.machine = target.machine;
         self.supervise(None).await;
+        None
     }
 
     /// Follows the job, after sending it over `session` if there is one, and commits the result.
     async fn supervise(&mut self, session: Option<Session>) {
         let job = self.job;
         let context = Arc::clone(&self.context);
-        let time_limit = messages::outcome_timeout(&self.request.action);
+        let follow = async {
+            if self.request.action.is_maintenance() {
+                return self.maintain().await;
+            }
+            let verdict = timeout(messages::outcome_timeout(&self.request.action), self.follow(session)).await;
+            verdict.unwrap_or_else(|_| unknown(Code::Timeout, "the worker has reported no outcome within the timeout"))
+        };
         let verdict = tokio::select! {
             biased;
-            verdict = timeout(time_limit, self.follow(session)) => verdict.unwrap_or_else(|_| {
-                unknown(Code::Timeout, "the worker has reported no outcome within the timeout")
-            }),
+            verdict = follow => verdict,
             verdict = interruption(&context, job) => verdict,
         };
         match verdict {
             Verdict::Finish(mut end) => {
-                if let End::Written(text) | End::Failed(Failure { message: text, .. }) = &mut end {
-                    *text = shorten(std::mem::take(text), MAX_TEXT_BYTES);
-                }
+                end.shorten(MAX_TEXT_BYTES);
                 self.commit(QueueCommand::Finish { job, end, output: self.output.clone() }).await;
             }
             Verdict::Requeue => {
@@ -247,8 +274,8 @@ impl JobRunner {
 
     /// Commits a command, and waits until this node has applied it.
     async fn propose(&self, command: QueueCommand) -> Result<(), Failure> {
-        let Context { group, proposal_permits, .. } = &*self.context;
-        let _permit = proposal_permits.acquire().await;
+        let group = &self.context.group;
+        let _permit = self.proposal_permits.acquire().await;
         // Boxed, because thousands of runners may exist, and few of them are proposing.
         Box::pin(group.propose_one(Command::Queue(command))).await?;
         group.read_index().await.map_err(|failure| Failure { outcome: Outcome::Done, ..failure })
@@ -260,7 +287,7 @@ impl JobRunner {
 }
 
 /// Resolves when the job is no longer this node's, or has been stopped after a cancellation.
-async fn interruption(context: &Context, job: Job) -> Verdict {
+async fn interruption(context: &QueueContext, job: Job) -> Verdict {
     loop {
         sleep(STATE_CHECK_INTERVAL).await;
         let must_stop = context.group.state().queue().current(job).map(|(entry, _)| entry.must_stop);

@@ -41,7 +41,7 @@ impl Command {
                 longshore_wire::level::IDENTITY
             }
             Self::Outbox(_) => SAFE_CHANGES,
-            Self::Queue(_) => SAFE_CHANGES,
+            Self::Queue(command) => command.level(),
             Self::Secret(_) => TASK_CONFIG,
             Self::KeyRotation(_) => longshore_wire::level::SAFE_CHANGES,
             Self::Webhook(command) if command.is_stop() => SAFE_CHANGES,

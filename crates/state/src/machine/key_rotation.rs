@@ -1,8 +1,9 @@
-//! Applies the rotation of the secret key, which spans secrets and webhooks.
+//! Applies the rotation of the secret key, which spans secrets, webhooks and queued settings.
 
 use super::State;
 use crate::command::Command;
 use crate::outcome::{Outcome, Reply};
+use crate::queue::QueueCommand;
 use crate::secrets::reseal::{KeyRotationCommand, SealedItem};
 use crate::secrets::{Sealed, SecretCommand};
 use crate::webhooks::{StoredTarget, Webhook, WebhookCommand};
@@ -10,7 +11,7 @@ use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::{Code, Failure};
 
 impl State {
-    /// Iterates over the secret versions and webhooks that are sealed with a key other than the current one.
+    /// Iterates over the values that are sealed with a key other than the current one.
     pub fn sealed_with_old_keys(&self) -> impl Iterator<Item = (SealedItem, &Sealed)> {
         let secrets = self.flows.secrets().versions().filter_map(|stored| {
             let item = SealedItem::Secret { secret: stored.secret.clone(), version: stored.version };
@@ -20,7 +21,11 @@ impl State {
             let StoredTarget::Sealed(sealed) = &webhook.target else { return None };
             Some((SealedItem::Webhook { name: webhook.name.clone(), id: webhook.id }, sealed))
         });
-        secrets.chain(webhooks).filter(|(_, sealed)| Some(sealed.key) != self.flows.secrets().key())
+        let queued = self
+            .queue
+            .entries()
+            .filter_map(|entry| Some((SealedItem::Queued(entry.seq), entry.request.sealed.as_ref()?)));
+        secrets.chain(webhooks).chain(queued).filter(|(_, sealed)| Some(sealed.key) != self.flows.secrets().key())
     }
 
     pub(super) fn apply_key_rotation(&mut self, command: &KeyRotationCommand) -> Outcome {
@@ -54,6 +59,7 @@ impl State {
                 StoredTarget::Sealed(target) => target,
                 StoredTarget::Plain(_) => return Ok(()),
             },
+            Command::Queue(QueueCommand::Add { request, .. }) if let Some(sealed) = &request.sealed => sealed,
             _ => return Ok(()),
         };
         if self.level() >= SAFE_CHANGES && self.flows.secrets.is_retired_key(value.key) {
@@ -62,10 +68,11 @@ impl State {
         Ok(())
     }
 
-    /// Replaces the ciphertext of a secret version or webhook, if it still exists.
+    /// Replaces the ciphertext of a value, if it still exists.
     fn reseal(&mut self, item: &SealedItem, value: &Sealed) {
         match item {
             SealedItem::Secret { secret, version } => self.flows.secrets.reseal(secret, *version, value),
+            SealedItem::Queued(seq) => self.queue.reseal(*seq, Some(value.clone())),
             SealedItem::Webhook { name, id } => {
                 if let Ok(webhook) = self.webhooks.find(name).cloned()
                     && webhook.id == *id

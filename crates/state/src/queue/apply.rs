@@ -1,7 +1,7 @@
 //! The rules by which the queue changes.
 
-use super::record::{Attempt, Counts, End, Entry, OutputTail, Phase, Request, Target, TargetState};
-use super::{Job, Queue, QueueCommand, Usage, events, is_past_retention, must_expire, not_found};
+use super::record::{Attempt, Counts, End, Entry, Machine, OutputTail, Phase, Request, Target, TargetState};
+use super::{Job, Queue, QueueCommand, Reboots, Usage, events, is_past_retention, must_expire, not_found, reboots};
 use crate::auth::Auth;
 use crate::event::{CLUSTER_ACTOR, NewEvent};
 use crate::nodes::record::Node;
@@ -10,7 +10,7 @@ use crate::nodes::settings::MAX_NODES_PER_COMMAND;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::topics::Topics;
 use imbl::OrdMap;
-use longshore_wire::{Code, Failure, NodeId, RequestId, shorten};
+use longshore_wire::{Code, Failure, NodeId};
 use std::sync::Arc;
 
 /// The limit of a path or an error message that a worker reports.
@@ -35,9 +35,11 @@ impl QueueUpdate<'_> {
                     self.request_stop(seq);
                 }
             }
-            QueueCommand::Start { job, boot, owner, epoch, needs_release } => {
+            QueueCommand::Start { job, boot, owner, epoch, needs_release, machine } => {
                 self.auth.nodes.check_owner(job.worker, *owner, *epoch)?;
-                self.start(*job, *boot, *needs_release)?;
+                let (time_ms, needs_release) = (self.ctx.now_ms, *needs_release);
+                let attempt = Attempt { job: job.id, boot: *boot, time_ms, next_part: 0, needs_release };
+                self.start(*job, attempt, machine.clone())?;
             }
             QueueCommand::Checkpoint { job, next_part, output } => self.checkpoint(*job, *next_part, output),
             QueueCommand::Release { job } => self.release(*job),
@@ -75,6 +77,10 @@ impl QueueUpdate<'_> {
     /// Ends every unfinished target as unknown: the old Raft group may have run it after this state was saved.
     pub(crate) fn end_after_restore(&mut self) {
         for (worker, seq) in self.queue.unfinished.clone() {
+            // Halting would call the remaining targets not done.
+            if let Some(entry) = self.queue.entry_mut(seq).filter(|entry| entry.request.max_failures.is_some()) {
+                entry.closed.get_or_insert(End::Restored);
+            }
             self.set_phase(seq, worker, self.ended(End::Restored));
         }
     }
@@ -95,6 +101,7 @@ impl QueueUpdate<'_> {
             finished_ms: None,
             closed: None,
             must_stop: false,
+            wave_size: 0,
             request_bytes,
             counts: Counts::default(),
             targets: OrdMap::new(),
@@ -112,27 +119,36 @@ impl QueueUpdate<'_> {
         Ok(())
     }
 
-    /// Starts a target, or ends it if its worker has left the caller's site.
-    fn start(&mut self, job: Job, boot: RequestId, needs_release: bool) -> Result<(), Failure> {
+    /// Starts a target, or ends it if its worker must never get the request.
+    fn start(&mut self, job: Job, attempt: Attempt, machine: Option<Arc<Machine>>) -> Result<(), Failure> {
+        let nodes = &self.auth.nodes;
+        let controls = machine.as_ref().map_or(&[][..], |machine| &machine.controls);
         let is_due = |entry: &&Entry| {
             entry.seq == job.seq
                 && entry.target(job.worker).is_some_and(|target| target.phase == Phase::Waiting)
                 && entry.free_slots() > 0
                 && self.ctx.now_ms < entry.expires_ms()
+                && !(entry.is_reboot() && Reboots::new(self.queue, nodes).obstacle(job.worker, controls).is_some())
         };
-        let Some(entry) = self.queue.head(job.worker).filter(is_due) else {
+        let Some(entry) = self.queue.due(job.worker).into_iter().find(is_due) else {
             return Err(Failure::new(Code::Conflict, "the queued request cannot start on this worker now"));
         };
         let is_covered = entry.request.site.as_ref().is_none_or(|site| {
             let selector = Selector::parse_trusted(site).unwrap_or_default();
-            self.auth.nodes.node(job.worker).is_some_and(|node| node.matches_trusted(&selector))
+            nodes.node(job.worker).is_some_and(|node| node.matches_trusted(&selector))
         });
-        let phase = if is_covered {
-            Phase::Started(Attempt { job: job.id, boot, time_ms: self.ctx.now_ms, next_part: 0, needs_release })
+        if !is_covered {
+            self.set_phase(job.seq, job.worker, self.ended(End::LeftSite));
+        } else if reboots::costs_quorum(nodes, controls) {
+            let reason =
+                "the machine also runs a control node, without which the cluster has no quorum; reboot it by hand";
+            self.set_phase(job.seq, job.worker, self.ended(End::Failed(Failure::new(Code::Conflict, reason))));
         } else {
-            self.ended(End::LeftSite)
-        };
-        self.set_phase(job.seq, job.worker, phase);
+            if let Some(entry) = self.queue.entry_mut(job.seq).filter(|entry| entry.request.max_failures.is_some()) {
+                entry.wave_size += 1;
+            }
+            self.store(job.seq, job.worker, Target { phase: Phase::Started(attempt), machine, ..Target::default() });
+        }
         Ok(())
     }
 
@@ -165,13 +181,26 @@ impl QueueUpdate<'_> {
             return self.requeue(job);
         }
         let mut end = end.clone();
-        if let End::Written(text) | End::Failed(Failure { message: text, .. }) = &mut end {
-            *text = shorten(std::mem::take(text), MAX_TEXT_BYTES);
-        }
+        end.shorten(MAX_TEXT_BYTES);
+        let spares_site = entry.is_reboot() && matches!(end.state(), TargetState::Failed | TargetState::Unknown);
         if let Some(event) = events::failed(&entry.request, job.worker, &end, &self.auth.nodes) {
             self.record(&event);
         }
         self.store_with_output(job, self.ended(end), output);
+        if spares_site {
+            self.spare_site(job);
+        }
+    }
+
+    /// Ends the waiting reboots in the site of a machine that its own has left broken, whatever the entry tolerates.
+    fn spare_site(&mut self, failed: Job) {
+        let nodes = &self.auth.nodes;
+        let Some(entry) = self.queue.entries.get(&failed.seq) else { return };
+        let reason =
+            format!("not started, because it has failed on {} of the same site", nodes.node_name(failed.worker));
+        for worker in reboots::waiting_in_site(entry, nodes, failed.worker) {
+            self.set_phase(failed.seq, worker, self.ended(End::Failed(Failure::new(Code::Conflict, reason.clone()))));
+        }
     }
 
     fn expire(&mut self) {
@@ -215,22 +244,26 @@ impl QueueUpdate<'_> {
         if growth > 0 && self.queue.make_room(&request, needed, self.auth.nodes.level()).is_err() {
             output = OutputTail::DROPPED;
         }
-        self.store(job.seq, job.worker, Target { phase, output, name: None });
+        self.store(job.seq, job.worker, Target { phase, output, ..Target::default() });
     }
 
     fn set_phase(&mut self, seq: u64, worker: NodeId, phase: Phase) {
         self.store(seq, worker, Target { phase, ..self.target(seq, worker) });
     }
 
-    /// Stores a target, and finishes its entry if it is the last to end.
+    /// Stores a target. Halts its entry if it is one failure too many, and finishes it if it is the last to end.
     fn store(&mut self, seq: u64, worker: NodeId, target: Target) {
         self.queue.set_target(seq, worker, Arc::new(target));
+        if self.queue.entries.get(&seq).is_some_and(|entry| entry.must_halt()) {
+            self.close(seq, &End::Halted);
+        }
         if let Some(entry) = self.queue.entry_mut(seq)
             && entry.finished_ms.is_none()
             && entry.counts.unfinished() == 0
         {
             entry.finished_ms = Some(self.ctx.now_ms);
             let event = events::finished(entry);
+            self.queue.reseal(seq, None);
             self.record(&event);
         }
     }

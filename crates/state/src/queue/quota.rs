@@ -152,9 +152,10 @@ impl Queue {
 /// What a target counts towards the quota.
 pub(super) fn target_bytes(target: &Target) -> u64 {
     let text_bytes = match target.end() {
-        Some(End::Written(path)) => path.len(),
+        Some(End::Written(text) | End::Succeeded(text)) => text.len(),
         Some(End::Failed(failure)) => failure.message.len(),
         _ => 0,
     };
-    TARGET_BYTES + (target.output.bytes() + text_bytes) as u64
+    let machine_bytes = target.machine.as_ref().map_or(0, |machine| encode(machine).len());
+    TARGET_BYTES + (target.output.bytes() + text_bytes + machine_bytes) as u64
 }

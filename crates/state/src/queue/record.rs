@@ -1,17 +1,20 @@
 //! The records of the queue. The log and snapshots store these types.
 
+use crate::secrets::Sealed;
 use imbl::OrdMap;
 use longshore_wire::data::is_default;
 use longshore_wire::file::FileWrite;
-use longshore_wire::{Code, Digest, Failure, NodeId, Outcome, RequestId};
+use longshore_wire::maintenance::{Baseline, RebootOptions};
+use longshore_wire::{Code, Digest, Failure, NodeId, Outcome, RequestId, shorten};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::{Bound, Index, IndexMut};
 use std::sync::Arc;
 
 /// How much of a command's output is stored for each worker, both streams together.
 const MAX_OUTPUT_BYTES: usize = 4096;
 
-/// What a caller has queued. It never changes.
+/// What a caller has queued.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Request {
     pub id: RequestId,
@@ -26,6 +29,12 @@ pub struct Request {
     pub blob: Option<Blob>,
     /// The maximum number of started targets.
     pub batch: Option<usize>,
+    /// How many targets may fail or end as unknown before the entry is halted. With a limit, batches are waves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_failures: Option<usize>,
+    /// The settings that hold a password, until the entry has finished: an encoded map like that in the action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealed: Option<Sealed>,
     /// How long the request waits for its workers.
     pub ttl_ms: u64,
 }
@@ -44,6 +53,16 @@ pub enum Action {
         /// Bytes per second for each worker.
         rate: Option<u64>,
     },
+    Configure {
+        /// Has a placeholder for each value in [`Request::sealed`].
+        set: BTreeMap<String, String>,
+        unset: Vec<String>,
+    },
+    Reboot {
+        options: RebootOptions,
+        /// How long the machine may take to return with healthy tasks.
+        deadline_ms: u64,
+    },
 }
 
 impl Action {
@@ -52,7 +71,20 @@ impl Action {
         match self {
             Self::Exec { command, .. } => command.first().map_or("", String::as_str),
             Self::File { write, .. } => &write.name,
+            Self::Configure { .. } => "node configure",
+            Self::Reboot { .. } => "node reboot",
         }
+    }
+
+    /// The keys of the settings that change. Unlike the values, every reader may see them.
+    pub fn keys(&self) -> Vec<&str> {
+        let Self::Configure { set, unset } = self else { return Vec::new() };
+        set.keys().chain(unset).map(String::as_str).collect()
+    }
+
+    /// Whether the action restarts the worker, which no job survives.
+    pub const fn is_maintenance(&self) -> bool {
+        matches!(self, Self::Configure { .. } | Self::Reboot { .. })
     }
 }
 
@@ -76,6 +108,9 @@ pub struct Entry {
     pub closed: Option<End>,
     /// Whether the owners must stop the jobs that have started.
     pub must_stop: bool,
+    /// How many targets the current wave has started.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) wave_size: usize,
     /// What the request counts towards the quota.
     pub(super) request_bytes: u64,
     #[serde(skip)]
@@ -103,7 +138,17 @@ impl Entry {
 
     /// How many more targets may start now.
     pub fn free_slots(&self) -> usize {
-        self.request.batch.unwrap_or(usize::MAX).saturating_sub(self.counts[TargetState::Started])
+        self.request.batch.unwrap_or(usize::MAX).saturating_sub(self.counts[TargetState::Started].max(self.wave_size))
+    }
+
+    pub fn is_reboot(&self) -> bool {
+        matches!(self.request.action, Action::Reboot { .. })
+    }
+
+    /// Whether more targets have failed than the request tolerates. One that had no effect has done no harm.
+    pub(super) fn must_halt(&self) -> bool {
+        let failures = self.counts[TargetState::Failed] + self.counts[TargetState::Unknown];
+        self.request.max_failures.is_some_and(|max| failures > max) && self.counts.unfinished() > 0
     }
 
     pub(super) fn needed_blob(&self) -> Option<Blob> {
@@ -117,6 +162,9 @@ pub struct Target {
     pub phase: Phase,
     #[serde(default, skip_serializing_if = "is_default")]
     pub output: OutputTail,
+    /// The machine before its reboot, while that is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<Arc<Machine>>,
     /// The worker's last name, once it has been removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Box<str>>,
@@ -137,6 +185,14 @@ impl Target {
             Phase::Ended { end, .. } => end.state(),
         }
     }
+}
+
+/// A machine just before its reboot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    pub baseline: Baseline,
+    /// The control nodes that run under the same kernel.
+    pub controls: Vec<NodeId>,
 }
 
 /// How far a target has come.
@@ -175,7 +231,11 @@ pub enum End {
     Exited(i32),
     /// The file was written to this path.
     Written(String),
+    /// The summary of a change of settings or a reboot.
+    Succeeded(String),
     Failed(Failure),
+    /// Too many other targets have failed.
+    Halted,
     Expired,
     Cancelled,
     TokenRevoked,
@@ -188,24 +248,34 @@ pub enum End {
 impl End {
     pub const fn state(&self) -> TargetState {
         match self {
-            Self::Exited(0) | Self::Written(_) => TargetState::Done,
+            Self::Exited(0) | Self::Written(_) | Self::Succeeded(_) => TargetState::Done,
             Self::Exited(_) => TargetState::Failed,
             Self::Failed(failure) => match failure.outcome {
                 Outcome::Done => TargetState::Failed,
                 Outcome::NotDone => TargetState::NotDone,
                 Outcome::Unknown => TargetState::Unknown,
             },
-            Self::Expired | Self::Cancelled | Self::TokenRevoked | Self::LeftSite | Self::Removed => {
+            Self::Halted | Self::Expired | Self::Cancelled | Self::TokenRevoked | Self::LeftSite | Self::Removed => {
                 TargetState::NotDone
             }
             Self::RemovedAfterStart | Self::Restored => TargetState::Unknown,
         }
     }
 
-    /// The error to report, unless the command has exited or the file was written.
+    /// Truncates the text that the worker has supplied.
+    pub fn shorten(&mut self, max_bytes: usize) {
+        if let Self::Written(text) | Self::Succeeded(text) | Self::Failed(Failure { message: text, .. }) = self {
+            *text = shorten(std::mem::take(text), max_bytes);
+        }
+    }
+
+    /// The error to report, unless the command has exited or the action has succeeded.
     pub fn failure(&self) -> Option<Failure> {
         Some(match self {
-            Self::Exited(_) | Self::Written(_) => return None,
+            Self::Exited(_) | Self::Written(_) | Self::Succeeded(_) => return None,
+            Self::Halted => {
+                Failure::new(Code::Conflict, "not started, because it has failed on too many other workers")
+            }
             Self::Failed(failure) => failure.clone(),
             Self::Expired => Failure::new(Code::Timeout, "expired before it started"),
             Self::Cancelled => Failure::new(Code::Conflict, "cancelled before it started"),
@@ -232,7 +302,7 @@ pub enum TargetState {
     Waiting,
     Started,
     Done,
-    /// The command ran, and its exit code is not 0.
+    /// It ran, and did not succeed.
     Failed,
     NotDone,
     Unknown,

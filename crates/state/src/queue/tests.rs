@@ -1,5 +1,7 @@
 //! The queue's rules, applied through the whole state machine.
 
+mod waves;
+
 use super::TargetState::{Done, Failed, NotDone, Started, Unknown, Waiting};
 use super::*;
 use crate::snapshot::{self, tests::populated_state};
@@ -61,8 +63,15 @@ impl Cluster {
         let job = Job { seq: self.entry(id).seq, worker, id: RequestId::from_u128(self.state.applied().into()) };
         let (owner, epoch) = self.state.nodes().owner_of(worker).unwrap();
         let needs_release = self.entry(id).request.blob.is_some();
-        self.apply(Command::Queue(QueueCommand::Start { job, boot: RequestId::default(), owner, epoch, needs_release }))
-            .map(|_| job)
+        self.apply(Command::Queue(QueueCommand::Start {
+            job,
+            boot: RequestId::default(),
+            owner,
+            epoch,
+            needs_release,
+            machine: None,
+        }))
+        .map(|_| job)
     }
 
     fn finish(&mut self, job: Job, code: i32) {
@@ -100,6 +109,8 @@ fn request(id: u128) -> Request {
         action: Action::Exec { command: vec!["fix".into(), "private argument".into()], timeout_ms: 1 },
         blob: None,
         batch: None,
+        max_failures: None,
+        sealed: None,
         ttl_ms: TTL_MS,
     }
 }
@@ -136,8 +147,14 @@ fn former_owner_cannot_start_and_requeued_job_cannot_report() {
     cluster.add(request(1)).unwrap();
     let job = cluster.start(1, A).unwrap();
     cluster.run(QueueCommand::Requeue { job });
-    let stale =
-        QueueCommand::Start { job, boot: RequestId::default(), owner: OWNER, epoch: Epoch(0), needs_release: false };
+    let stale = QueueCommand::Start {
+        job,
+        boot: RequestId::default(),
+        owner: OWNER,
+        epoch: Epoch(0),
+        needs_release: false,
+        machine: None,
+    };
     assert_eq!(cluster.apply(Command::Queue(stale)).unwrap_err().code, Code::StaleEpoch);
     cluster.start(1, A).unwrap();
     cluster.run(QueueCommand::Requeue { job });
@@ -238,7 +255,7 @@ fn snapshot_keeps_the_queue_and_restore_ends_unfinished_targets_as_unknown() {
 
     cluster.state.restore(cluster.state.applied() + 1, None, NodeId::from_u128(99), cluster.now_ms / 1000);
     assert_eq!([cluster.states(1), cluster.states(2)], [[Done, Unknown], [Unknown, Unknown]]);
-    assert_eq!((cluster.state.queue().heads().count(), cluster.state.queue().files().count()), (0, 0));
+    assert_eq!((cluster.state.queue().workers().count(), cluster.state.queue().files().count()), (0, 0));
 }
 
 #[test]
@@ -248,7 +265,7 @@ fn target_takes_under_256_bytes_in_every_phase() {
         Phase::Started(Attempt { job: id, boot: id, time_ms: u64::MAX, next_part: u32::MAX, needs_release: true });
     let ended = Phase::Ended { end: End::RemovedAfterStart, time_ms: u64::MAX, index: u64::MAX };
     for phase in [Phase::Waiting, started, ended] {
-        let target = Target { phase, output: OutputTail::DROPPED, name: None };
+        let target = Target { phase, output: OutputTail::DROPPED, machine: None, name: None };
         assert!(longshore_wire::encode(&QueueRecord::Target(u64::MAX, A, Arc::new(target))).len() < 256);
     }
     assert!(size_of::<(NodeId, Target)>() < 256);

@@ -29,6 +29,8 @@ pub enum SealedItem {
     Secret { secret: SecretName, version: u64 },
     /// The target of a webhook. The id distinguishes it from a later webhook with the same name.
     Webhook { name: String, id: u64 },
+    /// The settings of the queue's entry with this number.
+    Queued(u64),
 }
 
 impl Secrets {

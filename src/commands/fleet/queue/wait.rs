@@ -69,9 +69,9 @@ async fn follow(remote: &Remote, mut details: QueueDetails, summary: &mut Summar
 }
 
 fn print_target(remote: &Remote, target: &QueueTarget) -> anyhow::Result<()> {
-    match (remote.format, &target.path) {
+    match (remote.format, target.path.as_ref().or(target.note.as_ref())) {
         (Format::Json, _) => output::json_line(target),
-        (_, Some(path)) => output::raw(prefix_lines(&node_label(&target.line.result), path).as_bytes()),
+        (_, Some(result)) => output::raw(prefix_lines(&node_label(&target.line.result), result).as_bytes()),
         (_, None) => print_output(target),
     }
 }

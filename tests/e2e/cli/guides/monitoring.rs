@@ -81,9 +81,8 @@ fn start_shop(shop: &mut Machine, join: &str) {
     shop.start("/lib/systemd/systemd-journald");
     shop.retry("journalctl --flush");
 
-    let run = shop.retry(&format!("{join} --dir etc --name ulm-1 --set timers.reconnect_max=500ms"));
-    let path = shop.dir.path().join("etc/worker.toml");
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("[worker]\n", &block("toml"))).unwrap();
+    let settings = find_command(GUIDE, "longshore node configure").replace("longshore node configure --all", "");
+    let run = shop.retry(&format!("{join} --dir etc --name ulm-1 --set timers.reconnect_max=500ms {settings}"));
     shop.start(&run);
 }
 

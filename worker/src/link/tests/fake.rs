@@ -233,7 +233,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
         backoff: Backoff::new(Duration::from_millis(10), Duration::from_millis(100)),
         release: "test".into(),
         upgrades: Upgrader::disabled("this is a test"),
-        config_error: None,
+        settings: Default::default(),
         on_stop: OnStop::StopTasks,
     }
 }

@@ -35,8 +35,7 @@ impl Process {
     /// Identifies the process that currently has this pid. A zombie counts as not found.
     pub(crate) fn find(pid: i32) -> io::Result<Self> {
         let start = parse_start_time(&stat(pid)?).ok_or(io::ErrorKind::NotFound)?;
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
-        Ok(Self { pid, start, boot })
+        Ok(Self { pid, start, boot: longshore_util::kernel::boot_id()? })
     }
 
     /// Identifies a child that has not been reaped yet.

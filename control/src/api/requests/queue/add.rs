@@ -1,6 +1,6 @@
 //! `POST /v1/queue`: freezes the targets, replicates the file, and commits the entry.
 
-use super::{MAX_LISTED_COMMAND_BYTES, describe};
+use super::{MAX_LISTED_COMMAND_BYTES, describe, maintenance};
 use crate::api::access::{CallerName, CallerToken};
 use crate::api::requests::targets::{self, Targets};
 use crate::api::requests::{exec, files, parse_field};
@@ -14,7 +14,7 @@ use longshore_api::queue::{NewQueueEntry, QueueEntry};
 use longshore_api::requests::Exec;
 use longshore_http::{Input, Problem};
 use longshore_state::queue::{Action, Blob, Counts, QueueCommand, Request, TargetState};
-use longshore_state::{Command, State};
+use longshore_state::{Command, Sealed, State};
 use longshore_wire::file::{FileContent, FileWrite};
 use longshore_wire::job::ExecInput;
 use longshore_wire::{Code, Digest, Failure, NodeId};
@@ -25,27 +25,35 @@ use ulid::Ulid;
 const DEFAULT_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The parts of a request that differ between commands and files.
-struct Work {
-    workers: Vec<NodeId>,
-    action: Action,
-    batch: Option<usize>,
+/// The parts of a request that depend on its kind.
+pub(super) struct Work {
+    pub(super) workers: Vec<NodeId>,
+    pub(super) action: Action,
+    pub(super) batch: Option<usize>,
     /// The uploaded file or input, and the size that the caller states.
-    upload: Option<(FileContent, u64)>,
+    pub(super) upload: Option<(FileContent, u64)>,
+    pub(super) sealed: Option<Sealed>,
 }
 
 pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<QueueEntry, Problem> {
     let CallerName(who) = input.extension();
     let token = input.extension::<CallerToken>().digest;
     let site = input.extension::<Site>();
-    let NewQueueEntry { exec, file, expires, dry_run } = input.body;
+    let NewQueueEntry { exec, file, configure, reboot, max_failures, expires, dry_run } = input.body;
+    if configure.is_some() || reboot.is_some() {
+        site.require_unrestricted("configure or reboot workers")?;
+    }
     let ttl = parse_ttl(expires.as_deref())?;
     let state = site.view(api.read(Consistency::Linearizable).await?);
-    let Work { workers, action, batch, upload } = match (exec, file) {
-        (Some(exec), None) => exec_work(&api, &site, &state, exec).await?,
-        (None, Some(file)) if dry_run || file.sha256.is_some() => file_work(&api, &state, file)?,
-        (None, Some(_)) => return Err(Problem::invalid("sha256: upload the file first, with PUT /v1/files")),
-        _ => return Err(Problem::invalid("send either exec or file")),
+    let Work { workers, action, batch, upload, sealed } = match (exec, file, configure, reboot) {
+        (Some(exec), None, None, None) => exec_work(&api, &site, &state, exec).await?,
+        (None, Some(file), None, None) if dry_run || file.sha256.is_some() => file_work(&api, &state, file)?,
+        (None, Some(_), None, None) => {
+            return Err(Problem::invalid("sha256: upload the file first, with PUT /v1/files"));
+        }
+        (None, None, Some(configure), None) => maintenance::configure_work(&api, &state, configure).await?,
+        (None, None, None, Some(reboot)) => maintenance::reboot_work(&state, reboot)?,
+        _ => return Err(Problem::invalid("send one of exec, file, configure and reboot")),
     };
     check_not_all_replaced(&state, &workers)?;
     let request = Arc::new(Request {
@@ -53,7 +61,9 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
         who,
         token,
         site: state.auth().tokens().find(|found| Some(found.digest) == token).and_then(|token| token.selector.clone()),
+        max_failures: max_failures.or(action.is_maintenance().then_some(0)),
         action,
+        sealed,
         blob: upload.map(|(content, size)| Blob { digest: content.digest, size }),
         batch,
         ttl_ms: millis(ttl),
@@ -106,7 +116,7 @@ async fn exec_work(api: &Context, site: &Site, state: &State, exec: Exec) -> Res
             Some((content, size))
         }
     };
-    Ok(Work { workers, action, batch, upload })
+    Ok(Work { workers, action, batch, upload, sealed: None })
 }
 
 fn file_work(api: &Context, state: &State, file: SendFile) -> Result<Work, Problem> {
@@ -123,10 +133,10 @@ fn file_work(api: &Context, state: &State, file: SendFile) -> Result<Work, Probl
     let SendFile { to: path, name, size, mode, keep_mode, owner, .. } = file;
     let write = FileWrite { path, name, size, mode, keep_mode, owner, content: None };
     let upload = Some((FileContent { digest, holder, rate: None }, size));
-    Ok(Work { workers, action: Action::File { write, rate }, batch: Some(batch), upload })
+    Ok(Work { workers, action: Action::File { write, rate }, batch: Some(batch), upload, sealed: None })
 }
 
-fn resolve(state: &State, selector: Option<String>, nodes: Vec<String>) -> Result<Vec<NodeId>, Problem> {
+pub(super) fn resolve(state: &State, selector: Option<String>, nodes: Vec<String>) -> Result<Vec<NodeId>, Problem> {
     let targets = Targets { selector, nodes, task: None }.resolve(state)?;
     Ok(targets.into_iter().map(|(worker, _)| worker).collect())
 }

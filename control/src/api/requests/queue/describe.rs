@@ -6,9 +6,11 @@ use crate::api::requests::targets::display_name;
 use crate::api::site::Site;
 use longshore_api::queue::{QueueCounts, QueueEntry, QueueKind, QueueState, QueueTarget, QueueTargetState};
 use longshore_api::requests::ExecLine;
-use longshore_state::queue::{self, Action, Counts, End, Entry, Phase, Request, Target, TargetState};
+use longshore_config::Overlay;
+use longshore_state::queue::{self, Action, Counts, End, Entry, Phase, Reboots, Request, Target, TargetState};
 use longshore_state::{Scope, State};
 use longshore_wire::{Failure, NodeId, shorten};
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 const MAX_NAME_BYTES: usize = 256;
@@ -60,7 +62,7 @@ impl Viewer {
         let state = match entry.closed {
             _ if counts.unfinished() > 0 => QueueState::Pending,
             _ if counts[TargetState::Done] == counts.total() => QueueState::Done,
-            None => QueueState::Failed,
+            None | Some(End::Halted | End::Restored) => QueueState::Failed,
             Some(End::Expired) => QueueState::Expired,
             Some(_) => QueueState::Cancelled,
         };
@@ -68,7 +70,20 @@ impl Viewer {
         QueueEntry { state, finished_ms: entry.finished_ms, ..described }
     }
 
-    pub(super) fn target(&self, entry: &Entry, worker: NodeId, target: &Target) -> QueueTarget {
+    pub(super) fn targets<'a>(
+        &self,
+        entry: &Entry,
+        targets: impl Iterator<Item = (NodeId, &'a Target)>,
+    ) -> Vec<QueueTarget> {
+        let reboots = LazyCell::new(|| Reboots::new(self.state.queue(), self.state.nodes()));
+        let describe = |(worker, target)| {
+            let obstacle = if entry.is_reboot() { reboots.obstacle(worker, &[]) } else { None };
+            QueueTarget { note: self.note(entry, worker, target, obstacle), ..self.target(entry, worker, target) }
+        };
+        targets.map(describe).collect()
+    }
+
+    fn target(&self, entry: &Entry, worker: NodeId, target: &Target) -> QueueTarget {
         let name = self.state.nodes().node(worker).map(|node| display_name(&self.state, node));
         let mut line =
             ExecLine { result: pending(worker, name.as_deref().or(target.name.as_deref())), ..ExecLine::default() };
@@ -93,19 +108,36 @@ impl Viewer {
             Phase::Started(attempt) => Some(attempt.time_ms),
             Phase::Ended { time_ms, .. } => Some(time_ms),
         };
-        let note = self.note(entry, worker, target);
-        QueueTarget { line, state: target_state(target), note, since_ms, path, truncated: target.output.truncated }
+        QueueTarget {
+            line,
+            state: target_state(target),
+            note: None,
+            since_ms,
+            path,
+            truncated: target.output.truncated,
+        }
     }
 
-    /// Says what an unfinished target is waiting for.
-    fn note(&self, entry: &Entry, worker: NodeId, target: &Target) -> Option<String> {
-        let head = self.state.queue().head(worker)?;
-        match target.phase {
+    /// Says what an unfinished target is waiting for, or summarizes its success. `obstacle` is the node that its reboot
+    /// would wait for.
+    fn note(&self, entry: &Entry, worker: NodeId, target: &Target, obstacle: Option<NodeId>) -> Option<String> {
+        let due = self.state.queue().due(worker);
+        let nodes = self.state.nodes();
+        match &target.phase {
+            Phase::Ended { end: End::Succeeded(summary), .. } => Some(summary.clone()),
             Phase::Ended { .. } => None,
-            _ if self.state.nodes().node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
+            _ if nodes.node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
             Phase::Started(_) => entry.must_stop.then(|| "being stopped".to_owned()),
-            Phase::Waiting if head.seq != entry.seq => Some(format!("behind {}", head.request.id)),
+            Phase::Waiting if due.iter().all(|due| due.seq != entry.seq) => {
+                Some(format!("behind {}", due.last()?.request.id))
+            }
+            Phase::Waiting if let Some(other) = obstacle => {
+                Some(format!("waits until {} is back", nodes.node_name(other)))
+            }
             Phase::Waiting if entry.free_slots() == 0 => Some("the batch is full".to_owned()),
+            Phase::Waiting if let Action::Reboot { options, .. } = &entry.request.action => {
+                options.window.as_ref().map(|_| "starts when its window is open".to_owned())
+            }
             Phase::Waiting => {
                 entry.request.blob.map(|_| "starts when the worker's control node has the file".to_owned())
             }
@@ -120,10 +152,13 @@ pub(super) fn request(
     counts: Counts,
     max_command_bytes: Option<usize>,
 ) -> QueueEntry {
-    let (kind, command, to) = match &request.action {
-        Action::Exec { command, .. } => (QueueKind::Exec, max_command_bytes.map(|max| abbreviate(command, max)), None),
-        Action::File { write, .. } => (QueueKind::File, None, Some(write.path.clone())),
+    let (kind, to) = match &request.action {
+        Action::Exec { .. } => (QueueKind::Exec, None),
+        Action::File { write, .. } => (QueueKind::File, Some(write.path.clone())),
+        Action::Configure { .. } => (QueueKind::Configure, None),
+        Action::Reboot { .. } => (QueueKind::Reboot, None),
     };
+    let command = max_command_bytes.and_then(|max| Some(abbreviate(&command_line(&request.action)?, max)));
     let [waiting, started, done, failed, not_done, unknown] = TargetState::ALL.map(|state| counts[state]);
     QueueEntry {
         id: request.id.to_string(),
@@ -136,12 +171,38 @@ pub(super) fn request(
         state: QueueState::Pending,
         // A larger batch would tell a site how many workers the other sites have.
         batch: request.batch.map(|batch| batch.min(counts.total())),
+        max_failures: request.max_failures,
         created_ms,
         expires_ms: created_ms.saturating_add(request.ttl_ms),
         finished_ms: None,
         workers: counts.total(),
         counts: QueueCounts { waiting, started, done, failed, not_done, unknown },
     }
+}
+
+/// The command that a worker runs, or that which has queued its settings or its reboot.
+fn command_line(action: &Action) -> Option<Vec<String>> {
+    let mut words: Vec<String> = action.name().split(' ').map(str::to_owned).collect();
+    let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
+    match action {
+        Action::Exec { command, .. } => return Some(command.clone()),
+        Action::File { .. } => return None,
+        Action::Configure { set, unset } => {
+            for (key, value) in set {
+                add("--set", format!("{key}={}", if Overlay::is_certificates(key, value) { "@FILE" } else { value }));
+            }
+            unset.iter().for_each(|key| add("--unset", key.clone()));
+        }
+        Action::Reboot { options, .. } => {
+            if let Some(window) = &options.window {
+                add("--window", window.cron.clone());
+                add("--window-length", format!("{}s", window.length_ms / 1000));
+                add("--time-zone", window.time_zone.clone());
+            }
+            words.extend(options.if_required.then(|| "--if-required".to_owned()));
+        }
+    }
+    Some(words)
 }
 
 pub(super) const fn target_state(target: &Target) -> QueueTargetState {

@@ -1,0 +1,138 @@
+//! Follows a change of settings or a reboot. Its request is idempotent, so every owner repeats it until it has ended.
+
+use super::{ACK_TIMEOUT, JobRunner, RETRY_DELAY, Verdict, is_worth_retrying};
+use crate::workers::AttachedSession;
+use longshore_state::queue::{Action, End, Machine, Reboots};
+use longshore_wire::level::MAINTENANCE;
+use longshore_wire::maintenance::{Configure, MAX_REBOOT_CHECK_BYTES, Progress, Reboot, RebootCheck, RebootOptions};
+use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long a worker may take to return after a trial of its settings. Its line may fail just then.
+const CONFIGURE_DEADLINE: Duration = Duration::from_mins(15);
+/// The pause between two requests over the same session.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A closed window is checked at least this often, because the worker's clock or time zone may change.
+const MAX_WINDOW_WAIT: Duration = Duration::from_mins(10);
+/// The pause while a machine with a control node waits for the other control nodes.
+const CONTROL_WAIT: Duration = Duration::from_secs(3);
+
+impl JobRunner {
+    /// Asks the worker whether its reboot may begin, and keeps what it says of its machine. The error is when to ask again.
+    pub(super) async fn check_reboot(
+        &mut self,
+        attached: &AttachedSession,
+        options: &RebootOptions,
+    ) -> Result<(), Duration> {
+        let reply = attached.session.request(class::REBOOT_CHECK, encode(options), ACK_TIMEOUT).await;
+        let reply = reply.ok().filter(|reply| reply.len() <= MAX_REBOOT_CHECK_BYTES);
+        match reply.and_then(|reply| decode(&reply).ok()) {
+            Some(RebootCheck::Open(baseline)) => {
+                let controls = self.controls_under(&baseline.kernel_boot).await.ok_or(CONTROL_WAIT)?;
+                let state = self.context.group.state();
+                if !controls.is_empty()
+                    && Reboots::new(state.queue(), state.nodes()).obstacle(self.job.worker, &controls).is_some()
+                {
+                    return Err(CONTROL_WAIT);
+                }
+                self.machine = Some(Arc::new(Machine { baseline, controls }));
+                Ok(())
+            }
+            Some(RebootCheck::Closed(wait_ms)) => {
+                Err(Duration::from_millis(wait_ms).clamp(RETRY_DELAY, MAX_WINDOW_WAIT))
+            }
+            None => Err(POLL_INTERVAL),
+        }
+    }
+
+    /// Finds the control nodes whose kernel has this boot id. Returns `None` if a live one does not tell.
+    async fn controls_under(&self, kernel_boot: &str) -> Option<Vec<NodeId>> {
+        let state = self.context.group.state();
+        let mut controls = Vec::new();
+        for control in state.nodes().controls().filter(|control| control.alive) {
+            let boot: String = if control.id == self.context.me {
+                longshore_util::kernel::boot_id().unwrap_or_default()
+            } else {
+                decode(&self.context.peers.request(control.id, class::KERNEL_BOOT, "", ACK_TIMEOUT).await.ok()?).ok()?
+            };
+            controls.extend((boot == kernel_boot).then_some(control.id));
+        }
+        Some(controls)
+    }
+
+    /// Repeats the request over whichever session the worker has, until its reply is final or the deadline has passed.
+    pub(super) async fn maintain(&self) -> Verdict {
+        let deadline = match self.request.action {
+            Action::Reboot { deadline_ms, .. } => Duration::from_millis(deadline_ms),
+            _ => CONFIGURE_DEADLINE,
+        };
+        let mut last_report = None;
+        let poll = async {
+            loop {
+                let Some(attached) = self.context.proxies.attached(self.job.worker) else {
+                    last_report = None;
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                };
+                match self.request_progress(&attached).await {
+                    Some(Progress::Done(summary)) => return Verdict::Finish(End::Succeeded(summary)),
+                    Some(Progress::Failed(failure)) if is_worth_retrying(&failure) => return Verdict::Requeue,
+                    Some(Progress::Failed(failure)) => return Verdict::Finish(End::Failed(failure)),
+                    Some(Progress::Running(failure)) => last_report = Some(failure),
+                    None => last_report = None,
+                }
+                let _ = timeout(POLL_INTERVAL, attached.session.closed()).await;
+            }
+        };
+        if let Ok(verdict) = timeout(deadline, poll).await {
+            return verdict;
+        }
+        let mut failure =
+            last_report.unwrap_or_else(|| Failure::unknown(Code::NotConnected, "the worker has not returned"));
+        failure.message = format!("after {} s, {}", deadline.as_secs(), failure.message);
+        Verdict::Finish(End::Failed(failure))
+    }
+
+    /// Sends the request once. Returns `None` without a reply.
+    async fn request_progress(&self, attached: &AttachedSession) -> Option<Progress> {
+        if attached.level < MAINTENANCE {
+            let reason = format!("upgrade this worker: `{}` needs release 0.7.0 or later", self.request.action.name());
+            return Some(self.refusal(attached, Code::Unsupported, reason));
+        }
+        let (job, caller) = (self.job.id, self.request.who.clone());
+        let (class, body) = match &self.request.action {
+            Action::Configure { set, unset } => {
+                let Some(passwords) = self.unseal_settings() else {
+                    let reason = "the key that encrypts the proxy's password is missing; see `longshore status`";
+                    return Some(self.refusal(attached, Code::NotFound, reason.to_owned()));
+                };
+                let set = set.clone().into_iter().chain(passwords).collect();
+                let request = Configure { job, caller, set, unset: unset.clone() };
+                (class::CONFIGURE, attached.session.peer().key.seal(&encode(&request)))
+            }
+            Action::Reboot { options, .. } => {
+                let baseline = self.machine.as_ref()?.baseline.clone();
+                (class::REBOOT, encode(&Reboot { job, caller, options: options.clone(), baseline }))
+            }
+            Action::Exec { .. } | Action::File { .. } => return None,
+        };
+        decode(&attached.session.request(class, body, ACK_TIMEOUT).await.ok()?).ok()
+    }
+
+    /// The request cannot be sent. If the worker has restarted since the start, an earlier one may have caused that.
+    fn refusal(&self, attached: &AttachedSession, code: Code, reason: String) -> Progress {
+        Progress::Failed(if attached.boot == self.boot {
+            Failure::new(code, reason)
+        } else {
+            Failure::unknown(code, reason)
+        })
+    }
+
+    fn unseal_settings(&self) -> Option<BTreeMap<String, String>> {
+        let Some(sealed) = &self.request.sealed else { return Some(BTreeMap::new()) };
+        decode(&self.context.secret_keys.unseal(sealed)?).ok()
+    }
+}

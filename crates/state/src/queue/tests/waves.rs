@@ -1,0 +1,111 @@
+//! The rules of waves, failures and reboots.
+
+use super::*;
+use crate::Sealed;
+use crate::nodes::record::ControlNode;
+
+fn reboot(id: u128) -> Request {
+    let action = Action::Reboot { options: Default::default(), deadline_ms: 1 };
+    Request { action, max_failures: Some(9), ..request(id) }
+}
+
+fn lose(cluster: &mut Cluster, job: Job) {
+    let end = End::Failed(Failure::unknown(Code::NotConnected, "gone"));
+    cluster.run(QueueCommand::Finish { job, end, output: OutputTail::default() });
+}
+
+/// Starts the reboot of a machine that also runs these control nodes.
+fn start_with(cluster: &mut Cluster, id: u128, worker: NodeId, controls: &[NodeId]) -> Result<Job, Failure> {
+    let job = Job { seq: cluster.entry(id).seq, worker, id: RequestId::from_u128(id) };
+    let (owner, epoch) = cluster.state.nodes().owner_of(worker).unwrap();
+    let machine = Some(Arc::new(Machine { controls: controls.to_vec(), ..Machine::default() }));
+    let start = QueueCommand::Start { job, boot: RequestId::default(), owner, epoch, needs_release: false, machine };
+    cluster.apply(Command::Queue(start)).map(|_| job)
+}
+
+#[test]
+fn failure_beyond_the_limit_halts_the_entry_but_a_refusal_does_not() {
+    let mut cluster = Cluster::new();
+    for id in [1, 2] {
+        cluster.add(Request { batch: Some(1), max_failures: Some(0), ..request(id) }).unwrap();
+    }
+    let job = cluster.start(1, A).unwrap();
+    cluster.finish(job, 1);
+    let job = cluster.start(2, A).unwrap();
+    let end = End::Failed(Failure::new(Code::Forbidden, "no"));
+    cluster.run(QueueCommand::Finish { job, end, output: OutputTail::default() });
+    assert_eq!([cluster.states(1), cluster.states(2)], [[Failed, NotDone], [NotDone, Waiting]]);
+}
+
+#[test]
+fn wave_frees_its_places_only_when_all_of_it_has_ended() {
+    let mut cluster = Cluster::new();
+    cluster.add(Request { batch: Some(2), max_failures: Some(0), ..request(1) }).unwrap();
+    let jobs = [A, B].map(|worker| cluster.start(1, worker).unwrap());
+    cluster.finish(jobs[0], 0);
+    assert_eq!(cluster.entry(1).free_slots(), 0);
+    cluster.finish(jobs[1], 0);
+    assert_eq!(cluster.entry(1).free_slots(), 2);
+}
+
+#[test]
+fn site_has_one_reboot_at_a_time_in_all_entries_and_none_after_a_failure() {
+    let mut cluster = Cluster::new();
+    cluster.add(reboot(1)).unwrap();
+    cluster.add(reboot(2)).unwrap();
+    let job = cluster.start(1, A).unwrap();
+    assert!(cluster.start(1, B).is_err() && cluster.start(2, B).is_err());
+    lose(&mut cluster, job);
+    assert_eq!(cluster.states(1), [Unknown, NotDone]);
+}
+
+#[test]
+fn only_a_waiting_reboot_is_overtaken() {
+    let mut cluster = Cluster::new();
+    for request in [reboot(1), request(2), reboot(3)] {
+        cluster.add(request).unwrap();
+    }
+    assert!(cluster.start(3, A).is_err());
+    let job = cluster.start(2, A).unwrap();
+    assert!(cluster.start(1, A).is_err());
+    cluster.finish(job, 0);
+    cluster.start(3, A).unwrap();
+}
+
+#[test]
+fn reboot_never_costs_the_quorum() {
+    let mut cluster = Cluster::new();
+    cluster.label(vec![B], "site=ulm");
+    cluster.add(reboot(1)).unwrap();
+    start_with(&mut cluster, 1, A, &[OWNER]).unwrap();
+    assert_eq!(cluster.states(1), [NotDone, Waiting]);
+
+    let others = [8, 9].map(NodeId::from_u128);
+    for node in others {
+        let (name, boot) = (node.to_string(), RequestId::default());
+        let control = ControlNode { node, name, boot, addresses: vec![], release: String::new(), level: LEVEL };
+        cluster.apply(Command::RegisterControl(control)).unwrap();
+    }
+    cluster.apply(Command::SetVoters { desired: 3 }).unwrap();
+    let set_alive = |cluster: &mut Cluster, node, alive| cluster.apply(Command::SetAlive { node, alive }).unwrap();
+    set_alive(&mut cluster, OWNER, true);
+    set_alive(&mut cluster, others[0], true);
+    set_alive(&mut cluster, others[1], false);
+    cluster.add(reboot(2)).unwrap();
+    assert!(start_with(&mut cluster, 2, A, &[OWNER]).is_err());
+    set_alive(&mut cluster, others[1], true);
+    let job = start_with(&mut cluster, 2, A, &[OWNER]).unwrap();
+    assert!(start_with(&mut cluster, 2, B, &others[..1]).is_err());
+    cluster.finish(job, 0);
+    start_with(&mut cluster, 2, B, &others[..1]).unwrap();
+}
+
+#[test]
+fn sealed_settings_follow_a_key_rotation_and_are_erased_at_the_end() {
+    let mut cluster = Cluster::new();
+    cluster.add(Request { sealed: Some(Sealed { key: 77, bytes: vec![1] }), ..request(1) }).unwrap();
+    let is_listed = |cluster: &Cluster| cluster.state.sealed_with_old_keys().any(|(_, sealed)| sealed.key == 77);
+    assert!(is_listed(&cluster));
+    cluster.cancel(1);
+    assert!(!is_listed(&cluster));
+}

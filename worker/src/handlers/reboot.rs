@@ -1,0 +1,192 @@
+//! Reboots this machine, and compares its tasks afterwards with those before.
+//!
+//! The cluster stores the baseline and sends it with every request. The kernel's boot id in it says whether the reboot
+//! is still to come, so no file is needed, and a repeated request cannot reboot the machine again.
+
+use super::info::is_reboot_required;
+use crate::tasks::{Supervisor, inherited_env};
+use longshore_archive::{LocalZone, window};
+use longshore_upgrade::Upgrader;
+use longshore_util::kernel::boot_id;
+use longshore_wire::deployment::LOCAL_TIME_ZONE;
+use longshore_wire::maintenance::{Baseline, Progress, Reboot, RebootCheck, RebootOptions};
+use longshore_wire::task::{TaskState, TaskStatus};
+use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
+use longshore_wire::{Code, Failure, Outcome, RequestId};
+use std::process::Stdio;
+use std::time::Duration;
+use sysinfo::System;
+use tokio::process::Command;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+/// Unlike `reboot`, it does nothing on a machine or in a container that systemd has not booted.
+const REBOOT_COMMAND: [&str; 2] = ["systemctl", "reboot"];
+/// The command only asks for the reboot, so it normally returns at once.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the tasks must stay healthy after the reboot. It equals a rollout's default.
+const MIN_HEALTHY: Duration = Duration::from_secs(10);
+/// The limit of a baseline's names, with which it fits into a reply.
+const MAX_NAMES: usize = 128;
+
+/// Serves `longshore node reboot`.
+pub(crate) struct RebootHandler {
+    pub(super) tasks: Supervisor,
+    /// A reboot needs the same permission as an upgrade.
+    pub(super) upgrades: Upgrader,
+    pub(super) state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The last request for which the command has run, with the reply to its repetitions.
+    requested: Option<(RequestId, Progress)>,
+    /// Since when the tasks have been healthy, and their restarts until then.
+    healthy_since: Option<(Instant, u32)>,
+}
+
+impl RebootHandler {
+    /// Says whether a reboot may begin. One that would be refused may, so that the refusal becomes its outcome.
+    pub(crate) fn check(&self, options: &RebootOptions) -> RebootCheck {
+        if let Ok(Some(wait_ms)) = self.window_wait_ms(options) {
+            return RebootCheck::Closed(wait_ms);
+        }
+        let mut healthy = Vec::new();
+        for status in self.tasks.statuses().borrow().iter() {
+            if status.schedule.is_some() || !matches!(status.state, TaskState::Running | TaskState::Paused) {
+                continue;
+            }
+            if !status.has_failing_verdict() {
+                healthy.push(status.task.to_string());
+                continue;
+            }
+            // One sick service of a project must not excuse the others.
+            let containers = self.tasks.containers(&status.task).into_iter();
+            let steady = containers.filter(|container| container.restarts == 0 && is_container_healthy(container));
+            healthy.extend(steady.map(|container| format!("{}/{:.100}", status.task, container.name)));
+        }
+        healthy.truncate(MAX_NAMES);
+        RebootCheck::Open(Baseline { kernel_boot: boot_id().unwrap_or_default(), kernel: kernel(), healthy })
+    }
+
+    pub(crate) async fn reboot(&self, request: &Reboot) -> Progress {
+        let mut state = self.state.lock().await;
+        match boot_id() {
+            Err(error) => return refusal(Code::Unsupported, format!("cannot read the kernel's boot id: {error}")),
+            Ok(boot) if boot != request.baseline.kernel_boot => return self.compare(&request.baseline, &mut state),
+            Ok(_) => {}
+        }
+        if let Some((_, progress)) = state.requested.as_ref().filter(|(job, _)| *job == request.job) {
+            return progress.clone();
+        }
+        match self.window_wait_ms(&request.options) {
+            Ok(None) => {}
+            Ok(Some(_)) => return refusal(Code::NotReady, "the window has closed".to_owned()),
+            Err(reason) => return refusal(Code::Forbidden, reason),
+        }
+        if request.options.if_required && !is_reboot_required() {
+            return Progress::Done("no reboot is required".to_owned());
+        }
+        tracing::info!(target: "longshore::audit", who = request.caller, "audit: reboot");
+        // Stored first, because this future is dropped if the session closes.
+        state.requested = Some((request.job, still_up()));
+        let progress = run_command().await;
+        state.requested = Some((request.job, progress.clone()));
+        progress
+    }
+
+    /// The time until the window opens; `None` if the reboot may begin now. The error says why it never may.
+    fn window_wait_ms(&self, options: &RebootOptions) -> Result<Option<u64>, String> {
+        if let Some(reason) = self.upgrades.disabled_reason() {
+            return Err(format!("the machine cannot be rebooted remotely: {reason}"));
+        }
+        let Some(window) = &options.window else { return Ok(None) };
+        let (now_ms, zone) = (self.tasks.cluster_clock().unix_ms(), LocalZone::system());
+        if window.time_zone == LOCAL_TIME_ZONE && !zone.is_known() {
+            return Err("the machine has no time zone; name the window's zone instead of `local`".to_owned());
+        }
+        let state = window::state(window, now_ms, &zone)?;
+        Ok((!state.is_open).then(|| state.next_open_ms.unwrap_or(u64::MAX).saturating_sub(now_ms)))
+    }
+
+    /// Judges the machine after its reboot.
+    fn compare(&self, baseline: &Baseline, state: &mut State) -> Progress {
+        let statuses = self.tasks.statuses().borrow().clone();
+        let (mut unhealthy, mut restarts) = (Vec::new(), 0_u32);
+        for name in &baseline.healthy {
+            let (task, service) = name.split_once('/').map_or((name.as_str(), None), |(task, rest)| (task, Some(rest)));
+            // An exclusive task may have moved to another worker.
+            let Some(status) = statuses.iter().find(|status| status.task.as_str() == task) else { continue };
+            let is_healthy = match service {
+                None => {
+                    restarts = restarts.wrapping_add(status.restarts);
+                    is_task_healthy(status)
+                }
+                Some(service) => {
+                    let containers = self.tasks.containers(&status.task);
+                    containers.iter().any(|container| container.name == service && is_container_healthy(container))
+                }
+            };
+            if !is_healthy {
+                unhealthy.push(name.as_str());
+            }
+        }
+        let kernels = format!("kernel {:.64} before, {} now", baseline.kernel, kernel());
+        state.healthy_since.take_if(|(_, before)| !unhealthy.is_empty() || *before != restarts);
+        let fault = if unhealthy.is_empty() {
+            let (since, _) = state.healthy_since.get_or_insert((Instant::now(), restarts));
+            if baseline.healthy.is_empty() || since.elapsed() >= MIN_HEALTHY {
+                return Progress::Done(format!("rebooted; {kernels}"));
+            }
+            "its tasks have not stayed healthy".to_owned()
+        } else {
+            format!("these were healthy before and are not now: {}", unhealthy.join(", "))
+        };
+        Progress::Running(failed(format!("the machine is back ({kernels}), but {fault}")))
+    }
+}
+
+/// A task that has finished or was told to stop is not awaited.
+fn is_task_healthy(status: &TaskStatus) -> bool {
+    use TaskState::{Complete, Paused, Running, Scheduled, Stopped};
+    matches!(status.state, Running | Paused | Scheduled | Complete | Stopped) && !status.has_failing_verdict()
+}
+
+fn is_container_healthy(container: &ContainerStatus) -> bool {
+    match container.state {
+        ContainerState::Running => container.health.is_none_or(|health| health == ContainerHealth::Healthy),
+        ContainerState::Exited => container.exit_code == Some(0),
+        _ => false,
+    }
+}
+
+async fn run_command() -> Progress {
+    let [program, argument] = REBOOT_COMMAND;
+    let mut command = Command::new(program);
+    command.arg(argument).env_clear().envs(inherited_env()).stdin(Stdio::null());
+    match timeout(COMMAND_TIMEOUT, command.output()).await {
+        Ok(Err(error)) => refusal(Code::Unsupported, format!("cannot run `{program} {argument}`: {error}")),
+        // The shutdown may kill the command, so only its own exit code is a refusal.
+        Ok(Ok(output)) if output.status.code().is_some_and(|code| code != 0) => {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            Progress::Failed(failed(format!("`{program} {argument}` has failed: {:.400}", stderr.trim())))
+        }
+        Ok(Ok(_)) | Err(_) => still_up(),
+    }
+}
+
+fn kernel() -> String {
+    System::kernel_version().unwrap_or_default()
+}
+
+fn still_up() -> Progress {
+    Progress::Running(Failure::unknown(Code::Timeout, "the machine has accepted the reboot, but is still up"))
+}
+
+fn refusal(code: Code, reason: String) -> Progress {
+    Progress::Failed(Failure::new(code, reason))
+}
+
+fn failed(reason: String) -> Failure {
+    Failure { outcome: Outcome::Done, ..Failure::new(Code::Internal, reason) }
+}
