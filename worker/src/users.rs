@@ -96,7 +96,7 @@ impl AppUsers {
     pub(crate) fn open(data_dir: DataDir) -> io::Result<Self> {
         let uid_range = if rustix::process::geteuid().is_root() { probe_uid_range() } else { None };
         if uid_range.is_some() {
-            fs::set_permissions(data_dir.root(), Permissions::from_mode(0o711))?;
+            create_traversable_dir(data_dir.root())?;
         }
         if uid_range == Some(APP_UIDS) {
             // Apps inherit this limit. It does not apply to root itself, except in a container with a small uid range.

@@ -1,7 +1,7 @@
 //! `node configure` changes a worker's settings from afar, and reverts those that cut it off.
 
 use super::fleet::{Fleet, assert_mentions};
-use crate::harness::process::wait_for;
+use crate::harness::process::{stderr, wait_for};
 use crate::harness::workers::wait_responsive;
 use std::fs;
 use std::process::Command;
@@ -17,7 +17,10 @@ fn settings_reach_workers_that_were_off_and_restart_no_task() {
     assert_mentions(&fleet.run("exec w1 -- true", 7), &["longshore node configure w1 --set worker.exec=true"]);
     fleet.disconnect(1);
     let id = fleet.queue("node configure --all --set worker.exec=true --set worker.forward=");
-    wait_for("the new setting", || fleet.cli.try_json(&["exec", "w1", "--", "true"]));
+    wait_for("the new setting", || {
+        let output = fleet.cli.run(&["exec", "w1", "--", "true"]);
+        if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
+    });
     fleet.workers[1].start(&[]);
     assert_mentions(&fleet.run(&format!("queue show {id} --wait"), 0), &["w2 | the new settings are in effect"]);
 

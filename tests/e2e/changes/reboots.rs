@@ -105,7 +105,7 @@ fn required_reboot_fails_if_a_task_does_not_recover() {
     });
     assert_mentions(&fleet.run("node list -o wide", 0), &["REBOOT", "required"]);
     fleet.touch("crash-till-s1-a-1");
-    let output = fleet.run("node reboot --all --if-required --deadline 15s --wait", 1);
+    let output = fleet.run("node reboot --all --if-required --deadline 15s --wait", 4);
     assert_mentions(&output, &["failed: s1-a", "healthy before and are not now: till-"]);
     assert_eq!(rebooted(&fleet), ["s1-a"]);
 }
