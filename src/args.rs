@@ -14,6 +14,7 @@ pub(crate) mod flow;
 mod help;
 pub(crate) mod kv;
 pub(crate) mod local;
+pub(crate) mod login;
 pub(crate) mod maintenance;
 pub(crate) mod node;
 pub(crate) mod outcome;
@@ -162,6 +163,11 @@ pub(crate) enum Command {
     /// Manage node credentials: create, rotate, revoke
     #[command(subcommand)]
     Credential(credential::Credential),
+    /// Sign in with an identity provider, and save the token in the context
+    ///
+    /// Opens the browser. Over ssh, open the printed address on any machine, and paste the address at which the browser
+    /// ends. In GitHub Actions, it uses the job's ID token.
+    Login(login::Login),
     /// Manage API access tokens: create, list, revoke
     #[command(subcommand)]
     Token(token::Token),

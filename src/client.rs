@@ -12,7 +12,7 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 
 /// The default of `api.listen`.
-const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
+pub(crate) const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
 
 /// Returns a client for the control node that the global options select, with the token and timeout set.
 pub(crate) async fn control_client(globals: &Globals) -> anyhow::Result<Client> {
@@ -45,7 +45,7 @@ pub(crate) async fn control_client(globals: &Globals) -> anyhow::Result<Client> 
 }
 
 /// Creates the error for an environment variable that is set but empty, where ignoring it would select a saved context.
-fn empty_variable_error(name: &str, advice: &str) -> anyhow::Error {
+pub(crate) fn empty_variable_error(name: &str, advice: &str) -> anyhow::Error {
     CliError::usage(format!("{name} is empty (is a shell variable unset?); {advice}")).into()
 }
 
@@ -61,7 +61,10 @@ async fn resolve_target(globals: &Globals) -> anyhow::Result<(Client, Option<Str
     let api_address = globals.api.as_deref().filter(|text| !text.is_empty());
     match (&globals.context, api_address) {
         (Some(name), api_address) => return load_context(name, api_address),
-        (None, Some(address)) => return Ok((Client::new(address)?, None)),
+        (None, Some(address)) => match contexts::find_login(address)? {
+            Some(name) => return load_context(&name, api_address),
+            None => return Ok((Client::new(address)?, None)),
+        },
         (None, None) => (),
     }
     let current_context = contexts::current()?;
@@ -99,7 +102,7 @@ async fn resolve_target(globals: &Globals) -> anyhow::Result<(Client, Option<Str
 }
 
 /// Returns the client and token of a saved context. With `api_address`, the client uses only that address.
-fn load_context(name: &str, api_address: Option<&str>) -> anyhow::Result<(Client, Option<String>)> {
+pub(crate) fn load_context(name: &str, api_address: Option<&str>) -> anyhow::Result<(Client, Option<String>)> {
     let mut context = contexts::load(name)?;
     if let Some(address) = api_address {
         let addresses = Client::new(address)?.addresses();
@@ -111,7 +114,7 @@ fn load_context(name: &str, api_address: Option<&str>) -> anyhow::Result<(Client
         context.api = addresses;
     }
     crate::error::ACTIVE_CONTEXT.get_or_init(|| name.to_owned());
-    Ok((context.client()?, Some(context.token)))
+    Ok((context.client()?, Some(context.token).filter(|token| !token.is_empty())))
 }
 
 /// Returns a client for the local worker's socket.

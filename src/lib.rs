@@ -72,6 +72,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Node(args) => commands::node(&remote().await?, args).await,
         Command::Drain(args) => commands::drain_local(&globals, &args).await,
         Command::Credential(args) => commands::credential(&remote().await?, args).await,
+        Command::Login(args) => commands::login(&globals, &args).await,
         Command::Token(args) => commands::token(&remote().await?, args).await,
         Command::Context(args) => local::context(args, globals.format()),
         Command::Webhook(args) => commands::webhook(&remote().await?, args).await,

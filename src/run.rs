@@ -18,8 +18,8 @@ pub(crate) mod systemd;
 mod upgrade;
 
 pub(crate) use options::{
-    RELEASE, check_certificates, control_options, create_private_dir, dial_options, load, load_files, resolver_options,
-    worker_options,
+    RELEASE, check_certificates, control_options, create_private_dir, dial_options, load, load_files, login_providers,
+    resolver_options, worker_options,
 };
 pub(crate) use overlay::{read_overlay, remove_from_overlay};
 pub(crate) use signals::Signals;

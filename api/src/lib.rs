@@ -29,6 +29,7 @@ pub mod kv;
 pub mod leases;
 #[doc(hidden)]
 pub mod legacy;
+pub mod login;
 pub mod logs;
 pub mod nodes;
 pub mod openapi;
@@ -73,6 +74,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     instances::ROUTES,
     kv::ROUTES,
     leases::ROUTES,
+    login::ROUTES,
     logs::ROUTES,
     nodes::ROUTES,
     openapi::ROUTES,

@@ -1,6 +1,6 @@
 //! Completes and validates the merged configuration: derived defaults, required keys and constraints between values.
 
-use crate::{Config, ConfigError, Listen};
+use crate::{Config, ConfigError, Listen, Login};
 use longshore_wire::uri::TlsVerify;
 use longshore_wire::{Role, Transport};
 use std::path::Path;
@@ -22,12 +22,13 @@ pub(crate) fn validate(path: &Path, config: &Config) -> Result<(), ConfigError> 
     validator.check_required(config)?;
     validator.check_names(config)?;
     validator.check_tls(config)?;
+    validator.check_logins(config)?;
     validator.check_constraints(config)
 }
 
 /// Fills in the defaults that depend on other keys, and resolves relative paths against `dir`.
 fn fill_defaults(config: &mut Config, dir: &Path) {
-    let Config { node, auth, api, tls, snapshots, listen, .. } = config;
+    let Config { node, auth, api, tls, snapshots, listen, login, .. } = config;
     let is_control = node.roles.contains(&Role::Control);
     let primary_role = if is_control { Role::Control } else { Role::Worker };
     if auth.credential.is_empty() {
@@ -58,7 +59,8 @@ fn fill_defaults(config: &mut Config, dir: &Path) {
         &mut snapshots.dir,
     ];
     // `join` leaves an absolute path unchanged.
-    for path in required.into_iter().chain(optional.into_iter().flatten()) {
+    let client_secrets = login.iter_mut().map(|login| &mut login.client_secret_file);
+    for path in required.into_iter().chain(optional.into_iter().chain(client_secrets).flatten()) {
         *path = dir.join(&*path);
     }
 }
@@ -127,7 +129,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks the length and characters of the node, cluster, credential and runtime names.
+    /// Checks the length and characters of the node, cluster, credential, runtime and login names.
     fn check_names(&self, config: &Config) -> Result<(), ConfigError> {
         let names = [
             ("node.name", &config.node.name),
@@ -137,7 +139,8 @@ impl Validator<'_> {
         ];
         let runtimes = config.worker.runtimes.iter().map(|runtime| ("worker.runtimes", runtime));
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        for (key, name) in names.into_iter().chain(runtimes) {
+        let logins = config.login.iter().map(|login| ("login.name", &login.name));
+        for (key, name) in names.into_iter().chain(runtimes).chain(logins) {
             if !(1..=64).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('-') {
                 let message =
                     format!("'{name}' must be 1 to 64 letters, digits, '-', '_' or '.', and must not start with '-'");
@@ -186,6 +189,30 @@ impl Validator<'_> {
             )),
             _ => Ok(()),
         }
+    }
+
+    fn check_logins(&self, config: &Config) -> Result<(), ConfigError> {
+        for (index, login) in config.login.iter().enumerate() {
+            let Login { name, issuer, audience, rules, .. } = login;
+            let earlier = &config.login[..index];
+            self.check_rules([
+                ("login", !config.has_role(Role::Control), "only control nodes accept logins"),
+                ("login.name", earlier.iter().any(|other| other.name == *name), &format!("'{name}' is used twice")),
+                ("login.audience", audience.is_empty(), &format!("is empty in '{name}'")),
+                (
+                    "login.audience",
+                    earlier.iter().any(|other| other.issuer == *issuer && other.audience == *audience),
+                    &format!("'{name}' has the issuer and audience of an earlier login; move its rules there"),
+                ),
+                ("login.rules", rules.is_empty(), &format!("'{name}' needs at least one [[login.rules]]")),
+                (
+                    "login.rules.claims",
+                    rules.iter().any(|rule| rule.claims.is_empty()),
+                    &format!("a rule of '{name}' has no claim, so it would admit every account of the provider"),
+                ),
+            ])?;
+        }
+        Ok(())
     }
 
     /// Checks value ranges and the constraints between keys.

@@ -4,7 +4,7 @@
 //! A default that depends on other keys is empty here, and is filled in by the `check` module.
 
 use crate::values::{duration, list, name_servers, ports};
-use crate::{Listen, Proxy};
+use crate::{Listen, Login, Proxy};
 use longshore_wire::uri::TlsVerify;
 use longshore_wire::{ClusterUri, Labels, Role};
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,9 @@ pub struct Config {
     /// The `[[listen]]` entries: the addresses on which the node accepts connections from other nodes.
     #[serde(deserialize_with = "list")]
     pub listen: Vec<Listen>,
+    /// The `[[login]]` entries: the identity providers whose ID tokens a control node accepts.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub login: Vec<Login>,
 }
 
 impl Config {

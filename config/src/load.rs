@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 /// Subdirectories of `conf.d` for keys that older releases would reject. A release that adds keys adds its directory
 /// here.
-const RELEASE_DIRS: [&str; 4] = ["0.2", "0.3", "0.5", "0.6"];
+const RELEASE_DIRS: [&str; 5] = ["0.2", "0.3", "0.5", "0.6", "0.7"];
 
 /// Loads the configuration from these sources, in order: the file at `path`, `conf.d/*.toml` next to it sorted by name,
 /// `conf.d/MAJOR.MINOR/*.toml` for this and earlier releases, and the `LONGSHORE_…` variables in `environment`. A

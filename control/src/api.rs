@@ -23,6 +23,7 @@ mod health;
 mod idempotency;
 mod instances;
 mod leases;
+mod login;
 mod logs;
 mod metrics;
 mod nodes;
@@ -59,6 +60,7 @@ pub(crate) use watch::LargeEventCache;
 use crate::consensus::Group;
 use crate::diagnostics::DiagnosticsCollector;
 use crate::lifecycle::Lifecycle;
+use crate::login::Providers;
 use crate::peers::Peers;
 use crate::resources::blobs::{Blobs, Replication};
 use crate::resources::files::Files;
@@ -123,6 +125,8 @@ pub(crate) struct Context {
     pub(crate) credential_usage: CredentialUsage,
     /// The dashboard's base URL and unused sign-in links.
     pub(crate) dashboard: Dashboard,
+    /// The identity providers whose ID tokens are exchanged for tokens.
+    pub(crate) login: Providers,
     /// Gathers the faults that are not replicated from all control nodes.
     pub(crate) diagnostics: DiagnosticsCollector,
     pub(crate) status_cache: StatusCache,
@@ -158,6 +162,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
         .with(health::routes)
         .with(instances::routes)
         .with(leases::routes)
+        .with(login::routes)
         .with(logs::routes)
         .with(metrics::routes)
         .with(nodes::routes)

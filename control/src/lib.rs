@@ -24,6 +24,7 @@ mod consensus;
 mod diagnostics;
 mod leader;
 mod lifecycle;
+mod login;
 mod metrics;
 mod node;
 mod options;
@@ -39,6 +40,7 @@ mod workers;
 pub use api::ApiError;
 pub use consensus::GroupError;
 pub use lifecycle::StopReason;
+pub use login::Providers as LoginProviders;
 /// `FEATURE_LEVEL` is the highest feature level that this binary supports.
 pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, PlacementSpec, Selector, UpgradeOptions};
 pub use node::{ControlNode, StartError};

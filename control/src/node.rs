@@ -167,6 +167,7 @@ impl ControlNode {
             own_verifier,
             discovery,
             dial: options.dial,
+            login: options.login,
             bootstrap: options.bootstrap,
         };
         let api = sockets.api.iter().map(ApiListener::address).collect();

@@ -2,6 +2,7 @@
 //!
 //! They are fixed while the node runs. Settings that can change at run time are part of the replicated state.
 
+use crate::login::Providers;
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{DialOptions, ListenOptions, Secret, ServerTls, SessionOptions};
 use longshore_upgrade::Upgrader;
@@ -39,6 +40,8 @@ pub struct Options {
     pub api: Vec<ApiListen>,
     /// The certificate for the API's TCP listeners. Without one, they use plain HTTP.
     pub api_tls: Option<ServerTls>,
+    /// The identity providers whose ID tokens the API accepts.
+    pub login: Providers,
     /// Maximum number of concurrent sessions with workers and clients.
     pub max_sessions: usize,
     /// Raft election timeouts, failover grace periods and session timeouts.

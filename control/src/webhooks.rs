@@ -5,10 +5,16 @@
 mod batch;
 mod message;
 mod post;
+mod service;
 mod text;
-mod url;
 
 pub(crate) use batch::{Batch, matches_kinds};
 pub(crate) use message::Message;
 pub(crate) use post::{PostError, post};
-pub(crate) use url::Url;
+
+use longshore_http::client::Url;
+
+/// Parses a webhook's URL. The error does not quote it.
+pub(crate) fn parse_url(text: &str) -> Result<Url, String> {
+    Url::parse(text).map_err(|reason| format!("url: {reason}"))
+}

@@ -9,6 +9,8 @@ const READ_TIMEOUT_MS = 6000;
 const WRITE_TIMEOUT_MS = 45000;
 /** A link is valid only on the node that created it, and a load balancer may pick another node first. */
 const MAX_SIGN_IN_ATTEMPTS = 30;
+/** These get no token, so that their refusal does not end the current session. */
+const PUBLIC_PATHS = ["dashboard/sessions", "login", "login/start"];
 const SCOPES = ["read", "operate", "admin"];
 
 export class ApiError extends Error {
@@ -31,6 +33,9 @@ export const asApiError = (error) =>
 /** @returns {Session | null} */
 export const currentSession = () => JSON.parse(localStorage.getItem(SESSION_STORAGE_KEY) ?? "null");
 
+/** @param {Session} session */
+export const saveSession = (session) => localStorage.setItem(SESSION_STORAGE_KEY, JSON.stringify(session));
+
 /** @param {"operate" | "admin"} scope */
 export const hasScope = (scope) => SCOPES.indexOf(currentSession()?.scope ?? "") >= SCOPES.indexOf(scope);
 
@@ -41,7 +46,7 @@ export const isSiteLimited = () => Boolean(currentSession()?.where);
 export async function signIn(code) {
   for (let attempt = 1; ; attempt++) {
     try {
-      return localStorage.setItem(SESSION_STORAGE_KEY, JSON.stringify(await write("POST", "dashboard/sessions", { code })));
+      return saveSession(await write("POST", "dashboard/sessions", { code }));
     } catch (error) {
       if (asApiError(error).status !== 503 || attempt === MAX_SIGN_IN_ATTEMPTS) throw error;
     }
@@ -73,7 +78,7 @@ export function queryString(query) {
  * @param {{method?: string, body?: unknown, token?: string, signal: AbortSignal}} options
  */
 async function send(path, { method = "GET", body, token: givenToken, signal }) {
-  const token = path === "dashboard/sessions" ? undefined : (givenToken ?? currentSession()?.token);
+  const token = PUBLIC_PATHS.includes(path) ? undefined : (givenToken ?? currentSession()?.token);
   const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) };
   const response = await fetch(`../v1/${path}`, { method, headers, body: JSON.stringify(body), signal, cache: "no-store" });
   if (response.ok) return response;

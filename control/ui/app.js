@@ -8,6 +8,7 @@ import { ConnectionBanner, loadContact } from "./connection.js";
 import { formatDateTime, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { useEvent, useLive } from "./live.js";
+import { finishLogin } from "./login.js";
 import { Heading, Note, lazyTitle } from "./parts.js";
 import { currentRoute, link } from "./route.js";
 import { State } from "./states.js";
@@ -155,4 +156,4 @@ addEventListener("keydown", (event) => {
   search.focus();
 });
 applyTheme();
-render(html`<${App} signInError=${await redeemSignInCode()} />`, document.body);
+render(html`<${App} signInError=${(await finishLogin()) || (await redeemSignInCode())} />`, document.body);

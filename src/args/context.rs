@@ -35,9 +35,10 @@ pub(crate) struct Add {
     /// API addresses of the control nodes; commands use one that is ready
     #[arg(long, required = true, num_args = 1.., value_delimiter = ',', value_name = "URL")]
     pub(crate) api: Vec<String>,
-    /// File that contains the access token; the token is copied into the context
+    /// File that contains the access token; the token is copied into the context [default: none, for
+    /// `longshore login`]
     #[arg(long, value_name = "FILE")]
-    pub(crate) token_file: PathBuf,
+    pub(crate) token_file: Option<PathBuf>,
     /// PEM file with the CA certificate or a node's self-signed tls.crt, copied into the context; can be repeated
     /// [default: the system's trust store]
     #[arg(long, value_name = "FILE")]

@@ -23,13 +23,19 @@ const CURRENT_CONTEXT_FILE: &str = "current";
 pub(crate) struct Context {
     /// The API addresses of the cluster's control nodes.
     pub(crate) api: Vec<String>,
-    /// The API access token.
+    /// The API access token. Empty until the first login.
     pub(crate) token: String,
     /// PEM certificates that replace the system's trust store.
     pub(crate) ca: Option<String>,
+    /// The identity provider that `longshore login` got the token from.
+    pub(crate) login: Option<String>,
 }
 
 impl Context {
+    pub(crate) fn has_static_token(&self) -> bool {
+        self.login.is_none() && !self.token.is_empty()
+    }
+
     /// Builds a client without the token, because the command line may override the token.
     pub(crate) fn client(&self) -> Result<Client, longshore_api::Error> {
         let client = Client::with_failover(&self.api)?;
@@ -88,6 +94,15 @@ pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
             "{path}, line {line}: not a valid context; `longshore context add {name} --replace …` overwrites the file"
         )
     })
+}
+
+/// Finds a context that has this address and no static token, the current one first. Such a context belongs to the
+/// address as a cookie does; a static token is sent only if its context is selected.
+pub(crate) fn find_login(address: &str) -> anyhow::Result<Option<String>> {
+    let address = Client::new(address)?.addresses().swap_remove(0);
+    let matches = |context: Context| !context.has_static_token() && context.api.contains(&address);
+    let mut candidates = current().ok().flatten().into_iter().chain(names().unwrap_or_default());
+    Ok(candidates.find(|name| load(name).is_ok_and(matches)))
 }
 
 /// Writes a context to its file in `~/.longshore/contexts`, replacing any with the same name.

@@ -148,6 +148,14 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
         }
         super::flow::warn(created.outbox_warning.as_deref());
     }
+    if let Some(until) = created.info.expires
+        && expires.is_none_or(|asked| until.saturating_add(1000) < created.info.created.saturating_add(asked))
+    {
+        output::message(&format!(
+            "warning: the token expires with your login, at {}; for a lasting one, use a static token or a control node's socket",
+            output::format_timestamp(until)
+        ));
+    }
     let command = (args.scope == Scope::Join).then(|| join_command(&created));
     if remote.format == Format::Json {
         return output::json(&CreateOutput { token: created, command });

@@ -47,6 +47,7 @@ fn check(file: &ConfigFile, format: Format) -> anyhow::Result<()> {
     for secret in [Some(&config.auth.secret_file), config.auth.worker_secret_file.as_ref()].into_iter().flatten() {
         longshore_transport::Secret::from_file(secret)?;
     }
+    run::login_providers(&config)?;
     if format == Format::Json {
         return output::json(&CheckResult { file: &file.file, valid: true });
     }

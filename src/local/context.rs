@@ -30,8 +30,14 @@ pub(crate) fn context(args: Args, format: Format) -> anyhow::Result<()> {
             add(&args)?;
             let name = &args.name;
             let added = describe(name)?;
-            let hint = format!("; use it with --context {name}, or run `longshore context use {name}`");
-            (json!(added), format!("saved context '{name}'{}", if added.current { "" } else { &hint }))
+            let mut text = format!("saved context '{name}'");
+            if !added.current {
+                text += &format!("; use it with --context {name}, or run `longshore context use {name}`");
+            }
+            if args.token_file.is_none() {
+                text += &format!("\nIt has no token yet: run `longshore login --context {name}`");
+            }
+            (json!(added), text)
         }
         Args::Use { name, none: _ } => {
             if let Some(name) = &name {
@@ -59,12 +65,14 @@ fn add(args: &Add) -> anyhow::Result<()> {
         let message = format!("context '{}' already exists; use --replace to overwrite it", args.name);
         return Err(CliError::new(Exit::Conflict, message).into());
     }
-    let token = read_token(&args.token_file)?;
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let message = format!("{} must contain a token and nothing else", args.token_file.display());
-        return Err(CliError::usage(message).into());
+    let mut token = String::new();
+    if let Some(path) = &args.token_file {
+        token = read_token(path)?;
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(CliError::usage(format!("{} must contain a token and nothing else", path.display())).into());
+        }
     }
-    let client = Client::with_failover(args.api.iter().map(|address| address.trim()))?.with_token(&token)?;
+    let client = Client::with_failover(args.api.iter().map(|address| address.trim()))?;
     let mut ca = None;
     for path in &args.ca_file {
         let pem = longshore_input::read_pem(path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -73,7 +81,7 @@ fn add(args: &Add) -> anyhow::Result<()> {
             .map_err(|_| CliError::usage(format!("{} has no valid PEM certificate", path.display())))?;
         ca.get_or_insert_with(String::new).push_str(&String::from_utf8_lossy(&pem));
     }
-    contexts::save(&args.name, &Context { api: client.addresses(), token, ca })
+    contexts::save(&args.name, &Context { api: client.addresses(), token, ca, login: None })
 }
 
 /// Loads a saved context, and returns its printable details.

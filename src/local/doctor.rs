@@ -5,6 +5,7 @@
 
 mod advice;
 mod flows;
+mod issuers;
 mod json;
 
 use super::explain;
@@ -62,7 +63,7 @@ impl ProbeError {
     }
 }
 
-/// Runs `longshore doctor`. Fails unless at least one endpoint accepts the configured node.
+/// Runs `longshore doctor`. Fails unless at least one endpoint accepts the configured node, and every issuer responds.
 pub(crate) async fn doctor(args: &ConfigFile, globals: &Globals) -> anyhow::Result<()> {
     let format = globals.format();
     let config = run::load(args)?;
@@ -91,15 +92,19 @@ pub(crate) async fn doctor(args: &ConfigFile, globals: &Globals) -> anyhow::Resu
         advice.push_str(" If this is the very first control node, start it with `longshore run --bootstrap`.");
     }
     let warnings = if can_join { flows::warnings(&config, globals).await } else { Vec::new() };
-    match format {
-        Format::Json => output::json(&json::report(&reports, &advice, &warnings))?,
-        _ => print(&reports, format, &advice)?,
+    let issuers = issuers::check(&config).await?;
+    if format == Format::Json {
+        output::json(&json::report(&reports, &advice, &warnings, &issuers))?;
+    } else {
+        print(&reports, format, &advice)?;
+        issuers::print(&issuers)?;
     }
     for warning in &warnings {
         output::message(&format!("warning: {warning}"));
     }
-    // The advice already explains the failure, so the error has no message.
-    if can_join { Ok(()) } else { Err(CliError::with_code(Exit::Unreachable as u8).into()) }
+    // The output already explains the failure, so the error has no message.
+    let is_ok = can_join && issuers.iter().all(|issuer| issuer.ok);
+    if is_ok { Ok(()) } else { Err(CliError::with_code(Exit::Unreachable as u8).into()) }
 }
 
 fn print(reports: &[UriReport], format: Format, advice: &str) -> anyhow::Result<()> {

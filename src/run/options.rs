@@ -6,7 +6,7 @@ use crate::args::{self, local::ConfigFile};
 use crate::error::CliError;
 use anyhow::Context as _;
 use longshore_config::{ApiTls, Config, WorkerOnStop};
-use longshore_control::{ApiListen, Bootstrap, Listen, SnapshotOptions};
+use longshore_control::{ApiListen, Bootstrap, Listen, LoginProviders, SnapshotOptions};
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{
     Admission, AdmissionLimits, Backoff, ClientTls, ClientTlsOptions, DialOptions, ListenOptions, Secret, ServerTls,
@@ -118,6 +118,7 @@ pub(crate) fn control_options(
         dial: outbound_options(config)?,
         api,
         api_tls: (config.api.tls == ApiTls::On).then(|| server_tls(config, &data_dir)).transpose()?,
+        login: login_providers(config)?,
         max_sessions: usize::try_from(config.limits.sessions).unwrap_or(usize::MAX),
         timers: longshore_control::Timers {
             heartbeat: timers.heartbeat,
@@ -135,6 +136,11 @@ pub(crate) fn control_options(
         upgrades,
         data_dir,
     })
+}
+
+/// Validates the `[[login]]` sections, and reads their client secrets.
+pub(crate) fn login_providers(config: &Config) -> anyhow::Result<LoginProviders> {
+    Ok(LoginProviders::new(&config.login, &outbound_options(config)?).map_err(CliError::usage)?)
 }
 
 /// Returns the snapshot schedule, if a snapshot directory is configured.

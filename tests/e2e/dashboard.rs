@@ -4,6 +4,7 @@ mod admission;
 mod changes;
 mod delivery;
 mod inspect;
+mod login;
 mod operate;
 mod queries;
 mod sessions;

@@ -12,6 +12,7 @@ pub(crate) mod engine;
 pub(crate) mod follower;
 pub(crate) mod http;
 pub(crate) mod join;
+pub(crate) mod login;
 pub(crate) mod loop_disk;
 pub(crate) mod middleboxes;
 pub(crate) mod netns;

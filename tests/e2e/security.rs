@@ -7,6 +7,7 @@ mod encrypted_keys;
 mod handshake_attacks;
 mod identity;
 mod join_tokens;
+mod login;
 mod rejected_nodes;
 mod secret_key;
 mod secrets;

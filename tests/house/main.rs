@@ -108,7 +108,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "control/src",
-        "lib node api sessions diagnostics rejections services workers resources leader webhooks secret_keys consensus peers lifecycle options clock metrics collector",
+        "lib node api sessions diagnostics rejections services workers resources leader webhooks secret_keys consensus peers lifecycle options login clock metrics collector",
     ),
     ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
     ("src", "main lib local commands run client running args logging output legacy error"),

@@ -8,7 +8,7 @@
 //! it to a local TCP port.
 
 use super::Context;
-use super::browsers::{check_host, check_origin};
+use super::browsers::{check_host, check_origin, is_from_browser};
 use super::dashboard::Session;
 use super::site::Site;
 use crate::clock::now_ms;
@@ -21,7 +21,7 @@ use futures_util::{StreamExt as _, stream};
 use longshore_api::Access;
 use longshore_api::route::Spec;
 use longshore_http::{ClientConnection, Problem, convert_rejection};
-use longshore_state::{Scope, Token};
+use longshore_state::{Scope, State, Token};
 use longshore_transport::LogLimit;
 use longshore_wire::{ClusterUri, Code, Digest, Failure};
 use sha2::{Digest as _, Sha256};
@@ -65,6 +65,10 @@ const TOKEN_ADVICE: &str = "get a token from an admin (`longshore token create`)
 /// Replaces [`TOKEN_ADVICE`] for the dashboard, whose user may have no terminal.
 const BROWSER_TOKEN_ADVICE: &str = "ask your administrator for a new token";
 
+/// Replace both in a cluster with `[[login]]`.
+const LOGIN_ADVICE: &str = "sign in with `longshore login`";
+const BROWSER_LOGIN_ADVICE: &str = "sign in again";
+
 /// Rate-limits the log lines about rejected API requests.
 static REJECTION_LOG_LIMIT: LogLimit = LogLimit::new("rejected API requests");
 
@@ -90,6 +94,11 @@ impl CallerToken {
     /// Whether the caller used a token or a dashboard session, either of which can be revoked during a request.
     const fn is_revocable(self) -> bool {
         self.digest.is_some() || self.session.is_some()
+    }
+
+    /// The caller's token, if it comes from a login.
+    pub(super) fn login_token(self, state: &State) -> Option<&Token> {
+        state.auth().token_by_digest(self.digest?).filter(|token| token.login.is_some())
     }
 
     /// Resolves when the token is revoked or expires. Requests and streams that it authorized must then be closed.
@@ -247,8 +256,9 @@ fn authorize(
     let Some(required) = required_scope(rule.access) else {
         return Ok((ANONYMOUS_CALLER.to_owned(), CallerToken::NONE, Site::default()));
     };
+    let advice = advice(context, headers);
     let Some(presented) = bearer_token(headers) else {
-        let reason = format!("this API address requires a token (Authorization: Bearer …); {TOKEN_ADVICE}");
+        let reason = format!("this API address requires a token (Authorization: Bearer …); {advice}");
         return Err(reject("no token", Code::Unauthenticated, reason));
     };
     let reject_session = |failure: Failure| reject("dashboard", failure.code, failure.message);
@@ -266,7 +276,6 @@ fn authorize(
             return Ok(("socket".to_owned(), CallerToken { session, ..CallerToken::NONE }, Site::default()));
         }
     };
-    let advice = if headers.contains_key(header::ORIGIN) { BROWSER_TOKEN_ADVICE } else { TOKEN_ADVICE };
     let Some(token) = token else {
         let reason = format!("this token is unknown or was revoked; {advice}");
         return Err(reject("unknown token", Code::Unauthenticated, reason));
@@ -280,6 +289,16 @@ fn authorize(
     Ok((token.name.clone(), CallerToken { digest: Some(token.digest), session, is_forward_only }, site))
 }
 
+/// Says how the caller gets a valid token.
+fn advice(context: &Context, headers: &HeaderMap) -> &'static str {
+    match (context.login.is_empty(), is_from_browser(headers)) {
+        (true, false) => TOKEN_ADVICE,
+        (true, true) => BROWSER_TOKEN_ADVICE,
+        (false, false) => LOGIN_ADVICE,
+        (false, true) => BROWSER_LOGIN_ADVICE,
+    }
+}
+
 /// Checks the expiry, scope and selector of a known token against a route's requirements. Returns the token's site.
 fn check_token(token: &Token, required: Scope, rule: AccessRule, advice: &str) -> Result<Site, Failure> {
     let Token { name, scope, .. } = token;
@@ -288,6 +307,7 @@ fn check_token(token: &Token, required: Scope, rule: AccessRule, advice: &str) -
     }
     if !scope.includes(required) {
         let required = if required == Scope::Forward { "forward or admin".to_owned() } else { required.to_string() };
+        let advice = if token.login.is_some() { "ask an admin for a login rule that gives it" } else { advice };
         let reason = format!("the token '{name}' has the scope {scope}; this needs {required}; {advice}");
         return Err(Failure::new(Code::Forbidden, reason));
     }

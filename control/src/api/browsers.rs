@@ -22,6 +22,11 @@ fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }
 
+/// Whether a web page sent the request. Over plain HTTP, a page's reads have neither header.
+pub(super) fn is_from_browser(headers: &HeaderMap) -> bool {
+    headers.contains_key(header::ORIGIN) || headers.contains_key(FETCH_SITE)
+}
+
 /// Rejects a request that was sent by a web page of another origin.
 pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), String> {
     let host = header_text(headers, header::HOST);

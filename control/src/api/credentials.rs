@@ -1,6 +1,7 @@
 //! `/v1/credentials`. Clients upload verifiers, which the API never returns. Secrets are never sent through the API.
 
-use super::{Api, Routes};
+use super::access::CallerToken;
+use super::{Api, Context, Routes};
 use crate::sessions::{InUsePolicy, UsageReport, find_credential};
 use longshore_api::credentials::{
     self, Credential, CredentialDetails, CredentialRevoked, CredentialRole, CredentialSecret, FinishQuery,
@@ -44,7 +45,9 @@ async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) 
 }
 
 async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credential, Problem> {
+    let caller = input.extension();
     let verifier = convert_verifier(input.body.verifier)?;
+    check_outlives_no_login(&api, caller, verifier.role)?;
     let node = input.body.node;
     let name = verifier.credential.clone();
     let holder = match node {
@@ -54,6 +57,15 @@ async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credenti
     api.group.propose_one(Command::CreateCredential { verifier, holder }).await?;
     let state = api.read_after_write().await;
     Ok(describe(&state, find_credential(&state, &name)?, &UsageReport::default()))
+}
+
+/// A secret never expires, so a login may set one only for workers, which it could also admit with a join token.
+fn check_outlives_no_login(api: &Context, caller: CallerToken, role: Role) -> Result<(), Failure> {
+    if role == Role::Worker || caller.login_token(&api.group.state()).is_none() {
+        return Ok(());
+    }
+    let reason = format!("a {role} secret would outlive your login; use a static token, or a control node's socket");
+    Err(Failure::new(Code::Forbidden, reason))
 }
 
 /// Converts an uploaded verifier to the stored type. Fails for an unknown role.
@@ -94,8 +106,10 @@ fn validate_node_name(text: &str) -> Result<String, Problem> {
 
 /// Starts a rotation by adding a second valid secret to the credential.
 async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted, Problem> {
+    let caller = input.extension();
     let [credential] = input.path;
     let verifier = convert_verifier(input.body.verifier)?;
+    check_outlives_no_login(&api, caller, verifier.role)?;
     if verifier.credential != credential {
         return Err(Problem::invalid(format!(
             "cannot rotate: the verifier is for a different credential, '{}'",

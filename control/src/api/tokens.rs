@@ -3,7 +3,7 @@
 use super::access::{CallerName, CallerToken, hash_token};
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use crate::login::random_text;
 use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
@@ -27,7 +27,8 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
     // A node that has just started may not have applied the cluster's feature level.
-    api.read(Consistency::Linearizable).await?;
+    let state = api.read(Consistency::Linearizable).await?;
+    let parent = input.extension::<CallerToken>().login_token(&state);
     let maker = maker(&api, input.extension(), input.extension());
     let NewToken { name, scope, expires_in_ms, uses, labels, replaces, hold, selector } = input.body;
     let selector = selector.map(|text| Selector::parse_trusted(&text)).transpose()?.map(|parsed| parsed.to_string());
@@ -37,13 +38,12 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
         Some(_) if scope != Scope::Join => {
             return Err(Problem::invalid("replaces: only tokens with the scope join can replace a worker"));
         }
-        Some(node) => Some(api.read(Consistency::Linearizable).await?.nodes().find_node(&node)?.clone()),
+        Some(node) => Some(state.nodes().find_node(&node)?.clone()),
         None => None,
     };
-    let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let (secret, join) = match (scope, uses) {
         (Scope::Join, uses) => {
-            let mut token = JoinToken { cluster: api.cluster_name.clone(), name: name.clone(), secret: random };
+            let mut token = JoinToken { cluster: api.cluster_name.clone(), name: name.clone(), secret: random_text() };
             if let Some(old) = &replaced {
                 token = token.replacing(&old.name);
             }
@@ -66,18 +66,26 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
             return Err(Problem::invalid("labels: only tokens with the scope join can set labels"));
         }
         _ if hold => return Err(Problem::invalid("hold: only tokens with the scope join can hold workers")),
-        (_, None) => (format!("{TOKEN_PREFIX}{random}"), None),
+        (_, None) => (generate_token(), None),
         (_, Some(_)) => return Err(Problem::invalid("uses: only tokens with the scope join have a use limit")),
     };
     let created_ms = now_ms();
     let digest = hash_token(&secret);
     let expires_ms = expires_in_ms.map(|millis| created_ms.saturating_add(millis));
-    let token = Token { name, scope, digest, created_ms, expires_ms, join, selector, maker };
+    let mut token = Token { name, scope, digest, created_ms, expires_ms, join, selector, maker, login: None };
+    if let Some(parent) = parent {
+        token.inherit_login(parent);
+    }
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
     let uris = (scope == Scope::Join).then(|| join_uris(&api).iter().map(ToString::to_string).collect());
     let state = api.group.state();
     let outbox_warning = replaced.and_then(|old| super::outbox::node_warning(&state, &old));
     Ok(TokenCreated { info: describe(&state, &token), token: secret, uris, outbox_warning })
+}
+
+/// Generates the secret of an API token.
+pub(super) fn generate_token() -> String {
+    format!("{TOKEN_PREFIX}{}", random_text())
 }
 
 fn stored_scope(scope: tokens::Scope) -> Result<Scope, Problem> {
@@ -133,7 +141,7 @@ async fn revoke(api: Api, input: Input<1, RevokeQuery>) -> Result<TokenRevoked, 
     Ok(TokenRevoked { name, revoked: true, created_tokens, cascade })
 }
 
-fn describe(state: &State, token: &Token) -> tokens::Token {
+pub(super) fn describe(state: &State, token: &Token) -> tokens::Token {
     let replaces = token.join.as_ref().and_then(|grant| grant.replaces);
     tokens::Token {
         name: token.name.clone(),

@@ -1,7 +1,7 @@
 //! `/v1/webhooks`. The API never returns a webhook's URL, and returns its signing key only once.
 
 use super::{Api, Routes};
-use crate::webhooks::{Message, Url, matches_kinds, post};
+use crate::webhooks::{Message, matches_kinds, parse_url, post};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::ReadQuery;
 use longshore_api::webhooks::{self, NewWebhook, WebhookAdded, WebhookRemoved, WebhookTested};
@@ -34,7 +34,7 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<webhooks::Webh
 /// Adds a webhook, and returns its newly generated signing key.
 async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, Problem> {
     let NewWebhook { name, url, kinds } = input.body;
-    Url::parse(&url).map_err(Problem::invalid)?;
+    parse_url(&url).map_err(Problem::invalid)?;
     if kinds.len() > MAX_KINDS {
         return Err(Problem::invalid(format!(
             "kinds: at most {MAX_KINDS} are allowed; use a prefix such as `node` to match several kinds"

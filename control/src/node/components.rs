@@ -148,6 +148,7 @@ pub(super) struct CoreComponents {
     pub(super) discovery: Discovery,
     /// The options for outgoing connections.
     pub(super) dial: DialOptions,
+    pub(super) login: crate::login::Providers,
     /// The options for creating a new cluster. `None` without `--bootstrap`.
     pub(super) bootstrap: Option<Bootstrap>,
 }
@@ -278,6 +279,7 @@ impl CoreComponents {
             control_upgrader: dependents.control_upgrader,
             credential_usage: dependents.credential_usage,
             dashboard,
+            login: self.login,
             diagnostics: dependents.diagnostics,
             status_cache: api::StatusCache::default(),
             request_metrics: api::RequestMetrics::new(&mut metrics, api_metrics),

@@ -4,8 +4,8 @@
 //! others, so the URL decides which display fields are added.
 
 use super::batch::{Batch, Gap};
+use super::service::Service;
 use super::text::{self, Summary};
-use super::url::Service;
 use longshore_state::Event;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -1,34 +1,23 @@
 //! Makes one attempt to send a message, signed according to the Standard Webhooks specification.
 
-use super::url::Service;
-use super::{Message, Url};
+use super::service::Service;
+use super::{Message, parse_url};
 use crate::clock::now_ms;
 use crate::secret_keys::SecretKeys;
-use axum::body::{Body, to_bytes};
-use axum::http::{HeaderMap, Request, StatusCode, header, response};
+use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use futures_util::future::select_ok;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use httpdate::parse_http_date;
-use hyper_util::rt::TokioIo;
+use longshore_http::client::{self, Response, Url};
 use longshore_state::{StoredTarget, WebhookTarget};
-use longshore_transport::{DialError, DialOptions, Link, dial};
-use longshore_wire::uri::TlsVerify;
-use longshore_wire::{Endpoint, Transport, decode};
+use longshore_transport::DialOptions;
+use longshore_wire::decode;
 use sha2::Sha256;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, SystemTime};
-use tokio::net::lookup_host;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Timeout for a whole attempt. It is below the CLI's timeout, so that `webhook test` can report what failed.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for the DNS lookup. It leaves enough of the attempt for a proxy to resolve a name that this node cannot.
-const DNS_TIMEOUT: Duration = Duration::from_secs(11);
-/// Delay before the host's next address is tried in parallel (Happy Eyeballs, RFC 8305).
-const CONNECT_STAGGER_DELAY: Duration = Duration::from_millis(250);
-/// Maximum number of a host's addresses that are tried.
-const MAX_ADDRESSES: u32 = 16;
 /// Maximum size of a response of Teams that is searched for an error.
 const MAX_TEAMS_RESPONSE_BYTES: usize = 16 * 1024;
 
@@ -56,25 +45,16 @@ pub(crate) async fn post(
 ) -> Result<StatusCode, PostError> {
     let attempt = async {
         let target = unseal(keys, target).await.map_err(PostError::without_response)?;
-        let url = Url::parse(&target.url).map_err(PostError::without_response)?;
-        if message.must_be_split(url.service()) {
+        let url = parse_url(&target.url).map_err(PostError::without_response)?;
+        if message.must_be_split(Service::of(&url)) {
             let reason = "the message exceeds the size limit of Teams, and is being split".to_owned();
             return Err(PostError { reason, status: Some(StatusCode::PAYLOAD_TOO_LARGE), retry_after: None });
         }
-        send_request(options, url, &target.key, message).await.map_err(PostError::without_response)
+        let response = send_request(options, &url, &target.key, message).await;
+        check_response(Service::of(&url), response.map_err(PostError::without_response)?).await
     };
     let timed_out = |_| PostError::without_response(format!("no response within {ATTEMPT_TIMEOUT:?}"));
-    let response::Parts { status, headers, .. } = timeout(ATTEMPT_TIMEOUT, attempt).await.map_err(timed_out)??;
-    if status.is_success() {
-        return Ok(status);
-    }
-
-    let hint = if status.is_redirection() { "; redirects are not followed" } else { "" };
-    Err(PostError {
-        reason: format!("HTTP {status}{hint}"),
-        status: Some(status),
-        retry_after: retry_after(&headers, SystemTime::now()),
-    })
+    timeout(ATTEMPT_TIMEOUT, attempt).await.map_err(timed_out)?
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3). A date is compared with the
@@ -101,58 +81,40 @@ async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarge
     keys.unseal(sealed).and_then(|plain| decode(&plain).ok()).ok_or(missing_key)
 }
 
-async fn send_request(
-    options: &DialOptions,
-    url: Url,
-    key: &[u8],
-    message: &Message,
-) -> Result<response::Parts, String> {
-    let link = connect(options, &url).await?;
+async fn send_request(options: &DialOptions, url: &Url, key: &[u8], message: &Message) -> Result<Response, String> {
     let timestamp = now_ms() / 1000;
-    let service = url.service();
-    let body = message.body(service);
-    let mut request = Request::post(url.target)
-        .header(header::HOST, url.authority)
+    let body = message.body(Service::of(url));
+    let request = Request::builder()
+        .method(Method::POST)
         .header(header::CONTENT_TYPE, "application/json")
-        .header(header::USER_AGENT, concat!("longshore/", env!("CARGO_PKG_VERSION")))
         .header("webhook-id", &message.id)
         .header("webhook-timestamp", timestamp)
         .header("webhook-signature", signature(key, &message.id, timestamp, &body));
-    if let Some(value) = url.authorization {
-        request = request.header(header::AUTHORIZATION, value);
-    }
-    let request = request.body(Body::from(body)).map_err(|error| error.to_string())?;
-    let describe_error = |error: hyper::Error| format!("no HTTP response: {error}");
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(link.io)).await.map_err(describe_error)?;
-    let mut response = std::pin::pin!(async {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok(with_actual_status(service, head, Body::new(body)).await)
-    });
-    let early = tokio::select! {
-        response = &mut response => Some(response),
-        _ = connection => None,
-    };
-    let response = match early {
-        Some(response) => response,
-        // The connection has closed. The response or its error is ready now.
-        None => response.await,
-    };
-    response.map_err(describe_error)
+    client::send(options, url, request, body).await
 }
 
-/// Corrects the status of a response. The connectors of Teams answer 200 even if they discard a message, for example
-/// at their rate limit, and name the actual status only in the body.
-async fn with_actual_status(service: Service, mut head: response::Parts, body: Body) -> response::Parts {
-    if service == Service::Teams
-        && head.status.is_success()
-        && let Ok(body) = to_bytes(body, MAX_TEAMS_RESPONSE_BYTES).await
-        && let Some((_, cause)) = String::from_utf8_lossy(&body).split_once("Webhook message delivery failed")
-    {
-        let status = cause.split_once("HTTP error ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
-        head.status = status.unwrap_or(StatusCode::BAD_GATEWAY);
+/// Returns the status of a response, or the error that it stands for.
+async fn check_response(service: Service, response: Response) -> Result<StatusCode, PostError> {
+    let (status, retry_after) = (response.status, retry_after(&response.headers, SystemTime::now()));
+    if !status.is_success() {
+        return Err(PostError { reason: client::describe_status(status), status: Some(status), retry_after });
     }
-    head
+    if service == Service::Teams
+        && let Ok(body) = response.bytes(MAX_TEAMS_RESPONSE_BYTES).await
+        && let Some(status) = teams_error(&body)
+    {
+        return Err(PostError { reason: client::describe_status(status), status: Some(status), retry_after });
+    }
+    Ok(status)
+}
+
+/// The connectors of Teams answer 200 even if they discard a message, for example at their rate limit, and name the
+/// actual status only in the body.
+fn teams_error(body: &[u8]) -> Option<StatusCode> {
+    let body = String::from_utf8_lossy(body);
+    let (_, cause) = body.split_once("Webhook message delivery failed")?;
+    let status = cause.split_once("HTTP error ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+    Some(status.unwrap_or(StatusCode::BAD_GATEWAY))
 }
 
 /// Computes the value of the `webhook-signature` header.
@@ -163,63 +125,19 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
     format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes()))
 }
 
-/// Resolves the URL's host, and returns the first connection that succeeds. Errors do not contain the host name.
-async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
-    let resolved = timeout(DNS_TIMEOUT, lookup_host((url.host.as_str(), url.port))).await;
-    let mut addresses: Vec<SocketAddr> = resolved.into_iter().flatten().flatten().collect();
-    if addresses.is_empty() {
-        // The unspecified address marks the name as unresolved. Only a proxy can then connect to it.
-        addresses.push((Ipv4Addr::UNSPECIFIED, url.port).into());
-    }
-    let attempts = (0..MAX_ADDRESSES).zip(addresses).map(|(number, address)| {
-        Box::pin(async move {
-            sleep(CONNECT_STAGGER_DELAY * number).await;
-            connect_to(options, url, address).await
-        })
-    });
-    select_ok(attempts).await.map(|(link, _)| link).map_err(|error| match error {
-        DialError::Tls { .. } => {
-            let reason = error.reason_without_advice().replace(url.host.trim_end_matches('.'), "HOST");
-            format!("TLS failed: {reason:.200}")
-        }
-        DialError::Proxy { .. } => {
-            format!("proxy: {:.200}", error.reason().replace(url.host.trim_end_matches('.'), "HOST"))
-        }
-        _ => format!("cannot connect: {:.200}", error.reason()),
-    })
-}
-
-/// Connects to one address. Accepts a certificate from the system's CAs or from `tls.ca_file`, regardless of the
-/// `tls.verify` setting for nodes.
-async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Result<Link, DialError> {
-    let transport = if url.is_tls { Transport::Tls } else { Transport::Tcp };
-    let endpoint =
-        |verify| Endpoint { transport, address, host: url.host.clone(), path: String::new(), tls_verify: Some(verify) };
-    let system_ca_error = match dial(&endpoint(TlsVerify::System), options).await {
-        Err(error @ (DialError::Tls { .. } | DialError::TlsSettings { .. })) => error,
-        other => return other,
-    };
-    // If `tls.ca_file` is unset or does not contain the issuer, the first error is more informative.
-    let result = dial(&endpoint(TlsVerify::Ca), options).await;
-    result.map_err(|error| if error.is_missing_ca() { system_ca_error } else { error })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn error_in_a_successful_response_of_teams_is_the_status() {
-        let throttled = "Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429";
-        for (service, body, status) in [
-            (Service::Teams, throttled, 429),
-            (Service::Teams, "Webhook message delivery failed with error: timeout", 502),
-            (Service::Teams, "1", 200),
-            (Service::Teams, "", 200),
-            (Service::Unknown, throttled, 200),
+    #[test]
+    fn error_in_a_successful_response_of_teams_is_the_status() {
+        for (body, status) in [
+            ("Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429", Some(429)),
+            ("Webhook message delivery failed with error: timeout", Some(502)),
+            ("1", None),
+            ("", None),
         ] {
-            let (head, body) = response::Response::new(Body::from(body)).into_parts();
-            assert_eq!(with_actual_status(service, head, body).await.status, status);
+            assert_eq!(teams_error(body.as_bytes()).map(|status| status.as_u16()), status);
         }
     }
 

@@ -87,6 +87,7 @@ async fn start_in(
         node_name: name.to_owned(),
         data_dir: dir.join("data"),
         min_free_disk_bytes: 0,
+        login: longshore_control::LoginProviders::default(),
         cluster: "test".to_owned(),
         bootstrap: others.is_empty().then_some(Bootstrap { verifiers, voters: 3, force: false }),
         discovery: others.to_vec(),

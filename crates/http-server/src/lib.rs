@@ -1,10 +1,12 @@
 //! The HTTP code shared by a control node's API and a task's app socket: the server with its limits, the error format,
-//! the typed router, streaming responses, and the routes for keys and topics.
+//! the typed router, streaming responses, and the routes for keys and topics. It also has the [`client`] for
+//! outside services.
 //!
 //! This crate knows nothing about control nodes or workers. A [`kv::Store`] or [`topics::Store`] executes the requests
 //! that the routes have parsed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod client;
 mod connection;
 pub mod convert;
 pub mod follow;

@@ -4,6 +4,7 @@ pub(crate) mod admission;
 pub(crate) mod credentials;
 pub(crate) mod hold;
 mod identity;
+pub(crate) mod logins;
 pub(crate) mod own_secrets;
 pub(crate) mod replacements;
 pub(crate) mod token_tree;

@@ -49,6 +49,8 @@ pub const ADOPTION: u32 = MIN_READY;
 pub const CATCH_UP_WAVES: u32 = MIN_READY;
 /// The feature level that adds `node configure`, `node reboot`, and `max_failures` in the queue.
 pub const MAINTENANCE: u32 = MIN_READY;
+/// The feature level that adds the tokens of logins.
+pub const LOGIN: u32 = MIN_READY;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = MIN_READY;
 

@@ -212,6 +212,7 @@ impl DevConfig {
             node_name: format!("control-{number}"),
             data_dir: self.dir.join(format!("control-{number}")),
             min_free_disk_bytes: 0,
+            login: longshore_control::LoginProviders::default(),
             cluster: CLUSTER_NAME.to_owned(),
             bootstrap,
             discovery: seed_uris.to_vec(),

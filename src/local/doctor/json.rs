@@ -1,5 +1,6 @@
 //! The output of `longshore doctor -o json`.
 
+use super::issuers::IssuerReport;
 use super::{EndpointReport, UriReport};
 use crate::local::explain::{self, StepJson};
 use longshore_wire::{ClusterUri, Transport};
@@ -13,6 +14,8 @@ pub(super) struct Report<'a> {
     advice: &'a str,
     /// Advice on the cluster's flows.
     warnings: &'a [String],
+    /// The result for each `[[login]]`.
+    issuers: &'a [IssuerReport],
 }
 
 /// The DNS lookups and probe results for one URI in `cluster.discovery`.
@@ -50,14 +53,19 @@ struct Stage {
 }
 
 /// Converts the probe results and the advice to the JSON output of `longshore doctor`.
-pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str, warnings: &'a [String]) -> Report<'a> {
+pub(super) fn report<'a>(
+    reports: &'a [UriReport],
+    advice: &'a str,
+    warnings: &'a [String],
+    issuers: &'a [IssuerReport],
+) -> Report<'a> {
     let uris = reports.iter().map(|report| Uri {
         uri: &report.uri,
         steps: report.steps.iter().map(explain::json).collect(),
         error: report.result.as_ref().err().map(ToString::to_string),
         candidates: report.endpoints().iter().map(candidate).collect(),
     });
-    Report { uris: uris.collect(), advice, warnings }
+    Report { uris: uris.collect(), advice, warnings, issuers }
 }
 
 /// Converts an endpoint's probe result to its JSON form.

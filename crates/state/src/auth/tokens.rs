@@ -3,6 +3,7 @@
 use crate::auth::Auth;
 use crate::auth::credentials::{Credential, Holder, is_valid_name};
 use crate::auth::hold::Hold;
+use crate::auth::logins::Login;
 use crate::auth::token_tree::{MAX_ANCESTORS, Maker};
 use crate::nodes::selector::Selector;
 use crate::nodes::settings::check_set_labels;
@@ -81,6 +82,9 @@ pub struct Token {
     /// Who created the token. Not recorded below feature level 10.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maker: Option<Maker>,
+    /// The login that the token comes from, directly or through other tokens.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login: Option<Login>,
 }
 
 /// The additional fields of a join token.
@@ -124,7 +128,9 @@ impl Auth {
     }
 
     pub(crate) fn create_token(&mut self, ctx: ApplyContext, token: &Token) -> Outcome {
-        if !is_valid_name(&token.name) {
+        // A login's token is named after an email address.
+        let name = if token.is_from_provider() { token.name.replace('@', "_") } else { token.name.clone() };
+        if !is_valid_name(&name) {
             return Err(Failure::new(
                 Code::Invalid,
                 "a token name must have 1 to 64 characters: letters, digits, '-', '_' or '.'",
@@ -177,6 +183,7 @@ impl Auth {
                 format!("cannot create the token: the limit of {limit} tokens is reached; revoke unused ones");
             return Err(Failure::new(Code::Conflict, message));
         }
+        self.make_room_for_login(ctx.now_ms, token)?;
         self.insert_token(Token { created_ms: ctx.now_ms, ..token.clone() });
         Ok(Reply::Done)
     }
@@ -284,6 +291,7 @@ mod tests {
             join: None,
             selector: None,
             maker: None,
+            login: None,
         }
     }
 

@@ -30,6 +30,7 @@ impl Command {
             // The options in the plans come from the request, or are in the state already.
             Self::Planned { request, plans: _ } => request.as_deref().map_or(FIRST, Self::level).max(PLANNED_ROLLOUTS),
             Self::DismissIncidents(_) | Self::AcceptEmptyData(_) => longshore_wire::level::INCIDENTS,
+            Self::CreateToken(Token { login: Some(_), .. }) => longshore_wire::level::LOGIN,
             Self::SetStrict { strict: _ }
             | Self::RevokeTokenTree { name: _ }
             | Self::CreateToken(Token { maker: Some(_), .. }) => longshore_wire::level::IDENTITY,
@@ -89,6 +90,7 @@ impl Command {
                 join,
                 selector: _,
                 maker: _,
+                login: _,
             }) => {
                 if join.is_some() {
                     FLEET

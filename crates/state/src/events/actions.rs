@@ -173,6 +173,8 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             object_event("token.created", "created", "token", &token.name)
                 .with("scope", scope)
                 .with("where", &token.selector)
+                .with("provider", token.login.as_ref().map(|login| &login.provider))
+                .with("subject", token.login.as_ref().map(|login| &login.subject))
                 .with("hold", token.join.as_ref().and_then(|grant| grant.hold.then_some(true)))
                 .with("replaces", token.join.as_ref().and_then(|grant| grant.replaces).map(|old| flows.nodes().node_name(old)))
         }

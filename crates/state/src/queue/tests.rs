@@ -36,6 +36,7 @@ impl Cluster {
             join: None,
             selector,
             maker: None,
+            login: None,
         };
         cluster.apply(Command::CreateToken(token)).unwrap();
         cluster

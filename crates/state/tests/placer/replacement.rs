@@ -45,6 +45,7 @@ fn token(new: usize, old: usize, uses: u32) -> Command {
         join,
         selector: None,
         maker: None,
+        login: None,
     })
 }
 

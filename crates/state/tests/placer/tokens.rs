@@ -19,6 +19,7 @@ fn token(name: &str) -> Token {
         join: None,
         selector: None,
         maker: None,
+        login: None,
     }
 }
 

@@ -476,6 +476,7 @@ fn join_token(name: String, line: &Line) -> Token {
         join: Some(join),
         selector: None,
         maker: None,
+        login: None,
     }
 }
 

@@ -107,6 +107,7 @@ pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
         join: Some(grant),
         selector: None,
         maker: None,
+        login: None,
     };
     let runtimes = vec!["exec".to_owned()];
     [

@@ -316,8 +316,17 @@ fn held_machine_cannot_register_unless_its_admission_stands() {
         hold: true,
     });
     let (name, scope, digest) = ("image".to_owned(), crate::Scope::Join, longshore_wire::Digest([0; 32]));
-    let token =
-        crate::Token { name, scope, digest, created_ms: 0, expires_ms: None, join, selector: None, maker: None };
+    let token = crate::Token {
+        name,
+        scope,
+        digest,
+        created_ms: 0,
+        expires_ms: None,
+        join,
+        selector: None,
+        maker: None,
+        login: None,
+    };
     fixture.apply(&Command::CreateToken(token));
     fixture.apply(&Command::Join { token: "image".into(), name: "pi".into(), verifier: verifier("pi", 2, 5) });
     let ticket = fixture.state.auth().ticket(None, "pi", 1).unwrap();

@@ -1,55 +1,38 @@
-//! Parses a webhook URL into the parts that an HTTP request needs.
+//! Parses a URL into the parts that an HTTP request needs.
 
 use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use percent_encoding::percent_decode_str;
+use std::net::IpAddr;
 
 /// Maximum length of a URL. Signed URLs of cloud services have several hundred bytes.
 const MAX_URL_BYTES: usize = 4096;
 
 /// A valid `http` or `https` URL.
-pub(crate) struct Url {
-    pub(super) is_tls: bool,
+#[derive(Clone)]
+pub struct Url {
+    pub is_tls: bool,
     /// The host name or IP address. An IPv6 address has no brackets.
-    pub(super) host: String,
+    pub host: String,
     pub(super) port: u16,
     /// The `Host` header.
     pub(super) authority: String,
     /// Path and query.
-    pub(super) target: String,
+    pub target: String,
     /// The `Authorization` header, from `user:password@`.
     pub(super) authorization: Option<String>,
 }
 
-/// The chat tool behind a URL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Service {
-    /// Slack, or an endpoint that is compatible with it, such as Mattermost's.
-    Slack,
-    Discord,
-    Teams,
-    Unknown,
-}
-
 impl Url {
-    /// Recognizes a chat tool, mostly by the path: Mattermost has no fixed host, and those of Teams keep changing.
-    pub(super) fn service(&self) -> Service {
-        let path = self.target.split('?').next().unwrap_or_default();
-        let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
-        match segments.as_slice() {
-            _ if self.host.eq_ignore_ascii_case("hooks.slack.com") => Service::Slack,
-            ["services", _, _, _] | [.., "hooks", _] | [.., "webhooks", _, _, "slack"] => Service::Slack,
-            ["api", .., "webhooks", _, _] => Service::Discord,
-            ["webhookb2", ..] | [.., "triggers", _, "paths", "invoke"] => Service::Teams,
-            _ => Service::Unknown,
-        }
-    }
-
-    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+    /// Parses an absolute URL.
+    ///
+    /// # Errors
+    /// Says what is expected, without quoting the URL.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
         const INVALID_URL: &str =
-            "url: expected http://HOST/PATH or https://HOST/PATH, with special characters written as %XX";
+            "expected http://HOST/PATH or https://HOST/PATH, with special characters written as %XX";
         if text.len() > MAX_URL_BYTES {
-            return Err("url: must not be longer than 4096 bytes");
+            return Err("must not be longer than 4096 bytes");
         }
         if !text.is_ascii() {
             return Err(INVALID_URL);
@@ -66,7 +49,7 @@ impl Url {
         let port = if authority == host {
             default_port
         } else {
-            uri.port_u16().filter(|port| *port != 0).ok_or("url: the port must be 1 to 65535")?
+            uri.port_u16().filter(|port| *port != 0).ok_or("the port must be 1 to 65535")?
         };
         let mut login: Vec<u8> = percent_decode_str(user_info).collect();
         if !user_info.contains(':') {
@@ -80,6 +63,11 @@ impl Url {
             target: uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path())),
             authorization: (!user_info.is_empty()).then(|| format!("Basic {}", BASE64_STANDARD.encode(login))),
         })
+    }
+
+    /// Whether the host is this machine.
+    pub fn is_loopback(&self) -> bool {
+        self.host.eq_ignore_ascii_case("localhost") || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 }
 
@@ -95,25 +83,6 @@ mod tests {
         assert_eq!(url.authorization.unwrap(), format!("Basic {}", BASE64_STANDARD.encode("me:p@ss")));
         let url = Url::parse("http://localhost/a@b").unwrap();
         assert_eq!((url.port, url.target.as_str(), url.authorization), (80, "/a@b", None));
-    }
-
-    #[test]
-    fn chat_tools_are_recognized() {
-        for (url, service) in [
-            ("https://hooks.slack.com/services/T0/B0/x", Service::Slack),
-            ("https://chat.example/mattermost/hooks/x", Service::Slack),
-            ("https://discord.com/api/webhooks/1/x/slack", Service::Slack),
-            ("https://discord.com/api/webhooks/1/x?thread_id=2", Service::Discord),
-            ("https://discord.com/api/v10/webhooks/1/x", Service::Discord),
-            ("https://a.logic.azure.com:443/workflows/1/triggers/manual/paths/invoke?sp=/a/b", Service::Teams),
-            (
-                "https://a.example/powerautomate/automations/direct/workflows/1/triggers/manual/paths/invoke",
-                Service::Teams,
-            ),
-            ("https://alerts.example/longshore", Service::Unknown),
-        ] {
-            assert_eq!(Url::parse(url).unwrap().service(), service, "{url}");
-        }
     }
 
     #[test]

@@ -1,0 +1,75 @@
+//! `/v1/login`: turns an ID token into an ordinary token that expires.
+
+use super::access::hash_token;
+use super::tokens::{describe, generate_token};
+use super::{Api, Context, Routes};
+use crate::clock::now_ms;
+use crate::consensus::audit::{mark_audited, with_actor};
+use crate::login::Grant;
+use longshore_api::Consistency;
+use longshore_api::login::{self, LoggedIn, Login, LoginProvider, LoginStarted, StartLogin};
+use longshore_http::{Input, Problem};
+use longshore_state::{Command, Maker, Token};
+use longshore_transport::LogLimit;
+use longshore_wire::{Code, Failure};
+
+/// Limit for the bodies of these routes, which need no token. An ID token with 200 groups has about 12 kB.
+const MAX_BODY_BYTES: usize = 64 * 1024;
+
+static REFUSAL_LOG_LIMIT: LogLimit = LogLimit::new("refused logins");
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.add(login::PROVIDERS, providers).add_limited(login::START, MAX_BODY_BYTES, start).add_limited(
+        login::LOGIN,
+        MAX_BODY_BYTES,
+        log_in,
+    )
+}
+
+async fn providers(api: Api, _: Input<0>) -> Result<Vec<LoginProvider>, Problem> {
+    Ok(api.login.list().await)
+}
+
+async fn start(api: Api, input: Input<0, (), StartLogin>) -> Result<LoginStarted, Problem> {
+    // Anyone can call it, so it must not fill the event history.
+    mark_audited();
+    Ok(api.login.named(&input.body.provider)?.start(&input.body.redirect_uri).await?)
+}
+
+async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Problem> {
+    mark_audited();
+    let Grant { name, login, rule } = admit(&api, &input.body).await.inspect_err(|failure| {
+        if REFUSAL_LOG_LIMIT.allow() {
+            tracing::info!(target: "longshore::audit", why = failure.message, "audit: login refused");
+        }
+    })?;
+    // A node that has just started may not have applied the cluster's feature level.
+    let state = api.read(Consistency::Linearizable).await?;
+    let (secret, provider, created_ms) = (generate_token(), login.provider.clone(), now_ms());
+    let expires = created_ms + rule.lifetime.as_millis() as u64;
+    let token = Token {
+        name: name.clone(),
+        scope: rule.scope,
+        digest: hash_token(&secret),
+        created_ms,
+        expires_ms: Some(expires),
+        join: None,
+        selector: rule.selector,
+        maker: Some(Maker { name: format!("login:{provider}"), ancestors: Vec::new() }),
+        login: Some(login),
+    };
+    let info = describe(&state, &token);
+    with_actor(name.clone(), api.group.propose_one(Command::CreateToken(token))).await.0?;
+    tracing::info!(target: "longshore::audit", who = name, scope = %info.scope, "audit: logged in");
+    Ok(LoggedIn { token: secret, name, provider, scope: info.scope, selector: info.selector, expires })
+}
+
+async fn admit(api: &Context, request: &Login) -> Result<Grant, Failure> {
+    let id_token = request.id_token.as_deref().map(longshore_input::trim);
+    match (&request.provider, id_token, &request.authorization) {
+        (None, Some(id_token), None) => api.login.for_id_token(id_token)?.admit(id_token, None).await,
+        (Some(name), Some(id_token), None) => api.login.named(name)?.admit(id_token, None).await,
+        (Some(name), None, Some(authorization)) => api.login.named(name)?.finish(authorization).await,
+        _ => Err(Failure::new(Code::Invalid, "expected either `id_token`, or `provider` and `authorization`")),
+    }
+}

@@ -1,0 +1,35 @@
+//! Checks that this node can fetch the keys of each identity provider.
+
+use crate::output::{self, format_count, sanitize};
+use crate::run;
+use longshore_config::Config;
+use serde::Serialize;
+
+/// The result for one `[[login]]`.
+#[derive(Serialize)]
+pub(super) struct IssuerReport {
+    name: String,
+    issuer: String,
+    pub(super) ok: bool,
+    /// The number of keys, or the error.
+    detail: String,
+}
+
+pub(super) async fn check(config: &Config) -> anyhow::Result<Vec<IssuerReport>> {
+    let results = run::login_providers(config)?.check().await;
+    let reports = config.login.iter().zip(results).map(|(login, result)| IssuerReport {
+        name: login.name.clone(),
+        issuer: login.issuer.clone(),
+        ok: result.is_ok(),
+        detail: result.map_or_else(|error| error, |keys| format_count(keys, "key")),
+    });
+    Ok(reports.collect())
+}
+
+pub(super) fn print(reports: &[IssuerReport]) -> anyhow::Result<()> {
+    for IssuerReport { name, issuer, ok, detail } in reports {
+        let verdict = if *ok { "ok" } else { "FAILED" };
+        output::line(&format!("\nLogin '{name}' at {issuer}: {verdict}: {}", sanitize(detail)))?;
+    }
+    Ok(())
+}
