@@ -1,7 +1,7 @@
 //! Loads earlier configuration files in place of invalid ones, without granting access that those withdraw.
 
-use crate::load::{merge, read_files, without_invalid_lines};
-use crate::{Config, ConfigError};
+use crate::Config;
+use crate::load::{merge, read_what_is_readable, without_invalid_lines};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -13,14 +13,9 @@ const ANY_COMMAND: &str = "any";
 pub struct Files(Vec<(PathBuf, String)>);
 
 impl Files {
-    /// Reads the file at `path` and its drop-ins.
-    ///
-    /// # Errors
-    /// If one of them cannot be read.
-    pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let absolute =
-            std::path::absolute(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-        read_files(&absolute).map(Self)
+    /// Reads the file at `path` and its drop-ins, as far as they can be read.
+    pub fn read(path: &Path) -> Self {
+        Self(read_what_is_readable(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned())))
     }
 
     /// Loads these files in place of `invalid`, whose readable settings still restrict access. Returns `None` if they
@@ -34,10 +29,16 @@ impl Files {
         // A newer release may have accepted keys that this one does not know.
         let files = self.0.into_iter().map(|(file, text)| (file, without_invalid_lines::<Config>(text)));
         let mut config = merge(path, files.collect(), environment.collect()).ok()?;
+        let mut keys = toml::Table::new();
         for (_, text) in &invalid.0 {
-            let text = without_invalid_lines::<Config>(text.clone());
-            restrict(&mut config, &toml::from_str(&text).ok()?, &text.parse().ok()?);
+            for (name, section) in without_invalid_lines::<Config>(text.clone()).parse::<toml::Table>().ok()? {
+                match (keys.get_mut(&name), section) {
+                    (Some(toml::Value::Table(earlier)), toml::Value::Table(later)) => earlier.extend(later),
+                    (_, section) => drop(keys.insert(name, section)),
+                }
+            }
         }
+        restrict(&mut config, &toml::from_str(&keys.to_string()).ok()?, &keys);
         Some(config)
     }
 }
@@ -89,6 +90,14 @@ mod tests {
             assert_eq!(load_instead_of("/w.toml", invalid).as_ref(), Some(&good), "{invalid}");
         }
         assert_eq!(load_instead_of("/other.toml", ""), None);
+    }
+
+    #[test]
+    fn restriction_that_a_later_file_lifts_does_not_apply() {
+        let files = ["node.upgrade = false\nworker.shell = false", "node.upgrade = true\nworker.shell = true\ntypo"];
+        let invalid = Files(Vec::from(files.map(|text| ("/w.toml".into(), text.to_owned()))));
+        let config = Files(vec![("/w.toml".into(), GOOD.to_owned())]).load_instead_of(&invalid, std::iter::empty());
+        assert!(config.is_some_and(|config| config.node.upgrade && config.worker.shell));
     }
 
     #[test]

@@ -57,7 +57,7 @@ fn read_known_keys(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
 /// configuration, so no other line can make this fail.
 pub fn read_data_dir(path: &Path, mut environment: impl Iterator<Item = (String, String)>) -> Option<PathBuf> {
     let mut dir = Config::default().node.data_dir;
-    for (_, text) in read_files(path).ok()? {
+    for (_, text) in read_what_is_readable(path) {
         let table: toml::Table = without_invalid_lines::<toml::Table>(text).parse().ok()?;
         if let Some(value) = table.get("node").and_then(|node| node.get("data_dir")) {
             dir = value.as_str()?.into();
@@ -82,18 +82,31 @@ pub(crate) fn without_invalid_lines<T: DeserializeOwned>(mut text: String) -> St
     text
 }
 
-/// Reads all configuration files, in the order in which they apply.
-pub(crate) fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
+/// Lists all configuration files, in the order in which they apply.
+fn list_files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let conf_d = path.with_file_name("conf.d");
     let mut files = [vec![path.to_owned()], list_drop_ins(&conf_d)?].concat();
     for release in RELEASE_DIRS {
         files.extend(list_drop_ins(&conf_d.join(release))?);
     }
+    Ok(files)
+}
+
+fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     let read = |path: PathBuf| match longshore_input::read_text(&path) {
         Ok(text) => Ok((path, text)),
         Err(source) => Err(ConfigError::Read { path, source }),
     };
-    files.into_iter().map(read).collect()
+    list_files(path)?.into_iter().map(read).collect()
+}
+
+/// Like [`read_files`], but replaces invalid characters, and takes a file that cannot be read for an empty one.
+pub(crate) fn read_what_is_readable(path: &Path) -> Vec<(PathBuf, String)> {
+    let read = |path: PathBuf| {
+        let bytes = fs::read(&path).unwrap_or_default();
+        (path, longshore_input::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
+    };
+    list_files(path).unwrap_or_else(|_| vec![path.to_owned()]).into_iter().map(read).collect()
 }
 
 /// Merges the files and the environment variables into one validated configuration.
@@ -103,9 +116,10 @@ pub(crate) fn merge(
     environment: HashMap<String, String>,
 ) -> Result<Config, ConfigError> {
     let mut layers = Layers::builder();
+    let mut logins = Vec::new();
     for (file, text) in files {
         // Parse each file separately first, because only then do errors have a line number.
-        toml::from_str::<Config>(&text).map_err(|error| file_error(&file, &text, &error))?;
+        logins.extend(toml::from_str::<Config>(&text).map_err(|error| file_error(&file, &text, &error))?.login);
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));
     }
     for (key, value) in overrides(&environment) {
@@ -114,6 +128,8 @@ pub(crate) fn merge(
     // The files are valid, so any error from here on comes from the environment.
     let merged = layers.build().and_then(Layers::try_deserialize);
     let mut config: Config = merged.map_err(ConfigError::Environment)?;
+    // Each provider may have a file of its own.
+    config.login = logins;
     config.node.roles.sort();
     config.node.roles.dedup();
     if config.node.roles == [Role::Worker] {
@@ -146,6 +162,12 @@ fn list_drop_ins(dir: &Path) -> Result<Vec<PathBuf>, ConfigError> {
 fn file_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
     let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
     let mut message = error.message().trim().replace('\n', ", ");
+    // The message quotes a value of the wrong type, such as a proxy's URL in place of its section.
+    if let (Some(scheme_end), Some(at)) = (message.find("://"), message.rfind('@'))
+        && scheme_end < at
+    {
+        message.replace_range(scheme_end + "://".len()..at, "***");
+    }
     if let Some(advice) = example::advice(text, before.len()) {
         message = format!("{message}; {advice}");
     }

@@ -113,9 +113,10 @@ impl Provider {
     /// A provider that cannot be reached stays on offer, so that a person who tries it learns why it fails.
     async fn describe(&self) -> LoginProvider {
         let Login { name, issuer, audience, mut interactive, .. } = self.config.clone();
-        if interactive && let Ok(Ok(documents)) = timeout(LIST_TIMEOUT, self.issuer.documents(|_| true)).await {
-            interactive = documents.metadata.authorization_endpoint.is_some();
+        if interactive && self.issuer.cached(Duration::MAX).is_none() {
+            let _ = timeout(LIST_TIMEOUT, self.issuer.documents(|_| true)).await;
         }
+        interactive &= self.issuer.cached(Duration::MAX).is_none_or(|it| it.metadata.authorization_endpoint.is_some());
         LoginProvider { name, issuer, audience, interactive }
     }
 

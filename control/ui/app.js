@@ -3,12 +3,12 @@
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { ConfirmationHost } from "./actions.js";
-import { SESSION_STORAGE_KEY, asApiError, currentSession, signIn, signOut } from "./api.js";
+import { SESSION_STORAGE_KEY, asApiError, currentSession, signIn } from "./api.js";
 import { ConnectionBanner, loadContact } from "./connection.js";
 import { formatDateTime, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { useEvent, useLive } from "./live.js";
-import { finishLogin } from "./login.js";
+import { finishLogin, logOut } from "./login.js";
 import { Heading, Note, lazyTitle } from "./parts.js";
 import { currentRoute, link } from "./route.js";
 import { State } from "./states.js";
@@ -92,7 +92,7 @@ function Shell({ session, replaced }) {
         <span id="contact"><${State} tone=${tone}>${status}<//></span>
         <span id="who" onPointerEnter=${lazyTitle(() => `Signed in until ${formatDateTime(session.expires)}`)}>${session.who} · ${scopeLabel(session)}</span>
         <button class="quiet theme" aria-label="Switch between light and dark" title="Light or dark" onClick=${switchTheme} />
-        <button class="quiet" onClick=${() => signOut()}>Sign out</button>
+        <button class="quiet" onClick=${logOut}>Sign out</button>
       </div>
     </header>
     <main tabindex="-1" class=${connectionError || noQuorum ? "stale" : ""}>

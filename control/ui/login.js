@@ -1,11 +1,18 @@
 // Signs in through an identity provider. The tab keeps the login's state, so any control node can finish it.
 
-import { asApiError, saveSession, write } from "./api.js";
+import { asApiError, saveSession, signOut, write } from "./api.js";
 
 /** @import { LoggedIn, LoginStarted } from "api" */
 /** @typedef {{provider: string, state: string, code_verifier: string, hash: string}} PendingLogin */
 
 const LOGIN_STORAGE_KEY = "longshore.login";
+const SIGNED_OUT_STORAGE_KEY = "longshore.signedOut";
+
+/** Ends the session, and makes the provider ask for the password at the next login. */
+export function logOut() {
+  localStorage.setItem(SIGNED_OUT_STORAGE_KEY, "true");
+  signOut();
+}
 
 const redirectUri = () => location.origin + location.pathname;
 
@@ -17,7 +24,8 @@ export async function startLogin(provider) {
   /** @type {LoginStarted} */
   const { url, state, code_verifier } = await write("POST", "login/start", { provider, redirect_uri: redirectUri() });
   sessionStorage.setItem(LOGIN_STORAGE_KEY, JSON.stringify({ provider, state, code_verifier, hash: location.hash }));
-  location.assign(url);
+  // The provider may still remember the person who has signed out, and a shop's computer is shared.
+  location.assign(localStorage.getItem(SIGNED_OUT_STORAGE_KEY) ? `${url}&prompt=login` : url);
 }
 
 /**
@@ -39,6 +47,7 @@ export async function finishLogin() {
     /** @type {LoggedIn} */
     const { token, name, scope, where, expires } = await write("POST", "login", { provider: pending.provider, authorization });
     if (!["read", "operate", "admin"].includes(scope)) return `your login has the scope ${scope}, which cannot use the dashboard`;
+    localStorage.removeItem(SIGNED_OUT_STORAGE_KEY);
     saveSession({ token, who: name, scope, where, expires });
     return "";
   } catch (error) {

@@ -29,7 +29,10 @@ pub(crate) async fn login(globals: &Globals, args: &Args) -> anyhow::Result<()> 
     let LoggedIn { token, name: who, provider, scope, selector, expires } =
         client.call(login::LOGIN, []).body(&request).await?;
     if context.has_static_token() {
-        output::message(&format!("the login replaces the static token in the context '{name}'; that one stays valid"));
+        // It may be the only copy, and is needed when the provider is down.
+        let copy = unused_name(&format!("{name:.50}-static"), &contexts::names()?);
+        contexts::save(&copy, &context)?;
+        output::message(&format!("the static token of the context '{name}' is now in the context '{copy}'"));
     }
     (context.token, context.login) = (token, Some(provider));
     contexts::save(&name, &context)?;
@@ -73,17 +76,19 @@ impl Target {
             return Ok(Self { context: contexts::load(&name)?, name, client, is_new: false });
         }
         let client = Client::new(address.unwrap_or(DEFAULT_ADDRESS))?;
-        let name = selected.unwrap_or_else(|| unused_name(&client.address(), &names));
+        let name = selected.unwrap_or_else(|| unused_name(&name_after_host(&client.address()), &names));
         longshore_wire::app::check_name("context", &name).map_err(CliError::usage)?;
         let context = Context { api: client.addresses(), token: String::new(), ca: None, login: None };
         Ok(Self { name, context, client, is_new: true })
     }
 }
 
-/// Names a context after the host of an address.
-fn unused_name(address: &str, taken: &[String]) -> String {
-    let host = longshore_http::client::Url::parse(address).map(|url| url.host.to_ascii_lowercase()).unwrap_or_default();
-    let base = if host.len() <= 60 && host.contains('.') && !host.contains(':') { &host } else { "cluster" };
+fn name_after_host(address: &str) -> String {
+    let host = longshore_http::client::Url::parse(address).map(|url| url.host.to_ascii_lowercase());
+    host.ok().filter(|host| host.len() <= 60 && !host.contains(':')).unwrap_or_else(|| "cluster".to_owned())
+}
+
+fn unused_name(base: &str, taken: &[String]) -> String {
     let mut candidates = [base.to_owned()].into_iter().chain((2..).map(|number| format!("{base}-{number}")));
     candidates.find(|name| !taken.contains(name)).unwrap_or_default()
 }

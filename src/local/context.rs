@@ -65,6 +65,10 @@ fn add(args: &Add) -> anyhow::Result<()> {
         let message = format!("context '{}' already exists; use --replace to overwrite it", args.name);
         return Err(CliError::new(Exit::Conflict, message).into());
     }
+    if args.token_file.is_none() && contexts::load(&args.name).is_ok_and(|old| old.has_static_token()) {
+        let message = format!("context '{}' has a token; give --token-file, or remove the context first", args.name);
+        return Err(CliError::usage(message).into());
+    }
     let mut token = String::new();
     if let Some(path) = &args.token_file {
         token = read_token(path)?;

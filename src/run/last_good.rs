@@ -37,12 +37,12 @@ impl Loaded {
         phase: Option<UpgradePhase>,
         load: impl FnOnce() -> anyhow::Result<Config>,
     ) -> anyhow::Result<Self> {
-        let files = Files::read(path).ok();
+        let files = Files::read(path);
         let complete = |config| check_worker_files(overlay.apply(path, config)?);
         let loaded = load().and_then(complete);
         // A trial of settings also reads the files anew, so they may be what has failed.
         if (loaded.is_err() || phase == Some(UpgradePhase::Revert))
-            && let Some(Ok(config)) = files.as_ref().and_then(|files| fall_back(path, files, phase)).map(complete)
+            && let Some(Ok(config)) = fall_back(path, &files, phase).map(complete)
         {
             let error = loaded.map_or_else(|error| format!("{error:#}"), |_| UNPROVEN_FILES.to_owned());
             tracing::error!(error, "the configuration is invalid; using the last good one");
@@ -51,7 +51,7 @@ impl Loaded {
         let config = loaded?;
         // It usually does not exist.
         let _ = fs::remove_file(config.node.data_dir.join(REJECTED_FILE));
-        Ok(Self { files: files.filter(|_| config.node.roles == [Role::Worker]), config, overlay, error: None })
+        Ok(Self { files: Some(files).filter(|_| config.node.roles == [Role::Worker]), config, overlay, error: None })
     }
 
     /// Stores the files as the last good ones.

@@ -13,11 +13,15 @@ mod record;
 pub(crate) use record::{read_overlay, remove_from_overlay};
 
 use super::last_good::Loaded;
-use super::options::load_files;
+use super::options::{dial_options, load_files, resolver_options};
 use super::upgrade::{LEASE_LIMIT_HINT, trial_limit};
 use crate::args::local::UpgradePhase;
 use crate::output::format_duration;
+use anyhow::Context as _;
+use futures_util::future::select_ok;
 use longshore_config::{Config, Overlay};
+use longshore_discovery::Discovery;
+use longshore_transport::dial;
 use longshore_upgrade::Upgrader;
 use longshore_wire::maintenance::{Configure, Progress};
 use longshore_wire::{ClusterUri, Code, Failure, Outcome, Role};
@@ -32,6 +36,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 const TRIAL_CONNECT_TIMEOUTS: u32 = 6;
 /// A file that a setting names may be a pipe, or on a mount that hangs.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Short enough for the reply to reach the owner.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The overlay of this process.
 pub(super) struct Overlays {
@@ -136,8 +142,13 @@ impl Overlays {
         tracing::info!(target: "longshore::audit", who = request.caller, keys = keys.join(","), "audit: configure");
         let overlay = record.changed_overlay(&config.node.data_dir, request)?;
         let candidate = self.validate(overlay.clone(), request).await?;
+        if node.worker.is_some_and(Worker::would_reject_certificate) {
+            let reason = "the worker could not reconnect with its old settings, nor can it with the new ones";
+            probe(&candidate).await.context(reason)?;
+        }
         let lease_limit = trial_limit(node.worker.and_then(Worker::shortest_lease));
-        let own_limit = config
+        // The new limit applies, so that one which no later trial could meet fails its own.
+        let own_limit = candidate
             .timers
             .upgrade_grace
             .min(candidate.timers.connect_timeout.max(config.timers.connect_timeout) * TRIAL_CONNECT_TIMEOUTS);
@@ -173,6 +184,19 @@ pub(super) struct Node<'a> {
     pub(super) loaded: &'a Loaded,
     pub(super) worker: Option<&'a Worker>,
     pub(super) upgrades: &'a Upgrader,
+}
+
+/// Tests settings without giving up the current session: one of their addresses must complete a TLS handshake.
+async fn probe(config: &Config) -> anyhow::Result<()> {
+    let connect = async {
+        let options = dial_options(config)?;
+        let endpoints =
+            Discovery::new(resolver_options(config)).resolve_all(&config.cluster.discovery).await?.endpoints;
+        anyhow::ensure!(!endpoints.is_empty(), "cluster.discovery has no address");
+        select_ok(endpoints.iter().map(|endpoint| dial(endpoint, &options))).await?;
+        Ok(())
+    };
+    timeout(PROBE_TIMEOUT, connect).await.context("no address responds")?
 }
 
 /// A session proves a new way to the cluster only if it took that way, and not an address that worked before.

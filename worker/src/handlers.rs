@@ -123,7 +123,7 @@ impl Handlers {
             data_dir.root().to_owned(),
             options.release.clone(),
             options.settings.error.clone(),
-            certificate_error,
+            certificate_error.clone(),
         ));
         let report_interval = if options.metered { info::METERED_REPORT_INTERVAL } else { info::REPORT_INTERVAL };
         background.spawn("machine report", Arc::clone(&machine).report_loop(session, report_interval));
@@ -137,6 +137,8 @@ impl Handlers {
             reboots: RebootHandler {
                 tasks: tasks.clone(),
                 upgrades: options.upgrades.clone(),
+                certificate_error,
+                started_at: tokio::time::Instant::now(),
                 state: Default::default(),
             },
             settings: options.settings.shown.clone(),
@@ -199,7 +201,7 @@ impl Handlers {
         let key = session.peer().key.clone();
         request.spawn(async move {
             let reply = match class.as_str() {
-                class::REBOOT_CHECK => encode(&inner.reboots.check(&decode(&body).map_err(decode_failure)?)),
+                class::REBOOT_CHECK => encode(&inner.reboots.check(&decode(&body).map_err(decode_failure)?).await),
                 class::REBOOT => encode(&inner.reboots.reboot(&decode(&body).map_err(decode_failure)?).await),
                 _ => encode(&inner.configure(key.open(&body).as_deref().map(Vec::as_slice)).await?),
             };

@@ -52,6 +52,7 @@ pub struct Worker {
     status: StatusPublisher,
     session: watch::Receiver<CurrentSession>,
     background: Background,
+    certificate_error: watch::Receiver<Option<longshore_wire::StatusMessage>>,
     on_stop: OnStop,
     /// The worker's own Unix socket, which serves `longshore drain`. `None` if it could not be created.
     socket: Option<OpenSocket>,
@@ -118,7 +119,7 @@ impl Worker {
             downloader,
             sockets: &sockets,
             session: session.clone(),
-            certificate_error,
+            certificate_error: certificate_error.clone(),
             background: background.clone(),
         };
         let dispatcher = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets), &services);
@@ -141,12 +142,28 @@ impl Worker {
         let trial_uris = options.settings.trial_uris;
         let link = Link { connector, inbound, trial_uris, backoff, current_session, background: background.clone() };
         background.spawn("link", link.run());
-        Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, background, on_stop, socket })
+        Ok(Self {
+            _stop_on_drop,
+            node,
+            supervisor,
+            reporter,
+            status,
+            session,
+            certificate_error,
+            background,
+            on_stop,
+            socket,
+        })
     }
 
     /// The worker's persistent id.
     pub const fn node_id(&self) -> NodeId {
         self.node
+    }
+
+    /// Whether a configured address has a certificate that this worker rejects, so that its session may be its last.
+    pub fn would_reject_certificate(&self) -> bool {
+        self.certificate_error.borrow().is_some()
     }
 
     /// The path of the worker's own socket, through which the user that runs the worker can drain it.

@@ -21,7 +21,7 @@ use futures_util::{StreamExt as _, stream};
 use longshore_api::Access;
 use longshore_api::route::Spec;
 use longshore_http::{ClientConnection, Problem, convert_rejection};
-use longshore_state::{Scope, State, Token};
+use longshore_state::{Scope, Token};
 use longshore_transport::LogLimit;
 use longshore_wire::{ClusterUri, Code, Digest, Failure};
 use sha2::{Digest as _, Sha256};
@@ -65,7 +65,7 @@ const TOKEN_ADVICE: &str = "get a token from an admin (`longshore token create`)
 /// Replaces [`TOKEN_ADVICE`] for the dashboard, whose user may have no terminal.
 const BROWSER_TOKEN_ADVICE: &str = "ask your administrator for a new token";
 
-/// Replace both in a cluster with `[[login]]`.
+/// Replace both for a caller that has logged in, or may do so.
 const LOGIN_ADVICE: &str = "sign in with `longshore login`";
 const BROWSER_LOGIN_ADVICE: &str = "sign in again";
 
@@ -85,20 +85,17 @@ pub(super) struct CallerToken {
     pub(super) session: Option<Session>,
     /// Whether the token has the scope `forward`, which permits connections but no file transfers.
     pub(super) is_forward_only: bool,
+    /// Whether the token comes from a login, so that it must create no access that outlives it.
+    pub(super) is_login: bool,
 }
 
 impl CallerToken {
     /// The value for a caller without a token or dashboard session.
-    const NONE: Self = Self { digest: None, session: None, is_forward_only: false };
+    const NONE: Self = Self { digest: None, session: None, is_forward_only: false, is_login: false };
 
     /// Whether the caller used a token or a dashboard session, either of which can be revoked during a request.
     const fn is_revocable(self) -> bool {
         self.digest.is_some() || self.session.is_some()
-    }
-
-    /// The caller's token, if it comes from a login.
-    pub(super) fn login_token(self, state: &State) -> Option<&Token> {
-        state.auth().token_by_digest(self.digest?).filter(|token| token.login.is_some())
     }
 
     /// Resolves when the token is revoked or expires. Requests and streams that it authorized must then be closed.
@@ -256,9 +253,9 @@ fn authorize(
     let Some(required) = required_scope(rule.access) else {
         return Ok((ANONYMOUS_CALLER.to_owned(), CallerToken::NONE, Site::default()));
     };
-    let advice = advice(context, headers);
+    let unknown_advice = advice(!context.login.is_empty(), headers);
     let Some(presented) = bearer_token(headers) else {
-        let reason = format!("this API address requires a token (Authorization: Bearer …); {advice}");
+        let reason = format!("this API address requires a token (Authorization: Bearer …); {unknown_advice}");
         return Err(reject("no token", Code::Unauthenticated, reason));
     };
     let reject_session = |failure: Failure| reject("dashboard", failure.code, failure.message);
@@ -277,25 +274,25 @@ fn authorize(
         }
     };
     let Some(token) = token else {
-        let reason = format!("this token is unknown or was revoked; {advice}");
+        let reason = format!("this token is unknown or was revoked; {unknown_advice}");
         return Err(reject("unknown token", Code::Unauthenticated, reason));
     };
-    let site = check_token(token, required, rule, advice)
+    let site = check_token(token, required, rule, advice(token.login.is_some(), headers))
         .map_err(|failure| Rejection { caller: token.name.clone(), failure })?;
     if let Some(connection) = request.extensions().get::<ClientConnection>() {
         connection.mark_authenticated(&token.name);
     }
-    let is_forward_only = token.scope == Scope::Forward;
-    Ok((token.name.clone(), CallerToken { digest: Some(token.digest), session, is_forward_only }, site))
+    let (is_forward_only, is_login) = (token.scope == Scope::Forward, token.login.is_some());
+    Ok((token.name.clone(), CallerToken { digest: Some(token.digest), session, is_forward_only, is_login }, site))
 }
 
 /// Says how the caller gets a valid token.
-fn advice(context: &Context, headers: &HeaderMap) -> &'static str {
-    match (context.login.is_empty(), is_from_browser(headers)) {
-        (true, false) => TOKEN_ADVICE,
-        (true, true) => BROWSER_TOKEN_ADVICE,
-        (false, false) => LOGIN_ADVICE,
-        (false, true) => BROWSER_LOGIN_ADVICE,
+fn advice(may_log_in: bool, headers: &HeaderMap) -> &'static str {
+    match (may_log_in, is_from_browser(headers)) {
+        (false, false) => TOKEN_ADVICE,
+        (false, true) => BROWSER_TOKEN_ADVICE,
+        (true, false) => LOGIN_ADVICE,
+        (true, true) => BROWSER_LOGIN_ADVICE,
     }
 }
 

@@ -1,7 +1,7 @@
 //! `/v1/credentials`. Clients upload verifiers, which the API never returns. Secrets are never sent through the API.
 
 use super::access::CallerToken;
-use super::{Api, Context, Routes};
+use super::{Api, Routes};
 use crate::sessions::{InUsePolicy, UsageReport, find_credential};
 use longshore_api::credentials::{
     self, Credential, CredentialDetails, CredentialRevoked, CredentialRole, CredentialSecret, FinishQuery,
@@ -47,7 +47,7 @@ async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) 
 async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credential, Problem> {
     let caller = input.extension();
     let verifier = convert_verifier(input.body.verifier)?;
-    check_outlives_no_login(&api, caller, verifier.role)?;
+    check_outlives_no_login(caller, verifier.role)?;
     let node = input.body.node;
     let name = verifier.credential.clone();
     let holder = match node {
@@ -60,8 +60,8 @@ async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credenti
 }
 
 /// A secret never expires, so a login may set one only for workers, which it could also admit with a join token.
-fn check_outlives_no_login(api: &Context, caller: CallerToken, role: Role) -> Result<(), Failure> {
-    if role == Role::Worker || caller.login_token(&api.group.state()).is_none() {
+fn check_outlives_no_login(caller: CallerToken, role: Role) -> Result<(), Failure> {
+    if role == Role::Worker || !caller.is_login {
         return Ok(());
     }
     let reason = format!("a {role} secret would outlive your login; use a static token, or a control node's socket");
@@ -109,7 +109,7 @@ async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted
     let caller = input.extension();
     let [credential] = input.path;
     let verifier = convert_verifier(input.body.verifier)?;
-    check_outlives_no_login(&api, caller, verifier.role)?;
+    check_outlives_no_login(caller, verifier.role)?;
     if verifier.credential != credential {
         return Err(Problem::invalid(format!(
             "cannot rotate: the verifier is for a different credential, '{}'",

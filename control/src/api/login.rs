@@ -11,6 +11,7 @@ use longshore_api::login::{self, LoggedIn, Login, LoginProvider, LoginStarted, S
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, Maker, Token};
 use longshore_transport::LogLimit;
+use longshore_wire::level::LOGIN;
 use longshore_wire::{Code, Failure};
 
 /// Limit for the bodies of these routes, which need no token. An ID token with 200 groups has about 12 kB.
@@ -33,7 +34,12 @@ async fn providers(api: Api, _: Input<0>) -> Result<Vec<LoginProvider>, Problem>
 async fn start(api: Api, input: Input<0, (), StartLogin>) -> Result<LoginStarted, Problem> {
     // Anyone can call it, so it must not fill the event history.
     mark_audited();
-    Ok(api.login.named(&input.body.provider)?.start(&input.body.redirect_uri).await?)
+    let provider = api.login.named(&input.body.provider)?;
+    // Otherwise a person would learn this only after signing in.
+    if api.read(Consistency::Linearizable).await?.level() < LOGIN {
+        return Err(Problem::unsupported(format!("logins need feature level {LOGIN}; see `longshore cluster level`")));
+    }
+    Ok(provider.start(&input.body.redirect_uri).await?)
 }
 
 async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Problem> {

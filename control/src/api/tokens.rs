@@ -11,7 +11,7 @@ use longshore_state::{Command, JoinGrant, Maker, Scope, Selector, State, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::level::IDENTITY;
-use longshore_wire::{ClusterUri, Labels, Role};
+use longshore_wire::{ClusterUri, Code, Failure, Labels, Role};
 
 /// The prefix of every API token, so that secret scanners can recognize a leaked one.
 const TOKEN_PREFIX: &str = "lst_";
@@ -28,8 +28,11 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
     // A node that has just started may not have applied the cluster's feature level.
     let state = api.read(Consistency::Linearizable).await?;
-    let parent = input.extension::<CallerToken>().login_token(&state);
-    let maker = maker(&api, input.extension(), input.extension());
+    // The body may have arrived long after the caller was authorized.
+    let revoked = || Failure::new(Code::Unauthenticated, "the token was revoked");
+    let digest = input.extension::<CallerToken>().digest;
+    let parent = digest.map(|digest| state.auth().token_by_digest(digest).ok_or_else(revoked)).transpose()?;
+    let maker = (state.level() >= IDENTITY).then(|| maker(input.extension(), parent));
     let NewToken { name, scope, expires_in_ms, uses, labels, replaces, hold, selector } = input.body;
     let selector = selector.map(|text| Selector::parse_trusted(&text)).transpose()?.map(|parsed| parsed.to_string());
     let labels = labels.unwrap_or_default().parse::<Labels>().map_err(|error| Problem::invalid(error.to_string()))?;
@@ -73,7 +76,7 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     let digest = hash_token(&secret);
     let expires_ms = expires_in_ms.map(|millis| created_ms.saturating_add(millis));
     let mut token = Token { name, scope, digest, created_ms, expires_ms, join, selector, maker, login: None };
-    if let Some(parent) = parent {
+    if let Some(parent) = parent.filter(|parent| parent.login.is_some()) {
         token.inherit_login(parent);
     }
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
@@ -102,15 +105,10 @@ fn stored_scope(scope: tokens::Scope) -> Result<Scope, Problem> {
     })
 }
 
-/// Describes the caller as the maker of a token, if the cluster's feature level can record that.
-fn maker(api: &Context, CallerName(name): CallerName, token: CallerToken) -> Option<Maker> {
-    let state = api.group.state();
-    let mut ancestors = Vec::new();
-    if let Some(digest) = token.digest {
-        ancestors.extend_from_slice(state.auth().token_by_digest(digest).map_or(&[], Token::ancestors));
-        ancestors.push(name.clone());
-    }
-    (state.level() >= IDENTITY).then_some(Maker { name, ancestors })
+/// Describes the caller as the maker of a token.
+fn maker(CallerName(name): CallerName, parent: Option<&Token>) -> Maker {
+    let ancestors = parent.into_iter().flat_map(|parent| parent.ancestors().iter().chain([&parent.name]));
+    Maker { name, ancestors: ancestors.cloned().collect() }
 }
 
 /// Derives the verifier of a join token. The secret is random, so the minimum number of iterations is enough; they take

@@ -14,7 +14,7 @@ pub(crate) use queue::{AuditQueue, QueuedRecord};
 
 use super::Group;
 use crate::clock::now_ms;
-use longshore_state::{CLUSTER_ACTOR, Command, DataWrite, MAX_NODES_PER_COMMAND, NewEvent, Outcome, State};
+use longshore_state::{CLUSTER_ACTOR, Command, DataWrite, Login, MAX_NODES_PER_COMMAND, NewEvent, Outcome, State};
 use longshore_wire::kv::WriteId;
 use longshore_wire::level::TOPICS;
 use longshore_wire::upgrade::UpgradeStep;
@@ -123,7 +123,8 @@ impl Group {
             return unrecorded;
         }
         for (index, (_, command)) in commands.iter_mut().enumerate() {
-            let has_budget = |kind| ACTOR.with(|actor| self.audit().budgets.try_take(&actor.name, kind));
+            let has_budget =
+                |kind| ACTOR.with(|actor| self.audit().budgets.try_take(Login::account(&actor.name), kind));
             match DataWrite::from_command(command) {
                 // Data writes never wait for the feature level, because pinning the level is itself a key write.
                 Some(write) if !has_budget(write.kind) || self.state().level() < TOPICS => {
@@ -146,7 +147,11 @@ impl Group {
         for (index, write) in unrecorded {
             if let Some(Ok(reply)) = outcomes.get(index) {
                 ACTOR.with(|actor| {
-                    self.audit().budgets.count_unrecorded(&actor.name, write.kind, write.changed_objects(reply))
+                    self.audit().budgets.count_unrecorded(
+                        Login::account(&actor.name),
+                        write.kind,
+                        write.changed_objects(reply),
+                    )
                 });
             }
         }

@@ -18,7 +18,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
         let now = now_ms();
         let mut commands: Vec<_> =
             leader.group.state().topics().iter().filter(|topic| topic.has_expired(now)).map(expire).collect();
-        if leader.group.state().queue().has_expired(now) {
+        if has_expired_entries(&leader.group.state(), now) {
             commands.push(Command::Queue(QueueCommand::Expire));
         }
         if commands.is_empty() {
@@ -29,4 +29,8 @@ pub(super) async fn run(mut leader: LeaderContext) {
         }
         tokio::time::sleep(MIN_EXPIRY_INTERVAL).await;
     }
+}
+
+fn has_expired_entries(state: &longshore_state::State, now_ms: u64) -> bool {
+    state.queue().has_expired(state.nodes(), now_ms)
 }

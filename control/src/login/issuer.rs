@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Timeout for one request. A login makes at most three, which fit into the CLI's timeout.
+/// Timeout for one request. The discovery document, the keys and a code fit into the CLI's timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_RESPONSE_BYTES: usize = 512 * 1024;
 /// How many authorization codes are redeemed at a time. Anyone can ask for that.
@@ -105,7 +105,7 @@ impl Issuer {
         }
     }
 
-    fn cached(&self, max_age: Duration) -> Option<Arc<Documents>> {
+    pub(super) fn cached(&self, max_age: Duration) -> Option<Arc<Documents>> {
         let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         cache.clone().filter(|documents| documents.fetched_at.elapsed() < max_age)
     }

@@ -13,6 +13,8 @@ use std::time::Duration;
 const NAME_CLAIMS: [&str; 5] = ["email", "preferred_username", "repository", "project_path", "sub"];
 /// How much of a token's name is left by its random suffix.
 const MAX_NAME_CHARS: usize = 57;
+/// The name under which an address is logged if it does not count.
+const UNVERIFIED_EMAIL: &str = "email (not verified)";
 const MAX_LOGGED_CHARS: usize = 16 * 1024;
 
 static UNMATCHED_LOG_LIMIT: LogLimit = LogLimit::new("logins that match no rule");
@@ -64,8 +66,10 @@ impl Rule {
 /// Applies the first rule that matches. If none does, it logs the claims for the administrator.
 pub(super) fn apply(provider: &str, rules: &[Rule], mut claims: Claims) -> Result<Grant, Failure> {
     // Some providers let anyone enter any address.
-    if claims.get("email_verified").is_some_and(|verified| has_value(verified, "false")) {
-        claims.remove("email");
+    if claims.get("email_verified").is_some_and(|verified| has_value(verified, "false"))
+        && let Some(email) = claims.remove("email")
+    {
+        claims.insert(UNVERIFIED_EMAIL.to_owned(), email);
     }
     let text = |name: &str| claims.get(name).and_then(Value::as_str).filter(|text| !text.is_empty());
     let person = NAME_CLAIMS.into_iter().find_map(text).unwrap_or_default();
@@ -93,6 +97,8 @@ fn describe_missing_claims(rules: &[Rule], claims: &Claims) -> String {
         ": the provider has left out the groups, because the account has too many. Have it send only the groups that \
          are assigned to the application"
             .to_owned()
+    } else if missing.contains("email") && claims.contains_key(UNVERIFIED_EMAIL) {
+        ": the provider has not verified the email address".to_owned()
     } else if missing.is_empty() {
         String::new()
     } else {
@@ -116,11 +122,11 @@ fn has_value(claim: &Value, wanted: &str) -> bool {
     }
 }
 
-/// Builds a unique name such as `sso-anna@example.com-3fa9c1`.
+/// Builds a unique name such as `sso-anna@example.com~3fa9c1`.
 fn token_name(provider: &str, person: &str) -> String {
     let is_allowed = |char: char| char.is_ascii_alphanumeric() || "-_.@".contains(char);
     let name = format!("{provider}-{person}").replace(|char| !is_allowed(char), "_");
-    format!("{name:.MAX_NAME_CHARS$}-{:06x}", rand::random::<u32>() >> 8)
+    format!("{name:.MAX_NAME_CHARS$}{}{:06x}", Login::SUFFIX_SEPARATOR, rand::random::<u32>() >> 8)
 }
 
 #[cfg(test)]
@@ -171,8 +177,8 @@ mod tests {
 
     #[test]
     fn token_name_is_short_and_plain() {
-        assert!(token_name("sso", "anna@example.com").starts_with("sso-anna@example.com-"));
-        assert!(token_name("ci", "Jörg\u{1b}/<b>").starts_with("ci-J_rg___b_-"));
+        assert!(token_name("sso", "anna@example.com").starts_with("sso-anna@example.com~"));
+        assert!(token_name("ci", "Jörg\u{1b}/<b>").starts_with("ci-J_rg___b_~"));
         assert_eq!(token_name("ci", &"é".repeat(500)).len(), 64);
     }
 }

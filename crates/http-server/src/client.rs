@@ -20,8 +20,10 @@ use std::time::Duration;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-/// Timeout for the DNS lookup. After it, a proxy may still resolve a name that this machine cannot.
+/// Timeout for the DNS lookup. It allows for two name servers that do not respond.
 const DNS_TIMEOUT: Duration = Duration::from_secs(11);
+/// Replaces [`DNS_TIMEOUT`] if a proxy can resolve the name instead, which leaves the caller's deadline for that.
+const DNS_TIMEOUT_WITH_PROXY: Duration = Duration::from_secs(2);
 /// Delay before the host's next address is tried in parallel (Happy Eyeballs, RFC 8305).
 const CONNECT_STAGGER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of a host's addresses that are tried.
@@ -82,11 +84,15 @@ pub async fn send(
 
 /// Resolves the URL's host, and returns the first connection that succeeds. Errors do not contain the host name.
 async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
-    let resolved = timeout(DNS_TIMEOUT, lookup_host((url.host.as_str(), url.port))).await;
+    // The unspecified address marks the name as unresolved. Only a proxy can then connect to it.
+    let unresolved = (Ipv4Addr::UNSPECIFIED, url.port).into();
+    let by_name = endpoint(url, unresolved, TlsVerify::System);
+    let has_proxy = options.proxy.as_ref().is_some_and(|proxy| proxy.resolves_names() && proxy.applies_to(&by_name));
+    let limit = if has_proxy { DNS_TIMEOUT_WITH_PROXY } else { DNS_TIMEOUT };
+    let resolved = timeout(limit, lookup_host((url.host.as_str(), url.port))).await;
     let mut addresses: Vec<SocketAddr> = resolved.into_iter().flatten().flatten().collect();
     if addresses.is_empty() {
-        // The unspecified address marks the name as unresolved. Only a proxy can then connect to it.
-        addresses.push((Ipv4Addr::UNSPECIFIED, url.port).into());
+        addresses.push(unresolved);
     }
     let attempts = (0..MAX_ADDRESSES).zip(addresses).map(|(number, address)| {
         Box::pin(async move {
@@ -109,14 +115,16 @@ async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
 /// Connects to one address. Accepts a certificate from the system's CAs or from `tls.ca_file`, regardless of the
 /// `tls.verify` setting for nodes.
 async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Result<Link, DialError> {
-    let transport = if url.is_tls { Transport::Tls } else { Transport::Tcp };
-    let endpoint =
-        |verify| Endpoint { transport, address, host: url.host.clone(), path: String::new(), tls_verify: Some(verify) };
-    let system_ca_error = match dial(&endpoint(TlsVerify::System), options).await {
+    let system_ca_error = match dial(&endpoint(url, address, TlsVerify::System), options).await {
         Err(error @ (DialError::Tls { .. } | DialError::TlsSettings { .. })) => error,
         other => return other,
     };
     // If `tls.ca_file` is unset or does not contain the issuer, the first error is more informative.
-    let result = dial(&endpoint(TlsVerify::Ca), options).await;
+    let result = dial(&endpoint(url, address, TlsVerify::Ca), options).await;
     result.map_err(|error| if error.is_missing_ca() { system_ca_error } else { error })
+}
+
+fn endpoint(url: &Url, address: SocketAddr, verify: TlsVerify) -> Endpoint {
+    let transport = if url.is_tls { Transport::Tls } else { Transport::Tcp };
+    Endpoint { transport, address, host: url.host.clone(), path: String::new(), tls_verify: Some(verify) }
 }

@@ -23,6 +23,7 @@ pub use quota::{MAX_FILE_BYTES, Usage};
 pub use reboots::Reboots;
 pub use record::{Action, Attempt, Blob, Counts, End, Entry, Machine, OutputTail, Phase, Request, Target, TargetState};
 
+use crate::nodes::Nodes;
 use crate::secrets::Sealed;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::level::{MAINTENANCE, SAFE_CHANGES};
@@ -156,8 +157,8 @@ impl Queue {
     }
 
     /// Whether [`QueueCommand::Expire`] would change anything.
-    pub fn has_expired(&self, now_ms: u64) -> bool {
-        self.entries().any(|entry| must_expire(entry, now_ms) || is_past_retention(entry, now_ms))
+    pub fn has_expired(&self, nodes: &Nodes, now_ms: u64) -> bool {
+        self.entries().any(|entry| must_expire(entry, now_ms) || is_past_retention(entry, nodes, now_ms))
     }
 
     /// Replaces the ciphertext of an entry, if it still has one. `None` erases it.
@@ -227,6 +228,7 @@ fn must_expire(entry: &Entry, now_ms: u64) -> bool {
     entry.counts[TargetState::Waiting] > 0 && entry.expires_ms() <= now_ms
 }
 
-fn is_past_retention(entry: &Entry, now_ms: u64) -> bool {
+fn is_past_retention(entry: &Entry, nodes: &Nodes, now_ms: u64) -> bool {
     entry.finished_ms.is_some_and(|finished_ms| finished_ms.saturating_add(RETENTION_MS) <= now_ms)
+        && !reboots::holds_site(entry, nodes)
 }

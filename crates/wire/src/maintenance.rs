@@ -55,8 +55,10 @@ pub struct RebootOptions {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RebootCheck {
-    /// The window opens in this many milliseconds.
+    /// The window is closed or the machine is busy, for this many milliseconds.
     Closed(u64),
+    /// The reboot is only `if_required`, and is not.
+    NotRequired,
     Open(Baseline),
 }
 

@@ -118,5 +118,35 @@ fn machine_of_the_only_control_node_is_not_rebooted() {
     worker.start(&[]);
     fleet.workers.push(worker);
     workers::wait_responsive(&fleet.single, "w1");
+    let is_required = wait_for("the machine's report", || {
+        let nodes = fleet.cli.get("/v1/nodes?machines=true&where=role=worker")?;
+        nodes[0]["machine"]["reboot_required"].as_bool().ok_or(nodes.to_string())
+    });
+    // That depends on the machine that runs the test.
+    if !is_required {
+        assert_mentions(&fleet.run("node reboot w1 --if-required --wait", 0), &["no reboot is required"]);
+    }
     assert_mentions(&fleet.run("node reboot w1 --wait", 4), &["not done", "quorum"]);
+}
+
+#[test]
+fn reboot_waits_for_an_update_and_for_the_tasks_of_a_machine_that_has_just_started() {
+    let Some(mut fleet) = start_sites(1) else { return };
+    let busctl = fleet.path("machines/s1-a/bin/busctl");
+    fs::write(&busctl, "#!/bin/sh\necho asked >>\"$0.log\"\n[ -e \"$0.done\" ] || echo 's \"shutdown:sleep\"'\n")
+        .unwrap();
+    fs::set_permissions(&busctl, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let id = fleet.queue("node reboot s1-a --deadline 15s");
+    wait_for("a second check", || {
+        let log = fs::read_to_string(busctl.with_extension("log")).unwrap_or_default();
+        if log.lines().count() > 1 { Ok(()) } else { Err(log) }
+    });
+    assert_eq!(rebooted(&fleet), [""; 0]);
+
+    fleet.workers[0].kill();
+    fs::write(busctl.with_extension("done"), "").unwrap();
+    fleet.workers[0].start(&[]);
+    let output = fleet.run(&format!("queue show {id} --wait"), 0);
+    assert_mentions(&output, &["rebooted"]);
+    assert_eq!(fleet.starts("till-s1-a").len(), 3, "the till must have started before the reboot, and after it");
 }

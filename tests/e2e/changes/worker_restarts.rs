@@ -20,8 +20,14 @@ fn worker_with_invalid_files_exits_once_and_then_uses_the_last_good_ones() {
     wait_for("the last good configuration", || fs::metadata(&last_good).map_err(|error| error.to_string()));
     let good = fs::read_to_string(&file).unwrap();
     let restricted = good.replace("'any'", "['true']");
-    for (mistake, error) in [("shell = yes", "w1.toml:"), ("[tls]\nverify = 'ca'\nca_file = 'typo.pem'", "typo.pem")] {
-        fs::write(&file, format!("{restricted}{mistake}\n")).unwrap();
+    let mistakes: [(&[u8], _); 4] = [
+        (b"shell = yes", "w1.toml:"),
+        (b"[tls]\nverify = 'ca'\nca_file = 'typo.pem'", "typo.pem"),
+        (b"# K\xf6ln", "not UTF-8"),
+        (b"shell = 'http://me:password@proxy'", "http://***@proxy"),
+    ];
+    for (mistake, error) in mistakes {
+        fs::write(&file, [restricted.as_bytes(), mistake].concat()).unwrap();
         fleet.disconnect(0);
         fleet.workers[0].start(&[]);
         assert!(!fleet.workers[0].wait_exit().success());

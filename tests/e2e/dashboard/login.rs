@@ -92,7 +92,7 @@ fn people_sign_in_through_a_load_balancer_and_across_a_change_of_keys() {
         let page = browser.open(&format!("{api}/ui/#/nodes"));
         page.click("button", "Sign in with company");
         enter_account(&page, account);
-        let who = format!("/^company-{account}@example.com-.{{6}} · {scope}$/");
+        let who = format!("/^company-{account}@example.com~.{{6}} · {scope}$/");
         page.wait_script(&format!("return {who}.test(document.querySelector('#who')?.textContent)"));
         assert_eq!(page.run("return location.search + location.hash"), "#/nodes");
         page.wait_texts("main a[href^='#/nodes/worker']", workers);
@@ -115,7 +115,7 @@ fn people_sign_in_through_a_load_balancer_and_across_a_change_of_keys() {
     assert_eq!(manager.run("kv put a 1").status.code(), Some(7));
     admin.json("node label worker-2 site=bonn");
     let events = cluster.cli(0).text(&["events", "--kind", "node"]);
-    assert!(events.contains("company-anna.admins@example.com-"), "{events}");
+    assert!(events.contains("company-anna.admins@example.com~"), "{events}");
 
     drop(provider);
     let _provider = Provider::start(&cluster);

@@ -78,6 +78,9 @@ fn fleet_moves_to_a_new_address_and_ca_without_restarting_a_task() {
     // Replaced too early, the certificate is a problem until the old one is back.
     new_ca.issue(OLD_HOST, &dir.join("node"));
     wait_rejections(&single, true);
+    // The worker does not give up its last session.
+    let output = single.cli().run(&["node", "configure", "w1", "--set", "worker.shell=true", "--wait"]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("could not reconnect"), "{output:?}");
     old_ca.issue(OLD_HOST, &dir.join("node"));
     wait_rejections(&single, false);
 

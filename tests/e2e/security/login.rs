@@ -80,7 +80,7 @@ fn job_gets_a_token_with_which_everything_that_it_creates_expires() {
     let asked = |request: &String| request.contains("2.0&audience=longshore ") && request.contains("Bearer runner");
     assert!(fixture.issuer.state().requests.iter().any(asked));
     let name = login["name"].as_str().unwrap();
-    assert!(name.starts_with("ci-acme_shop-"), "{name}");
+    assert!(name.starts_with("ci-acme_shop~"), "{name}");
     assert!(laptop.command("node list").env_remove("LONGSHORE_API").output().unwrap().status.success());
 
     let child = laptop.run("token create child --scope admin");
@@ -95,7 +95,7 @@ fn job_gets_a_token_with_which_everything_that_it_creates_expires() {
     let events = laptop.json("events --kind token.created").to_string();
     assert!(events.contains(&format!(r#""who":"{name}""#)) && events.contains("repo:acme/shop"), "{events}");
 
-    fixture.single.cli().text(&["token", "revoke", name, "--cascade"]);
+    fixture.single.cli().text(&["token", "revoke", "ci-acme_shop", "--cascade"]);
     assert_fails(&laptop.run("node list"), 7, "sign in with `longshore login`");
     assert!(fixture.log_in(&json!({"https://example.com/Team": ["brief"]})).status.success());
     wait_for("the expiry", || {
@@ -103,6 +103,14 @@ fn job_gets_a_token_with_which_everything_that_it_creates_expires() {
         if text.contains("has expired; sign in with `longshore login`") { Ok(()) } else { Err(text) }
     });
     assert_eq!(laptop.json("context list").as_array().unwrap().len(), 1);
+
+    laptop.write("static", &fixture.single.cli().text(&["token", "create", "emergency", "--scope", "admin"]));
+    let add = format!("context add prod --replace --api http://{}:8138", fixture.single.subnet.host(1));
+    laptop.json(&format!("{add} --token-file static"));
+    assert_fails(&laptop.run(&add), 2, "has a token");
+    laptop.write("id-token", &fixture.issuer.id_token(&json!({})));
+    laptop.json("--context prod login --id-token-file id-token");
+    assert_eq!(laptop.json("--context prod-static token create lasting --scope read")["expires"], Value::Null);
 }
 
 #[test]
@@ -236,6 +244,11 @@ fn unsafe_configuration_is_refused_and_a_cluster_without_logins_admits_nobody() 
         single.control.command(&["config", "check"])
     };
     assert!(check(valid).status.success());
+    std::fs::write(dir.join("other.toml"), valid.replace("'a'", "'x'").replace("'b'", "'y'")).unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&single.control.command(&["config", "show"]).stdout).matches("[[login]]").count(),
+        2
+    );
     for (text, reason) in [
         (valid.replace("claims = { c = 'd' }", ""), "would admit every account"),
         (valid.replace("'d'", "['d', 'e']"), "write a rule for each"),

@@ -223,7 +223,10 @@ mod tests {
     #[tokio::test]
     async fn forbidden_missing_and_oversized_commands_fail_with_clear_errors() {
         let forbidden = exec(&["uptime"], &["sh", "-c", "true"], LONG_TIMEOUT).await.unwrap_err();
-        assert!(forbidden.code == Code::Forbidden && forbidden.message.contains("worker.exec=uptime,sh"), "{forbidden}");
+        assert!(
+            forbidden.code == Code::Forbidden && forbidden.message.contains("worker.exec=uptime,sh"),
+            "{forbidden}"
+        );
         let missing = exec(&["any"], &["no-such-program"], LONG_TIMEOUT).await.unwrap_err();
         assert!(missing.code == Code::NotFound && missing.message.contains("'no-such-program'"), "{missing}");
         let long = "x".repeat(900_000);

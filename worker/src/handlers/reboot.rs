@@ -12,12 +12,12 @@ use longshore_wire::deployment::LOCAL_TIME_ZONE;
 use longshore_wire::maintenance::{Baseline, Progress, Reboot, RebootCheck, RebootOptions};
 use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
-use longshore_wire::{Code, Failure, Outcome, RequestId};
+use longshore_wire::{Code, Failure, Outcome, RequestId, StatusMessage};
 use std::process::Stdio;
 use std::time::Duration;
 use sysinfo::System;
 use tokio::process::Command;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
 /// Unlike `reboot`, it does nothing on a machine or in a container that systemd has not booted.
@@ -26,6 +26,11 @@ const REBOOT_COMMAND: [&str; 2] = ["systemctl", "reboot"];
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the tasks must stay healthy after the reboot. It equals a rollout's default.
 const MIN_HEALTHY: Duration = Duration::from_secs(10);
+/// How long after the worker's start a reboot waits for tasks that have not started.
+const MAX_STARTUP_WAIT: Duration = Duration::from_mins(5);
+/// When the owner asks again while the machine is busy.
+const BUSY_WAIT_MS: u64 = 5000;
+const INHIBITOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit of a baseline's names, with which it fits into a reply.
 const MAX_NAMES: usize = 128;
 
@@ -34,6 +39,8 @@ pub(crate) struct RebootHandler {
     pub(super) tasks: Supervisor,
     /// A reboot needs the same permission as an upgrade.
     pub(super) upgrades: Upgrader,
+    pub(super) certificate_error: watch::Receiver<Option<StatusMessage>>,
+    pub(super) started_at: Instant,
     pub(super) state: Mutex<State>,
 }
 
@@ -47,9 +54,15 @@ pub(super) struct State {
 
 impl RebootHandler {
     /// Says whether a reboot may begin. One that would be refused may, so that the refusal becomes its outcome.
-    pub(crate) fn check(&self, options: &RebootOptions) -> RebootCheck {
+    pub(crate) async fn check(&self, options: &RebootOptions) -> RebootCheck {
         if let Ok(Some(wait_ms)) = self.window_wait_ms(options) {
             return RebootCheck::Closed(wait_ms);
+        }
+        if options.if_required && !is_reboot_required() {
+            return RebootCheck::NotRequired;
+        }
+        if self.is_starting_tasks() || is_shutdown_inhibited().await {
+            return RebootCheck::Closed(BUSY_WAIT_MS);
         }
         let mut healthy = Vec::new();
         for status in self.tasks.statuses().borrow().iter() {
@@ -84,9 +97,6 @@ impl RebootHandler {
             Ok(Some(_)) => return refusal(Code::NotReady, "the window has closed".to_owned()),
             Err(reason) => return refusal(Code::Forbidden, reason),
         }
-        if request.options.if_required && !is_reboot_required() {
-            return Progress::Done("no reboot is required".to_owned());
-        }
         tracing::info!(target: "longshore::audit", who = request.caller, "audit: reboot");
         // Stored first, because this future is dropped if the session closes.
         state.requested = Some((request.job, still_up()));
@@ -95,10 +105,22 @@ impl RebootHandler {
         progress
     }
 
+    /// Whether the machine has just booted. A baseline from that time would lack its tasks, and so expect nothing.
+    fn is_starting_tasks(&self) -> bool {
+        let is_starting = |status: &TaskStatus| {
+            matches!(status.state, TaskState::Pending | TaskState::Fetching | TaskState::Starting)
+                && !status.has_failing_verdict()
+        };
+        self.started_at.elapsed() < MAX_STARTUP_WAIT && self.tasks.statuses().borrow().iter().any(is_starting)
+    }
+
     /// The time until the window opens; `None` if the reboot may begin now. The error says why it never may.
     fn window_wait_ms(&self, options: &RebootOptions) -> Result<Option<u64>, String> {
         if let Some(reason) = self.upgrades.disabled_reason() {
             return Err(format!("the machine cannot be rebooted remotely: {reason}"));
+        }
+        if let Some(error) = &*self.certificate_error.borrow() {
+            return Err(format!("the worker could not reconnect after a reboot: {error}"));
         }
         let Some(window) = &options.window else { return Ok(None) };
         let (now_ms, zone) = (self.tasks.cluster_clock().unix_ms(), LocalZone::system());
@@ -160,10 +182,24 @@ fn is_container_healthy(container: &ContainerStatus) -> bool {
     }
 }
 
+/// Whether a program blocks shutdowns, as apt does while it installs a kernel. Before systemd 257, `systemctl` ignores
+/// that for root, and its option to check also refuses while anyone is logged in, as on a kiosk.
+async fn is_shutdown_inhibited() -> bool {
+    let mut command = Command::new("busctl");
+    command.args(["get-property", "org.freedesktop.login1", "/org/freedesktop/login1"]);
+    command.args(["org.freedesktop.login1.Manager", "BlockInhibited"]);
+    command.env_clear().envs(inherited_env()).stdin(Stdio::null()).kill_on_drop(true);
+    let Ok(Ok(output)) = timeout(INHIBITOR_TIMEOUT, command.output()).await else { return false };
+    // For example: s "shutdown:sleep"
+    String::from_utf8_lossy(&output.stdout).split(['"', ':']).any(|lock| lock == "shutdown")
+}
+
 async fn run_command() -> Progress {
     let [program, argument] = REBOOT_COMMAND;
     let mut command = Command::new(program);
     command.arg(argument).env_clear().envs(inherited_env()).stdin(Stdio::null());
+    // A soft reboot keeps the kernel and its boot id, so it would be repeated.
+    command.env("SYSTEMCTL_SKIP_AUTO_SOFT_REBOOT", "1");
     match timeout(COMMAND_TIMEOUT, command.output()).await {
         Ok(Err(error)) => refusal(Code::Unsupported, format!("cannot run `{program} {argument}`: {error}")),
         // The shutdown may kill the command, so only its own exit code is a refusal.

@@ -50,7 +50,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
                 "would reject a certificate at its next reconnect",
                 "would reject a certificate at their next reconnect",
             ];
-            let advice = "Put the previous certificate back, or send the new CA: `longshore node configure NODE --set tls.ca_file=@FILE`";
+            let advice = "Put the previous certificate back, or send the new CA: `longshore node configure NODE --set tls.verify=ca --set tls.ca_file=@FILE`";
             findings
                 .push(warning(Kind::CertificateRejected, *worker, texts, advice).critical().detail(error.to_string()));
         }

@@ -290,7 +290,7 @@ impl JobRunner {
 async fn interruption(context: &QueueContext, job: Job) -> Verdict {
     loop {
         sleep(STATE_CHECK_INTERVAL).await;
-        let must_stop = context.group.state().queue().current(job).map(|(entry, _)| entry.must_stop);
+        let must_stop = context.group.state().queue().current(job).map(|(entry, _)| entry.must_stop_jobs());
         if must_stop.is_none() || context.proxies.owned_epoch(job.worker).is_none() {
             return Verdict::Leave;
         }

@@ -20,6 +20,21 @@ pub struct Login {
     pub subject: String,
 }
 
+impl Login {
+    /// Separates the account from the random suffix in the name of a login's token. No other name contains it.
+    pub const SUFFIX_SEPARATOR: char = '~';
+
+    /// Returns a caller's name without the suffix of a login, so that all logins of a person count as one caller.
+    pub fn account(caller: &str) -> &str {
+        caller.split_once(Self::SUFFIX_SEPARATOR).map_or(caller, |(account, _)| account)
+    }
+
+    /// Whether `name` is this caller, or its account.
+    pub fn is_named(caller: &str, name: &str) -> bool {
+        caller == name || Self::account(caller) == name
+    }
+}
+
 impl Token {
     /// Makes the token expire no later than `parent`, the login's token that creates it. A join token is exempt: it
     /// gives no access to the API, and its machines may be installed weeks later.
@@ -104,20 +119,32 @@ mod tests {
         }
     }
 
+    fn create_all(tokens: Vec<Token>) -> State {
+        let mut state = State::default();
+        let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
+        let commands = [init, Command::SetLevel { level: LOGIN }].into_iter();
+        for (now_ms, command) in (100..).zip(commands.chain(tokens.into_iter().map(Command::CreateToken))) {
+            let proposal = Proposal { request_id: RequestId::from_u128(u128::from(now_ms)), since: 0, now_ms, command };
+            state.apply(now_ms, &[proposal]).remove(0).unwrap();
+        }
+        state
+    }
+
+    #[test]
+    fn name_of_an_account_revokes_all_of_its_logins() {
+        let first = login("anna~1", "anna");
+        let mut state =
+            create_all(vec![first.clone(), login("anna~2", "anna"), child("script", &first), login("annabel~1", "b")]);
+        state.auth_mut().revoke_token_tree("anna").unwrap();
+        assert_eq!(Vec::from_iter(state.auth().tokens().map(|token| &token.name)), ["annabel~1"]);
+    }
+
     #[test]
     fn login_beyond_the_limit_ends_the_oldest_of_its_subject_with_what_that_created() {
-        let mut state = State::default();
         let first = login("anna@example.com-0", "anna");
         let mut tokens = vec![login("ben", "ben"), first.clone(), child("script", &first)];
         tokens.extend((1..=MAX_LOGINS_PER_SUBJECT).map(|number| login(&format!("anna-{number}"), "anna")));
-        let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
-        let commands =
-            [init, Command::SetLevel { level: LOGIN }].into_iter().chain(tokens.into_iter().map(Command::CreateToken));
-        for (now_ms, command) in (100..).zip(commands) {
-            let request_id = RequestId::from_u128(u128::from(now_ms));
-            let proposal = Proposal { request_id, since: 0, now_ms, command };
-            state.apply(now_ms, &[proposal]).remove(0).unwrap();
-        }
+        let state = create_all(tokens);
         let expired = state.auth().tokens().filter(|token| token.spent_ms(1000).is_some());
         assert_eq!(Vec::from_iter(expired.map(|token| &token.name)), ["anna@example.com-0", "script"]);
     }

@@ -4,6 +4,7 @@
 //! those in between, or the leaked one itself.
 
 use crate::auth::Auth;
+use crate::auth::logins::Login;
 use crate::auth::tokens::Token;
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::{Code, Failure};
@@ -44,18 +45,30 @@ impl Token {
 impl Auth {
     /// The names of the tokens that one of this name has created, directly or through others.
     pub fn tokens_created_by(&self, name: &str) -> Vec<String> {
-        let descendants = self.tokens().filter(|token| token.ancestors().iter().any(|ancestor| ancestor == name));
+        let descendants =
+            self.tokens().filter(|token| token.ancestors().iter().any(|ancestor| Login::is_named(ancestor, name)));
         descendants.filter(|token| token.name != name).map(|token| token.name.clone()).collect()
     }
 
+    /// The token of this name, or all logins of this account.
+    fn tokens_named(&self, name: &str) -> Vec<String> {
+        let candidates = self.tokens.range(name.to_owned()..).map(|(other, _)| other);
+        candidates
+            .take_while(|other| other.starts_with(name))
+            .filter(|other| Login::is_named(other, name))
+            .cloned()
+            .collect()
+    }
+
     pub(crate) fn revoke_token(&mut self, name: &str) -> Outcome {
-        if !self.tokens.contains_key(name) {
+        let names = self.tokens_named(name);
+        if names.is_empty() {
             return Err(Failure::new(
                 Code::NotFound,
                 format!("there is no token '{name}'; see `longshore token list`"),
             ));
         }
-        self.remove_tokens(&[name.to_owned()]);
+        self.remove_tokens(&names);
         Ok(Reply::Done)
     }
 
@@ -63,20 +76,25 @@ impl Auth {
     pub(crate) fn revoke_token_tree(&mut self, name: &str) -> Outcome {
         let created = self.tokens_created_by(name);
         self.remove_tokens(&created);
-        if created.is_empty() || self.tokens.contains_key(name) { self.revoke_token(name) } else { Ok(Reply::Done) }
+        if created.is_empty() || !self.tokens_named(name).is_empty() {
+            self.revoke_token(name)
+        } else {
+            Ok(Reply::Done)
+        }
     }
 
     /// Removes all but the most recently spent tokens, except those named in `in_use`.
     pub(crate) fn prune_tokens(&mut self, now_ms: u64, in_use: &BTreeSet<&str>) {
-        let unused = self.tokens().filter(|token| !in_use.contains(token.name.as_str()));
-        let mut spent = Vec::from_iter(unused.filter_map(|token| Some((token.spent_ms(now_ms)?, &token.name))));
-        if spent.len() <= MAX_SPENT_TOKENS {
-            return;
+        // Logins expire every day, and must not push out the join token with which a machine is about to resume.
+        for is_login in [false, true] {
+            let unused =
+                self.tokens().filter(|it| it.login.is_some() == is_login && !in_use.contains(it.name.as_str()));
+            let mut spent = Vec::from_iter(unused.filter_map(|token| Some((token.spent_ms(now_ms)?, &token.name))));
+            spent.sort_by_key(|(spent_ms, _)| *spent_ms);
+            spent.truncate(spent.len().saturating_sub(MAX_SPENT_TOKENS));
+            let names = Vec::from_iter(spent.into_iter().map(|(_, name)| name.clone()));
+            self.remove_tokens(&names);
         }
-        spent.sort_by_key(|(spent_ms, _)| *spent_ms);
-        spent.truncate(spent.len() - MAX_SPENT_TOKENS);
-        let names = Vec::from_iter(spent.into_iter().map(|(_, name)| name.clone()));
-        self.remove_tokens(&names);
     }
 
     fn remove_tokens(&mut self, names: &[String]) {

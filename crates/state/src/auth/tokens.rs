@@ -129,7 +129,11 @@ impl Auth {
 
     pub(crate) fn create_token(&mut self, ctx: ApplyContext, token: &Token) -> Outcome {
         // A login's token is named after an email address.
-        let name = if token.is_from_provider() { token.name.replace('@', "_") } else { token.name.clone() };
+        let name = if token.is_from_provider() {
+            token.name.replace(['@', Login::SUFFIX_SEPARATOR], "_")
+        } else {
+            token.name.clone()
+        };
         if !is_valid_name(&name) {
             return Err(Failure::new(
                 Code::Invalid,

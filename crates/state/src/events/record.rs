@@ -123,7 +123,7 @@ impl<'a> Candidate<'a> {
         // Parsing a whole partition would stall apply. A search is exact, because quotes in strings are escaped, and
         // these fields precede all JSON that users supply.
         let field = |prefix| json.split_once(prefix).and_then(|(_, rest)| rest.split('"').next()).unwrap_or_default();
-        let who = field("\"who\":\"");
+        let who = crate::auth::logins::Login::account(field("\"who\":\""));
         let is_of_task = level >= RIGHTS && who.starts_with("app:");
         let node = if who == CLUSTER_ACTOR || is_of_task { field("\"node\":\"") } else { "" };
         let bytes = Topics::stored_bytes(record);

@@ -209,7 +209,7 @@ impl QueueUpdate<'_> {
             self.record(&events::expired(&self.queue.entries[&seq]));
             self.close(seq, &End::Expired);
         }
-        for seq in self.queue.select(|entry| is_past_retention(entry, now_ms)) {
+        for seq in self.queue.select(|entry| is_past_retention(entry, &self.auth.nodes, now_ms)) {
             self.queue.entries.remove(&seq);
         }
     }

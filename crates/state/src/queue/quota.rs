@@ -134,7 +134,7 @@ impl Queue {
         if let Some(limit) = usage.exceeded(quota) {
             return Err(limit);
         }
-        finished.sort_by_key(|entry| entry.finished_ms);
+        finished.sort_by_key(|entry| (super::reboots::may_hold_site(entry), entry.finished_ms));
         let mut evicted = Vec::new();
         for entry in finished.into_iter().rev() {
             usage = usage.plus(entry);

@@ -19,9 +19,7 @@ pub struct Reboots<'a> {
 impl<'a> Reboots<'a> {
     pub fn new(queue: &Queue, nodes: &'a Nodes) -> Self {
         let mut reboots = Self { nodes, by_site: BTreeMap::new(), with_control: None };
-        let has_candidates =
-            |entry: &&Entry| entry.counts[TargetState::Started] + entry.counts[TargetState::Unknown] > 0;
-        for entry in queue.entries().filter(|entry| entry.is_reboot()).filter(has_candidates) {
+        for entry in queue.entries().filter(|entry| may_hold_site(entry)) {
             for (worker, target) in entry.targets(None).filter(|(worker, target)| is_down(nodes, *worker, target)) {
                 reboots.insert(worker);
                 if target.machine.as_ref().is_some_and(|machine| !machine.controls.is_empty()) {
@@ -60,6 +58,16 @@ pub(super) fn waiting_in_site(entry: &Entry, nodes: &Nodes, worker: NodeId) -> V
     let Some(own) = nodes.node(worker).and_then(site) else { return Vec::new() };
     let waiting = entry.targets(None).filter(|(_, target)| target.phase == Phase::Waiting).map(|(other, _)| other);
     waiting.filter(|other| nodes.node(*other).and_then(site) == Some(own)).collect()
+}
+
+/// A cheap test for [`holds_site`].
+pub(super) fn may_hold_site(entry: &Entry) -> bool {
+    entry.is_reboot() && entry.counts[TargetState::Started] + entry.counts[TargetState::Unknown] > 0
+}
+
+/// Whether one of the entry's machines is down, so that deleting the entry would let the next of its site be rebooted.
+pub(super) fn holds_site(entry: &Entry, nodes: &Nodes) -> bool {
+    may_hold_site(entry) && entry.targets(None).any(|(worker, target)| is_down(nodes, worker, target))
 }
 
 /// Whether a reboot is in progress, or its machine has not been seen since it was given up.

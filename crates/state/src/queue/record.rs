@@ -151,6 +151,11 @@ impl Entry {
         self.request.max_failures.is_some_and(|max| failures > max) && self.counts.unfinished() > 0
     }
 
+    /// Whether its started jobs are to be stopped. A trial or a reboot cannot be, so it is followed to its end.
+    pub fn must_stop_jobs(&self) -> bool {
+        self.must_stop && !self.request.action.is_maintenance()
+    }
+
     pub(super) fn needed_blob(&self) -> Option<Blob> {
         if self.finished_ms.is_none() { self.request.blob } else { None }
     }

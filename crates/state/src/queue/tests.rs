@@ -179,9 +179,9 @@ fn expiry_spares_started_targets_and_retention_removes_the_entry() {
     cluster.add(with_file(1, 5)).unwrap();
     let job = cluster.start(1, A).unwrap();
     cluster.now_ms += TTL_MS;
-    assert!(cluster.start(1, B).is_err() && cluster.state.queue().has_expired(cluster.now_ms));
+    assert!(cluster.start(1, B).is_err() && cluster.state.queue().has_expired(cluster.state.nodes(), cluster.now_ms));
     cluster.run(QueueCommand::Expire);
-    assert!(!cluster.state.queue().has_expired(cluster.now_ms));
+    assert!(!cluster.state.queue().has_expired(cluster.state.nodes(), cluster.now_ms));
     assert!(cluster.state.replicated_blobs().contains(&Digest([9; 32])));
     cluster.finish(job, 0);
     assert!(!cluster.state.replicated_blobs().contains(&Digest([9; 32])));

@@ -18,7 +18,7 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After the unit has failed to start, tasks start without it for this long.
 const START_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The systemd properties of the transient unit that holds the tasks.
-const UNIT_PROPERTIES: [&str; 9] = [
+const UNIT_PROPERTIES: [&str; 10] = [
     "Description=Longshore tasks",
     "Delegate=cpu memory",
     "KillMode=mixed",
@@ -30,6 +30,8 @@ const UNIT_PROPERTIES: [&str; 9] = [
     "RefuseManualStop=yes",
     // Units stop in reverse order, so these are still up while the tasks stop.
     "After=network.target network-online.target remote-fs.target docker.service",
+    // Tasks get up to 85 s at shutdown, and Fedora's default is 45.
+    "TimeoutStopSec=90",
     "Slice=system.slice",
 ];
 

@@ -127,7 +127,7 @@ impl Viewer {
             Phase::Ended { end: End::Succeeded(summary), .. } => Some(summary.clone()),
             Phase::Ended { .. } => None,
             _ if nodes.node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
-            Phase::Started(_) => entry.must_stop.then(|| "being stopped".to_owned()),
+            Phase::Started(_) => entry.must_stop_jobs().then(|| "being stopped".to_owned()),
             Phase::Waiting if due.iter().all(|due| due.seq != entry.seq) => {
                 Some(format!("behind {}", due.last()?.request.id))
             }
@@ -136,7 +136,8 @@ impl Viewer {
             }
             Phase::Waiting if entry.free_slots() == 0 => Some("the batch is full".to_owned()),
             Phase::Waiting if let Action::Reboot { options, .. } = &entry.request.action => {
-                options.window.as_ref().map(|_| "starts when its window is open".to_owned())
+                let window = if options.window.is_some() { "its window is open, and " } else { "" };
+                Some(format!("starts when {window}no update, starting task or missing control node is in the way"))
             }
             Phase::Waiting => {
                 entry.request.blob.map(|_| "starts when the worker's control node has the file".to_owned())

@@ -41,6 +41,10 @@ impl JobRunner {
                 self.machine = Some(Arc::new(Machine { baseline, controls }));
                 Ok(())
             }
+            Some(RebootCheck::NotRequired) => {
+                self.machine = None;
+                Ok(())
+            }
             Some(RebootCheck::Closed(wait_ms)) => {
                 Err(Duration::from_millis(wait_ms).clamp(RETRY_DELAY, MAX_WINDOW_WAIT))
             }
@@ -112,6 +116,9 @@ impl JobRunner {
                 let set = set.clone().into_iter().chain(passwords).collect();
                 let request = Configure { job, caller, set, unset: unset.clone() };
                 (class::CONFIGURE, attached.session.peer().key.seal(&encode(&request)))
+            }
+            Action::Reboot { options, .. } if options.if_required && self.machine.is_none() => {
+                return Some(Progress::Done("no reboot is required".to_owned()));
             }
             Action::Reboot { options, .. } => {
                 let baseline = self.machine.as_ref()?.baseline.clone();
