@@ -24,6 +24,8 @@ pub(crate) async fn login(globals: &Globals, args: &Args) -> anyhow::Result<()> 
     if client.address().starts_with("unix:") {
         return Err(CliError::usage("the Unix socket needs no login; give --api an http:// or https:// address").into());
     }
+    // An ID token or a code needs the same protection on the way as a token.
+    client.with_token("")?;
     let client = client.with_timeout(globals.timeout);
     let request = build_request(&client, args, context.login.as_deref(), globals).await?;
     let LoggedIn { token, name: who, provider, scope, selector, expires } =

@@ -76,7 +76,7 @@ fn add(args: &Add) -> anyhow::Result<()> {
             return Err(CliError::usage(format!("{} must contain a token and nothing else", path.display())).into());
         }
     }
-    let client = Client::with_failover(args.api.iter().map(|address| address.trim()))?;
+    let client = Client::with_failover(args.api.iter().map(|address| address.trim()))?.with_token(&token)?;
     let mut ca = None;
     for path in &args.ca_file {
         let pem = longshore_input::read_pem(path).with_context(|| format!("cannot read {}", path.display()))?;

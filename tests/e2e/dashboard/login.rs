@@ -95,7 +95,7 @@ fn people_sign_in_through_a_load_balancer_and_across_a_change_of_keys() {
         let who = format!("/^company-{account}@example.com~.{{6}} · {scope}$/");
         page.wait_script(&format!("return {who}.test(document.querySelector('#who')?.textContent)"));
         assert_eq!(page.run("return location.search + location.hash"), "#/nodes");
-        page.wait_texts("main a[href^='#/nodes/worker']", workers);
+        page.wait_texts("main td:not(:has(.tag)):first-child a", workers);
         page.click("button", "Sign out");
 
         // The provider remembers the person.

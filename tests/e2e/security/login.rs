@@ -92,7 +92,7 @@ fn job_gets_a_token_with_which_everything_that_it_creates_expires() {
         laptop.json("token create shops --scope join --expires 30d")["expires"].as_u64() > login["expires"].as_u64()
     );
     assert_fails(&laptop.run("credential create client --name tool"), 7, "would outlive your login");
-    let events = laptop.json("events --kind token.created").to_string();
+    let events = String::from_utf8(laptop.run("events --kind token.created -o json").stdout).unwrap();
     assert!(events.contains(&format!(r#""who":"{name}""#)) && events.contains("repo:acme/shop"), "{events}");
 
     fixture.single.cli().text(&["token", "revoke", "ci-acme_shop", "--cascade"]);
@@ -232,6 +232,7 @@ fn unsafe_configuration_is_refused_and_a_cluster_without_logins_admits_nobody() 
     let single = SingleNode::start();
     let laptop = Laptop::new(&format!("http://{}:8138", single.subnet.host(1)));
     assert_fails(&laptop.run("login"), 1, "has no [[login]]");
+    assert_fails(&laptop.run("login --api http://cluster.test"), 2, "plain HTTP");
     assert_fails(&laptop.run("node list"), 7, "get a token from an admin");
     laptop.write("id-token", &Issuer::start().id_token(&json!({})));
     assert_fails(&laptop.run("login --id-token-file id-token"), 7, "has no [[login]]");

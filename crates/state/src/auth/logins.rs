@@ -1,4 +1,4 @@
-//! The tokens that logins create. Anyone whom a rule admits can log in without end, so their number is bounded.
+//! The tokens that logins create. Their number is bounded, because an ID token can be exchanged again and again.
 
 use crate::auth::Auth;
 use crate::auth::tokens::{MAX_TOKENS, Scope, Token};
@@ -82,9 +82,10 @@ impl Auth {
 mod tests {
     use super::*;
     use crate::command::{Command, Proposal};
+    use crate::snapshot::tests::populated_state;
     use crate::{Maker, State};
     use longshore_wire::level::LOGIN;
-    use longshore_wire::{ClusterId, Digest, RequestId};
+    use longshore_wire::{Digest, RequestId};
 
     fn login(name: &str, subject: &str) -> Token {
         Token {
@@ -120,10 +121,9 @@ mod tests {
     }
 
     fn create_all(tokens: Vec<Token>) -> State {
-        let mut state = State::default();
-        let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
-        let commands = [init, Command::SetLevel { level: LOGIN }].into_iter();
-        for (now_ms, command) in (100..).zip(commands.chain(tokens.into_iter().map(Command::CreateToken))) {
+        let mut state = populated_state();
+        Arc::make_mut(state.nodes_mut().cluster.as_mut().unwrap()).level = LOGIN;
+        for (now_ms, command) in (1000..).zip(tokens.into_iter().map(Command::CreateToken)) {
             let proposal = Proposal { request_id: RequestId::from_u128(u128::from(now_ms)), since: 0, now_ms, command };
             state.apply(now_ms, &[proposal]).remove(0).unwrap();
         }
@@ -136,7 +136,10 @@ mod tests {
         let mut state =
             create_all(vec![first.clone(), login("anna~2", "anna"), child("script", &first), login("annabel~1", "b")]);
         state.auth_mut().revoke_token_tree("anna").unwrap();
-        assert_eq!(Vec::from_iter(state.auth().tokens().map(|token| &token.name)), ["annabel~1"]);
+        assert_eq!(
+            Vec::from_iter(state.auth().tokens().filter(|token| token.login.is_some()).map(|token| &token.name)),
+            ["annabel~1"]
+        );
     }
 
     #[test]
@@ -145,7 +148,7 @@ mod tests {
         let mut tokens = vec![login("ben", "ben"), first.clone(), child("script", &first)];
         tokens.extend((1..=MAX_LOGINS_PER_SUBJECT).map(|number| login(&format!("anna-{number}"), "anna")));
         let state = create_all(tokens);
-        let expired = state.auth().tokens().filter(|token| token.spent_ms(1000).is_some());
+        let expired = state.auth().tokens().filter(|token| token.login.is_some() && token.spent_ms(2000).is_some());
         assert_eq!(Vec::from_iter(expired.map(|token| &token.name)), ["anna@example.com-0", "script"]);
     }
 }
