@@ -51,6 +51,10 @@ pub(crate) fn empty_variable_error(name: &str, advice: &str) -> anyhow::Error {
 
 /// Reads a token file and trims surrounding whitespace.
 pub(crate) fn read_token(path: &Path) -> anyhow::Result<String> {
+    // The usual error would quote it.
+    if ["lst_", "eyJ"].iter().any(|prefix| path.to_string_lossy().starts_with(prefix)) && !path.exists() {
+        return Err(CliError::usage("expected the name of a file, but this is the token itself").into());
+    }
     let text = longshore_input::read_text(path);
     let text = text.with_context(|| format!("cannot read the token file {}", path.display()))?;
     Ok(longshore_input::trim(&text).to_owned())

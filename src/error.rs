@@ -178,7 +178,7 @@ pub(crate) fn explain(error: &api::Error) -> String {
         ErrorKind::Connect => format!("{error}; {hint}"),
         ErrorKind::Timeout => error.clone().with_message(format!("{} (see --timeout)", error.message())).to_string(),
         _ if let Some(name) = ACTIVE_CONTEXT.get().filter(|_| error.code() == api::Code::Unauthenticated) => {
-            format!("{error} (--context {name})")
+            format!("{error} (context '{name}')")
         }
         _ => error.to_string(),
     }

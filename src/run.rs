@@ -11,6 +11,7 @@ mod last_good;
 mod misplaced_data;
 mod options;
 mod overlay;
+mod probe;
 mod proxy;
 mod roles;
 mod signals;
@@ -154,6 +155,7 @@ fn settings_options(loaded: &Loaded, overlays: &Overlays, changes: mpsc::Sender<
         error: loaded.error.clone(),
         trial_uris: overlays.trial_uris(),
         changes: Some(changes),
+        check_restart: Some(probe::restart_check(overlays.config_file(), &loaded.config)),
     }
 }
 

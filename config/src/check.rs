@@ -196,7 +196,6 @@ impl Validator<'_> {
             let Login { name, issuer, audience, rules, .. } = login;
             let earlier = &config.login[..index];
             self.check_rules([
-                ("login", !config.has_role(Role::Control), "only control nodes accept logins"),
                 ("login.name", earlier.iter().any(|other| other.name == *name), &format!("'{name}' is used twice")),
                 ("login.audience", audience.is_empty(), &format!("is empty in '{name}'")),
                 (

@@ -40,7 +40,7 @@ pub struct Config {
     #[serde(deserialize_with = "list")]
     pub listen: Vec<Listen>,
     /// The `[[login]]` entries: the identity providers whose ID tokens a control node accepts.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     pub login: Vec<Login>,
 }
 

@@ -18,7 +18,7 @@ pub struct Login {
     pub audience: String,
     /// The client secret, if the provider needs one.
     pub client_secret_file: Option<PathBuf>,
-    /// OAuth scopes to ask for, besides the standard ones that the provider offers.
+    /// The OAuth scopes to ask for. If empty, the standard ones that the provider offers.
     #[serde(default, deserialize_with = "list")]
     pub scopes: Vec<String>,
     /// Whether people may sign in with a browser, if the provider supports that.

@@ -15,7 +15,7 @@ mod issuer;
 mod rules;
 mod signature;
 
-pub(crate) use rules::Grant;
+pub(crate) use rules::{Grant, account_name};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use futures_util::future::join_all;
@@ -80,10 +80,10 @@ impl Providers {
 
     /// Finds the provider that an ID token claims to come from.
     pub(crate) fn for_id_token(&self, id_token: &str) -> Result<&Provider, Failure> {
-        let (issuer, audiences) = id_token::unverified_origin(id_token)?;
+        let (issuer, clients) = id_token::unverified_origin(id_token)?;
         let candidates = || self.0.iter().filter(|provider| provider.config.issuer == issuer);
         // With a wrong audience, the verification says which one is expected.
-        let provider = candidates().find(|provider| audiences.contains(&provider.config.audience));
+        let provider = clients.iter().find_map(|client| candidates().find(|it| it.config.audience == *client));
         let unknown = || refusal(format!("this control node has no [[login]] with the issuer '{issuer:.200}'"));
         provider.or_else(|| candidates().next()).ok_or_else(unknown)
     }
@@ -121,9 +121,8 @@ impl Provider {
     }
 
     /// Verifies an ID token, and applies the first rule that matches it.
-    pub(crate) async fn admit(&self, id_token: &str, nonce: Option<&str>) -> Result<Grant, Failure> {
-        let claims = id_token::verify(&self.issuer, &self.config.audience, id_token, nonce).await?;
-        rules::apply(&self.config.name, &self.rules, claims)
+    pub(crate) async fn admit(&self, id_token: &str) -> Result<Grant, Failure> {
+        rules::apply(&self.config.name, &self.rules, id_token::verify(self, id_token, None).await?)
     }
 }
 

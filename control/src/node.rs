@@ -170,10 +170,9 @@ impl ControlNode {
             login: options.login,
             bootstrap: options.bootstrap,
         };
-        let api = sockets.api.iter().map(ApiListener::address).collect();
-        let listening = sockets.bound_addresses.clone();
-        let drain = core.start_remaining(sockets, leave_requests).await?;
-        Ok(Self { dir, lifecycle, handover: drain, api_addresses: api, listen_addresses: listening })
+        let (api, bound) = (sockets.api.iter().map(ApiListener::address).collect(), sockets.bound_addresses.clone());
+        let handover = core.start_remaining(sockets, leave_requests).await?;
+        Ok(Self { dir, lifecycle, handover, api_addresses: api, listen_addresses: bound })
     }
 
     /// Returns the addresses on which the API listens.

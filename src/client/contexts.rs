@@ -96,13 +96,21 @@ pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
     })
 }
 
-/// Finds a context that has this address and no static token, the current one first. Such a context belongs to the
+/// Finds a context that has this address and no static token, the current one if there are several. Such a context belongs to the
 /// address as a cookie does; a static token is sent only if its context is selected.
 pub(crate) fn find_login(address: &str) -> anyhow::Result<Option<String>> {
     let address = Client::new(address)?.addresses().swap_remove(0);
     let matches = |context: Context| !context.has_static_token() && context.api.contains(&address);
-    let mut candidates = current().ok().flatten().into_iter().chain(names().unwrap_or_default());
-    Ok(candidates.find(|name| load(name).is_ok_and(matches)))
+    let mut found = names().unwrap_or_default();
+    found.retain(|name| load(name).is_ok_and(matches));
+    match current().ok().flatten().filter(|name| found.contains(name)) {
+        None if found.len() > 1 => {
+            let message =
+                format!("several contexts have this address; choose one with --context: {}", found.join(", "));
+            Err(CliError::usage(message).into())
+        }
+        current => Ok(current.or(found.pop())),
+    }
 }
 
 /// Writes a context to its file in `~/.longshore/contexts`, replacing any with the same name.

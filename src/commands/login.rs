@@ -149,6 +149,7 @@ fn choose_provider<'a>(
         (None, []) if providers.len() == 1 => providers.first(),
         (None, _) => last.and_then(named),
     };
-    let names = Vec::from_iter(providers.iter().map(|provider| provider.name.as_str())).join(", ");
+    let choices = providers.iter().filter(|provider| provider.interactive || !is_person);
+    let names = Vec::from_iter(choices.map(|provider| provider.name.as_str())).join(", ");
     chosen.ok_or_else(|| CliError::usage(format!("choose an identity provider with --provider: {}", sanitize(&names))))
 }

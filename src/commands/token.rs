@@ -148,14 +148,7 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
         }
         super::flow::warn(created.outbox_warning.as_deref());
     }
-    if let Some(until) = created.info.expires
-        && expires.is_none_or(|asked| until.saturating_add(1000) < created.info.created.saturating_add(asked))
-    {
-        output::message(&format!(
-            "warning: the token expires with your login, at {}; for a lasting one, use a static token or a control node's socket",
-            output::format_timestamp(until)
-        ));
-    }
+    warn_if_shortened(&created.info, expires);
     let command = (args.scope == Scope::Join).then(|| join_command(&created));
     if remote.format == Format::Json {
         return output::json(&CreateOutput { token: created, command });
@@ -187,6 +180,18 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
         args.name
     ));
     output::line(&created.token)
+}
+
+/// Warns if a token expires earlier than after `asked_ms`.
+fn warn_if_shortened(token: &tokens::Token, asked_ms: Option<u64>) {
+    if let Some(until) = token.expires
+        && asked_ms.is_none_or(|asked| until.saturating_add(1000) < token.created.saturating_add(asked))
+    {
+        output::message(&format!(
+            "warning: the token expires with your login, at {}; for a lasting one, use a static token or a control node's socket",
+            output::format_timestamp(until)
+        ));
+    }
 }
 
 /// Says what a replacement assumes, and what it does not carry over.

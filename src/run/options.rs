@@ -140,7 +140,9 @@ pub(crate) fn control_options(
 
 /// Validates the `[[login]]` sections, and reads their client secrets.
 pub(crate) fn login_providers(config: &Config) -> anyhow::Result<LoginProviders> {
-    Ok(LoginProviders::new(&config.login, &outbound_options(config)?).map_err(CliError::usage)?)
+    // A worker on the same machine reads the same `conf.d`.
+    let logins = if config.has_role(Role::Control) { config.login.as_slice() } else { &[] };
+    Ok(LoginProviders::new(logins, &outbound_options(config)?).map_err(CliError::usage)?)
 }
 
 /// Returns the snapshot schedule, if a snapshot directory is configured.

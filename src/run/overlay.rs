@@ -13,15 +13,13 @@ mod record;
 pub(crate) use record::{read_overlay, remove_from_overlay};
 
 use super::last_good::Loaded;
-use super::options::{dial_options, load_files, resolver_options};
+use super::options::load_files;
+use super::probe::{probe, uris_to_prove};
 use super::upgrade::{LEASE_LIMIT_HINT, trial_limit};
 use crate::args::local::UpgradePhase;
 use crate::output::format_duration;
 use anyhow::Context as _;
-use futures_util::future::select_ok;
 use longshore_config::{Config, Overlay};
-use longshore_discovery::Discovery;
-use longshore_transport::dial;
 use longshore_upgrade::Upgrader;
 use longshore_wire::maintenance::{Configure, Progress};
 use longshore_wire::{ClusterUri, Code, Failure, Outcome, Role};
@@ -36,8 +34,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 const TRIAL_CONNECT_TIMEOUTS: u32 = 6;
 /// A file that a setting names may be a pipe, or on a mount that hangs.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Short enough for the reply to reach the owner.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The overlay of this process.
 pub(super) struct Overlays {
@@ -67,6 +63,10 @@ impl Overlays {
             (None, Some(data_dir)) => read_overlay(data_dir),
             (None, None) => Ok(Overlay::default()),
         }
+    }
+
+    pub(super) fn config_file(&self) -> &Path {
+        &self.config_file
     }
 
     pub(super) const fn is_on_trial(&self) -> bool {
@@ -186,30 +186,6 @@ pub(super) struct Node<'a> {
     pub(super) upgrades: &'a Upgrader,
 }
 
-/// Tests settings without giving up the current session: one of their addresses must complete a TLS handshake.
-async fn probe(config: &Config) -> anyhow::Result<()> {
-    let connect = async {
-        let options = dial_options(config)?;
-        let endpoints =
-            Discovery::new(resolver_options(config)).resolve_all(&config.cluster.discovery).await?.endpoints;
-        anyhow::ensure!(!endpoints.is_empty(), "cluster.discovery has no address");
-        select_ok(endpoints.iter().map(|endpoint| dial(endpoint, &options))).await?;
-        Ok(())
-    };
-    timeout(PROBE_TIMEOUT, connect).await.context("no address responds")?
-}
-
-/// A session proves a new way to the cluster only if it took that way, and not an address that worked before.
-fn uris_to_prove(old: &Config, new: &Config) -> Option<Vec<ClusterUri>> {
-    let uris = &new.cluster.discovery;
-    let added: Vec<_> = uris.iter().filter(|uri| !old.cluster.discovery.contains(uri)).cloned().collect();
-    if !added.is_empty() {
-        return Some(added);
-    }
-    let is_same_way = (&old.cluster, &old.tls, &old.proxy, &old.dns) == (&new.cluster, &new.tls, &new.proxy, &new.dns);
-    (!is_same_way && !uris.is_empty()).then(|| uris.clone())
-}
-
 /// The reply about a trial that this process is not in.
 fn outcome(state: &TrialState) -> Progress {
     let reason = match state {
@@ -227,22 +203,5 @@ fn describe_timeout(trial: &Trial, worker: Option<&Worker>) -> String {
     match worker.and_then(Worker::connection_error) {
         Some(error) => format!("not connected after {limit}{hint}: {error}"),
         None => format!("the cluster has not confirmed them within {limit}{hint}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_new_way_to_the_cluster_must_carry_the_session() {
-        let config = |text: &str| toml::from_str::<Config>(text).unwrap();
-        let old = config("cluster.discovery = 'longshore://a, longshore://b'");
-        let hosts =
-            |text| Some(Vec::from_iter(uris_to_prove(&old, &config(text))?.into_iter().map(|uri| uri.host)).concat());
-        assert_eq!(hosts("cluster.discovery = 'longshore://a, longshore://b'\nworker.shell = true"), None);
-        assert_eq!(hosts("cluster.discovery = 'longshore://a, longshore://c'").unwrap(), "c");
-        assert_eq!(hosts("cluster.discovery = 'longshore://b'").unwrap(), "b");
-        assert_eq!(hosts("cluster.discovery = 'longshore://a, longshore://b'\ntls.verify = 'system'").unwrap(), "ab");
     }
 }

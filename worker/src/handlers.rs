@@ -138,6 +138,7 @@ impl Handlers {
                 tasks: tasks.clone(),
                 upgrades: options.upgrades.clone(),
                 certificate_error,
+                check_restart: options.settings.check_restart.clone(),
                 started_at: tokio::time::Instant::now(),
                 state: Default::default(),
             },

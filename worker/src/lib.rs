@@ -42,6 +42,6 @@ mod worker;
 pub use data_dir::identity::stored_node_id;
 pub use error::StartError;
 pub use link::{Tickets, generated_secrets};
-pub use options::{Listen, OnStop, Options, SettingsOptions, SettingsRequest};
+pub use options::{Listen, OnStop, Options, RestartCheck, SettingsOptions, SettingsRequest};
 pub use tasks::{RUNTIME_NAMES, compose_obstacles, run_guard};
 pub use worker::Worker;

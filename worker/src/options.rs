@@ -1,5 +1,6 @@
 //! The worker's startup options.
 
+use futures_util::future::BoxFuture;
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{Backoff, DialOptions, ListenOptions, Secret, SessionOptions};
 use longshore_upgrade::Upgrader;
@@ -7,6 +8,7 @@ use longshore_wire::maintenance::{Configure, Progress, WorkerSettings};
 use longshore_wire::{ClusterUri, Labels};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
 /// The configuration with which a worker is started.
@@ -84,7 +86,12 @@ pub struct SettingsOptions {
     pub trial_uris: Option<Vec<ClusterUri>>,
     /// Takes the requests of `longshore node configure`. Without it they are refused.
     pub changes: Option<mpsc::Sender<SettingsRequest>>,
+    /// Runs before a reboot.
+    pub check_restart: Option<RestartCheck>,
 }
+
+/// Says why the worker would not reach the cluster with the configuration that its next start will read.
+pub type RestartCheck = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// A worker's listener and its advertised address.
 #[derive(Debug)]

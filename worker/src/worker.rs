@@ -25,7 +25,7 @@ use longshore_discovery::Discovery;
 use longshore_transport::{Identity, Keyring};
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::NodeState;
-use longshore_wire::{ClusterUri, Code, Failure, NodeId, RequestId, Role};
+use longshore_wire::{ClusterUri, Code, Failure, NodeId, RequestId, Role, StatusMessage};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,8 @@ pub struct Worker {
     status: StatusPublisher,
     session: watch::Receiver<CurrentSession>,
     background: Background,
-    certificate_error: watch::Receiver<Option<longshore_wire::StatusMessage>>,
+    /// Why a configured address's certificate would be rejected.
+    rejection: watch::Receiver<Option<StatusMessage>>,
     on_stop: OnStop,
     /// The worker's own Unix socket, which serves `longshore drain`. `None` if it could not be created.
     socket: Option<OpenSocket>,
@@ -71,8 +72,7 @@ impl Worker {
     async fn start_unboxed(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
         let LocalState { data_dir, node, fence, sockets, users, secrets } = load_state(&options).await?;
-        let runtimes = Runtimes::detect(&options.runtimes, options.upgrades.clone());
-        tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "starting the worker");
+        let runtimes = detect_runtimes(node, &options);
 
         let background = Background::default();
         let _stop_on_drop = background.stop.clone().drop_guard();
@@ -102,13 +102,12 @@ impl Worker {
             metered: options.metered,
             journal: options.journal,
         };
-        let started = Supervisor::start(context, &background).await;
-        let supervisor = started.map_err(|source| StartError::DataDir { path: data_dir.tasks_dir(), source })?;
+        let supervisor = start_supervisor(context, &background).await?;
         let socket = sockets.open_local(supervisor.statuses(), &background.stop);
         let reporter = Reporter::new(status.subscribe(), supervisor.statuses(), &archives, log_index.clone());
 
         let (boot_id, on_stop, backoff) = (RequestId::from(Ulid::generate()), options.on_stop, options.backoff.clone());
-        let (rejection, certificate_error) = watch::channel(None);
+        let (rejection_sender, rejection) = watch::channel(None);
         let handler_options = HandlerOptions {
             options: &options,
             name: fence.worker_name(&options.name),
@@ -119,7 +118,7 @@ impl Worker {
             downloader,
             sockets: &sockets,
             session: session.clone(),
-            certificate_error: certificate_error.clone(),
+            certificate_error: rejection.clone(),
             background: background.clone(),
         };
         let dispatcher = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets), &services);
@@ -137,23 +136,10 @@ impl Worker {
             log_index,
             dispatcher: Arc::new(dispatcher),
         });
-        let inbound = listeners.serve(&connector, &session, &background);
-        background.spawn("certificate check", watch_certificates(Arc::clone(&connector), session.clone(), rejection));
-        let trial_uris = options.settings.trial_uris;
+        let (inbound, trial_uris) = (listeners.serve(&connector, &session, &background), options.settings.trial_uris);
         let link = Link { connector, inbound, trial_uris, backoff, current_session, background: background.clone() };
-        background.spawn("link", link.run());
-        Ok(Self {
-            _stop_on_drop,
-            node,
-            supervisor,
-            reporter,
-            status,
-            session,
-            certificate_error,
-            background,
-            on_stop,
-            socket,
-        })
+        start_link(link, rejection_sender);
+        Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, rejection, background, on_stop, socket })
     }
 
     /// The worker's persistent id.
@@ -163,7 +149,7 @@ impl Worker {
 
     /// Whether a configured address has a certificate that this worker rejects, so that its session may be its last.
     pub fn would_reject_certificate(&self) -> bool {
-        self.certificate_error.borrow().is_some()
+        self.rejection.borrow().is_some()
     }
 
     /// The path of the worker's own socket, through which the user that runs the worker can drain it.
@@ -284,6 +270,24 @@ fn load_state_blocking(root: &Path, cluster: &str, keyring: Keyring) -> Result<L
         secrets: Arc::new(Secrets::open(&data_dir, keyring)),
         data_dir,
     })
+}
+
+fn detect_runtimes(node: NodeId, options: &Options) -> Runtimes {
+    let runtimes = Runtimes::detect(&options.runtimes, options.upgrades.clone());
+    tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "starting the worker");
+    runtimes
+}
+
+async fn start_supervisor(context: Context, background: &Background) -> Result<Supervisor, StartError> {
+    let path = context.data_dir.tasks_dir();
+    Supervisor::start(context, background).await.map_err(|source| StartError::DataDir { path, source })
+}
+
+/// Starts connecting to the cluster, and testing its certificates.
+fn start_link(link: Link, rejection: watch::Sender<Option<StatusMessage>>) {
+    let (background, session) = (link.background.clone(), link.current_session.subscribe());
+    background.spawn("certificate check", watch_certificates(Arc::clone(&link.connector), session, rejection));
+    background.spawn("link", link.run());
 }
 
 /// Creates the downloader, and opens the archive cache that uses it.

@@ -44,10 +44,15 @@ async fn start(api: Api, input: Input<0, (), StartLogin>) -> Result<LoginStarted
 
 async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Problem> {
     mark_audited();
-    let Grant { name, login, rule } = admit(&api, &input.body).await.inspect_err(|failure| {
+    let Grant { name, login, rule } = admit(&api, &input.body).await.map_err(|failure| {
         if REFUSAL_LOG_LIMIT.allow() {
             tracing::info!(target: "longshore::audit", why = failure.message, "audit: login refused");
         }
+        // Each control node has its own rules and log.
+        let node = api.group.state().nodes().node_name(api.node_id);
+        let message =
+            if failure.code == Code::Forbidden { format!("{} of {node}", failure.message) } else { failure.message };
+        Failure { message, ..failure }
     })?;
     // A node that has just started may not have applied the cluster's feature level.
     let state = api.read(Consistency::Linearizable).await?;
@@ -73,8 +78,8 @@ async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Proble
 async fn admit(api: &Context, request: &Login) -> Result<Grant, Failure> {
     let id_token = request.id_token.as_deref().map(longshore_input::trim);
     match (&request.provider, id_token, &request.authorization) {
-        (None, Some(id_token), None) => api.login.for_id_token(id_token)?.admit(id_token, None).await,
-        (Some(name), Some(id_token), None) => api.login.named(name)?.admit(id_token, None).await,
+        (None, Some(id_token), None) => api.login.for_id_token(id_token)?.admit(id_token).await,
+        (Some(name), Some(id_token), None) => api.login.named(name)?.admit(id_token).await,
         (Some(name), None, Some(authorization)) => api.login.named(name)?.finish(authorization).await,
         _ => Err(Failure::new(Code::Invalid, "expected either `id_token`, or `provider` and `authorization`")),
     }

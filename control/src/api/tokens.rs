@@ -3,11 +3,11 @@
 use super::access::{CallerName, CallerToken, hash_token};
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
-use crate::login::random_text;
+use crate::login::{account_name, random_text};
 use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, JoinGrant, Maker, Scope, Selector, State, Token};
+use longshore_state::{Command, JoinGrant, Login, Maker, Scope, Selector, State, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::level::IDENTITY;
@@ -129,7 +129,13 @@ fn join_uris(api: &Context) -> Vec<ClusterUri> {
 
 async fn revoke(api: Api, input: Input<1, RevokeQuery>) -> Result<TokenRevoked, Problem> {
     let Input { path: [name], query: RevokeQuery { cascade }, .. } = input;
-    let created_tokens = api.read(Consistency::Linearizable).await?.auth().tokens_created_by(&name);
+    let state = api.read(Consistency::Linearizable).await?;
+    // An account may be given as its provider spells it.
+    let account = account_name(&name);
+    let is_login = |token: &Token| token.name != account && Login::account(&token.name) == account;
+    let is_account = state.auth().tokens().any(is_login) && state.auth().tokens().all(|token| token.name != name);
+    let name = if is_account { account } else { name };
+    let created_tokens = state.auth().tokens_created_by(&name);
     let command = if cascade {
         Command::RevokeTokenTree { name: name.clone() }
     } else {

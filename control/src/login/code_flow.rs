@@ -2,7 +2,7 @@
 //! nonce are derived from it.
 
 use super::issuer::{Documents, Metadata};
-use super::{Grant, Provider, random_text, refusal};
+use super::{Claims, Grant, Provider, id_token, random_text, refusal, rules};
 use axum::http::{Request, header};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
 use longshore_api::login::{LoginAuthorization, LoginStarted};
@@ -44,8 +44,27 @@ impl Provider {
         if authorization.iss.as_ref().map_or(must_name_itself, |issuer| *issuer != self.issuer.id) {
             return Err(refusal(format!("the browser has not returned from {}", self.issuer.id)));
         }
-        let id_token = self.redeem(&documents.metadata, authorization).await?;
-        self.admit(&id_token, Some(&nonce(&authorization.code_verifier))).await
+        let (id_token, access_token) = self.redeem(&documents.metadata, authorization).await?;
+        let mut claims = id_token::verify(self, &id_token, Some(&nonce(&authorization.code_verifier))).await?;
+        // In this flow, the standard lets a provider keep all but the subject out of the ID token.
+        if (!claims.contains_key("email") || !rules::missing_claims(&self.rules, &claims).is_empty())
+            && let Some((endpoint, access_token)) = documents.metadata.userinfo_endpoint.as_ref().zip(access_token)
+        {
+            match self.user_info(endpoint, &access_token, &claims).await {
+                Ok(user_info) => claims = user_info.into_iter().chain(claims).collect(),
+                Err(error) => tracing::warn!(issuer = self.issuer.id, error, "using only the claims of the ID token"),
+            }
+        }
+        rules::apply(&self.config.name, &self.rules, claims)
+    }
+
+    /// Fetches the further claims of the person that `verified` describes.
+    async fn user_info(&self, endpoint: &str, access_token: &str, verified: &Claims) -> Result<Claims, String> {
+        let request = Request::builder().header(header::AUTHORIZATION, format!("Bearer {access_token}"));
+        match self.issuer.get(endpoint, request).await? {
+            Value::Object(claims) if claims.get("sub") == verified.get("sub") => Ok(claims),
+            _ => Err("UserInfo describes another subject".to_owned()),
+        }
     }
 
     async fn interactive_documents(&self) -> Result<Arc<Documents>, Failure> {
@@ -63,17 +82,19 @@ impl Provider {
             Some(offered) => offered.iter().any(|it| it == scope),
             None => *scope != "groups",
         };
-        let mut scopes = vec!["openid"];
-        let standard = ["profile", "email", "groups"].into_iter().filter(is_offered);
-        for scope in standard.chain(self.config.scopes.iter().map(String::as_str)) {
-            if !scopes.contains(&scope) {
-                scopes.push(scope);
-            }
-        }
-        scopes.join(" ")
+        let scopes = match self.config.scopes.as_slice() {
+            [] => Vec::from_iter(["profile", "email", "groups"].into_iter().filter(is_offered)),
+            configured => configured.iter().map(String::as_str).filter(|scope| *scope != "openid").collect(),
+        };
+        [vec!["openid"], scopes].concat().join(" ")
     }
 
-    async fn redeem(&self, metadata: &Metadata, authorization: &LoginAuthorization) -> Result<String, Failure> {
+    /// Returns the ID token and the access token.
+    async fn redeem(
+        &self,
+        metadata: &Metadata,
+        authorization: &LoginAuthorization,
+    ) -> Result<(String, Option<String>), Failure> {
         let endpoint = metadata.token_endpoint.as_ref().ok_or_else(|| self.issuer.unavailable("no token_endpoint"))?;
         let client_id = self.config.audience.as_str();
         let mut request = Request::builder().header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
@@ -87,7 +108,8 @@ impl Provider {
         match &self.client_secret {
             Some(secret) if methods.is_none_or(|methods| methods.iter().any(|it| it == "client_secret_basic")) => {
                 // Both parts are form-encoded first (RFC 6749, section 2.3.1), so the only `=` is between them.
-                let login = encode_form(&[(client_id, secret)]).replace('=', ":");
+                // Some providers do not decode them, so `~` stays as it is.
+                let login = encode_form(&[(client_id, secret)]).replace('=', ":").replace("%7E", "~");
                 request = request.header(header::AUTHORIZATION, format!("Basic {}", BASE64_STANDARD.encode(login)));
             }
             Some(secret) => form.extend([("client_id", client_id), ("client_secret", secret)]),
@@ -96,7 +118,9 @@ impl Provider {
         let (status, body) = self.issuer.post(endpoint, request, encode_form(&form)).await?;
         let response: Value = serde_json::from_slice(&body).unwrap_or_default();
         match (response["id_token"].as_str(), response["error"].as_str()) {
-            (Some(id_token), _) if status.is_success() => Ok(id_token.to_owned()),
+            (Some(id_token), _) if status.is_success() => {
+                Ok((id_token.to_owned(), response["access_token"].as_str().map(str::to_owned)))
+            }
             (_, Some(error)) if !status.is_server_error() => {
                 let description = response["error_description"].as_str().unwrap_or("no description");
                 Err(refusal(format!("the identity provider refused the login: {error:.64} ({description:.300})")))

@@ -1,25 +1,31 @@
 //! Validates an ID token, as OpenID Connect Core specifies in section 3.1.3.7.
 
-use super::issuer::{Documents, Issuer};
-use super::{Claims, refusal};
+use super::issuer::Documents;
+use super::{Claims, Provider, refusal};
 use crate::clock::now_ms;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{AlgorithmFamily, Validation, dangerous, decode, decode_header};
 use longshore_wire::Failure;
 use serde_json::Value;
-use std::sync::Arc;
 
 /// How far the provider's clock may differ from this node's.
 const LEEWAY_SECONDS: u64 = 60;
 /// The standard allows 255 bytes, but the subjects of CI jobs contain the name of a branch.
 const MAX_SUBJECT_BYTES: usize = 1024;
-const MALFORMED: &str = "this is not a signed ID token";
+/// The values of the header `typ` that providers give their ID tokens.
+const TYPES: [&str; 3] = ["JWT", "JOSE", "id_token+jwt"];
+const MALFORMED: &str = "this is not an ID token with a supported signature, such as RS256 or ES256";
 
-/// Reads the issuer and the audiences, only to choose the provider that verifies the token.
+/// Reads the issuer and the clients, the likeliest first, only to choose the provider that verifies the token.
 pub(super) fn unverified_origin(token: &str) -> Result<(String, Vec<String>), Failure> {
-    let claims: Claims = dangerous::insecure_decode_claims(token).map_err(|_| refusal(MALFORMED))?;
-    let issuer = claims.get("iss").and_then(Value::as_str).ok_or_else(|| refusal(MALFORMED))?;
-    Ok((issuer.to_owned(), audiences(&claims)))
+    let claims: Claims = dangerous::insecure_decode_claims(token).map_err(|_| malformed(token))?;
+    let text = |name: &str| claims.get(name).and_then(Value::as_str).map(str::to_owned);
+    Ok((text("iss").ok_or_else(|| malformed(token))?, text("azp").into_iter().chain(audiences(&claims)).collect()))
+}
+
+fn malformed(token: &str) -> Failure {
+    let is_encrypted = token.split('.').count() == 5;
+    refusal(if is_encrypted { "the ID token is encrypted; turn that off at the provider" } else { MALFORMED })
 }
 
 fn audiences(claims: &Claims) -> Vec<String> {
@@ -28,18 +34,14 @@ fn audiences(claims: &Claims) -> Vec<String> {
 }
 
 /// Returns the claims of a valid token. `nonce` is given if this node has asked for the token.
-pub(super) async fn verify(
-    issuer: &Arc<Issuer>,
-    audience: &str,
-    token: &str,
-    nonce: Option<&str>,
-) -> Result<Claims, Failure> {
-    let header = decode_header(token).map_err(|_| refusal(MALFORMED))?;
+pub(super) async fn verify(provider: &Provider, token: &str, nonce: Option<&str>) -> Result<Claims, Failure> {
+    let (issuer, audience) = (&provider.issuer, &provider.config.audience);
+    let header = decode_header(token).map_err(|_| malformed(token))?;
     if header.alg.family() == AlgorithmFamily::Hmac {
         return Err(refusal("the ID token is signed with a shared secret; set the provider to RS256 or ES256"));
     }
     // Access and logout tokens have the same keys, but types of their own (RFC 8725, section 3.11).
-    if let Some(kind) = header.typ.as_ref().filter(|kind| !kind.eq_ignore_ascii_case("JWT")) {
+    if let Some(kind) = header.typ.as_ref().filter(|kind| !TYPES.iter().any(|known| kind.eq_ignore_ascii_case(known))) {
         return Err(refusal(format!("this is a token of the type '{kind:.40}', and not an ID token")));
     }
     let mut validation = Validation::new(header.alg);
@@ -58,7 +60,7 @@ pub(super) async fn verify(
     let decoded =
         decode_with(&documents).ok_or_else(|| refusal("the ID token is not signed by a key of its issuer"))?;
     let claims = decoded.map_err(|error| refusal(explain(error.kind(), &issuer.id, audience)))?.claims;
-    check_claims(&claims, audience, nonce).map_err(refusal)?;
+    check_claims(&claims, provider, nonce).map_err(refusal)?;
     Ok(claims)
 }
 
@@ -74,17 +76,21 @@ fn explain(error: &ErrorKind, issuer: &str, audience: &str) -> String {
 }
 
 /// Checks what OpenID Connect requires beyond a valid JWT.
-fn check_claims(claims: &Claims, audience: &str, nonce: Option<&str>) -> Result<(), &'static str> {
+fn check_claims(claims: &Claims, provider: &Provider, nonce: Option<&str>) -> Result<(), &'static str> {
     let text = |name: &str| claims.get(name).and_then(Value::as_str);
     let issued_at = claims.get("iat").and_then(Value::as_f64).ok_or("the ID token lacks the claim 'iat'")?;
     if issued_at > (now_ms() / 1000 + LEEWAY_SECONDS) as f64 {
         return Err("the ID token is not valid yet; check the control node's clock");
     }
-    if (claims.contains_key("azp") || audiences(claims).len() > 1) && text("azp") != Some(audience) {
+    let is_trusted = |client: &str| {
+        client == provider.config.audience || provider.rules.iter().any(|rule| rule.required("azp") == Some(client))
+    };
+    if (claims.contains_key("azp") || audiences(claims).len() > 1) && !text("azp").is_some_and(is_trusted) {
         return Err("the ID token was issued to another client, or has several audiences");
     }
-    if claims.contains_key("events") {
-        return Err("this is a logout token, and not an ID token");
+    // Keycloak marks its access tokens only in this claim.
+    if claims.contains_key("events") || text("typ") == Some("Bearer") {
+        return Err("this is an access or logout token, and not an ID token");
     }
     if nonce.is_some_and(|nonce| text("nonce") != Some(nonce)) {
         return Err("the ID token belongs to another login; start again");

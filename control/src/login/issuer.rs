@@ -33,6 +33,7 @@ pub(super) struct Metadata {
     jwks_uri: String,
     pub(super) authorization_endpoint: Option<String>,
     pub(super) token_endpoint: Option<String>,
+    pub(super) userinfo_endpoint: Option<String>,
     pub(super) scopes_supported: Option<Vec<String>>,
     pub(super) token_endpoint_auth_methods_supported: Option<Vec<String>>,
     pub(super) authorization_response_iss_parameter_supported: Option<bool>,
@@ -133,11 +134,12 @@ impl Issuer {
     /// Fetches the discovery document and the keys.
     pub(super) async fn fetch(&self) -> Result<Documents, String> {
         let url = format!("{}/.well-known/openid-configuration", self.id.trim_end_matches('/'));
-        let metadata = Metadata::deserialize(self.get(&url).await?).map_err(|error| format!("{url}: {error}"))?;
+        let metadata = Metadata::deserialize(self.get(&url, Request::builder()).await?)
+            .map_err(|error| format!("{url}: {error}"))?;
         if metadata.issuer != self.id {
             return Err(format!("it calls itself '{:.200}', and `issuer` must be exactly that", metadata.issuer));
         }
-        let key_set = self.get(&metadata.jwks_uri).await?;
+        let key_set = self.get(&metadata.jwks_uri, Request::builder()).await?;
         // A set may also have keys for encryption, and of types that are not supported.
         let keys = Vec::from_iter(key_set["keys"].as_array().into_iter().flatten().filter_map(Key::parse));
         if keys.is_empty() {
@@ -146,8 +148,8 @@ impl Issuer {
         Ok(Documents { metadata, keys, fetched_at: Instant::now() })
     }
 
-    async fn get(&self, url: &str) -> Result<Value, String> {
-        let parsed = match self.send(url, Request::builder(), Vec::new()).await? {
+    pub(super) async fn get(&self, url: &str, request: request::Builder) -> Result<Value, String> {
+        let parsed = match self.send(url, request, Vec::new()).await? {
             (StatusCode::OK, body) => serde_json::from_slice(&body).map_err(|error| format!("not JSON: {error}")),
             (status, _) => Err(client::describe_status(status)),
         };

@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The claims that name a person or a job, the most readable first.
-const NAME_CLAIMS: [&str; 5] = ["email", "preferred_username", "repository", "project_path", "sub"];
+const NAME_CLAIMS: [&str; 6] = ["email", "upn", "preferred_username", "repository", "project_path", "sub"];
+/// The claims that say whether `email` is verified. The second is Entra's.
+const VERIFIED_CLAIMS: [&str; 2] = ["email_verified", "xms_edov"];
 /// How much of a token's name is left by its random suffix.
 const MAX_NAME_CHARS: usize = 57;
 /// The name under which an address is logged if it does not count.
@@ -59,22 +61,32 @@ impl Rule {
     }
 
     fn matches(&self, claims: &Claims) -> bool {
-        self.claims.iter().all(|(name, wanted)| find(claims, name).is_some_and(|value| has_value(value, wanted)))
+        self.claims.iter().all(|(name, wanted)| match find(claims, name) {
+            Some(Value::String(address)) if name == "email" => address.eq_ignore_ascii_case(wanted),
+            value => value.is_some_and(|value| has_value(value, wanted)),
+        })
+    }
+
+    /// The value that the rule requires of a claim.
+    pub(super) fn required(&self, claim: &str) -> Option<&str> {
+        self.claims.iter().find(|(name, _)| name == claim).map(|(_, value)| value.as_str())
     }
 }
 
 /// Applies the first rule that matches. If none does, it logs the claims for the administrator.
 pub(super) fn apply(provider: &str, rules: &[Rule], mut claims: Claims) -> Result<Grant, Failure> {
     // Some providers let anyone enter any address.
-    if claims.get("email_verified").is_some_and(|verified| has_value(verified, "false"))
+    if VERIFIED_CLAIMS.iter().any(|name| claims.get(*name).is_some_and(|verified| !has_value(verified, "true")))
         && let Some(email) = claims.remove("email")
     {
         claims.insert(UNVERIFIED_EMAIL.to_owned(), email);
     }
     let text = |name: &str| claims.get(name).and_then(Value::as_str).filter(|text| !text.is_empty());
-    let person = NAME_CLAIMS.into_iter().find_map(text).unwrap_or_default();
+    let (claim, person) = NAME_CLAIMS.into_iter().find_map(|name| Some((name, text(name)?))).unwrap_or_default();
     if let Some(rule) = rules.iter().find(|rule| rule.matches(&claims)) {
         let login = Login { provider: provider.to_owned(), subject: text("sub").unwrap_or_default().to_owned() };
+        // A user may choose a name that looks like the address of someone else.
+        let person = if claim == "preferred_username" { &person.replace('@', "_") } else { person };
         return Ok(Grant { name: token_name(provider, person), login, rule: rule.clone() });
     }
     if UNMATCHED_LOG_LIMIT.allow() {
@@ -83,14 +95,18 @@ pub(super) fn apply(provider: &str, rules: &[Rule], mut claims: Claims) -> Resul
         tracing::info!(target: "longshore::audit", provider, %claims, "audit: no login rule matches");
     }
     let missing = describe_missing_claims(rules, &claims);
-    let advice = "an administrator finds the claims in the control node's log";
+    let advice = "an administrator finds the claims in the log";
     Err(Failure::new(Code::Forbidden, format!("no rule of '{provider}' matches {person:.200}{missing}; {advice}")))
 }
 
-/// Names the claims that the rules need and the token lacks.
-fn describe_missing_claims(rules: &[Rule], claims: &Claims) -> String {
+/// The claims that the rules need and the token lacks.
+pub(super) fn missing_claims<'a>(rules: &'a [Rule], claims: &Claims) -> BTreeSet<&'a str> {
     let needed = rules.iter().flat_map(|rule| &rule.claims).map(|(name, _)| name.as_str());
-    let missing: BTreeSet<&str> = needed.filter(|name| find(claims, name).is_none()).collect();
+    needed.filter(|name| find(claims, name).is_none()).collect()
+}
+
+fn describe_missing_claims(rules: &[Rule], claims: &Claims) -> String {
+    let missing = missing_claims(rules, claims);
     // Entra sends one of these instead of more than 200 groups.
     let has_too_many_groups = find(claims, "_claim_names.groups").is_some() || claims.contains_key("hasgroups");
     if has_too_many_groups && missing.contains("groups") {
@@ -124,9 +140,20 @@ fn has_value(claim: &Value, wanted: &str) -> bool {
 
 /// Builds a unique name such as `sso-anna@example.com~3fa9c1`.
 fn token_name(provider: &str, person: &str) -> String {
-    let is_allowed = |char: char| char.is_ascii_alphanumeric() || "-_.@".contains(char);
-    let name = format!("{provider}-{person}").replace(|char| !is_allowed(char), "_");
-    format!("{name:.MAX_NAME_CHARS$}{}{:06x}", Login::SUFFIX_SEPARATOR, rand::random::<u32>() >> 8)
+    let account = account_name(&format!("{provider}-{person}"));
+    format!("{account}{}{:06x}", Login::SUFFIX_SEPARATOR, rand::random::<u32>() >> 8)
+}
+
+/// Fits `PROVIDER-PERSON` into the characters and the length of a token's name.
+pub(crate) fn account_name(text: &str) -> String {
+    let exact = text.to_lowercase().replace('/', "_");
+    let mut account = exact.replace(|char: char| !char.is_ascii_alphanumeric() && !"-_.@".contains(char), "_");
+    if account != exact || account.len() > MAX_NAME_CHARS {
+        // Keeps two accounts apart that differ only in what is lost.
+        account.truncate(MAX_NAME_CHARS - ".0000".len());
+        account += &format!(".{:04x}", crc32fast::hash(exact.as_bytes()) >> 16);
+    }
+    account
 }
 
 #[cfg(test)]
@@ -158,6 +185,8 @@ mod tests {
             (json!({"email": "anna@example.com", "email_verified": true}), Some(Scope::Forward)),
             (json!({"email": "anna@example.com", "email_verified": false}), None),
             (json!({"email": "anna@example.com", "email_verified": "false"}), None),
+            (json!({"email": "anna@example.com", "xms_edov": 0}), None),
+            (json!({"email": "Anna@Example.com"}), Some(Scope::Forward)),
             (json!({"id": "420", "ref": "main", "realm": {"roles": "Ops"}}), None),
             (json!({"id": "42", "https://example.com/groups": "staff,other"}), None),
         ] {
@@ -178,7 +207,8 @@ mod tests {
     #[test]
     fn token_name_is_short_and_plain() {
         assert!(token_name("sso", "anna@example.com").starts_with("sso-anna@example.com~"));
-        assert!(token_name("ci", "Jörg\u{1b}/<b>").starts_with("ci-J_rg___b_~"));
+        assert!(token_name("ci", "Jörg\u{1b}/<b>").starts_with("ci-j_rg___b_."));
+        assert_ne!(Login::account(&token_name("sso", "иван")), Login::account(&token_name("sso", "олег")));
         assert_eq!(token_name("ci", &"é".repeat(500)).len(), 64);
     }
 }

@@ -31,7 +31,11 @@ pub(crate) async fn queue(remote: &Remote, args: Queue, wait_limit: Option<Durat
         Queue::Cancel { id, force } => {
             let entry = remote.api.call(queue::CANCEL, [&id]).query(&CancelQueueQuery { force }).await?;
             if entry.counts.started > 0 {
-                let advice = if force { "it is being stopped there" } else { "it continues there; --force stops it" };
+                let advice = match entry.kind {
+                    queue::QueueKind::Configure | queue::QueueKind::Reboot => "it cannot be stopped there",
+                    _ if force => "it is being stopped there",
+                    _ => "it continues there; --force stops it",
+                };
                 output::message(&format!(
                     "already started on {}: {advice}",
                     format_count(entry.counts.started, "worker")

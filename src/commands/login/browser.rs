@@ -110,8 +110,11 @@ async fn read_callback(state: &str) -> Option<Result<Callback, CliError>> {
         let line = lines.next_line().await.ok()??;
         let address = longshore_input::trim(&line).split('#').next().unwrap_or_default();
         if let Some((_, query)) = address.split_once('?') {
-            let callback = Callback::parse(query, state).filter(|it| it.code.is_some() || it.error.is_some());
-            return Some(callback.ok_or_else(|| CliError::new(Exit::Unauthenticated, OTHER_LOGIN)));
+            match Callback::parse(query, state).filter(|it| it.code.is_some() || it.error.is_some()) {
+                Some(callback) => return Some(Ok(callback)),
+                None if output::is_interactive() => output::message(OTHER_LOGIN),
+                None => return Some(Err(CliError::new(Exit::Unauthenticated, OTHER_LOGIN))),
+            }
         }
         output::message(&format!("Paste the whole address, which starts with http://localhost:{PORT}/callback?"));
     }

@@ -130,6 +130,15 @@ fn machine_of_the_only_control_node_is_not_rebooted() {
 }
 
 #[test]
+fn reboot_is_refused_after_an_edit_that_would_cut_the_worker_off() {
+    let Some(fleet) = start_sites(1) else { return };
+    let (file, proxy) = (fleet.path("s1-a.toml"), fleet.single.subnet.host(77));
+    fs::write(&file, fs::read_to_string(&file).unwrap() + &format!("[proxy]\nurl = 'http://{proxy}:3128'\n")).unwrap();
+    assert_mentions(&fleet.run("node reboot s1-a --wait", 4), &["not done", "files have changed"]);
+    assert_eq!(rebooted(&fleet), [""; 0]);
+}
+
+#[test]
 fn reboot_waits_for_an_update_and_for_the_tasks_of_a_machine_that_has_just_started() {
     let Some(mut fleet) = start_sites(1) else { return };
     let busctl = fleet.path("machines/s1-a/bin/busctl");

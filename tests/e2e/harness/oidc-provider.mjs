@@ -20,7 +20,6 @@ const provider = new Provider(`http://${ip}:9000`, {
   jwks: { keys: [{ ...privateKey.export({ format: "jwk" }), kid: randomUUID() }] },
   cookies: { keys: [randomUUID()] },
   claims: { openid: ["sub"], email: ["email"], groups: ["groups"] },
-  conformIdTokenClaims: false,
   findAccount: (_, id) => ({ accountId: id, claims: () => ({ sub: id, email: `${id}@example.com`, groups: [id.split(".")[1]] }) }),
 });
 

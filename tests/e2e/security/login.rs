@@ -95,7 +95,7 @@ fn job_gets_a_token_with_which_everything_that_it_creates_expires() {
     let events = String::from_utf8(laptop.run("events --kind token.created -o json").stdout).unwrap();
     assert!(events.contains(&format!(r#""who":"{name}""#)) && events.contains("repo:acme/shop"), "{events}");
 
-    fixture.single.cli().text(&["token", "revoke", "ci-acme_shop", "--cascade"]);
+    fixture.single.cli().text(&["token", "revoke", "ci-Acme/shop", "--cascade"]);
     assert_fails(&laptop.run("node list"), 7, "sign in with `longshore login`");
     assert!(fixture.log_in(&json!({"https://example.com/Team": ["brief"]})).status.success());
     wait_for("the expiry", || {
@@ -130,6 +130,7 @@ fn invalid_tokens_are_refused_and_cause_few_fetches() {
         (json!({"iss": format!("{}/", issuer.url)}), "no [[login]] with the issuer"),
         (json!({"sub": ""}), "subject"),
         (json!({"events": {}}), "logout token"),
+        (json!({"typ": "Bearer"}), "access or logout token"),
     ] {
         let (status, body) = fixture.exchange(&issuer.id_token(&changes));
         assert!(status == 401 && body.contains(reason), "{changes}: {status} {body}");
@@ -233,6 +234,7 @@ fn unsafe_configuration_is_refused_and_a_cluster_without_logins_admits_nobody() 
     let laptop = Laptop::new(&format!("http://{}:8138", single.subnet.host(1)));
     assert_fails(&laptop.run("login"), 1, "has no [[login]]");
     assert_fails(&laptop.run("login --api http://cluster.test"), 2, "plain HTTP");
+    assert_fails(&laptop.run("login --id-token-file eyJhbGciOi.e30.AA"), 2, "the token itself");
     assert_fails(&laptop.run("node list"), 7, "get a token from an admin");
     laptop.write("id-token", &Issuer::start().id_token(&json!({})));
     assert_fails(&laptop.run("login --id-token-file id-token"), 7, "has no [[login]]");
@@ -250,6 +252,8 @@ fn unsafe_configuration_is_refused_and_a_cluster_without_logins_admits_nobody() 
         String::from_utf8_lossy(&single.control.command(&["config", "show"]).stdout).matches("[[login]]").count(),
         2
     );
+    let worker = crate::harness::workers::worker(&single, "w1", &single.wss_uri(), "");
+    assert!(worker.command(&["config", "check"]).status.success(), "a worker shares conf.d");
     for (text, reason) in [
         (valid.replace("claims = { c = 'd' }", ""), "would admit every account"),
         (valid.replace("'d'", "['d', 'e']"), "write a rule for each"),

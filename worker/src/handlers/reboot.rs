@@ -4,6 +4,7 @@
 //! is still to come, so no file is needed, and a repeated request cannot reboot the machine again.
 
 use super::info::is_reboot_required;
+use crate::options::RestartCheck;
 use crate::tasks::{Supervisor, inherited_env};
 use longshore_archive::{LocalZone, window};
 use longshore_upgrade::Upgrader;
@@ -40,6 +41,7 @@ pub(crate) struct RebootHandler {
     /// A reboot needs the same permission as an upgrade.
     pub(super) upgrades: Upgrader,
     pub(super) certificate_error: watch::Receiver<Option<StatusMessage>>,
+    pub(super) check_restart: Option<RestartCheck>,
     pub(super) started_at: Instant,
     pub(super) state: Mutex<State>,
 }
@@ -96,6 +98,11 @@ impl RebootHandler {
             Ok(None) => {}
             Ok(Some(_)) => return refusal(Code::NotReady, "the window has closed".to_owned()),
             Err(reason) => return refusal(Code::Forbidden, reason),
+        }
+        if let Some(check) = &self.check_restart
+            && let Err(reason) = check().await
+        {
+            return refusal(Code::Conflict, reason);
         }
         tracing::info!(target: "longshore::audit", who = request.caller, "audit: reboot");
         // Stored first, because this future is dropped if the session closes.

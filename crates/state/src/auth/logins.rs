@@ -28,11 +28,6 @@ impl Login {
     pub fn account(caller: &str) -> &str {
         caller.split_once(Self::SUFFIX_SEPARATOR).map_or(caller, |(account, _)| account)
     }
-
-    /// Whether `name` is this caller, or its account.
-    pub fn is_named(caller: &str, name: &str) -> bool {
-        caller == name || Self::account(caller) == name
-    }
 }
 
 impl Token {
@@ -133,8 +128,12 @@ mod tests {
     #[test]
     fn name_of_an_account_revokes_all_of_its_logins() {
         let first = login("anna~1", "anna");
-        let mut state =
-            create_all(vec![first.clone(), login("anna~2", "anna"), child("script", &first), login("annabel~1", "b")]);
+        let mut state = create_all(vec![
+            first.clone(),
+            login("anna.married~2", "anna"),
+            child("script", &first),
+            login("annabel~1", "b"),
+        ]);
         state.auth_mut().revoke_token_tree("anna").unwrap();
         assert_eq!(
             Vec::from_iter(state.auth().tokens().filter(|token| token.login.is_some()).map(|token| &token.name)),

@@ -45,19 +45,21 @@ impl Token {
 impl Auth {
     /// The names of the tokens that one of this name has created, directly or through others.
     pub fn tokens_created_by(&self, name: &str) -> Vec<String> {
-        let descendants =
-            self.tokens().filter(|token| token.ancestors().iter().any(|ancestor| Login::is_named(ancestor, name)));
+        let named = self.tokens_named(name);
+        let is_named =
+            |ancestor: &String| ancestor == name || Login::account(ancestor) == name || named.contains(ancestor);
+        let descendants = self.tokens().filter(|token| token.ancestors().iter().any(is_named));
         descendants.filter(|token| token.name != name).map(|token| token.name.clone()).collect()
     }
 
-    /// The token of this name, or all logins of this account.
+    /// The token of this name, or all logins of this account, also those under another address.
     fn tokens_named(&self, name: &str) -> Vec<String> {
-        let candidates = self.tokens.range(name.to_owned()..).map(|(other, _)| other);
-        candidates
-            .take_while(|other| other.starts_with(name))
-            .filter(|other| Login::is_named(other, name))
-            .cloned()
-            .collect()
+        if self.tokens.contains_key(name) {
+            return vec![name.to_owned()];
+        }
+        let logins = || self.tokens().filter(|token| token.is_from_provider());
+        let subjects = Vec::from_iter(logins().filter(|it| Login::account(&it.name) == name).map(|it| &it.login));
+        logins().filter(|token| subjects.contains(&&token.login)).map(|token| token.name.clone()).collect()
     }
 
     pub(crate) fn revoke_token(&mut self, name: &str) -> Outcome {

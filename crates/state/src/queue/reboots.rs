@@ -5,7 +5,7 @@ use super::record::{End, Entry, Phase, Target, TargetState};
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use longshore_wire::service::SITE_LABEL;
-use longshore_wire::{NodeId, Outcome};
+use longshore_wire::{Code, NodeId, Outcome};
 use std::collections::BTreeMap;
 
 /// The machines that a reboot has taken down, in all entries together.
@@ -75,7 +75,9 @@ fn is_down(nodes: &Nodes, worker: NodeId, target: &Target) -> bool {
     match &target.phase {
         Phase::Started(_) => true,
         Phase::Ended { end: End::Failed(failure), time_ms, .. } if failure.outcome == Outcome::Unknown => {
-            nodes.node(worker).is_some_and(|node| node.is_disconnected() && node.since_ms <= *time_ms)
+            // A machine that was still up when it was given up may go down at any time.
+            let is_late = failure.code == Code::Timeout;
+            nodes.node(worker).is_some_and(|node| node.is_disconnected() && (is_late || node.since_ms <= *time_ms))
         }
         Phase::Waiting | Phase::Ended { .. } => false,
     }
