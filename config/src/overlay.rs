@@ -97,11 +97,12 @@ impl Overlay {
         self.0.get(key).map(String::as_str)
     }
 
-    /// Lays the values over `config`, which was loaded from `path`. Keys of a later release are skipped.
+    /// Lays the values over `config`. Keys of a later release are skipped.
     ///
     /// # Errors
     /// If the result is invalid.
-    pub fn apply(&self, path: &Path, mut config: Config) -> Result<Config, ConfigError> {
+    pub fn apply(&self, mut config: Config) -> Result<Config, ConfigError> {
+        let path = Path::new("the overlay");
         for key in KEYS {
             let Some(text) = self.get(key) else { continue };
             let invalid = |message| ConfigError::Conflict { path: path.to_owned(), key, message };
@@ -212,7 +213,7 @@ mod tests {
         let path = Path::new("dir/w.toml");
         let environment = [("HTTPS_PROXY", "http://old:1"), ("LONGSHORE_WORKER__SHELL", "true")];
         let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        overlay.apply(path, crate::load::merge(path, vec![(path.into(), FILE.into())], environment)?)
+        overlay.apply(crate::load::merge(path, vec![(path.into(), FILE.into())], environment)?)
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Arguments of `longshore node configure` and `longshore node reboot`.
 
-use super::{parse_duration, parse_key_value, parse_selector};
+use super::{parse_duration, parse_selector};
 use clap::{ArgGroup, Args};
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ pub(crate) struct Configure {
     pub(crate) waves: Waves,
     /// Set a key, for example worker.shell=true; can be repeated. A list is replaced as a whole, an empty value selects
     /// the default, and @FILE reads the value or the certificates from a local file
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
-    pub(crate) set: Vec<(String, String)>,
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub(crate) set: Vec<String>,
     /// Let the worker's own files decide a key again; can be repeated
     #[arg(long, value_name = "KEY")]
     pub(crate) unset: Vec<String>,

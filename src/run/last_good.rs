@@ -38,7 +38,7 @@ impl Loaded {
         load: impl FnOnce() -> anyhow::Result<Config>,
     ) -> anyhow::Result<Self> {
         let files = Files::read(path);
-        let complete = |config| check_worker_files(overlay.apply(path, config)?);
+        let complete = |config| check_worker_files(overlay.apply(config)?);
         let loaded = load().and_then(complete);
         // A trial of settings also reads the files anew, so they may be what has failed.
         if (loaded.is_err() || phase == Some(UpgradePhase::Revert))

@@ -24,7 +24,7 @@ pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("L
 /// Loads the effective configuration: the files, the environment, and the overlay of `node configure`.
 pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
     let config = load_files(&args.file)?;
-    Ok(read_overlay(&config.node.data_dir)?.apply(&args.file, config)?)
+    Ok(read_overlay(&config.node.data_dir)?.apply(config)?)
 }
 
 /// Loads the configuration files, and applies overrides from the environment.

@@ -14,7 +14,7 @@ pub(crate) use record::{read_overlay, remove_from_overlay};
 
 use super::last_good::Loaded;
 use super::options::load_files;
-use super::probe::{probe, uris_to_prove};
+use super::probe::{check_way, uris_to_prove};
 use super::upgrade::{LEASE_LIMIT_HINT, trial_limit};
 use crate::args::local::UpgradePhase;
 use crate::output::format_duration;
@@ -142,9 +142,13 @@ impl Overlays {
         tracing::info!(target: "longshore::audit", who = request.caller, keys = keys.join(","), "audit: configure");
         let overlay = record.changed_overlay(&config.node.data_dir, request)?;
         let candidate = self.validate(overlay.clone(), request).await?;
-        if node.worker.is_some_and(Worker::would_reject_certificate) {
+        if let Some(worker) = node.worker {
+            check_runtimes(worker, config, &candidate).await?;
+        }
+        // A trial relies on the old settings, whose certificate or proxy password may have changed since the session began.
+        if check_way(config, config).await.is_err() {
             let reason = "the worker could not reconnect with its old settings, nor can it with the new ones";
-            probe(&candidate).await.context(reason)?;
+            check_way(config, &candidate).await.context(reason)?;
         }
         let lease_limit = trial_limit(node.worker.and_then(Worker::shortest_lease));
         // The new limit applies, so that one which no later trial could meet fails its own.
@@ -184,6 +188,17 @@ pub(super) struct Node<'a> {
     pub(super) loaded: &'a Loaded,
     pub(super) worker: Option<&'a Worker>,
     pub(super) upgrades: &'a Upgrader,
+}
+
+/// A worker loses the tasks of a runtime that it no longer offers, and a list is easily replaced by mistake.
+async fn check_runtimes(worker: &Worker, old: &Config, new: &Config) -> anyhow::Result<()> {
+    let is_withdrawn = |name: &String| old.worker.runtimes.contains(name) && !new.worker.runtimes.contains(name);
+    match worker.runtimes_in_use().await.into_iter().find(is_withdrawn) {
+        Some(name) => {
+            anyhow::bail!("worker.runtimes: tasks here need '{name}'; keep it in the list, or stop them first")
+        }
+        None => Ok(()),
+    }
 }
 
 /// The reply about a trial that this process is not in.

@@ -1,4 +1,4 @@
-//! Tests a changed way to the cluster while the worker still has its session.
+//! Tests the way to the cluster while the worker still has its session.
 
 use super::options::{dial_options, load, resolver_options};
 use crate::args::local::ConfigFile;
@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use futures_util::future::select_ok;
 use longshore_config::Config;
 use longshore_discovery::Discovery;
-use longshore_transport::dial;
+use longshore_transport::{DialError, dial};
 use longshore_wire::ClusterUri;
 use longshore_worker::RestartCheck;
 use std::path::Path;
@@ -15,33 +15,44 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Short enough for the reply to reach the owner.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(12);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Builds the check that keeps a reboot from putting an untested edit of the files into effect.
+/// Builds the check that keeps a reboot from ending the worker's last session.
 pub(super) fn restart_check(file: &Path, running: &Config) -> RestartCheck {
     let (file, running) = (file.to_owned(), Arc::new(running.clone()));
     Arc::new(move || {
         let (file, running) = (ConfigFile { file: file.clone() }, Arc::clone(&running));
         Box::pin(async move {
             // With invalid files, the next start uses the last good ones.
-            let Ok(Ok(next)) = longshore_spawn::spawn_blocking(move || load(&file)).await else { return Ok(()) };
-            if uris_to_prove(&running, &next).is_none() {
-                return Ok(());
-            }
-            let describe =
-                |error| format!("the worker's files have changed, and it cannot connect with them: {error:#}");
-            probe(&next).await.map_err(describe)
+            let next = longshore_spawn::spawn_blocking(move || load(&file)).await.ok().and_then(Result::ok);
+            let describe = |error| format!("the worker could not reconnect with the settings in its files: {error:#}");
+            check_way(&running, next.as_ref().unwrap_or(&running)).await.map_err(describe)
         })
     })
 }
 
+/// Fails if a worker that is connected with `running` would be cut off after a restart with `next`. An address that it
+/// has had all along may be down, because it remembers others. Those have the same proxy and certificate checks.
+pub(super) async fn check_way(running: &Config, next: &Config) -> anyhow::Result<()> {
+    if next.cluster.discovery.is_empty() {
+        return Ok(());
+    }
+    let Err(error) = probe(next).await else { return Ok(()) };
+    let is_general = |error: &DialError| error.is_rejected_certificate() || matches!(error, DialError::Proxy { .. });
+    if error.downcast_ref().is_some_and(is_general) || uris_to_prove(running, next).is_some() {
+        Err(error)
+    } else {
+        Ok(())
+    }
+}
+
 /// Succeeds if one of the configured addresses can be dialed, with a certificate that is accepted.
-pub(super) async fn probe(config: &Config) -> anyhow::Result<()> {
+async fn probe(config: &Config) -> anyhow::Result<()> {
     let connect = async {
         let options = dial_options(config)?;
         let endpoints =
             Discovery::new(resolver_options(config)).resolve_all(&config.cluster.discovery).await?.endpoints;
-        anyhow::ensure!(!endpoints.is_empty(), "cluster.discovery has no address");
+        anyhow::ensure!(!endpoints.is_empty(), "the URIs have no address");
         select_ok(endpoints.iter().map(|endpoint| dial(endpoint, &options))).await?;
         Ok(())
     };

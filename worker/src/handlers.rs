@@ -123,7 +123,7 @@ impl Handlers {
             data_dir.root().to_owned(),
             options.release.clone(),
             options.settings.error.clone(),
-            certificate_error.clone(),
+            certificate_error,
         ));
         let report_interval = if options.metered { info::METERED_REPORT_INTERVAL } else { info::REPORT_INTERVAL };
         background.spawn("machine report", Arc::clone(&machine).report_loop(session, report_interval));
@@ -137,7 +137,6 @@ impl Handlers {
             reboots: RebootHandler {
                 tasks: tasks.clone(),
                 upgrades: options.upgrades.clone(),
-                certificate_error,
                 check_restart: options.settings.check_restart.clone(),
                 started_at: tokio::time::Instant::now(),
                 state: Default::default(),

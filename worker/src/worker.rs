@@ -26,6 +26,7 @@ use longshore_transport::{Identity, Keyring};
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, RequestId, Role, StatusMessage};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -52,8 +53,6 @@ pub struct Worker {
     status: StatusPublisher,
     session: watch::Receiver<CurrentSession>,
     background: Background,
-    /// Why a configured address's certificate would be rejected.
-    rejection: watch::Receiver<Option<StatusMessage>>,
     on_stop: OnStop,
     /// The worker's own Unix socket, which serves `longshore drain`. `None` if it could not be created.
     socket: Option<OpenSocket>,
@@ -107,7 +106,7 @@ impl Worker {
         let reporter = Reporter::new(status.subscribe(), supervisor.statuses(), &archives, log_index.clone());
 
         let (boot_id, on_stop, backoff) = (RequestId::from(Ulid::generate()), options.on_stop, options.backoff.clone());
-        let (rejection_sender, rejection) = watch::channel(None);
+        let (rejection, certificate_error) = watch::channel(None);
         let handler_options = HandlerOptions {
             options: &options,
             name: fence.worker_name(&options.name),
@@ -118,7 +117,7 @@ impl Worker {
             downloader,
             sockets: &sockets,
             session: session.clone(),
-            certificate_error: rejection.clone(),
+            certificate_error,
             background: background.clone(),
         };
         let dispatcher = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets), &services);
@@ -138,8 +137,8 @@ impl Worker {
         });
         let (inbound, trial_uris) = (listeners.serve(&connector, &session, &background), options.settings.trial_uris);
         let link = Link { connector, inbound, trial_uris, backoff, current_session, background: background.clone() };
-        start_link(link, rejection_sender);
-        Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, rejection, background, on_stop, socket })
+        start_link(link, rejection);
+        Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, background, on_stop, socket })
     }
 
     /// The worker's persistent id.
@@ -147,9 +146,9 @@ impl Worker {
         self.node
     }
 
-    /// Whether a configured address has a certificate that this worker rejects, so that its session may be its last.
-    pub fn would_reject_certificate(&self) -> bool {
-        self.rejection.borrow().is_some()
+    /// The runtimes of this worker's tasks.
+    pub async fn runtimes_in_use(&self) -> BTreeSet<String> {
+        self.supervisor.runtimes_in_use().await
     }
 
     /// The path of the worker's own socket, through which the user that runs the worker can drain it.

@@ -2,6 +2,7 @@
 
 use super::queue;
 use crate::args::maintenance::{Configure, Reboot, Waves};
+use crate::args::parse_key_value;
 use crate::args::rollout::WindowOptions;
 use crate::commands::Remote;
 use crate::commands::flow::options::to_window;
@@ -14,7 +15,9 @@ use std::collections::BTreeMap;
 
 pub(crate) async fn configure(remote: &Remote, args: Configure) -> anyhow::Result<()> {
     let mut set = BTreeMap::new();
-    for (key, text) in args.set {
+    for setting in &args.set {
+        // Not parsed by clap, whose error would quote a proxy's password.
+        let (key, text) = parse_key_value(setting).map_err(|reason| CliError::usage(format!("--set: {reason}")))?;
         if set.insert(key.clone(), read_value(&key, text)?).is_some() {
             return Err(CliError::usage(format!(
                 "--set {} is repeated; separate a list's items with commas",

@@ -71,7 +71,7 @@ impl Draft {
         }
         let mut overlay = run::read_overlay(&config.node.data_dir)?;
         self.keys.iter().for_each(|key| _ = overlay.remove(key));
-        Ok(overlay.apply(&self.path, config)?)
+        Ok(overlay.apply(config)?)
     }
 
     /// Makes the worker trust the CA in `file`. The draft refers to the original file, so that a failed join leaves an

@@ -15,6 +15,8 @@ fn settings_reach_workers_that_were_off_and_restart_no_task() {
     fleet.deploy("till", "");
     fleet.run("flow start till --wait", 0);
     assert_mentions(&fleet.run("exec w1 -- true", 7), &["longshore node configure w1 --set worker.exec=true"]);
+    assert_mentions(&fleet.run("node configure w1 --set worker.runtimes=troy --wait", 2), &["tasks here need 'exec'"]);
+    assert!(!fleet.run("node configure w1 --set 'proxy.url http://me:hunter2@proxy'", 2).contains("hunter2"));
     fleet.disconnect(1);
     let id = fleet.queue("node configure --all --set worker.exec=true --set worker.forward=");
     wait_for("the new setting", || {

@@ -134,7 +134,7 @@ fn reboot_is_refused_after_an_edit_that_would_cut_the_worker_off() {
     let Some(fleet) = start_sites(1) else { return };
     let (file, proxy) = (fleet.path("s1-a.toml"), fleet.single.subnet.host(77));
     fs::write(&file, fs::read_to_string(&file).unwrap() + &format!("[proxy]\nurl = 'http://{proxy}:3128'\n")).unwrap();
-    assert_mentions(&fleet.run("node reboot s1-a --wait", 4), &["not done", "files have changed"]);
+    assert_mentions(&fleet.run("node reboot s1-a --wait", 4), &["not done", "could not reconnect"]);
     assert_eq!(rebooted(&fleet), [""; 0]);
 }
 

@@ -13,12 +13,12 @@ use longshore_wire::deployment::LOCAL_TIME_ZONE;
 use longshore_wire::maintenance::{Baseline, Progress, Reboot, RebootCheck, RebootOptions};
 use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
-use longshore_wire::{Code, Failure, Outcome, RequestId, StatusMessage};
+use longshore_wire::{Code, Failure, Outcome, RequestId};
 use std::process::Stdio;
 use std::time::Duration;
 use sysinfo::System;
 use tokio::process::Command;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 /// Unlike `reboot`, it does nothing on a machine or in a container that systemd has not booted.
@@ -40,7 +40,6 @@ pub(crate) struct RebootHandler {
     pub(super) tasks: Supervisor,
     /// A reboot needs the same permission as an upgrade.
     pub(super) upgrades: Upgrader,
-    pub(super) certificate_error: watch::Receiver<Option<StatusMessage>>,
     pub(super) check_restart: Option<RestartCheck>,
     pub(super) started_at: Instant,
     pub(super) state: Mutex<State>,
@@ -125,9 +124,6 @@ impl RebootHandler {
     fn window_wait_ms(&self, options: &RebootOptions) -> Result<Option<u64>, String> {
         if let Some(reason) = self.upgrades.disabled_reason() {
             return Err(format!("the machine cannot be rebooted remotely: {reason}"));
-        }
-        if let Some(error) = &*self.certificate_error.borrow() {
-            return Err(format!("the worker could not reconnect after a reboot: {error}"));
         }
         let Some(window) = &options.window else { return Ok(None) };
         let (now_ms, zone) = (self.tasks.cluster_clock().unix_ms(), LocalZone::system());

@@ -37,6 +37,7 @@ use longshore_wire::usage::ContainerStatus;
 use longshore_wire::worker::WorkerCommand;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,6 +91,8 @@ enum Message {
     StopAll { grace: Duration, done: oneshot::Sender<()> },
     /// A request handler of the app has finished, and may have left processes behind.
     KillLeftovers { app: String },
+    /// Asks for the runtimes of all tasks.
+    RuntimesInUse(oneshot::Sender<BTreeSet<String>>),
 }
 
 impl Supervisor {
@@ -134,6 +137,13 @@ impl Supervisor {
     pub(crate) async fn grant_leases(&self, requested_at: u64, tasks: Vec<LeaseGrant>) {
         // Sending fails only during shutdown.
         let _ = self.sender.send(Message::LeasesGranted { requested_at, tasks }).await;
+    }
+
+    pub(crate) async fn runtimes_in_use(&self) -> BTreeSet<String> {
+        let (sender, reply) = oneshot::channel();
+        // Either fails only during shutdown.
+        let _ = self.sender.send(Message::RuntimesInUse(sender)).await;
+        reply.await.unwrap_or_default()
     }
 
     /// Whether the link to the cluster is metered.

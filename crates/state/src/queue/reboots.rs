@@ -35,6 +35,13 @@ impl<'a> Reboots<'a> {
         self.by_site.extend(self.nodes.node(worker).and_then(site).map(|site| (site, worker)));
     }
 
+    /// The other connected workers of this worker's site.
+    pub fn neighbours(&self, worker: NodeId) -> impl Iterator<Item = &'a Node> {
+        let own = self.nodes.node(worker).and_then(site);
+        let others = self.nodes.workers().filter(move |node| node.id != worker && !node.is_disconnected());
+        others.filter(move |node| own.is_some() && site(node) == own)
+    }
+
     /// The node that must be back before this worker's machine is rebooted. `controls` are the control nodes on it.
     pub fn obstacle(&self, worker: NodeId, controls: &[NodeId]) -> Option<NodeId> {
         let in_site = self.nodes.node(worker).and_then(site).and_then(|site| self.by_site.get(site).copied());
@@ -78,6 +85,9 @@ fn is_down(nodes: &Nodes, worker: NodeId, target: &Target) -> bool {
             // A machine that was still up when it was given up may go down at any time.
             let is_late = failure.code == Code::Timeout;
             nodes.node(worker).is_some_and(|node| node.is_disconnected() && (is_late || node.since_ms <= *time_ms))
+        }
+        Phase::Ended { end: End::Restored, .. } if target.machine.is_some() => {
+            nodes.node(worker).is_some_and(Node::is_disconnected)
         }
         Phase::Waiting | Phase::Ended { .. } => false,
     }

@@ -219,6 +219,7 @@ impl Actor {
                     }
                 }
             }
+            Message::RuntimesInUse(reply) => drop(reply.send(self.runtimes_in_use())),
             Message::KillLeftovers { app } => self.kill_leftovers(&app).await,
             Message::Discard { garbage, done } => {
                 self.discard(garbage).await;

@@ -137,7 +137,9 @@ impl Viewer {
             Phase::Waiting if entry.free_slots() == 0 => Some("the batch is full".to_owned()),
             Phase::Waiting if let Action::Reboot { options, .. } = &entry.request.action => {
                 let window = if options.window.is_some() { "its window is open, and " } else { "" };
-                Some(format!("starts when {window}no update, starting task or missing control node is in the way"))
+                Some(format!(
+                    "starts when {window}no apt, starting task of the site or missing control node is in the way"
+                ))
             }
             Phase::Waiting => {
                 entry.request.blob.map(|_| "starts when the worker's control node has the file".to_owned())

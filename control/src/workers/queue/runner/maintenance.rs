@@ -2,9 +2,12 @@
 
 use super::{ACK_TIMEOUT, JobRunner, RETRY_DELAY, Verdict, is_worth_retrying};
 use crate::workers::AttachedSession;
+use longshore_state::Flows;
 use longshore_state::queue::{Action, End, Machine, Reboots};
 use longshore_wire::level::MAINTENANCE;
 use longshore_wire::maintenance::{Configure, MAX_REBOOT_CHECK_BYTES, Progress, Reboot, RebootCheck, RebootOptions};
+use longshore_wire::task::TaskState;
+use longshore_wire::verdict::Verdict as TaskVerdict;
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +20,8 @@ const CONFIGURE_DEADLINE: Duration = Duration::from_mins(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A closed window is checked at least this often, because the worker's clock or time zone may change.
 const MAX_WINDOW_WAIT: Duration = Duration::from_mins(10);
-/// The pause while a machine with a control node waits for the other control nodes.
-const CONTROL_WAIT: Duration = Duration::from_secs(3);
+/// The pause while a machine waits for other control nodes, or for the tasks of its site.
+const OBSTACLE_WAIT: Duration = Duration::from_secs(3);
 
 impl JobRunner {
     /// Asks the worker whether its reboot may begin, and keeps what it says of its machine. The error is when to ask again.
@@ -31,12 +34,13 @@ impl JobRunner {
         let reply = reply.ok().filter(|reply| reply.len() <= MAX_REBOOT_CHECK_BYTES);
         match reply.and_then(|reply| decode(&reply).ok()) {
             Some(RebootCheck::Open(baseline)) => {
-                let controls = self.controls_under(&baseline.kernel_boot).await.ok_or(CONTROL_WAIT)?;
+                let controls = self.controls_under(&baseline.kernel_boot).await.ok_or(OBSTACLE_WAIT)?;
                 let state = self.context.group.state();
-                if !controls.is_empty()
-                    && Reboots::new(state.queue(), state.nodes()).obstacle(self.job.worker, &controls).is_some()
+                let reboots = Reboots::new(state.queue(), state.nodes());
+                if reboots.obstacle(self.job.worker, &controls).is_some()
+                    || reboots.neighbours(self.job.worker).any(|node| is_changing_tasks(state.flows(), node.id))
                 {
-                    return Err(CONTROL_WAIT);
+                    return Err(OBSTACLE_WAIT);
                 }
                 self.machine = Some(Arc::new(Machine { baseline, controls }));
                 Ok(())
@@ -142,4 +146,13 @@ impl JobRunner {
         let Some(sealed) = &self.request.sealed else { return Some(BTreeMap::new()) };
         decode(&self.context.secret_keys.unseal(sealed)?).ok()
     }
+}
+
+/// Whether a task of the worker is being replaced, as in a rollout, so that its site depends on the other machines.
+fn is_changing_tasks(flows: &Flows, worker: NodeId) -> bool {
+    flows.tasks_on(worker).any(|task| match task.state() {
+        TaskState::Stopping => true,
+        TaskState::Starting | TaskState::Running => flows.verdict(task) == TaskVerdict::Pending,
+        _ => false,
+    })
 }

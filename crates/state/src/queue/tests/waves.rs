@@ -60,6 +60,24 @@ fn site_has_one_reboot_at_a_time_in_all_entries_and_none_after_a_failure() {
 }
 
 #[test]
+fn machine_that_stays_down_holds_its_site_beyond_a_restore_and_the_retention() {
+    let endings: [fn(&mut Cluster, Job); 2] = [lose, |cluster, _| {
+        let ctx = crate::outcome::ApplyContext { index: 99, now_ms: cluster.now_ms, reply_budget: 0 };
+        cluster.state.update_queue(ctx).end_after_restore();
+    }];
+    for end in endings {
+        let mut cluster = Cluster::new();
+        cluster.add(reboot(1)).unwrap();
+        let job = start_with(&mut cluster, 1, A, &[]).unwrap();
+        cluster.state.nodes_mut().worker_mut(A).unwrap().state = longshore_wire::task::NodeState::NotConnected;
+        end(&mut cluster, job);
+        cluster.now_ms += RETENTION_MS;
+        cluster.run(QueueCommand::Expire);
+        assert_eq!(Reboots::new(cluster.state.queue(), cluster.state.nodes()).obstacle(B, &[]), Some(A));
+    }
+}
+
+#[test]
 fn only_a_waiting_reboot_is_overtaken() {
     let mut cluster = Cluster::new();
     for request in [reboot(1), request(2), reboot(3)] {
