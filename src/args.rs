@@ -163,10 +163,10 @@ pub(crate) enum Command {
     /// Manage node credentials: create, rotate, revoke
     #[command(subcommand)]
     Credential(credential::Credential),
-    /// Sign in with an identity provider, and save the token in the context
+    /// Sign in with the company's account, or as a CI job
     ///
-    /// Opens the browser. Over ssh, open the printed address on any machine, and paste the address at which the browser
-    /// ends. In GitHub Actions, it uses the job's ID token.
+    /// Opens the browser, and saves the token in the context. Over ssh, open the printed address on any machine, and
+    /// paste the address at which the browser ends. In GitHub Actions, it uses the job's ID token.
     Login(login::Login),
     /// Manage API access tokens: create, list, revoke
     #[command(subcommand)]

@@ -79,6 +79,10 @@ fn machine_that_does_not_return_ends_the_entry_and_holds_its_site() {
     let id = fleet.queue("node reboot --all --batch 2 --deadline 25s");
     let wave =
         wait_for("the first wave", || Some(rebooted(&fleet)).filter(|wave| wave.len() == 2).ok_or(String::new()));
+    wait_for("the restart in the status", || {
+        let problems = fleet.cli.get("/v1/problems")?.to_string();
+        if problems.contains("restarting") { Ok(()) } else { Err(problems) }
+    });
     for worker in fleet.workers.iter().filter(|worker| worker.name != wave[0]) {
         fs::remove_file(broken(&worker.name)).unwrap();
     }
@@ -105,7 +109,8 @@ fn required_reboot_fails_if_a_task_does_not_recover() {
     });
     assert_mentions(&fleet.run("node list -o wide", 0), &["REBOOT", "required"]);
     fleet.touch("crash-till-s1-a-1");
-    let output = fleet.run("node reboot --all --if-required --deadline 15s --wait", 4);
+    assert_mentions(&fleet.run("node reboot s1-b --if-required --wait", 0), &["no reboot is required"]);
+    let output = fleet.run("node reboot s1-a --if-required --deadline 15s --wait", 1);
     assert_mentions(&output, &["failed: s1-a", "healthy before and are not now: till-"]);
     assert_eq!(rebooted(&fleet), ["s1-a"]);
 }

@@ -43,7 +43,10 @@ fn exec_runs_only_where_allowed_and_leaves_no_process() {
     assert_eq!(stdout(&both), "w1 | out\n");
     let message = stderr(&both);
     assert!(message.contains("w1 | err") && message.contains("2 workers: 1 done, 1 not done"), "{message}");
-    assert!(message.contains("exit code 9: w1") && message.contains("w2") && message.contains("[worker]"), "{message}");
+    assert!(
+        message.contains("exit code 9: w1") && message.contains("w2") && message.contains("node configure w2"),
+        "{message}"
+    );
     assert_eq!(both.status.code(), Some(9));
     single.control.wait_log(&["audit: exec", "echo out", "who=\"socket\"", "workers=2"]);
     workers[0].wait_log(&["audit: exec", "echo out", "who=\"socket\"", "allowed=true"]);

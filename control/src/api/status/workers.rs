@@ -5,6 +5,7 @@ use super::scan::Inputs;
 use crate::api::nodes::disconnect_reason;
 use crate::api::outbox;
 use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
+use longshore_state::queue::{Entry, TargetState};
 use longshore_state::{Node, Task};
 use longshore_wire::NodeId;
 use longshore_wire::info::{DiskFault, DiskLevel};
@@ -122,6 +123,11 @@ fn check_connection(inputs: &Inputs, node: &Node) -> Option<Finding> {
         Some(state @ NodeState::Launching) => {
             (inputs.age_ms(node.since_ms) >= LAUNCH_GRACE_MS).then(|| offline(["never connected"; 2], state))
         }
+        Some(state @ NodeState::NotConnected) if let Some(entry) = maintenance_in_progress(inputs, node) => {
+            let advice = "It becomes critical if the worker is not back by the entry's deadline";
+            let finding = warning(Kind::WorkerOffline, node.id, ["is restarting", "are restarting"], advice);
+            Some(finding.listed_as(state).since(node.since_ms).detail(format!("`{}`", entry.request.action.name())))
+        }
         Some(state @ NodeState::NotConnected) => {
             let is_expected = node.ephemeral || node.desired_state == DesiredNodeState::Drained;
             let reason = disconnect_reason(&inputs.state, node, longshore_http::convert::node_state(state));
@@ -136,6 +142,17 @@ fn check_connection(inputs: &Inputs, node: &Node) -> Option<Finding> {
             report.is_none_or(Result::is_err).then(|| unchecked([text; 2]))
         }
     }
+}
+
+/// The reboot or the trial of settings for which a worker has disconnected.
+fn maintenance_in_progress<'a>(inputs: &'a Inputs, node: &Node) -> Option<&'a Entry> {
+    let is_started = |entry: &Entry| entry.target(node.id).is_some_and(|target| target.state() == TargetState::Started);
+    inputs
+        .state
+        .queue()
+        .due(node.id)
+        .into_iter()
+        .find(|entry| entry.request.action.is_maintenance() && is_started(entry))
 }
 
 /// The texts name no other node, because the worker's site sees them.
