@@ -6,6 +6,7 @@ use crate::clock::now_ms;
 use crate::secret_keys::SecretKeys;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use httpdate::parse_http_date;
 use longshore_http::client::{self, Response, Url};
@@ -95,24 +96,25 @@ async fn send_request(options: &DialOptions, url: &Url, key: &[u8], message: &Me
 
 /// Returns the status of a response, or the error that it stands for.
 async fn check_response(service: Service, response: Response) -> Result<StatusCode, PostError> {
-    let (status, retry_after) = (response.status, retry_after(&response.headers, SystemTime::now()));
-    if !status.is_success() {
-        return Err(PostError { reason: client::describe_status(status), status: Some(status), retry_after });
+    let (mut status, retry_after) = (response.status, retry_after(&response.headers, SystemTime::now()));
+    if status.is_success() {
+        status = error_in_body(service, response.bytes(MAX_TEAMS_RESPONSE_BYTES)).await.unwrap_or(status);
     }
-    if service == Service::Teams
-        && let Ok(body) = response.bytes(MAX_TEAMS_RESPONSE_BYTES).await
-        && let Some(status) = teams_error(&body)
-    {
-        return Err(PostError { reason: client::describe_status(status), status: Some(status), retry_after });
+    if status.is_success() {
+        return Ok(status);
     }
-    Ok(status)
+    Err(PostError { reason: client::describe_status(status), status: Some(status), retry_after })
 }
 
 /// The connectors of Teams answer 200 even if they discard a message, for example at their rate limit, and name the
-/// actual status only in the body.
-fn teams_error(body: &[u8]) -> Option<StatusCode> {
-    let body = String::from_utf8_lossy(body);
-    let (_, cause) = body.split_once("Webhook message delivery failed")?;
+/// actual status only in the body. The body of another service is not awaited.
+async fn error_in_body(service: Service, body: impl Future<Output = Result<Bytes, String>>) -> Option<StatusCode> {
+    if service != Service::Teams {
+        return None;
+    }
+    let body = body.await.ok()?;
+    let text = String::from_utf8_lossy(&body);
+    let (_, cause) = text.split_once("Webhook message delivery failed")?;
     let status = cause.split_once("HTTP error ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
     Some(status.unwrap_or(StatusCode::BAD_GATEWAY))
 }
@@ -129,15 +131,18 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    #[test]
-    fn error_in_a_successful_response_of_teams_is_the_status() {
-        for (body, status) in [
-            ("Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429", Some(429)),
-            ("Webhook message delivery failed with error: timeout", Some(502)),
-            ("1", None),
-            ("", None),
+    #[tokio::test]
+    async fn error_in_a_successful_response_of_teams_is_the_status() {
+        let throttled = "Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429";
+        for (service, body, status) in [
+            (Service::Teams, throttled, Some(429)),
+            (Service::Teams, "Webhook message delivery failed with error: timeout", Some(502)),
+            (Service::Teams, "1", None),
+            (Service::Teams, "", None),
+            (Service::Unknown, throttled, None),
         ] {
-            assert_eq!(teams_error(body.as_bytes()).map(|status| status.as_u16()), status);
+            let error = error_in_body(service, async { Ok(Bytes::from(body)) }).await;
+            assert_eq!(error.map(|status| status.as_u16()), status);
         }
     }
 
