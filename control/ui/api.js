@@ -11,7 +11,8 @@ const WRITE_TIMEOUT_MS = 45000;
 const MAX_SIGN_IN_ATTEMPTS = 30;
 /** These get no token, so that their refusal does not end the current session. */
 const PUBLIC_PATHS = ["dashboard/sessions", "login", "login/start"];
-const SCOPES = ["read", "operate", "admin"];
+/** The scopes that can use the dashboard, the lowest first. */
+export const SCOPES = ["read", "operate", "admin"];
 
 export class ApiError extends Error {
   /**

@@ -1,6 +1,6 @@
 // Signs in through an identity provider. The tab keeps the login's state, so any control node can finish it.
 
-import { asApiError, saveSession, signOut, write } from "./api.js";
+import { SCOPES, asApiError, saveSession, signOut, write } from "./api.js";
 
 /** @import { LoggedIn, LoginStarted } from "api" */
 /** @typedef {{provider: string, state: string, code_verifier: string, hash: string}} PendingLogin */
@@ -46,7 +46,7 @@ export async function finishLogin() {
   try {
     /** @type {LoggedIn} */
     const { token, name, scope, where, expires } = await write("POST", "login", { provider: pending.provider, authorization });
-    if (!["read", "operate", "admin"].includes(scope)) return `your login has the scope ${scope}, which cannot use the dashboard`;
+    if (!SCOPES.includes(scope)) return `your login has the scope ${scope}, which cannot use the dashboard`;
     localStorage.removeItem(SIGNED_OUT_STORAGE_KEY);
     saveSession({ token, who: name, scope, where, expires });
     return "";

@@ -44,16 +44,7 @@ async fn start(api: Api, input: Input<0, (), StartLogin>) -> Result<LoginStarted
 
 async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Problem> {
     mark_audited();
-    let Grant { name, login, rule } = admit(&api, &input.body).await.map_err(|failure| {
-        if REFUSAL_LOG_LIMIT.allow() {
-            tracing::info!(target: "longshore::audit", why = failure.message, "audit: login refused");
-        }
-        // Each control node has its own rules and log.
-        let node = api.group.state().nodes().node_name(api.node_id);
-        let message =
-            if failure.code == Code::Forbidden { format!("{} of {node}", failure.message) } else { failure.message };
-        Failure { message, ..failure }
-    })?;
+    let Grant { name, login, rule } = admit(&api, &input.body).await.map_err(|failure| refuse(&api, failure))?;
     // A node that has just started may not have applied the cluster's feature level.
     let state = api.read(Consistency::Linearizable).await?;
     let (secret, provider, created_ms) = (generate_token(), login.provider.clone(), now_ms());
@@ -83,4 +74,16 @@ async fn admit(api: &Context, request: &Login) -> Result<Grant, Failure> {
         (Some(name), None, Some(authorization)) => api.login.named(name)?.finish(authorization).await,
         _ => Err(Failure::new(Code::Invalid, "expected either `id_token`, or `provider` and `authorization`")),
     }
+}
+
+/// Logs a refusal. If no rule has matched, it names this node, because each has its own rules and log.
+fn refuse(api: &Context, mut failure: Failure) -> Failure {
+    if REFUSAL_LOG_LIMIT.allow() {
+        tracing::info!(target: "longshore::audit", why = failure.message, "audit: login refused");
+    }
+    if failure.code == Code::Forbidden {
+        let node = api.group.state().nodes().node_name(api.node_id);
+        failure.message += &format!("; an administrator finds the claims in the log of {node}");
+    }
+    failure
 }

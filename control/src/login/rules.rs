@@ -95,8 +95,7 @@ pub(super) fn apply(provider: &str, rules: &[Rule], mut claims: Claims) -> Resul
         tracing::info!(target: "longshore::audit", provider, %claims, "audit: no login rule matches");
     }
     let missing = describe_missing_claims(rules, &claims);
-    let advice = "an administrator finds the claims in the log";
-    Err(Failure::new(Code::Forbidden, format!("no rule of '{provider}' matches {person:.200}{missing}; {advice}")))
+    Err(Failure::new(Code::Forbidden, format!("no rule of '{provider}' matches {person:.200}{missing}")))
 }
 
 /// The claims that the rules need and the token lacks.
@@ -201,7 +200,7 @@ mod tests {
         assert!(reason(json!({"sub": "1"})).contains("has sent no claim 'groups'"));
         assert!(reason(json!({"sub": "1", "_claim_names": {"groups": "src1"}})).contains("has too many"));
         assert!(reason(json!({"sub": "1", "hasgroups": true})).contains("has too many"));
-        assert!(reason(json!({"sub": "1", "groups": []})).starts_with("no rule of 'sso' matches 1; an admin"));
+        assert_eq!(reason(json!({"sub": "1", "groups": []})), "no rule of 'sso' matches 1");
     }
 
     #[test]

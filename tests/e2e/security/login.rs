@@ -159,6 +159,7 @@ fn invalid_tokens_are_refused_and_cause_few_fetches() {
     let foreign = json!({"repository_id": "43", "repository": "\u{1b}[2Jevil\nFORGED"});
     let output = fixture.log_in(&foreign);
     assert_fails(&output, 7, "no rule of 'ci' matches");
+    assert_fails(&output, 7, "finds the claims in the log of control-1");
     assert!(!output.stderr.contains(&0x1b));
     let log = fixture.single.control.log();
     assert!(log.contains(r#""repository_id":"43""#) && !log.contains("eyJ") && !log.contains("\nFORGED"), "{log}");
