@@ -38,7 +38,7 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The overlay of this process.
 pub(super) struct Overlays {
     config_file: PathBuf,
-    /// `None` if the configuration cannot be read, in which case the node does not start.
+    /// `None` if `node.data_dir` is invalid, in which case the node does not start.
     data_dir: Option<PathBuf>,
     /// Set while this process is on trial, with the time at which that began.
     trial: Option<(Trial, Instant)>,

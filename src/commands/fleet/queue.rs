@@ -32,7 +32,7 @@ pub(crate) async fn queue(remote: &Remote, args: Queue, wait_limit: Option<Durat
             let entry = remote.api.call(queue::CANCEL, [&id]).query(&CancelQueueQuery { force }).await?;
             if entry.counts.started > 0 {
                 let advice = match entry.kind {
-                    queue::QueueKind::Configure | queue::QueueKind::Reboot => "it cannot be stopped there",
+                    QueueKind::Configure | QueueKind::Reboot => "it cannot be stopped there",
                     _ if force => "it is being stopped there",
                     _ => "it continues there; --force stops it",
                 };

@@ -45,10 +45,8 @@ impl JobRunner {
                 self.machine = Some(Arc::new(Machine { baseline, controls }));
                 Ok(())
             }
-            Some(RebootCheck::NotRequired) => {
-                self.machine = None;
-                Ok(())
-            }
+            // Without a machine, the target ends at once.
+            Some(RebootCheck::NotRequired) => Ok(()),
             Some(RebootCheck::Closed(wait_ms)) => {
                 Err(Duration::from_millis(wait_ms).clamp(RETRY_DELAY, MAX_WINDOW_WAIT))
             }
