@@ -9,13 +9,21 @@
 //! therefore wait while few are active, and addresses are served round-robin. An address may not have more connections
 //! than there is free capacity, so a new address is always admitted, however many connections another one opens.
 //! (Network switches use the same "dynamic threshold" rule for their shared buffers.)
+//!
+//! When a whole fleet dials at once, a handshake that starts must also finish in time, or its work is lost. Two rules
+//! pace the starts, without assuming anything about the CPU or the network:
+//!
+//! - Handshakes start one at a time, each after the tasks that are ready to run. Earlier handshakes, sessions and Raft
+//!   therefore go first.
+//! - Only a few connections may be *opening* (establishing TLS and the WebSocket), unless others open promptly. As in
+//!   TCP's slow start, each that does so admits two more.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// Limits on the number of unauthenticated connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,8 +45,12 @@ impl Default for AdmissionLimits {
     }
 }
 
-/// Subtracted from the queue key of an address without active connections, which moves it ahead of all others.
-const PRIORITY_OFFSET: i64 = i64::MAX / 2;
+/// A connection opens promptly within this time. A slower one stops counting as opening, so that it blocks no other.
+const PROMPT_OPENING: Duration = Duration::from_secs(1);
+/// The number of connections that may be opening without credit.
+const BASE_OPENING: usize = 32;
+/// Limits the burst that credit from a quiet period allows.
+const MAX_CREDIT: usize = 128;
 /// Minimum interval between log lines about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -64,6 +76,12 @@ struct State {
     pending: usize,
     /// The number of connections whose handshake is in progress.
     active: usize,
+    /// Whether an active connection still waits for its turn on the runtime.
+    is_starting: bool,
+    /// The number of active connections that are opening.
+    opening: usize,
+    /// How many more connections may become active while [`BASE_OPENING`] are opening.
+    credit: usize,
     /// The last number assigned as a connection id or a queue key.
     sequence: i64,
     /// The total number of connections rejected so far.
@@ -83,6 +101,8 @@ struct AddressState {
     waiting: BTreeMap<i64, oneshot::Sender<()>>,
     /// The key of this address in [`State::ready_queue`], if it is queued.
     queue_key: Option<i64>,
+    /// Whether one of its connections has become active.
+    was_served: bool,
 }
 
 impl AddressState {
@@ -124,9 +144,8 @@ impl Admission {
         let id = state.sequence;
         let (sender, receiver) = oneshot::channel();
         state.addresses.entry(address).or_default().waiting.insert(id, sender);
-        state.enqueue(address, &self.0.limits);
-        state.activate_waiting(&self.0.limits);
-        Some(AdmissionPermit { shared: Arc::clone(&self.0), address, id, activation: Some(receiver), is_parked: false })
+        state.schedule(address, &self.0.limits);
+        Some(AdmissionPermit { shared: Arc::clone(&self.0), address, id, activation: receiver, stage: Stage::Waiting })
     }
 
     /// Whether enough connections are unauthenticated that a QUIC client must first validate its address.
@@ -149,56 +168,70 @@ impl Shared {
 }
 
 impl State {
-    /// Queues the address if one of its waiting connections may become active. An address without active connections
-    /// goes to the front, so that it does not wait behind an address that has hundreds.
+    /// Queues the address if it is eligible, and activates the next connection if the limits allow it.
+    fn schedule(&mut self, address: IpAddr, limits: &AdmissionLimits) {
+        self.enqueue(address, limits);
+        let may_open = self.opening < BASE_OPENING || self.credit > 0;
+        if self.is_starting || !may_open || self.active >= limits.max_active {
+            return;
+        }
+        let Some((_, next)) = self.ready_queue.pop_first() else { return };
+        let entry = self.addresses.get_mut(&next).expect("a queued address has connections");
+        // Newest first, because that client has the most time left.
+        let (_, activation) = entry.waiting.pop_last().expect("a queued address has a waiting connection");
+        entry.queue_key = None;
+        entry.was_served = true;
+        entry.active += 1;
+        self.active += 1;
+        if self.opening >= BASE_OPENING {
+            self.credit -= 1;
+        }
+        self.opening += 1;
+        self.is_starting = true;
+        // If the connection's task has just exited, dropping its permit frees the capacity again.
+        let _ = activation.send(());
+        self.enqueue(next, limits);
+    }
+
+    /// Queues the address if one of its waiting connections may become active. A new address goes to the front, and one
+    /// that has had its turn to the back.
     fn enqueue(&mut self, address: IpAddr, limits: &AdmissionLimits) {
         let Some(entry) = self.addresses.get_mut(&address) else { return };
         if entry.queue_key.is_some() || entry.waiting.is_empty() || entry.active >= limits.max_active_per_address {
             return;
         }
         self.sequence += 1;
-        let key = if entry.active == 0 { self.sequence - PRIORITY_OFFSET } else { self.sequence };
+        let key = if entry.was_served { self.sequence } else { -self.sequence };
         entry.queue_key = Some(key);
         self.ready_queue.insert(key, address);
     }
 
-    /// Activates waiting connections until a limit is reached.
-    fn activate_waiting(&mut self, limits: &AdmissionLimits) {
-        while self.active < limits.max_active
-            && let Some((_, address)) = self.ready_queue.pop_first()
-        {
-            let Some(entry) = self.addresses.get_mut(&address) else { continue };
-            entry.queue_key = None;
-            // Newest first, so that a new client does not wait behind thousands of idle connections.
-            let Some((_, sender)) = entry.waiting.pop_last() else { continue };
-            entry.active += 1;
-            self.active += 1;
-            // If the connection's task has just exited, dropping its permit frees the capacity again.
-            let _ = sender.send(());
-            self.enqueue(address, limits);
+    /// Updates the counts for an active connection that advances from one stage to a later one.
+    fn advance(&mut self, address: IpAddr, from: Stage, to: Stage) {
+        let leaves = |stage| from <= stage && stage < to;
+        if leaves(Stage::Starting) {
+            self.is_starting = false;
         }
-    }
-
-    /// Moves a connection from active to parked, where it waits for its delayed rejection.
-    fn park(&mut self, address: IpAddr, limits: &AdmissionLimits) {
-        let Some(entry) = self.addresses.get_mut(&address) else { return };
-        entry.active -= 1;
-        entry.parked += 1;
-        self.active -= 1;
-        self.enqueue(address, limits);
-        self.activate_waiting(limits);
-    }
-
-    /// Stops counting a connection whose permit was dropped, and activates waiting connections in its place.
-    fn release(&mut self, address: IpAddr, id: i64, is_parked: bool, limits: &AdmissionLimits) {
-        let Some(entry) = self.addresses.get_mut(&address) else { return };
-        self.pending -= 1;
-        if is_parked {
-            entry.parked -= 1;
-        } else if entry.waiting.remove(&id).is_none() {
+        if leaves(Stage::Opening) {
+            self.opening -= 1;
+        }
+        if leaves(Stage::Authenticating) {
+            let entry = self.addresses.get_mut(&address).expect("a permit keeps its address");
             entry.active -= 1;
+            entry.parked += 1;
             self.active -= 1;
         }
+    }
+
+    /// Stops counting a connection whose permit was dropped.
+    fn release(&mut self, address: IpAddr, id: i64, stage: Stage) {
+        self.pending -= 1;
+        let was_waiting = self.addresses.get_mut(&address).is_some_and(|entry| entry.waiting.remove(&id).is_some());
+        if !was_waiting {
+            self.advance(address, stage, Stage::Parked);
+        }
+        let Some(entry) = self.addresses.get_mut(&address) else { return };
+        entry.parked -= usize::from(!was_waiting);
         if entry.waiting.is_empty() {
             if let Some(key) = entry.queue_key.take() {
                 self.ready_queue.remove(&key);
@@ -207,8 +240,6 @@ impl State {
                 self.addresses.remove(&address);
             }
         }
-        self.enqueue(address, limits);
-        self.activate_waiting(limits);
     }
 
     /// Counts a rejected connection, and logs a rate-limited warning.
@@ -225,41 +256,73 @@ impl State {
     }
 }
 
+/// The stages of an unauthenticated connection, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// The connection has not noticed an activation.
+    Waiting,
+    /// It is active, and waits for its turn on the runtime.
+    Starting,
+    Opening,
+    /// It has opened, or is slow to.
+    Authenticating,
+    /// It has failed authentication, and waits for its delayed rejection.
+    Parked,
+}
+
 /// Counts one connection against the limits until the permit is dropped.
 #[derive(Debug)]
 pub(crate) struct AdmissionPermit {
     shared: Arc<Shared>,
     address: IpAddr,
     id: i64,
-    /// Fires when the connection becomes active. `None` afterwards.
-    activation: Option<oneshot::Receiver<()>>,
-    /// Whether the connection failed authentication and is waiting for its delayed rejection.
-    is_parked: bool,
+    /// Fires when the connection becomes active.
+    activation: oneshot::Receiver<()>,
+    stage: Stage,
 }
 
 impl AdmissionPermit {
-    /// Waits until the admission limits allow this connection to start its handshake. Cancel safe.
+    /// Waits until this connection may start its handshake. Cancel safe.
     pub(crate) async fn wait_until_active(&mut self) {
-        if let Some(receiver) = &mut self.activation {
+        if self.stage == Stage::Waiting {
             // The sender is never dropped without sending.
-            let _ = receiver.await;
-            self.activation = None;
+            let _ = (&mut self.activation).await;
+            self.stage = Stage::Starting;
+        }
+        tokio::task::yield_now().await;
+        self.advance(Stage::Opening, 0);
+    }
+
+    /// Runs `opening`, which establishes TLS and the WebSocket, and earns credit if that succeeds promptly.
+    pub(crate) async fn open<T, E>(&mut self, mut opening: impl Future<Output = Result<T, E>> + Unpin) -> Result<T, E> {
+        let prompt = timeout(PROMPT_OPENING, &mut opening).await;
+        self.advance(Stage::Authenticating, if matches!(prompt, Ok(Ok(_))) { 2 } else { 0 });
+        match prompt {
+            Ok(result) => result,
+            Err(_) => opening.await,
         }
     }
 
     /// Frees this connection's handshake capacity for another one while it waits for its delayed rejection. It still
     /// counts as unauthenticated.
     pub(crate) fn park(&mut self) {
-        if !self.is_parked {
-            self.is_parked = true;
-            self.shared.state().park(self.address, &self.shared.limits);
-        }
+        self.advance(Stage::Parked, 0);
+    }
+
+    fn advance(&mut self, stage: Stage, credit: usize) {
+        let mut state = self.shared.state();
+        state.advance(self.address, self.stage, stage);
+        state.credit = MAX_CREDIT.min(state.credit + credit);
+        state.schedule(self.address, &self.shared.limits);
+        self.stage = self.stage.max(stage);
     }
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.shared.state().release(self.address, self.id, self.is_parked, &self.shared.limits);
+        let mut state = self.shared.state();
+        state.release(self.address, self.id, self.stage);
+        state.schedule(self.address, &self.shared.limits);
     }
 }
 

@@ -183,7 +183,7 @@ impl Dial<'_> {
                 let address = self.endpoint.address;
                 self.start_stage("TCP");
                 let tcp = connect(address, self.source).await.map_err(|source| self.connect_error(source))?;
-                self.upgrade(tcp, address).await
+                self.upgrade(Box::new(tcp), address).await
             }
         }
     }
@@ -226,49 +226,41 @@ impl Dial<'_> {
         };
         self.start_stage("TCP to the proxy");
         let (tcp, remote) = connect_to_proxy(proxy).await.map_err(proxy_error)?;
+        let mut io: Box<dyn Io> = Box::new(tcp);
         if proxy.uses_tls() {
             self.start_stage("TLS with the proxy");
-            let tls_stream = proxy.connect_tls(self.tls, tcp).await.map_err(proxy_error)?;
-            self.start_stage("the proxy's answer");
-            let tunnel = proxy.open_tunnel(endpoint, tls_stream).await.map_err(proxy_error)?;
-            return self.upgrade(tunnel, remote).await;
+            io = proxy.connect_tls(self.tls, io).await.map_err(proxy_error)?;
         }
         self.start_stage("the proxy's answer");
         trace::set_detail(|| proxy.to_string());
-        let tunnel = proxy.open_tunnel(endpoint, tcp).await.map_err(proxy_error)?;
+        let tunnel = proxy.open_tunnel(endpoint, io).await.map_err(proxy_error)?;
         self.upgrade(tunnel, remote).await
     }
 
     /// Layers TLS and a WebSocket, as the transport requires, on a stream that is connected to the endpoint.
-    async fn upgrade<S: Io>(&mut self, stream: S, remote: SocketAddr) -> Result<Link, DialError> {
+    async fn upgrade(&mut self, mut io: Box<dyn Io>, remote: SocketAddr) -> Result<Link, DialError> {
         let endpoint = self.endpoint;
         let carrier = Carrier::from(endpoint.transport);
         let mut info = LinkInfo { carrier, remote: Some(remote), exporter: None, cert_verified: false };
-        if !endpoint.transport.is_encrypted() {
-            return self.open_websocket(stream, info).await;
+        if endpoint.transport.is_encrypted() {
+            self.start_stage("TLS");
+            let connector = self.connector().map_err(|source| self.tls_settings_error(source))?;
+            let tls =
+                connector.connect(io).await.map_err(|source| DialError::Tls { endpoint: endpoint.clone(), source })?;
+            trace::set_detail(|| tls::describe(tls.stream.get_ref().1, self.tls.verify_mode(endpoint)));
+            info.exporter = Some(tls.exporter);
+            info.cert_verified = tls.cert_verified;
+            io = Box::new(tls.stream);
         }
-        self.start_stage("TLS");
-        let connector = self.connector().map_err(|source| self.tls_settings_error(source))?;
-        let tls_stream =
-            connector.connect(stream).await.map_err(|source| DialError::Tls { endpoint: endpoint.clone(), source })?;
-        trace::set_detail(|| tls::describe(tls_stream.stream.get_ref().1, self.tls.verify_mode(endpoint)));
-        info.exporter = Some(tls_stream.exporter);
-        info.cert_verified = tls_stream.cert_verified;
-        self.open_websocket(tls_stream.stream, info).await
-    }
-
-    /// Opens a WebSocket on the stream if the endpoint's transport uses one.
-    async fn open_websocket<S: Io>(&mut self, stream: S, info: LinkInfo) -> Result<Link, DialError> {
-        if !self.endpoint.transport.is_websocket() {
-            return Ok(Link::new(stream, info));
+        if endpoint.transport.is_websocket() {
+            self.start_stage("WebSocket");
+            io = ws::connect(endpoint, io).await.map_err(|error| match error {
+                ws::WsError::Status(status) => DialError::Status { endpoint: endpoint.clone(), status },
+                ws::WsError::Other(message) => DialError::WebSocket { endpoint: endpoint.clone(), message },
+            })?;
+            trace::set_detail(|| format!("HTTP 101 at {}", endpoint.path));
         }
-        self.start_stage("WebSocket");
-        let ws_stream = ws::connect(self.endpoint, stream).await.map_err(|error| match error {
-            ws::WsError::Status(status) => DialError::Status { endpoint: self.endpoint.clone(), status },
-            ws::WsError::Other(message) => DialError::WebSocket { endpoint: self.endpoint.clone(), message },
-        })?;
-        trace::set_detail(|| format!("HTTP 101 at {}", self.endpoint.path));
-        Ok(Link::new(ws_stream, info))
+        Ok(Link::boxed(io, info))
     }
 }
 

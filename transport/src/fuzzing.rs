@@ -8,8 +8,8 @@ use crate::ws;
 use longshore_wire::Endpoint;
 
 /// Wraps `io` in a WebSocket-carrier link without a remote address or TLS.
-fn link(io: impl Io) -> Link {
-    Link::new(io, LinkInfo { carrier: Carrier::Ws, remote: None, exporter: None, cert_verified: false })
+fn link(io: Box<dyn Io>) -> Link {
+    Link::boxed(io, LinkInfo { carrier: Carrier::Ws, remote: None, exporter: None, cert_verified: false })
 }
 
 /// Accepts a WebSocket at `path`.
@@ -17,7 +17,7 @@ fn link(io: impl Io) -> Link {
 /// # Errors
 /// Fails if the WebSocket handshake fails.
 pub async fn accept_websocket(path: &str, io: impl Io) -> Result<Link, String> {
-    ws::accept(path, io).await.map(link).map_err(|error| error.to_string())
+    ws::accept(path, Box::new(io)).await.map(link).map_err(|error| error.to_string())
 }
 
 /// Opens a WebSocket to `endpoint`.
@@ -25,7 +25,7 @@ pub async fn accept_websocket(path: &str, io: impl Io) -> Result<Link, String> {
 /// # Errors
 /// Fails if the WebSocket handshake fails.
 pub async fn open_websocket(endpoint: &Endpoint, io: impl Io) -> Result<Link, String> {
-    ws::connect(endpoint, io).await.map(link).map_err(|error| error.to_string())
+    ws::connect(endpoint, Box::new(io)).await.map(link).map_err(|error| error.to_string())
 }
 
 /// Requests a tunnel to `endpoint` from a proxy.
@@ -33,5 +33,5 @@ pub async fn open_websocket(endpoint: &Endpoint, io: impl Io) -> Result<Link, St
 /// # Errors
 /// Fails if the proxy rejects the request or sends an invalid response.
 pub async fn open_proxy_tunnel(proxy: &Proxy, endpoint: &Endpoint, io: impl Io) -> Result<Link, String> {
-    proxy.open_tunnel(endpoint, io).await.map(link).map_err(|error| error.to_string())
+    proxy.open_tunnel(endpoint, Box::new(io)).await.map(link).map_err(|error| error.to_string())
 }

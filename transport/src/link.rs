@@ -7,6 +7,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 /// An ordered, reliable, bidirectional byte stream. Do not rely on half-close: on some carriers (WebSocket), the peer
 /// cannot send after `poll_shutdown` either.
+///
+/// TLS and the WebSocket take it boxed, so that each is compiled once and not for every stack of layers.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
@@ -98,7 +100,11 @@ pub struct Link {
 
 impl Link {
     pub fn new(io: impl Io, info: LinkInfo) -> Self {
-        Self { io: Box::new(io), info, admission: None, on_session_start: None }
+        Self::boxed(Box::new(io), info)
+    }
+
+    pub(crate) fn boxed(io: Box<dyn Io>, info: LinkInfo) -> Self {
+        Self { io, info, admission: None, on_session_start: None }
     }
 
     /// Creates a link over a stream of another session. The link needs its own handshake, because the outer session

@@ -290,11 +290,11 @@ impl PendingConnection {
             if self.connection.is_closed() {
                 return Err(UpgradeError::ClientClosed { remote });
             }
-            let Self { connection, permit, upgrader, accepted_at, .. } = self;
+            let Self { connection, mut permit, upgrader, accepted_at, .. } = self;
             let mut stage = "TLS";
             // Boxed to keep the future of a waiting connection small.
-            let result =
-                timeout_at(accepted_at + timeout, Box::pin(upgrader.open(connection, remote, &mut stage))).await;
+            let opening = Box::pin(upgrader.open(connection, remote, &mut stage));
+            let result = timeout_at(accepted_at + timeout, permit.open(opening)).await;
             let mut link = result.map_err(|_| UpgradeError::Timeout { remote, stage, after: timeout })??;
             link.admission = Some(permit);
             Ok(link)
@@ -320,24 +320,18 @@ impl Upgrader {
         // An error here also makes the first read fail, so it can be ignored.
         let _ = crate::tcp::set_options(&tcp);
         let mut info = LinkInfo { carrier: self.carrier, remote: Some(remote), exporter: None, cert_verified: false };
-        let result = match &self.tls {
-            None => self.open_websocket(tcp, info, stage).await,
-            Some(tls) => {
-                let (stream, exporter) =
-                    tls.accept(tcp).await.map_err(|source| UpgradeError::Tls { remote, source })?;
-                info.exporter = Some(exporter);
-                self.open_websocket(stream, info, stage).await
-            }
-        };
-        result.map_err(|message| UpgradeError::WebSocket { remote, message })
-    }
-
-    /// Accepts a WebSocket on the stream if the listener uses one.
-    async fn open_websocket(&self, stream: impl Io, info: LinkInfo, stage: &mut &'static str) -> Result<Link, String> {
-        let Some(path) = &self.path else { return Ok(Link::new(stream, info)) };
-        *stage = "the WebSocket handshake";
-        let result = ws::accept(path, stream).await;
-        result.map(|stream| Link::new(stream, info)).map_err(|error| error.to_string())
+        let mut io: Box<dyn Io> = Box::new(tcp);
+        if let Some(tls) = &self.tls {
+            let (stream, exporter) = tls.accept(io).await.map_err(|source| UpgradeError::Tls { remote, source })?;
+            info.exporter = Some(exporter);
+            io = stream;
+        }
+        if let Some(path) = &self.path {
+            *stage = "the WebSocket handshake";
+            let failed = |error: ws::WsError| UpgradeError::WebSocket { remote, message: error.to_string() };
+            io = ws::accept(path, io).await.map_err(failed)?;
+        }
+        Ok(Link::boxed(io, info))
     }
 }
 

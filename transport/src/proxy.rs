@@ -20,7 +20,6 @@ use no_proxy::NoProxy;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use tokio_rustls::client::TlsStream;
 
 /// A proxy and the rules for when to use it. Cheap to clone. `Debug` and `Display` omit the password.
 #[derive(Clone)]
@@ -95,17 +94,17 @@ impl Proxy {
 
     /// Opens TLS to the proxy itself. The certificate is verified against `tls.ca_file` if that is set, and otherwise
     /// against the system trust store.
-    pub(crate) async fn connect_tls<S: Io>(
-        &self,
-        tls: &ClientTls,
-        stream: S,
-    ) -> Result<TlsStream<crate::tls::ReadAhead<S>>, ProxyError> {
+    pub(crate) async fn connect_tls(&self, tls: &ClientTls, stream: Box<dyn Io>) -> Result<Box<dyn Io>, ProxyError> {
         let connector = tls.proxy_connector(&self.0.host).map_err(ProxyError::TlsSettings)?;
-        Ok(connector.connect(stream).await.map_err(ProxyError::Tls)?.stream)
+        Ok(Box::new(connector.connect(stream).await.map_err(ProxyError::Tls)?.stream))
     }
 
     /// Requests a tunnel to `endpoint`. On success, the returned stream is connected to the endpoint.
-    pub(crate) async fn open_tunnel<S: Io>(&self, endpoint: &Endpoint, mut stream: S) -> Result<S, ProxyError> {
+    pub(crate) async fn open_tunnel(
+        &self,
+        endpoint: &Endpoint,
+        mut stream: Box<dyn Io>,
+    ) -> Result<Box<dyn Io>, ProxyError> {
         if endpoint.is_unresolved() && !self.resolves_names() {
             return Err(ProxyError::Unresolved(endpoint.host.clone()));
         }

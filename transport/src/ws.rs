@@ -41,8 +41,8 @@ fn config() -> WebSocketConfig {
 }
 
 /// A byte stream over a WebSocket.
-pub(crate) struct WsIo<S> {
-    socket: WebSocketStream<S>,
+struct WsIo {
+    socket: WebSocketStream<Box<dyn Io>>,
     /// The unread part of the last message received.
     incoming: Bytes,
     /// An error that occurred after the last read had already returned data. The next read reports it.
@@ -54,8 +54,8 @@ pub(crate) struct WsIo<S> {
     close_sent: bool,
 }
 
-impl<S: Io> WsIo<S> {
-    fn new(socket: WebSocketStream<S>) -> Self {
+impl WsIo {
+    fn new(socket: WebSocketStream<Box<dyn Io>>) -> Self {
         Self {
             socket,
             incoming: Bytes::new(),
@@ -117,7 +117,7 @@ impl<S: Io> WsIo<S> {
     }
 }
 
-impl<S: Io> AsyncRead for WsIo<S> {
+impl AsyncRead for WsIo {
     /// Reads from all messages that have arrived, so that the replies to several requests can share one message.
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(error) = self.deferred_error.take() {
@@ -145,7 +145,7 @@ impl<S: Io> AsyncRead for WsIo<S> {
     }
 }
 
-impl<S: Io> AsyncWrite for WsIo<S> {
+impl AsyncWrite for WsIo {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }

@@ -1,6 +1,7 @@
-//! Tests that admission is bounded in total and fair among addresses.
+//! Tests that admission is bounded in total, fair among addresses, and paced.
 
 use super::*;
+use futures_util::FutureExt as _;
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 
@@ -18,21 +19,40 @@ fn host(number: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number).into()
 }
 
-/// Returns whether the permit is active, consuming its activation signal if one has arrived.
-fn is_active(permit: &mut AdmissionPermit) -> bool {
-    if permit.activation.as_mut().is_some_and(|turn| turn.try_recv().is_ok()) {
-        permit.activation = None;
+/// Moves the permit on to `stage` if it has just been activated. Returns whether it has.
+fn start(permit: &mut AdmissionPermit, stage: Stage) -> bool {
+    let is_activated = permit.activation.try_recv().is_ok();
+    if is_activated {
+        permit.advance(stage, 0);
     }
-    permit.activation.is_none()
+    is_activated
+}
+
+/// Starts as many of the permits as the limits allow, and returns how many.
+fn start_all(permits: &mut [AdmissionPermit], stage: Stage) -> usize {
+    std::iter::from_fn(|| permits.iter_mut().any(|permit| start(permit, stage)).then_some(())).count()
+}
+
+/// Returns whether the permit is active, and lets it open at once.
+fn is_active(permit: &mut AdmissionPermit) -> bool {
+    start(permit, Stage::Authenticating) || permit.stage > Stage::Waiting
+}
+
+/// Returns one connection from each of `count` addresses, under the default limits.
+fn storm(count: u8) -> Vec<AdmissionPermit> {
+    let admission = Admission::default();
+    (0..count).map(|number| admission.try_admit(host(number)).unwrap()).collect()
 }
 
 #[tokio::test]
 async fn one_address_cannot_use_all_capacity() {
     let admission = admission_with(100, 10, 4);
-    let greedy: Vec<_> = (0..1000).filter_map(|_| admission.try_admit(host(1))).collect();
+    let mut greedy: Vec<_> = (0..1000).filter_map(|_| admission.try_admit(host(1))).collect();
     assert_eq!(greedy.len(), 50, "one address gets half of the capacity");
-    let second: Vec<_> = (0..1000).filter_map(|_| admission.try_admit(host(2))).collect();
+    start_all(&mut greedy, Stage::Authenticating);
+    let mut second: Vec<_> = (0..1000).filter_map(|_| admission.try_admit(host(2))).collect();
     assert_eq!(second.len(), 25);
+    start_all(&mut second, Stage::Authenticating);
     assert!(admission.try_admit(host(3)).is_some(), "a new address is admitted");
     assert_eq!(admission.count(), (75, 8));
     drop((greedy, second));
@@ -45,7 +65,7 @@ async fn a_new_address_is_served_first() {
     let admission = admission_with(1000, 4, 4);
     let hosts = [1, 1, 1, 2, 1, 1, 1, 2, 2, 2];
     let mut permits: Vec<_> = hosts.into_iter().map(|number| admission.try_admit(host(number)).unwrap()).collect();
-    assert_eq!(permits.iter_mut().filter_map(|permit| is_active(permit).then_some(())).count(), 4);
+    assert_eq!(start_all(&mut permits, Stage::Authenticating), 4);
     let mut newcomer = admission.try_admit(host(200)).unwrap();
     assert!(!is_active(&mut newcomer));
     let active_index = permits.iter_mut().position(is_active).unwrap();
@@ -58,6 +78,7 @@ async fn no_capacity_is_idle_while_connections_wait() {
     let admission = admission_with(1000, 3, 2);
     let mut waiting: VecDeque<_> = (0..60_u8).map(|n| admission.try_admit(host(n % 5)).unwrap()).collect();
     for _ in 0..60 {
+        start_all(waiting.make_contiguous(), Stage::Authenticating);
         assert_eq!(admission.count().1, 3.min(waiting.len()), "capacity is idle while connections wait");
         // Close connections from the middle of the queue, so that waiting ones are released too.
         let middle = waiting.len() / 2;
@@ -72,6 +93,64 @@ async fn the_newest_connection_of_an_address_is_served_first() {
     let [first, mut older, mut newest] = [(); 3].map(|()| admission.try_admit(host(1)).unwrap());
     drop(first);
     assert!(is_active(&mut newest) && !is_active(&mut older));
+}
+
+#[tokio::test]
+async fn the_newest_address_is_served_first() {
+    let mut permits = storm(4);
+    drop(permits.remove(0));
+    assert!(start(&mut permits[2], Stage::Opening) && start(&mut permits[1], Stage::Opening));
+}
+
+#[tokio::test]
+async fn an_address_that_keeps_connecting_does_not_starve_another() {
+    let admission = admission_with(10, 1, 1);
+    let first = admission.try_admit(host(1)).unwrap();
+    let mut other = admission.try_admit(host(2)).unwrap();
+    let _newer = admission.try_admit(host(1)).unwrap();
+    drop(first);
+    assert!(is_active(&mut other));
+}
+
+#[tokio::test]
+async fn a_handshake_starts_only_after_the_work_of_earlier_ones() {
+    let log = Arc::new(Mutex::new(String::new()));
+    let mut connections = tokio::task::JoinSet::new();
+    for mut permit in storm(3) {
+        let log = Arc::clone(&log);
+        connections.spawn(async move {
+            permit.wait_until_active().await;
+            log.lock().unwrap().push_str("start ");
+            tokio::spawn(async move { log.lock().unwrap().push_str("work ") }).await.unwrap();
+        });
+    }
+    connections.join_all().await;
+    assert_eq!(*log.lock().unwrap(), "start work ".repeat(3));
+}
+
+#[tokio::test]
+async fn only_a_prompt_success_earns_credit() {
+    for (delay, result, admitted) in
+        [(Duration::ZERO, Ok(()), 3), (Duration::ZERO, Err(()), 1), (PROMPT_OPENING * 2, Ok(()), 1)]
+    {
+        let mut permits = storm(100);
+        assert_eq!(start_all(&mut permits, Stage::Opening), BASE_OPENING);
+        let opening = Box::pin(tokio::time::sleep(delay).map(|()| result));
+        assert_eq!(permits[0].open(opening).await, result);
+        assert_eq!(start_all(&mut permits, Stage::Opening), admitted, "{delay:?} {result:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_connection_gives_up_its_place() {
+    let mut permits = storm(100);
+    start_all(&mut permits, Stage::Opening);
+    let (stalled, others) = permits.split_first_mut().unwrap();
+    let next = others.iter_mut().rfind(|permit| permit.stage == Stage::Waiting).unwrap();
+    tokio::select! {
+        _ = stalled.open(std::future::pending::<Result<(), ()>>()) => unreachable!(),
+        result = timeout(PROMPT_OPENING * 10, next.wait_until_active()) => result.unwrap(),
+    }
 }
 
 #[tokio::test]

@@ -164,8 +164,8 @@ pub(crate) struct Connector {
 }
 
 /// An established client TLS connection.
-pub(crate) struct TlsConnection<S> {
-    pub(crate) stream: TlsStream<ReadAhead<S>>,
+pub(crate) struct TlsConnection {
+    pub(crate) stream: TlsStream<ReadAhead>,
     /// The `tls-exporter` channel binding of the connection (RFC 9266).
     pub(crate) exporter: [u8; 32],
     /// Whether the server's certificate was verified against a CA or a pin.
@@ -182,7 +182,7 @@ impl Connector {
         (Arc::new(config), self.name.to_str().into_owned(), self.verification.verifies_certificate())
     }
 
-    pub(crate) async fn connect<S: Io>(self, stream: S) -> std::io::Result<TlsConnection<S>> {
+    pub(crate) async fn connect(self, stream: Box<dyn Io>) -> std::io::Result<TlsConnection> {
         let result = TlsConnector::from(self.config).connect(self.name, ReadAhead::new(stream)).await;
         let stream = result.map_err(|error| self.verification.explain(error))?;
         let exporter = exporter(stream.get_ref().1)?;

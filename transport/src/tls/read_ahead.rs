@@ -1,5 +1,6 @@
 //! Reads ahead of rustls, which asks for 4 KiB at a time and would need five system calls for each full record.
 
+use crate::link::Io;
 use bytes::{Buf as _, BytesMut};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,20 +11,20 @@ use tokio_util::io::poll_read_buf;
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// A stream that buffers reads during a bulk transfer, and holds no buffer while it is idle.
-pub(crate) struct ReadAhead<S> {
-    stream: S,
+pub(crate) struct ReadAhead {
+    stream: Box<dyn Io>,
     buffer: BytesMut,
     /// Whether the last read filled the caller's buffer, so that more data is probably waiting.
     expects_more: bool,
 }
 
-impl<S> ReadAhead<S> {
-    pub(super) fn new(stream: S) -> Self {
+impl ReadAhead {
+    pub(super) fn new(stream: Box<dyn Io>) -> Self {
         Self { stream, buffer: BytesMut::new(), expects_more: false }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
+impl AsyncRead for ReadAhead {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, buffer, expects_more } = self.get_mut();
         if buffer.is_empty() && *expects_more {
@@ -44,7 +45,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAhead<S> {
+impl AsyncWrite for ReadAhead {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }

@@ -13,7 +13,6 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 /// File name of a node's self-signed certificate, which peers can pin.
 const CERT_FILE_NAME: &str = "tls.crt";
@@ -161,8 +160,8 @@ impl ServerTls {
     ///
     /// # Errors
     /// Fails if the TLS handshake fails.
-    pub async fn open<S: Io>(&self, stream: S) -> std::io::Result<Box<dyn Io>> {
-        Ok(Box::new(self.accept(stream).await?.0))
+    pub async fn open(&self, stream: Box<dyn Io>) -> std::io::Result<Box<dyn Io>> {
+        Ok(self.accept(stream).await?.0)
     }
 
     /// Returns the rustls configuration for QUIC.
@@ -174,11 +173,11 @@ impl ServerTls {
     }
 
     /// Runs the server side of the TLS handshake. Returns the stream and its exporter.
-    pub(crate) async fn accept<S: Io>(&self, stream: S) -> std::io::Result<(TlsStream<ReadAhead<S>>, [u8; 32])> {
+    pub(crate) async fn accept(&self, stream: Box<dyn Io>) -> std::io::Result<(Box<dyn Io>, [u8; 32])> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.config));
         let stream = acceptor.accept(ReadAhead::new(stream)).await.map_err(explain::explain_accept_error)?;
         let exporter = exporter(stream.get_ref().1)?;
-        Ok((stream, exporter))
+        Ok((Box::new(stream), exporter))
     }
 }
 

@@ -28,10 +28,10 @@ impl From<Error> for WsError {
 }
 
 /// Runs the client handshake for `endpoint` over an established stream.
-pub(crate) async fn connect<S: Io>(endpoint: &Endpoint, stream: S) -> Result<WsIo<S>, WsError> {
+pub(crate) async fn connect(endpoint: &Endpoint, stream: Box<dyn Io>) -> Result<Box<dyn Io>, WsError> {
     let uri = format!("{}://{}{}", endpoint.transport, host_header(endpoint), endpoint.path);
     let (socket, _) = tokio_tungstenite::client_async_with_config(uri, stream, Some(config())).await?;
-    Ok(WsIo::new(socket))
+    Ok(Box::new(WsIo::new(socket)))
 }
 
 /// Formats the `Host` header as RFC 6455 §4.1 requires, with the port only if it is not the scheme's default. Load
@@ -46,10 +46,10 @@ fn host_header(endpoint: &Endpoint) -> String {
 }
 
 /// Accepts a WebSocket at `path`. Any other path gets a 404.
-pub(crate) async fn accept<S: Io>(path: &str, stream: S) -> Result<WsIo<S>, WsError> {
+pub(crate) async fn accept(path: &str, stream: Box<dyn Io>) -> Result<Box<dyn Io>, WsError> {
     let filter = PathFilter { path: path.to_owned() };
     let socket = tokio_tungstenite::accept_hdr_async_with_config(stream, filter, Some(config())).await?;
-    Ok(WsIo::new(socket))
+    Ok(Box::new(WsIo::new(socket)))
 }
 
 /// A handshake callback that responds with 404 unless the request is for `path`.
