@@ -8,14 +8,14 @@ use longshore_wire::frame::{INITIAL_WINDOW_BYTES, MIN_WINDOW_BYTES};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The window that any busy stream gets if the budget allows it. It is sufficient in a LAN.
+/// The window that any busy stream gets if the budget allows it.
 const BULK_WINDOW: u32 = 1024 * 1024;
 /// Maximum receive window of one stream, in bytes.
 const MAX_WINDOW: u32 = 16 * 1024 * 1024;
 /// Maximum total growth of all receive windows of a session, in bytes.
 const MAX_SESSION_GROWTH: u32 = 64 * 1024 * 1024;
-/// Windows do not grow beyond [`BULK_WINDOW`] at or below this round-trip time.
-const MIN_RTT_FOR_WINDOW_GROWTH: Duration = Duration::from_millis(2);
+/// Credit can take this long to return even in a LAN, while the processes on its way wait for a core.
+const MIN_RTT: Duration = Duration::from_millis(2);
 /// A stream is busy if half of its window is read within this time, or within two round trips.
 const BUSY_READ_TIME: Duration = Duration::from_millis(100);
 /// A stream is slow if reading half of its window takes longer than this, and longer than eight round trips.
@@ -116,11 +116,11 @@ impl ReceiveWindow {
         }
         let now = Instant::now();
         let elapsed = now - std::mem::replace(&mut self.granted_at, now);
-        let rtt = rtt.unwrap_or_default();
+        let rtt = rtt.unwrap_or_default().max(MIN_RTT);
         let mut granted = std::mem::take(&mut self.read_since_grant);
         if self.size < BULK_WINDOW && elapsed < BUSY_READ_TIME.max(2 * rtt) {
             granted += self.grow(BULK_WINDOW - self.size, self.priority(), session_growth);
-        } else if rtt > MIN_RTT_FOR_WINDOW_GROWTH && elapsed < 2 * rtt {
+        } else if elapsed < 2 * rtt {
             granted += self.grow(self.size.min(MAX_WINDOW - self.size), self.priority(), session_growth);
         } else if elapsed > SLOW_READ_TIME.max(8 * rtt) {
             granted -= self.shrink(session_growth);
@@ -190,13 +190,19 @@ mod tests {
         ReceiveWindow::new(budget.reserve(purpose).unwrap())
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_window_in_a_lan_grows_only_while_it_is_used_up_at_once() {
+        let mut window = ReceiveWindow::legacy();
+        window.granted_at -= 2 * MIN_RTT;
+        assert_eq!(transfer(&mut window, 1, None, &mut 0), BULK_WINDOW);
+        assert_eq!(transfer(&mut window, 1, None, &mut 0), 2 * BULK_WINDOW);
+    }
+
     #[test]
-    fn legacy_windows_grow_only_at_high_rtt_and_within_limits() {
+    fn legacy_windows_grow_within_limits() {
         let mut growth = 0;
         let mut window = ReceiveWindow::legacy();
         assert_eq!(window.head_start(&mut growth), 0);
-        assert_eq!(transfer(&mut window, 20, None, &mut growth), INITIAL_WINDOW_BYTES);
-        assert_eq!(transfer(&mut window, 20, Some(MIN_RTT_FOR_WINDOW_GROWTH), &mut growth), INITIAL_WINDOW_BYTES);
         assert_eq!(transfer(&mut window, 20, LONG_RTT, &mut growth), MAX_WINDOW);
         for _ in 0..20 {
             transfer(&mut ReceiveWindow::legacy(), 20, LONG_RTT, &mut growth);
