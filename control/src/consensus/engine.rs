@@ -60,6 +60,11 @@ impl Engine {
     /// # Errors
     /// `NoQuorum` (not done) if there is no leader by the deadline.
     pub(super) async fn wait_for_leader(&self, deadline: Instant) -> Result<Leadership, Failure> {
+        // Every write passes here, so the usual case needs no subscription or timer.
+        let current = *self.leadership.borrow();
+        if current.leader.is_some() {
+            return Ok(current);
+        }
         let mut leadership = self.leadership.subscribe();
         let known = async { leadership.wait_for(|current| current.leader.is_some()).await.map(|current| *current) };
         match timeout_at(deadline, known).await {

@@ -172,19 +172,9 @@ impl Group {
 
     /// Commits commands under their write ids in one log entry, after checking the feature level and adding the caller.
     async fn propose_all(&self, mut commands: Vec<(WriteId, Command)>) -> Result<Vec<Outcome>, Failure> {
-        let check = || self.check_feature_level(commands.iter().map(|(_, command)| command));
-        if check().is_err() {
-            // This node may not have applied the newest feature level yet.
-            self.read_index().await?;
-            // A new cluster gets its feature level shortly after bootstrap.
-            let deadline = Instant::now() + FEATURE_LEVEL_WAIT;
-            let mut changed = self.changed();
-            while check().is_err_and(|failure| failure.code == Code::Unavailable) {
-                if !timeout_at(deadline, changed.changed()).await.is_ok_and(|changed| changed.is_ok()) {
-                    break;
-                }
-            }
-            check()?;
+        if self.check_feature_level(commands.iter().map(|(_, command)| command)).is_err() {
+            // Boxed to keep the future of every other write small.
+            Box::pin(self.wait_for_feature_level(&commands)).await?;
         }
         let unrecorded = self.attribute_to_caller(&mut commands).await;
         let expected = commands.len();
@@ -196,6 +186,22 @@ impl Group {
             return Err(Failure::unknown(Code::Internal, "the leader returned the wrong number of outcomes"));
         }
         Ok(outcomes)
+    }
+
+    /// Waits briefly for a feature level that allows these commands.
+    async fn wait_for_feature_level(&self, commands: &[(WriteId, Command)]) -> Result<(), Failure> {
+        let check = || self.check_feature_level(commands.iter().map(|(_, command)| command));
+        // This node may not have applied the newest feature level yet.
+        self.read_index().await?;
+        // A new cluster gets its feature level shortly after bootstrap.
+        let deadline = Instant::now() + FEATURE_LEVEL_WAIT;
+        let mut changed = self.changed();
+        while check().is_err_and(|failure| failure.code == Code::Unavailable) {
+            if !timeout_at(deadline, changed.changed()).await.is_ok_and(|changed| changed.is_ok()) {
+                break;
+            }
+        }
+        check()
     }
 
     /// Waits until a submission of `size` bytes may enter the queue. Only large submissions need a permit.

@@ -14,10 +14,11 @@ use super::forward;
 use bytes::Bytes;
 use longshore_state::{Outcome, decode_proposals, pack_proposals};
 use longshore_wire::{Code, Failure};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep};
 
 /// Maximum number of proposals in one log entry.
 pub(super) const MAX_BATCH_PROPOSALS: u32 = 1024;
@@ -137,7 +138,8 @@ impl Batcher {
             Some(submission) => submission,
             None => self.queue.recv().await?,
         };
-        let deadline = Instant::now() + self.linger;
+        // One timer for the whole batch: each new one that is due so soon wakes the thread that waits for I/O.
+        let mut linger = pin!(sleep(self.linger));
         let mut count = first.count;
         let mut bytes = first.proposals.len();
         let mut batch = vec![first];
@@ -145,9 +147,10 @@ impl Batcher {
             let next = match self.queue.try_recv() {
                 Ok(next) => next,
                 Err(_) if batch.len() >= self.expected => break,
-                Err(_) => match timeout_at(deadline, self.queue.recv()).await {
-                    Ok(Some(next)) => next,
-                    _ => break,
+                Err(_) => tokio::select! {
+                    biased;
+                    Some(next) = self.queue.recv() => next,
+                    () = &mut linger => break,
                 },
             };
             count += next.count;

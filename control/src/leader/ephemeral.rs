@@ -11,27 +11,35 @@ use tokio::time::Instant;
 
 /// Maximum number of workers that one command removes.
 const MAX_WORKERS_PER_COMMAND: usize = 256;
+/// A scan visits every worker, so it is only as frequent as the precision of the grace period needs.
+const SCANS_PER_GRACE_PERIOD: u32 = 100;
 
 /// Runs the leader loop that removes ephemeral workers whose grace period has expired.
 pub(super) async fn run(mut leader: LeaderContext) {
     let mut last_tenure = None;
-    let mut lost_since = HashMap::<NodeId, Instant>::new();
+    // The key includes the time of the worker's last change of state, because it may come and go between two scans.
+    let mut lost_since = HashMap::<(NodeId, u64), Instant>::new();
+    let mut next_scan_at = Instant::now();
     loop {
         let tenure = leader.next_pass().await;
         if last_tenure.replace(tenure) != Some(tenure) {
             lost_since.clear();
         }
-        let state = leader.group.state();
         let now = Instant::now();
-        let since = |worker: NodeId| (worker, lost_since.get(&worker).copied().unwrap_or(now));
+        if now < next_scan_at {
+            continue;
+        }
+        next_scan_at = now + leader.timers.ephemeral_grace / SCANS_PER_GRACE_PERIOD;
+        let state = leader.group.state();
+        let since = |loss| (loss, lost_since.get(&loss).copied().unwrap_or(now));
         lost_since = state
             .nodes()
             .workers()
             .filter(|worker| state.is_expirable(worker))
-            .map(|worker| since(worker.id))
+            .map(|worker| since((worker.id, worker.since_ms)))
             .collect();
         let due = lost_since.iter().filter(|(_, since)| since.elapsed() >= leader.timers.ephemeral_grace);
-        let workers: Vec<NodeId> = due.map(|(worker, _)| *worker).take(MAX_WORKERS_PER_COMMAND).collect();
+        let workers: Vec<NodeId> = due.map(|((worker, _), _)| *worker).take(MAX_WORKERS_PER_COMMAND).collect();
         let count = workers.len();
         let command = Command::RemoveExpiredWorkers { workers };
         // The workers stay while an old control node holds back the feature level. `cluster status` names that node.
@@ -40,7 +48,11 @@ pub(super) async fn run(mut leader: LeaderContext) {
         }
         drop(state);
         match tenure.propose_one(&leader.group, command).await {
-            Ok(_) => tracing::info!(count, "removed ephemeral workers that stayed disconnected"),
+            Ok(()) => {
+                tracing::info!(count, "removed ephemeral workers that stayed disconnected");
+                // More may be due than fit in one command.
+                next_scan_at = now;
+            }
             Err(failure) => tracing::warn!(%failure, "failed to remove ephemeral workers; retrying"),
         }
     }

@@ -319,7 +319,11 @@ impl WorkerSession {
         let worker = self.peer.node;
         // Set this first: without a leader, the decision takes longer than the timeout for the first attach.
         self.has_requested_attach.store(true, Ordering::Relaxed);
-        let reply = self.decide_attach(&session, &attach, request.deadline).await;
+        let reply = tokio::select! {
+            biased;
+            _ = session.closed() => return,
+            reply = self.decide_attach(&session, &attach, request.deadline) => reply,
+        };
         if let Err(failure) = &reply {
             self.has_requested_attach.store(false, Ordering::Relaxed);
             tracing::warn!(%worker, %failure, "rejected a worker's attach request");

@@ -72,10 +72,6 @@ impl Attacher {
         // Only its owner may register a known worker again, so that a clone cannot replace the worker's record.
         if self.group.state().nodes().node(peer.node).is_none() {
             self.register(peer, attach).await?;
-            // Record the platform before the worker is ready, or a selector like `arch!=arm` could wrongly match it.
-            if let Some(command) = self.group.state().platform_update(peer.node, &attach.platform) {
-                self.group.propose_one(command).await?;
-            }
         }
         let mut changed = self.group.changed();
         let mut sessions = self.peers.changed();
@@ -168,8 +164,17 @@ impl Attacher {
         }))
     }
 
-    /// Registers the worker, unless its record is already up to date.
+    /// Brings the worker's record and its platform up to date.
     async fn register(&self, peer: &Peer, attach: &Attach) -> Result<(), Failure> {
+        self.update_record(peer, attach).await?;
+        // Record the platform before the worker is ready, or a selector like `arch!=arm` could wrongly match it.
+        if let Some(command) = self.group.state().platform_update(peer.node, &attach.platform) {
+            self.group.propose_one(command).await?;
+        }
+        Ok(())
+    }
+
+    async fn update_record(&self, peer: &Peer, attach: &Attach) -> Result<(), Failure> {
         let worker = WorkerNode {
             node: peer.node,
             name: self.group.state().auth().registered_name(peer.node, &attach.name),

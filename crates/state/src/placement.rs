@@ -31,6 +31,7 @@ use imbl::ordmap::DiffItem;
 use load::LoadTracker;
 use longshore_wire::{Failure, ShortId};
 use requirements::Requirements;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use tracker::{InstanceTracker, PlanContext, match_worker};
 use workers::Workers;
@@ -69,7 +70,7 @@ impl Placer {
     pub fn plan(&mut self, state: &State) -> Vec<Command> {
         self.track_changes(state);
         // Also counts the tasks that this plan adds, so that several instances do not all choose the same idle worker.
-        let mut load = self.load.loads.clone();
+        let mut load = Cow::Borrowed(&self.load.loads);
         let mut commands = Vec::new();
         let mut to_close = BTreeSet::new();
         for (name, tracker) in &mut self.instances {
@@ -82,7 +83,7 @@ impl Placer {
                     if matches!(change, Move::Add)
                         && let Some(worker) = self.workers.get(*node)
                     {
-                        load.add(worker.short_id, required.reserve, &required.ports);
+                        load.to_mut().add(worker.short_id, required.reserve, &required.ports);
                     }
                 }
             }

@@ -39,18 +39,20 @@ pub(super) enum TaskExit {
 /// Spawns the reader, writer and driver tasks of a session.
 pub(super) fn start(shared: Arc<Shared>, io: Box<dyn Io>, handler: Arc<dyn SessionHandler>) {
     let (read_half, write_half) = tokio::io::split(io);
+    let now = Instant::now();
+    // Before the writer runs, so that the ping shares a packet with the first frame.
+    shared.ping(now);
     let mut tasks = JoinSet::new();
     tasks.spawn(reader::run(Arc::clone(&shared), read_half, handler));
     tasks.spawn(writer::run(Arc::clone(&shared), write_half));
-    let now = Instant::now();
-    let driver = SessionDriver { shared, last_ping: None, link_bytes_at_ping: 0, abort_at: None, scheduled_wake: now };
+    let driver = SessionDriver { shared, last_ping: now, link_bytes_at_ping: 0, abort_at: None, scheduled_wake: now };
     TASKS.spawn(driver.run(tasks));
 }
 
 /// The task that supervises a session's reader and writer, sends pings and enforces deadlines.
 struct SessionDriver {
     shared: Arc<Shared>,
-    last_ping: Option<Instant>,
+    last_ping: Instant,
     link_bytes_at_ping: u32,
     /// When to close the link even if data is still queued.
     abort_at: Option<Instant>,
@@ -155,14 +157,14 @@ impl SessionDriver {
         let is_busy = link_bytes.wrapping_sub(self.link_bytes_at_ping) >= BUSY_LINK_BYTES;
         let keep_alive = if is_busy { keep_alive.while_busy() } else { keep_alive };
         let next_ping = |last_ping| keep_alive.next_ping(last_ping, last_received.min(last_taken));
-        if self.last_ping.is_none_or(|last_ping| now >= next_ping(last_ping)) {
-            self.last_ping = Some(now);
+        if now >= next_ping(self.last_ping) {
+            self.last_ping = now;
             self.link_bytes_at_ping = link_bytes;
             self.shared.ping(now);
         }
         self.shared.expire_overdue_calls(now);
         let deadlines = [
-            self.last_ping.map(next_ping),
+            Some(next_ping(self.last_ping)),
             Some(last_received + liveness_timeout),
             last_sent.map(|at| at + liveness_timeout),
             self.abort_at,

@@ -9,8 +9,13 @@ use crate::link::Io;
 use bytes::Buf;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::time::Instant;
+
+/// A new session's messages come from several tasks at once. For this long the writer lets them run first, so that they
+/// share a packet. Later that would only add latency.
+const GREETING_PERIOD: Duration = Duration::from_millis(500);
 
 /// Writes queued frames until the session has closed and the queues are drained, or until the link fails.
 pub(super) async fn run(shared: Arc<Shared>, io: WriteHalf<Box<dyn Io>>) -> TaskExit {
@@ -38,6 +43,9 @@ async fn write_loop(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Resu
             if shared.with_state(State::try_park_writer) {
                 control = Vec::new();
                 shared.writer_notify.notified().await;
+                if shared.started.elapsed() < GREETING_PERIOD {
+                    tokio::task::yield_now().await;
+                }
             }
         }
     }

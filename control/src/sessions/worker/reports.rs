@@ -21,7 +21,11 @@ pub(super) fn handle_request(worker: &Arc<WorkerSession>, request: Request) {
         class::CHANGES => decode_body(&request.body).and_then(|changes| worker.report_changes(changes)),
         class::LEASE => return request.spawn(Arc::clone(worker).lease()),
         _ => match decode_body(&request.body) {
-            Ok(heartbeat) => return request.spawn(Arc::clone(worker).heartbeat(heartbeat)),
+            // Only leases need a quorum. The other heartbeats, which are most of a large fleet's work, need no task.
+            Ok(Heartbeat { leases: None, time }) => worker.heartbeat_reply(None, time),
+            Ok(Heartbeat { leases: Some(known), time }) => {
+                return request.spawn(Arc::clone(worker).renew_leases(known, time));
+            }
             Err(failure) => Err(failure),
         },
     };
@@ -70,21 +74,19 @@ impl WorkerSession {
         self.report(changes.apply(base))
     }
 
-    /// Handles a heartbeat: renews the worker's leases, and returns the encoded `HeartbeatReply`.
-    async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Result<Bytes, Failure> {
-        let connection = self.attached_connection()?;
-        let attacher = &self.context.attacher;
-        let leases = match heartbeat.leases {
-            Some(known_number) => {
-                self.leases_if_changed(known_number, attacher.proxies.grant_leases(&connection, self.id).await?)
-            }
-            None => None,
-        };
-        let index = attacher.group.committed_index();
-        let report = connection.needs_report();
+    /// Handles the heartbeat of a worker that has the list of leases with this number.
+    async fn renew_leases(self: Arc<Self>, known_number: u64, wants_time: bool) -> Result<Bytes, Failure> {
+        let granted = self.context.attacher.proxies.grant_leases(&*self.attached_connection()?, self.id).await?;
+        self.heartbeat_reply(self.leases_if_changed(known_number, granted), wants_time)
+    }
+
+    /// Returns the encoded `HeartbeatReply`.
+    fn heartbeat_reply(&self, leases: Option<Leases>, wants_time: bool) -> Result<Bytes, Failure> {
+        let report = self.attached_connection()?.needs_report();
+        let index = self.context.attacher.group.committed_index();
         let same_name = self.workers_with_same_name();
         let successor = self.new_successor();
-        let time_ms = heartbeat.time.then(crate::clock::now_ms);
+        let time_ms = wants_time.then(crate::clock::now_ms);
         Ok(encode(&HeartbeatReply { index, leases, report, same_name, successor, time_ms }).into())
     }
 

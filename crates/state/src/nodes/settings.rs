@@ -67,9 +67,9 @@ impl Nodes {
     }
 
     /// The workers on other machines that have this node's name, and that operators could confuse with it.
-    pub fn workers_with_same_name(&self, node: &Node) -> impl Iterator<Item = &Node> {
-        let own_ids = [Some(node.id), self.other_role(node).map(|other| other.id)];
-        self.nodes_named(&node.name).filter(move |other| !own_ids.contains(&Some(other.id)) && other.is_worker())
+    pub fn workers_with_same_name<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a Node> {
+        let is_own = |other: &Node| other.id == node.id || self.other_role(node).is_some_and(|own| own.id == other.id);
+        self.nodes_named(&node.name).filter(move |other| !is_own(other) && other.is_worker())
     }
 }
 
