@@ -107,6 +107,8 @@ pub(crate) enum Command {
     Service(Service),
     /// Idle workers on one control node: memory, CPU time, and time to reconnect after the node is killed
     Workers(Workers),
+    /// All workers dial at once: a restarted node's CPU time, compared with bare handshakes, and the time with less CPU
+    Storm(Storm),
     /// Many control nodes, five of them voters: memory, CPU and traffic when idle, and time to recover from a kill
     Control(Control),
     /// A command queued for absent workers: time to run it after their return, and the size of its records
@@ -264,6 +266,23 @@ pub(crate) struct Workers {
     pub(crate) settle: Duration,
 }
 
+/// Arguments of `longshore-bench storm`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Storm {
+    /// Number of workers
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    pub(crate) count: u32,
+    /// Transport that the workers use
+    #[arg(long, default_value = "wss")]
+    pub(crate) transport: Transport,
+    /// Restart the node again with this percentage of one core; needs root
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(crate) cpu: Option<u32>,
+    /// Let the workers join this many control nodes instead, compared with a gradual start
+    #[arg(long, conflicts_with = "cpu", value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub(crate) nodes: Option<u8>,
+}
+
 /// Arguments of `longshore-bench control`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Control {
@@ -401,6 +420,8 @@ pub(crate) enum RemoteRole {
     Relay,
     /// Sends the requested number of bytes
     Copy,
+    /// Accepts any number of connections, and keeps them open
+    Hold,
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! ```text
 //! relay   this process ═════▶ relay ═════▶ echo
 //! copy    this process ◀═════ sender
+//! hold    this process ═════▶ listener, over many connections
 //! ```
 //!
 //! Each remote end is a separate process, like a worker or a control node. Tasks within one runtime would wake each
@@ -10,6 +11,7 @@
 
 use crate::args::{RemoteEnd, RemoteRole};
 use crate::figures::Sample;
+use crate::node::cpu_time;
 use anyhow::Context as _;
 use bytes::{Buf as _, BytesMut};
 use clap::ValueEnum as _;
@@ -25,12 +27,16 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
+use tokio::task::JoinSet;
 
 /// The size of each benchmark request and response.
 pub(crate) const MESSAGE_BYTES: usize = 64;
 const BUFFER_BYTES: usize = 64 * 1024;
 /// How long to wait for a remote-end process to start listening.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Enough to keep a listener busy, and few enough that no handshake times out.
+const CONCURRENT_HANDSHAKES: usize = 100;
+const FIRST_SOURCE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 16, 0, 1);
 
 /// Returns the endpoint of a listener on this machine.
 pub(crate) fn endpoint(transport: Transport, address: SocketAddr) -> Endpoint {
@@ -42,6 +48,13 @@ pub(crate) fn endpoint(transport: Transport, address: SocketAddr) -> Endpoint {
 pub(crate) fn dial_options() -> anyhow::Result<DialOptions> {
     let options = ClientTlsOptions { verify: TlsVerify::Binding, ca_file: None, pin_file: None };
     Ok(DialOptions::new(ClientTls::new(options)?))
+}
+
+/// Returns the dial options of one of many clients, each with its own TLS state. Each also has its own source address,
+/// because a control node limits handshakes per address.
+pub(crate) fn worker_dial_options(number: u32) -> anyhow::Result<DialOptions> {
+    let source = Ipv4Addr::from(u32::from(FIRST_SOURCE_ADDRESS) + number);
+    Ok(DialOptions { source: Some(source.into()), ..dial_options()? })
 }
 
 async fn connect(transport: Transport, address: SocketAddr) -> anyhow::Result<Box<dyn Io>> {
@@ -102,6 +115,21 @@ impl BareConnection {
     }
 }
 
+/// Returns the CPU time that a listener needs for the TLS and WebSocket handshakes of `count` new clients.
+pub(crate) async fn handshake_cpu_time(transport: Transport, count: u32) -> anyhow::Result<Duration> {
+    let (listener, address) = spawn_remote_end(RemoteRole::Hold, transport, None).await?;
+    let mut dials = JoinSet::new();
+    let mut links = Vec::new();
+    for number in 0..count {
+        let options = worker_dial_options(number)?;
+        dials.spawn(async move { dial(&endpoint(transport, address), &options).await });
+        while dials.len() >= if number + 1 < count { CONCURRENT_HANDSHAKES } else { 1 } {
+            links.push(dials.join_next().await.context("no dial is running")???);
+        }
+    }
+    cpu_time(listener.id().context("the listener has exited")?)
+}
+
 /// Starts a remote end and waits until it prints its listen address.
 async fn spawn_remote_end(
     kind: RemoteRole,
@@ -118,7 +146,7 @@ async fn spawn_remote_end(
     Ok((process, line.trim().parse().context("the remote end did not print its listen address")?))
 }
 
-/// Prints the listen address, then serves one connection until it closes.
+/// Prints the listen address, then serves its role.
 pub(crate) async fn run_remote_end(args: &RemoteEnd) -> anyhow::Result<()> {
     let ip = Ipv4Addr::LOCALHOST;
     let listener = Listener::bind(ListenOptions {
@@ -130,13 +158,14 @@ pub(crate) async fn run_remote_end(args: &RemoteEnd) -> anyhow::Result<()> {
     });
     let listener = listener.await?;
     writeln!(std::io::stdout(), "{}", listener.local_addr())?;
-    let io = listener.accept().await?.upgrade().await?.io;
+    let accept = async || anyhow::Ok(listener.accept().await?.upgrade().await?.io);
     match args.kind {
         RemoteRole::Echo => {
-            let (from, to) = tokio::io::split(io);
+            let (from, to) = tokio::io::split(accept().await?);
             forward(from, to).await
         }
         RemoteRole::Relay => {
+            let io = accept().await?;
             let echo =
                 connect(args.transport, args.to.context("the relay role requires an address to forward to")?).await?;
             let ((from_client, to_client), (from_echo, to_echo)) = (tokio::io::split(io), tokio::io::split(echo));
@@ -145,7 +174,15 @@ pub(crate) async fn run_remote_end(args: &RemoteEnd) -> anyhow::Result<()> {
                 result = forward(from_echo, to_client) => result,
             }
         }
-        RemoteRole::Copy => serve_downloads(io).await,
+        RemoteRole::Copy => serve_downloads(accept().await?).await,
+        RemoteRole::Hold => {
+            // The set keeps each connection as the result of its task.
+            let mut connections = JoinSet::new();
+            loop {
+                let pending = listener.accept().await?;
+                connections.spawn(async move { pending.upgrade().await.map(|link| link.io) });
+            }
+        }
     }
 }
 

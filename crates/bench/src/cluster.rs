@@ -8,6 +8,7 @@ use longshore_api::nodes::{self, NodeState};
 use longshore_api::tokens::{self, NewToken, Scope};
 use longshore_api::{Client, Json, Route};
 use longshore_transport::{Keyring, Secret};
+use longshore_wire::credential::Verifier;
 use longshore_wire::{NodeId, Role, Transport};
 use serde::de::DeserializeOwned;
 use std::ffi::OsString;
@@ -259,10 +260,16 @@ impl Cluster {
         Ok(listener.with_context(|| format!("no control node listens on {transport}"))?.1)
     }
 
-    /// Returns a keyring with the secret of `role`.
-    pub(crate) fn keyring(&self, role: Role) -> anyhow::Result<Keyring> {
-        let secret = Secret::from_file(self.dir.path().join(format!("secrets/{}.secret", role.name())))?;
-        Ok(Keyring::new(secret, role.name().to_owned()))
+    /// Returns a keyring with the secret of `role`, which thousands of simulated workers can share. Its keys are already
+    /// derived and it watches no file, or their handshakes would queue for its lock and for blocking threads.
+    pub(crate) async fn keyring(&self, role: Role) -> anyhow::Result<Keyring> {
+        let read = |name: &str| std::fs::read(self.dir.path().join("secrets").join(name));
+        let secret = Secret::from_bytes(read(&format!("{role}.secret"))?.trim_ascii())?;
+        let keyring = Keyring::new(secret, role.name().to_owned());
+        let verifiers: Vec<Verifier> = serde_json::from_slice(&read("verifiers.json")?)?;
+        let verifier = verifiers.iter().find(|verifier| verifier.role == role).context("the role has no verifier")?;
+        anyhow::ensure!(keyring.matches_verifier(verifier).await, "the secret does not match its verifier");
+        Ok(keyring)
     }
 
     /// The cluster's temporary directory.

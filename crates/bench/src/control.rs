@@ -9,7 +9,6 @@ use crate::fanout::wait_for_distribution;
 use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use crate::node::Node;
 use crate::simulated::Fleet;
-use crate::workers::wait_until_attached;
 use anyhow::Context as _;
 use bytes::Bytes;
 use longshore_api::cluster::{self, MemberRole, SetVoters};
@@ -22,8 +21,6 @@ use tokio::time::sleep;
 const VOTERS: usize = 5;
 /// With fewer workers, a control node might own none by chance.
 const MIN_WORKERS_PER_NODE: u32 = 20;
-/// Each control node admits as many handshakes as if it had the machine to itself, so the workers start gradually.
-const MAX_CONNECTING: u32 = 100;
 /// Long enough for several of the leader's heartbeats.
 const QUICK_IDLE: Duration = Duration::from_millis(500);
 /// How long writes may fail after a kill.
@@ -86,12 +83,11 @@ async fn measure(
     let mut cluster = Cluster::start(build, None, nodes, &[args.transport]).await?;
     cluster.api(0)?.call(cluster::SET_VOTERS, []).body(&SetVoters { voters: VOTERS as u32 }).await?;
     let addresses = (0..nodes).map(|node| cluster.address(node, args.transport)).collect::<anyhow::Result<_>>()?;
-    let mut fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker)?)?;
+    let mut fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker).await?)?;
     let mut series = Vec::new();
     for workers in [0, count] {
         for number in 0..workers {
             fleet.start(number)?;
-            wait_until_attached(&fleet, number.saturating_sub(MAX_CONNECTING), 0).await?;
         }
         settle(&mut cluster, &fleet, workers, timing).await?;
         for ((name, unit), value) in IDLE_CASES.into_iter().zip(measure_idle(&cluster, idle).await?) {

@@ -91,7 +91,8 @@ async fn measure(args: &Dashboard, timing: Timing, build: &Build, count: u32) ->
 /// Starts `count` workers with one task each, then disconnects 1% of them. Returns the workers that stay connected.
 async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
     let addresses = (0..3).map(|index| cluster.address(index, Transport::Tcp)).collect::<anyhow::Result<Vec<_>>>()?;
-    let fleet = || Fleet::new(Transport::Tcp, addresses.clone(), cluster.keyring(Role::Worker)?);
+    let keyring = cluster.keyring(Role::Worker).await?;
+    let fleet = || Fleet::new(Transport::Tcp, addresses.clone(), keyring.clone());
     let mut staying = fleet()?;
     let mut leaving = fleet()?;
     for number in 0..count {

@@ -73,7 +73,7 @@ async fn measure(args: &Fanout, timing: Timing, build: &Build, count: u32) -> an
     let mut cluster = Cluster::start(build, None, CONTROL_NODES, &[args.transport]).await?;
     let addresses =
         (0..CONTROL_NODES).map(|node| cluster.address(node, args.transport)).collect::<anyhow::Result<_>>()?;
-    let mut fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker)?)?;
+    let mut fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker).await?)?;
     for number in 0..count {
         fleet.start(number)?;
     }

@@ -120,12 +120,12 @@ impl Case {
         samples.get(samples.len() / 2).copied()
     }
 
-    /// Returns the median of the per-round ratios, because both sides of a round ran under the same machine load.
-    fn ratio(&self, side: usize) -> Option<f64> {
+    /// Returns the ratio of each round, in ascending order. Both sides of a round ran under the same machine load.
+    fn ratios(&self, side: usize) -> Vec<f64> {
         let ratio = |round: &Vec<Sample>| self.metric.value_of(round[0]) / self.metric.value_of(round[side]);
-        let mut ratios: Vec<f64> = self.rounds.iter().map(ratio).collect();
+        let mut ratios: Vec<f64> = self.rounds.iter().map(ratio).map(rounded).collect();
         ratios.sort_by(f64::total_cmp);
-        ratios.get(ratios.len() / 2).copied().map(rounded)
+        ratios
     }
 
     /// Returns one JSON object for each comparison, or a single object if there are no comparisons.
@@ -142,7 +142,10 @@ impl Case {
             let mut report = ours.clone();
             report[kind] = json!(self.median(side));
             report[kind]["name"] = name.into();
-            report["ratio"] = json!(self.ratio(side));
+            let ratios = self.ratios(side);
+            report["ratio"] = json!(ratios.get(ratios.len() / 2));
+            report["ratio_min"] = json!(ratios.first());
+            report["ratio_max"] = json!(ratios.last());
             report["ratio_of"] = json!(self.metric);
             report
         });
@@ -157,7 +160,8 @@ pub(crate) fn print(cases: &[Case], json: bool) -> anyhow::Result<()> {
     if json {
         return Ok(writeln!(out, "{}", serde_json::to_string_pretty(&reports)?)?);
     }
-    let heading = ["CASE", "UNIT", "RATE", "P50 US", "P99 US", "BESIDE", "RATE", "P50 US", "P99 US", "RATIO", "OF"];
+    let heading =
+        ["CASE", "UNIT", "RATE", "P50 US", "P99 US", "BESIDE", "RATE", "P50 US", "P99 US", "RATIO", "OF", "MIN", "MAX"];
     let mut rows = vec![heading.map(str::to_owned)];
     rows.extend(reports.iter().map(row));
     let widths: Vec<usize> =
@@ -170,7 +174,7 @@ pub(crate) fn print(cases: &[Case], json: bool) -> anyhow::Result<()> {
 }
 
 /// Formats one JSON report as the cells of a table row.
-fn row(report: &Value) -> [String; 11] {
+fn row(report: &Value) -> [String; 13] {
     let cell = |value: &Value| match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -184,9 +188,8 @@ fn row(report: &Value) -> [String; 11] {
     let name = cell(&report["case"]);
     let unit = cell(&report["unit"]);
     let other_name = cell(&other["name"]);
-    let ratio = cell(&report["ratio"]);
-    let ratio_of = cell(&report["ratio_of"]);
-    [name, unit, rate, p50, p99, other_name, other_rate, other_p50, other_p99, ratio, ratio_of]
+    let [ratio, ratio_of, min, max] = ["ratio", "ratio_of", "ratio_min", "ratio_max"].map(|key| cell(&report[key]));
+    [name, unit, rate, p50, p99, other_name, other_rate, other_p50, other_p99, ratio, ratio_of, min, max]
 }
 
 #[cfg(test)]
@@ -209,5 +212,6 @@ mod tests {
         assert_eq!(reports[0]["ours"], json!({"rate": 200.0, "p50_us": 100.0, "p99_us": 198.0}));
         assert_eq!((&reports[0]["floor"]["name"], &reports[0]["ratio"]), (&json!("relay"), &json!(0.2)));
         assert_eq!((&reports[1]["peer"]["name"], &reports[1]["ratio"]), (&json!("etcd"), &json!(2.0)));
+        assert_eq!((&reports[1]["ratio_min"], &reports[1]["ratio_max"]), (&json!(1.0), &json!(3.0)));
     }
 }

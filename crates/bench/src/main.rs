@@ -27,6 +27,7 @@ mod service;
 mod session;
 mod simulated;
 mod sizes;
+mod storm;
 mod topic;
 mod troy;
 mod workers;
@@ -68,6 +69,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Service(args) => service::service(args, timing, &builds).await?,
         Command::Push(args) => push::push(args, timing, &builds).await?,
         Command::Workers(args) => workers::workers(args, timing, &builds).await?,
+        Command::Storm(args) => storm::storm(args, timing, &builds).await?,
         Command::Control(args) => control::control(args, timing, &builds).await?,
         Command::Fanout(args) => fanout::fanout(args, timing, &builds).await?,
         Command::Queue(args) => queue::queue(args, timing, &builds[0]).await?,

@@ -77,15 +77,10 @@ impl Node {
 
     /// Returns the user and system CPU time used so far.
     pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
-        let text = self.read_proc_file("stat")?;
-        // The process name is in parentheses and may contain any character. User and system time are the 12th and 13th
-        // fields after it.
-        let (_, fields) = text.rsplit_once(") ").context("cannot parse /proc/PID/stat: the process name is missing")?;
-        let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
-        Ok(Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND))
+        cpu_time(self.pid()?)
     }
 
-    fn pid(&self) -> anyhow::Result<u32> {
+    pub(crate) fn pid(&self) -> anyhow::Result<u32> {
         self.child.as_ref().and_then(Child::id).context("the node is not running")
     }
 
@@ -94,6 +89,16 @@ impl Node {
         let path = format!("/proc/{}/{name}", self.pid()?);
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
     }
+}
+
+/// Returns the user and system CPU time that a process has used so far.
+pub(crate) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    // The process name is in parentheses and may contain any character. User and system time are the 12th and 13th
+    // fields after it.
+    let (_, fields) = text.rsplit_once(") ").context("cannot parse /proc/PID/stat: the process name is missing")?;
+    let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+    Ok(Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND))
 }
 
 /// Parses a size in the format of `/proc`, such as `  1234 kB`.

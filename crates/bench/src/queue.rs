@@ -24,7 +24,7 @@ pub(crate) async fn queue(args: &Queue, timing: Timing, build: &Build) -> anyhow
     let nodes = if timing.quick { 1 } else { args.nodes };
     let mut cluster = Cluster::start(build, None, nodes.into(), &[Transport::Wss]).await?;
     let addresses = (0..nodes.into()).map(|node| cluster.address(node, Transport::Wss)).collect::<Result<_, _>>()?;
-    let mut fleet = Fleet::new(Transport::Wss, addresses, cluster.keyring(Role::Worker)?)?;
+    let mut fleet = Fleet::new(Transport::Wss, addresses, cluster.keyring(Role::Worker).await?)?;
     for number in 0..count {
         fleet.start(number)?;
     }

@@ -23,7 +23,7 @@ pub(crate) async fn rpc(args: &Rpc, timing: Timing, builds: &[Build]) -> anyhow:
         for cluster in &mut clusters {
             let worker = cluster.add_worker(&format!("worker-{transport}"), *transport, None).await?;
             let address = cluster.address(0, *transport)?;
-            clients.push((session::open(*transport, address, &cluster.keyring(Role::Client)?).await?, worker));
+            clients.push((session::open(*transport, address, &cluster.keyring(Role::Client).await?).await?, worker));
         }
         let mut relay = BareConnection::relay(*transport).await?;
         for in_flight in &args.in_flight {

@@ -5,7 +5,7 @@
 
 mod jobs;
 
-use crate::bare::{dial_options, endpoint};
+use crate::bare::{endpoint, worker_dial_options};
 use crate::cluster::{CLUSTER_NAME, control_name};
 use crate::session::RELEASE;
 use anyhow::Context as _;
@@ -19,7 +19,7 @@ use longshore_wire::{
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -33,8 +33,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORT_DELAY: Duration = Duration::from_millis(50);
 /// The same limit on redirects per attempt as in a real worker.
 const MAX_REDIRECTS: u32 = 4;
-/// Each worker has its own source address, because a control node rate-limits handshakes per address.
-const FIRST_SOURCE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 16, 0, 1);
 
 /// A set of simulated workers.
 pub(crate) struct Fleet {
@@ -92,7 +90,6 @@ impl Fleet {
 
     /// Starts one simulated worker with labels. `number` must be unique in the fleet.
     pub(crate) fn start_labelled(&mut self, number: u32, labels: Labels) -> anyhow::Result<()> {
-        let source = Ipv4Addr::from(u32::from(FIRST_SOURCE_ADDRESS) + number);
         let node = NodeId::from(Ulid::generate());
         let boot = RequestId::from(Ulid::generate());
         let worker = Worker {
@@ -101,7 +98,7 @@ impl Fleet {
             labels,
             identity: Identity::new(node, Role::Worker, CLUSTER_NAME, RELEASE),
             boot,
-            dial: DialOptions { source: Some(source.into()), ..dial_options()? },
+            dial: worker_dial_options(number)?,
             jobs: Arc::new(Jobs::new(Arc::clone(&self.shared), node, boot)),
         };
         self.workers.spawn(worker.run());

@@ -50,7 +50,7 @@ async fn measure(args: &Workers, timing: Timing, build: &Build) -> anyhow::Resul
     sleep(settle / 5).await;
     let baseline_kib = cluster.control[0].rss_kib()?;
     let address = cluster.address(0, args.transport)?;
-    let mut fleet = Fleet::new(args.transport, vec![address], cluster.keyring(Role::Worker)?)?;
+    let mut fleet = Fleet::new(args.transport, vec![address], cluster.keyring(Role::Worker).await?)?;
     let start = Instant::now();
     for number in 0..count {
         fleet.start(number)?;

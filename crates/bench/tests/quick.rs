@@ -65,6 +65,16 @@ fn workers_lose_no_idle_sessions_and_reattach_after_a_restart() {
 }
 
 #[test]
+fn storm_is_compared_with_bare_handshakes() {
+    // Five handshakes take less than a clock tick, so there is no ratio.
+    let output = bench(&["storm"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let cases: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(cases[1]["floor"]["name"], "bare handshakes");
+    assert_eq!((&cases[3]["case"], &cases[3]["ours"]["rate"]), (&"restart: sessions lost".into(), &0.0.into()));
+}
+
+#[test]
 #[ignore = "a soak test; run `just soak`"]
 fn control_nodes_are_measured_when_idle_and_after_kills() {
     let cases = cases(&["control"]);

@@ -45,7 +45,7 @@ impl Store {
         protocol: ClientProtocol,
     ) -> anyhow::Result<Self> {
         let cluster = Cluster::start(build, data, NODES, &[Transport::Tcp]).await?;
-        let keyring = Arc::new(cluster.keyring(Role::Client)?);
+        let keyring = Arc::new(cluster.keyring(Role::Client).await?);
         let target = |node: usize| {
             Ok(match protocol {
                 ClientProtocol::Http => cluster_api(&cluster, node),

@@ -82,7 +82,8 @@ pub(super) async fn measure_requests_during_push(
     // Size the archive so that the transfer lasts slightly longer than all rounds.
     let seconds = timing.time.as_secs_f64() * f64::from(timing.rounds);
     deploy(&cluster, (seconds * LINK_MIB_PER_SECOND * 1.2) as u32 + 12).await?;
-    let client = session::open(Transport::Tcp, "10.214.0.2:8140".parse()?, &cluster.keyring(Role::Client)?).await?;
+    let client =
+        session::open(Transport::Tcp, "10.214.0.2:8140".parse()?, &cluster.keyring(Role::Client).await?).await?;
     let mut idle = Vec::new();
     for _ in 0..timing.rounds {
         idle.push(session::run_round(&client, worker, 1, timing.time).await?);
