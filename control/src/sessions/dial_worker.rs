@@ -137,9 +137,9 @@ impl WorkerDialer {
         }
         let state = self.acceptor.group.state();
         let proxies = &self.proxies;
-        let disconnected = state.nodes().workers().filter(|worker| {
-            !worker.is_control()
-                && !worker.addresses.is_empty()
+        let disconnected = state.nodes().iter().filter(|worker| {
+            !worker.addresses.is_empty()
+                && !worker.is_control()
                 && proxies.owned_epoch(worker.id).is_some()
                 && proxies.attached(worker.id).is_none()
         });

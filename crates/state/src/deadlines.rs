@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Deadlines {
     timers: Timers,
+    /// The last revision at which no worker was closing. Closing one issues a revision, so no scan is needed until then.
+    no_closing_at: Option<u64>,
 }
 
 impl Deadlines {
@@ -30,8 +32,13 @@ impl Deadlines {
 
     /// Returns the commands that free the tasks of disconnected workers, each task once its own lease has expired.
     fn release_expired_leases(&mut self, state: &State) -> Vec<Command> {
+        let last_revision = Some(state.nodes().last_revision);
+        if std::mem::replace(&mut self.no_closing_at, last_revision) == last_revision {
+            return Vec::new();
+        }
         let mut expired = BTreeMap::<LeaseLength, Vec<_>>::new();
         for (worker, revision) in state.nodes().iter().filter_map(|node| Some((node.id, node.closing?.revision))) {
+            self.no_closing_at = None;
             let age = self.timers.poll(Timer::Closing(revision));
             let lengths = state.flows.tasks_on(worker).filter(|task| task.has_lease()).map(|task| task.lease);
             // The closing itself lasts for the default lease length, so that length applies even without a task.

@@ -18,6 +18,7 @@ use crate::outcome::ApplyContext;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::{Epoch, NodeId, ShortId};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -38,6 +39,8 @@ pub struct Nodes {
     pub(crate) controls: OrdSet<NodeId>,
     /// An index by name. Names are not unique.
     pub(crate) names: OrdSet<(String, NodeId)>,
+    /// The few names that several nodes have. Every heartbeat asks for them.
+    pub(crate) shared_names: OrdSet<String>,
     /// The short ids of removed nodes, each with the log index until which it is reserved.
     pub(crate) reserved_short_ids: OrdMap<ShortId, u64>,
     /// The assignment of worker slots to control nodes.
@@ -90,6 +93,13 @@ impl Nodes {
         let name = name.to_owned();
         let from = self.names.range((name.clone(), NodeId::default())..);
         from.take_while(move |(other, _)| *other == name).filter_map(move |(_, id)| self.node(*id))
+    }
+
+    /// The nodes that `before`, an earlier clone, has and this state lacks.
+    pub(crate) fn removed_since(&self, before: &Self) -> BTreeSet<NodeId> {
+        // Most changes of a node leave this index untouched, which makes the comparison free.
+        let changed = before.short_ids.diff(&self.short_ids).filter_map(|item| before.short_ids.get(diff_key(&item)));
+        changed.copied().filter(|id| self.node(*id).is_none()).collect()
     }
 
     /// The hash ring that assigns worker slots to control nodes.

@@ -17,9 +17,11 @@ use super::{Proxies, ProxyOptions};
 use super::{archive, report};
 use crate::clock::now_ms;
 use crate::consensus::Group;
+use futures_util::FutureExt as _;
 use longshore_spawn::JoinSet;
 use longshore_state::reconcile::{Reconciliation, StepKey};
 use longshore_state::{Command, State, Task};
+use longshore_transport::Session;
 use longshore_wire::deployment::Phase;
 use longshore_wire::level::{IDENTITY, TOPICS};
 use longshore_wire::task::{NodeState, TaskSpec};
@@ -222,7 +224,7 @@ impl Actor {
         let current = Some((class, Arc::clone(&node.set_labels)));
         if attached.level >= TOPICS && self.sent_labels != current && !is_withheld() {
             let (session, body) = (attached.session.clone(), encode(&node.set_labels));
-            if self.try_start_job(Job::SendLabels, async move { session.notify(class, body).await }) {
+            if self.try_notify(Job::SendLabels, session, class, body) {
                 self.sent_labels = current;
             }
         }
@@ -240,7 +242,7 @@ impl Actor {
         let Some(body) = sync.next(self.proxies.catalog(), view) else { return sync.retry_at() };
         let session = session.clone();
         self.reset_backoff(|job| *job == Job::SendDirectory);
-        self.try_start_job(Job::SendDirectory, async move { session.notify(class::SERVICE_DIRECTORY, body).await });
+        self.try_notify(Job::SendDirectory, session, class::SERVICE_DIRECTORY, body);
         None
     }
 
@@ -369,6 +371,16 @@ impl Actor {
         if let Some(command) = new {
             self.try_start_job(Job::ReportProblem, propose(self.options().group.clone(), command));
         }
+    }
+
+    /// Queues a notification now, so that it shares a packet with others. If the session's queue is full, a job waits
+    /// for it. Returns `false` if an earlier job must finish first.
+    fn try_notify(&mut self, job: Job, session: Session, class: &'static str, body: Vec<u8>) -> bool {
+        let mut notify = Box::pin(async move { session.notify(class, body).await });
+        if !self.attempts.contains_key(&job) && notify.as_mut().now_or_never().is_some() {
+            return true;
+        }
+        self.try_start_job(job, notify)
     }
 
     /// Starts a job, unless it is already running or backing off. Returns whether it was started.

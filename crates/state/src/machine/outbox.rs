@@ -74,10 +74,7 @@ impl State {
                 }
             }
         }
-        for node in before.nodes().by_id.diff(&now.nodes().by_id).map(|item| *diff_key(&item)) {
-            if now.nodes().node(node).is_some() {
-                continue;
-            }
+        for node in now.nodes().removed_since(before.nodes()) {
             for backlog in self.outboxes.clone().on(node) {
                 let text = format!("still held {} records when the worker was removed", backlog.records);
                 let event = backlog_event(before, node, backlog, "outbox.stranded", &text);

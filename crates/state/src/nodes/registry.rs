@@ -194,7 +194,7 @@ impl Nodes {
     /// Removes a node from all indexes, and reserves its short id.
     pub(crate) fn unregister(&mut self, index: u64, node: &Node) {
         self.by_id.remove(&node.id);
-        self.names.remove(&(node.name.clone(), node.id));
+        self.remove_name(&node.name, node.id);
         self.controls.remove(&node.id);
         self.short_ids.remove(&node.short_id);
         self.reserved_short_ids.insert(node.short_id, index.saturating_add(SHORT_ID_RESERVATION_ENTRIES));
@@ -231,10 +231,22 @@ impl Nodes {
         if node.is_control() {
             self.controls.insert(id);
         }
-        if let Some(before) = self.by_id.insert(id, Arc::new(node)) {
-            self.names.remove(&(before.name.clone(), id));
+        match self.by_id.insert(id, Arc::new(node)) {
+            Some(before) if before.name == name => return,
+            Some(before) => self.remove_name(&before.name, id),
+            None => (),
+        }
+        if self.nodes_named(&name).next().is_some() {
+            self.shared_names.insert(name.clone());
         }
         self.names.insert((name, id));
+    }
+
+    fn remove_name(&mut self, name: &str, id: NodeId) {
+        self.names.remove(&(name.to_owned(), id));
+        if self.nodes_named(name).nth(1).is_none() {
+            self.shared_names.remove(name);
+        }
     }
 
     /// The smallest short id that is neither in use nor reserved.
@@ -302,5 +314,34 @@ pub(crate) mod tests {
         node.labels = Arc::new(labels.parse().unwrap());
         Arc::make_mut(&mut node.roles).insert(Role::Worker);
         node
+    }
+
+    fn numbered(number: u32, name: &str) -> Node {
+        Node { id: NodeId::from_u128(number.into()), short_id: ShortId(number), ..worker(name, "") }
+    }
+
+    #[test]
+    fn shared_names_follow_registrations_renames_and_removals() {
+        let mut nodes = Nodes::default();
+        let shared = |nodes: &Nodes| Vec::from_iter(nodes.shared_names.iter().cloned());
+        for (number, name) in [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (4, "b")] {
+            nodes.insert_node(numbered(number, name));
+        }
+        assert_eq!(shared(&nodes), ["a"]);
+        nodes.insert_node(numbered(3, "b"));
+        assert_eq!(shared(&nodes), ["a", "b"]);
+        nodes.unregister(1, &numbered(2, "a"));
+        assert_eq!(shared(&nodes), ["b"]);
+    }
+
+    #[test]
+    fn a_removal_is_found_even_if_another_node_has_taken_the_short_id() {
+        let mut before = Nodes::default();
+        (1..=3).for_each(|number| before.insert_node(numbered(number, "a")));
+        let mut now = before.clone();
+        now.unregister(1, &numbered(1, "a"));
+        now.unregister(1, &numbered(2, "a"));
+        now.insert_node(Node { short_id: ShortId(2), ..numbered(4, "a") });
+        assert_eq!(now.removed_since(&before), [1, 2].map(NodeId::from_u128).into());
     }
 }

@@ -69,7 +69,8 @@ impl Nodes {
     /// The workers on other machines that have this node's name, and that operators could confuse with it.
     pub fn workers_with_same_name<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a Node> {
         let is_own = |other: &Node| other.id == node.id || self.other_role(node).is_some_and(|own| own.id == other.id);
-        self.nodes_named(&node.name).filter(move |other| !is_own(other) && other.is_worker())
+        let named = self.shared_names.contains(&node.name).then(|| self.nodes_named(&node.name));
+        named.into_iter().flatten().filter(move |other| !is_own(other) && other.is_worker())
     }
 }
 

@@ -226,6 +226,7 @@ const fn list_fields(state: &State) {
         short_ids: _,
         controls: _,
         names: _,
+        shared_names: _,
     } = below;
 }
 
