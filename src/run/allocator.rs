@@ -2,9 +2,9 @@
 
 use tikv_jemalloc_ctl::{Access as _, AsName as _, Result, arenas, background_thread, max_background_threads};
 
-/// How long a worker keeps freed pages. Its machine may be small, so the default of 10 s is too long. Without any delay,
-/// services would lose most of their throughput to page faults.
-const WORKER_DECAY_MS: isize = 100;
+/// How long a worker keeps freed pages. Its machine may be small, so the default of 10 s is too long. With a shorter
+/// delay, services lose throughput to page faults.
+const WORKER_DECAY_MS: isize = 1000;
 
 /// By itself jemalloc returns freed pages to the kernel only while it allocates, so an idle node would stay at its peak.
 /// Only nodes get this thread: a task's launcher must be single-threaded.

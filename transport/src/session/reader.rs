@@ -8,7 +8,7 @@ use super::request::Responder;
 use super::shared::{CloseMode, Shared};
 use super::{Head, Request, Session, SessionHandler};
 use crate::link::Io;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use longshore_wire::frame::{Goodbye, HEADER_BYTES, Header, Kind};
 use longshore_wire::{Code, Failure, Outcome, decode, encode};
 use serde::de::DeserializeOwned;
@@ -149,6 +149,12 @@ fn poll_fill(
         return result.map_ok(|()| buffer.len());
     }
     let needed = missing_bytes(buffer);
+    if peek_header(buffer).is_some_and(|header| header.length as usize > ZERO_COPY_THRESHOLD) {
+        // This frame will keep the buffer, so whatever follows it must be copied. The next header is enough.
+        let limit = needed + HEADER_BYTES;
+        buffer.reserve(limit);
+        return poll_read_buf(Pin::new(io), cx, &mut buffer.limit(limit));
+    }
     if buffer.capacity() - buffer.len() < needed.max(SMALL_READ_BYTES) {
         buffer.reserve(needed.max(size));
     }
