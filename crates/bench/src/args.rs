@@ -66,6 +66,18 @@ pub(crate) struct Build {
     pub(crate) binary: PathBuf,
     /// The name shown in the results.
     pub(crate) name: String,
+    /// The nodes' `nice` value.
+    pub(crate) niceness: u32,
+}
+
+impl Build {
+    /// Makes `nodes` processes together weigh as much as the benchmark's own, for the kernel's scheduler. Otherwise many
+    /// nodes starve the simulated workers, which would each have their own CPU, until those miss their heartbeats.
+    pub(crate) fn sharing_cpu(&self, nodes: usize) -> Self {
+        /// Each step of `nice` divides a thread's weight by this.
+        const WEIGHT_STEP: f64 = 1.25;
+        Self { niceness: (nodes as f64).log(WEIGHT_STEP) as u32, ..self.clone() }
+    }
 }
 
 impl Args {
@@ -90,7 +102,7 @@ impl Args {
                     path.display()
                 )
             })?;
-            Ok(Build { name: canonical.display().to_string(), binary: canonical })
+            Ok(Build { name: canonical.display().to_string(), binary: canonical, niceness: 0 })
         };
         std::iter::once(&primary).chain(&self.against).map(build).collect()
     }

@@ -39,6 +39,7 @@ pub(crate) struct Cluster {
     /// The bearer token for the HTTP API.
     pub(crate) token: Arc<str>,
     binary: PathBuf,
+    niceness: u32,
     // Declared last, so that the nodes are killed before their directory is removed.
     dir: TempDir,
 }
@@ -85,6 +86,7 @@ impl Cluster {
             workers: Vec::new(),
             token: Arc::default(),
             binary: build.binary.clone(),
+            niceness: build.niceness,
             dir,
         };
         cluster.run(&["init", "--cluster", CLUSTER_NAME, "--iterations", "4096", "secrets"]).await?;
@@ -249,6 +251,9 @@ impl Cluster {
             Some(namespace) => ["ip", "netns", "exec", namespace].map(OsString::from).to_vec(),
             None => Vec::new(),
         };
+        if self.niceness > 0 {
+            command.extend(["nice", "-n", &self.niceness.to_string()].map(OsString::from));
+        }
         command.extend([self.binary.as_os_str(), "run".as_ref(), "-c".as_ref(), file.as_os_str()].map(OsString::from));
         let program = command.remove(0).into();
         Ok(Node { executable: program, arguments: command, log: file.with_extension("log"), address, child: None })

@@ -80,7 +80,7 @@ async fn measure(
     count: u32,
 ) -> anyhow::Result<Vec<Series>> {
     let idle = if timing.quick { QUICK_IDLE } else { args.idle };
-    let mut cluster = Cluster::start(build, None, nodes, &[args.transport]).await?;
+    let mut cluster = Cluster::start(&build.sharing_cpu(nodes), None, nodes, &[args.transport]).await?;
     cluster.api(0)?.call(cluster::SET_VOTERS, []).body(&SetVoters { voters: VOTERS as u32 }).await?;
     let addresses = (0..nodes).map(|node| cluster.address(node, args.transport)).collect::<anyhow::Result<_>>()?;
     let mut fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker).await?)?;

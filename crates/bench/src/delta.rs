@@ -63,7 +63,7 @@ async fn measure_pair(build: &Build, old: &Path, new: &Path) -> anyhow::Result<V
 }
 
 async fn measure_node_upgrade(old: &Path, new: &Path) -> anyhow::Result<Case> {
-    let cluster = start(&Build { binary: old.canonicalize()?, name: old.display().to_string() }).await?;
+    let cluster = start(&Build { binary: old.canonicalize()?, name: old.display().to_string(), niceness: 0 }).await?;
     let before = metric(&cluster, BULK_SENT_METRIC).await?;
     cluster.run(&["node", "upgrade", &new.canonicalize()?.to_string_lossy(), "worker"]).await?;
     let bytes = metric(&cluster, BULK_SENT_METRIC).await? - before;

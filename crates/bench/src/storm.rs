@@ -94,7 +94,7 @@ struct Testbed {
 
 impl Testbed {
     async fn start(build: &Build, args: &Storm, nodes: usize, count: u32) -> anyhow::Result<Self> {
-        let cluster = Cluster::start(build, None, nodes, &[args.transport]).await?;
+        let cluster = Cluster::start(&build.sharing_cpu(nodes), None, nodes, &[args.transport]).await?;
         let addresses = (0..nodes).map(|node| cluster.address(node, args.transport)).collect::<anyhow::Result<_>>()?;
         let fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker).await?)?;
         if nodes > 1 {
