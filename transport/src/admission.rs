@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A waiting connection costs a socket and a few hundred bytes, and an active one about 10 KB. Many connections may
-//! therefore wait while few are active, and addresses are served round-robin. An address may not have more connections
+//! therefore wait while few are active, and addresses take turns. An address may not have more connections
 //! than there is free capacity, so a new address is always admitted, however many connections another one opens.
 //! (Network switches use the same "dynamic threshold" rule for their shared buffers.)
 //!
@@ -17,6 +17,8 @@
 //!   therefore go first.
 //! - Only a few connections may be *opening* (establishing TLS and the WebSocket), unless others open promptly. As in
 //!   TCP's slow start, each that does so admits two more.
+//!
+//! docs/internals/decisions/0052 gives the reasons.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
@@ -101,8 +103,6 @@ struct AddressState {
     waiting: BTreeMap<i64, oneshot::Sender<()>>,
     /// The key of this address in [`State::ready_queue`], if it is queued.
     queue_key: Option<i64>,
-    /// Whether one of its connections has become active.
-    was_served: bool,
 }
 
 impl AddressState {
@@ -143,7 +143,7 @@ impl Admission {
         state.sequence += 1;
         let id = state.sequence;
         let (sender, receiver) = oneshot::channel();
-        state.addresses.entry(address).or_default().waiting.insert(id, sender);
+        state.add_waiting(address, id, sender);
         state.schedule(address, &self.0.limits);
         Some(AdmissionPermit { shared: Arc::clone(&self.0), address, id, activation: receiver, stage: Stage::Waiting })
     }
@@ -168,6 +168,18 @@ impl Shared {
 }
 
 impl State {
+    /// Adds a waiting connection. It moves its address to the front of the queue, unless that has a handshake in progress.
+    fn add_waiting(&mut self, address: IpAddr, id: i64, activation: oneshot::Sender<()>) {
+        let entry = self.addresses.entry(address).or_default();
+        entry.waiting.insert(id, activation);
+        if entry.active == 0 {
+            if let Some(key) = entry.queue_key.replace(-id) {
+                self.ready_queue.remove(&key);
+            }
+            self.ready_queue.insert(-id, address);
+        }
+    }
+
     /// Queues the address if it is eligible, and activates the next connection if the limits allow it.
     fn schedule(&mut self, address: IpAddr, limits: &AdmissionLimits) {
         self.enqueue(address, limits);
@@ -180,7 +192,6 @@ impl State {
         // Newest first, because that client has the most time left.
         let (_, activation) = entry.waiting.pop_last().expect("a queued address has a waiting connection");
         entry.queue_key = None;
-        entry.was_served = true;
         entry.active += 1;
         self.active += 1;
         if self.opening >= BASE_OPENING {
@@ -193,17 +204,15 @@ impl State {
         self.enqueue(next, limits);
     }
 
-    /// Queues the address if one of its waiting connections may become active. A new address goes to the front, and one
-    /// that has had its turn to the back.
+    /// Adds the address to the back of the queue, if one of its waiting connections may become active.
     fn enqueue(&mut self, address: IpAddr, limits: &AdmissionLimits) {
         let Some(entry) = self.addresses.get_mut(&address) else { return };
         if entry.queue_key.is_some() || entry.waiting.is_empty() || entry.active >= limits.max_active_per_address {
             return;
         }
         self.sequence += 1;
-        let key = if entry.was_served { self.sequence } else { -self.sequence };
-        entry.queue_key = Some(key);
-        self.ready_queue.insert(key, address);
+        entry.queue_key = Some(self.sequence);
+        self.ready_queue.insert(self.sequence, address);
     }
 
     /// Updates the counts for an active connection that advances from one stage to a later one.

@@ -69,9 +69,9 @@ pub enum UpgradeError {
         /// The time limit that was exceeded.
         after: Duration,
     },
-    /// The connection was not admitted in time, because too many others from its address were ahead of it.
+    /// The connection was not admitted in time, because too many others were ahead of it.
     #[error(
-        "{remote} was not admitted within {after:?} to start its handshake: too many unauthenticated connections from its address"
+        "{remote} was not admitted within {after:?} to start its handshake: this node is busy with other handshakes"
     )]
     Busy { remote: SocketAddr, after: Duration },
     #[error("{remote} closed the connection while queued for its handshake")]

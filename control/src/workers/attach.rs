@@ -170,6 +170,7 @@ impl Attacher {
         // Record the platform before the worker is ready, or a selector like `arch!=arm` could wrongly match it.
         if let Some(command) = self.group.state().platform_update(peer.node, &attach.platform) {
             self.group.propose_one(command).await?;
+            self.group.read_index().await?;
         }
         Ok(())
     }

@@ -113,6 +113,17 @@ async fn an_address_that_keeps_connecting_does_not_starve_another() {
 }
 
 #[tokio::test]
+async fn new_addresses_do_not_starve_a_shared_one() {
+    let admission = admission_with(100, 1, 1);
+    let [served, _waiting] = [(); 2].map(|()| admission.try_admit(host(1)).unwrap());
+    let mut others = Vec::from_iter((2..10).map(|number| admission.try_admit(host(number)).unwrap()));
+    drop(served);
+    let mut next = admission.try_admit(host(1)).unwrap();
+    drop(others.pop());
+    assert!(is_active(&mut next));
+}
+
+#[tokio::test]
 async fn a_handshake_starts_only_after_the_work_of_earlier_ones() {
     let log = Arc::new(Mutex::new(String::new()));
     let mut connections = tokio::task::JoinSet::new();

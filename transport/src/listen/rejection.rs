@@ -41,7 +41,7 @@ impl Upgrader {
 fn handshake_rejection() -> Vec<u8> {
     let body = longshore_wire::encode(&Message::Reject(Reject {
         code: RejectCode::Busy,
-        message: "too many unauthenticated connections from your address; try again later".to_owned(),
+        message: "this node is busy with other handshakes; try again later".to_owned(),
         retry_after_ms: Some(RETRY_AFTER_SECS * 1000),
     }));
     let length = u32::try_from(body.len()).expect("the length of a rejection fits in a u32");

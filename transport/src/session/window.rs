@@ -15,7 +15,7 @@ const MAX_WINDOW: u32 = 16 * 1024 * 1024;
 /// Maximum total growth of all receive windows of a session, in bytes.
 const MAX_SESSION_GROWTH: u32 = 64 * 1024 * 1024;
 /// Credit can take this long to return even in a LAN, while the processes on its way wait for a core.
-const MIN_RTT: Duration = Duration::from_millis(2);
+const LAN_RTT: Duration = Duration::from_millis(2);
 /// A stream is busy if half of its window is read within this time, or within two round trips.
 const BUSY_READ_TIME: Duration = Duration::from_millis(100);
 /// A stream is slow if reading half of its window takes longer than this, and longer than eight round trips.
@@ -28,8 +28,8 @@ const ESTABLISHED_BYTES: u32 = 2 * 1024 * 1024;
 /// The claim of a stream to the budget for growth, from weakest to strongest.
 #[derive(Debug, Clone, Copy)]
 enum Priority {
-    /// The stream has just opened.
-    HeadStart,
+    /// The stream gains little: it has just opened, or it is in a LAN and has a [`BULK_WINDOW`].
+    Optional,
     NewConnection,
     /// At least [`STARTED_BYTES`] were read.
     StartedConnection,
@@ -43,7 +43,7 @@ impl Priority {
     fn ceilings(self, growth_limit: usize) -> (usize, u32) {
         let session_limit = u32::try_from(growth_limit).unwrap_or(u32::MAX).min(MAX_SESSION_GROWTH);
         match self {
-            Self::HeadStart => (growth_limit / 4, session_limit / 16),
+            Self::Optional => (growth_limit / 4, session_limit / 16),
             Self::NewConnection => (growth_limit / 2, session_limit / 4),
             Self::StartedConnection => (growth_limit / 8 * 5, session_limit / 8 * 3),
             Self::EstablishedConnection => (growth_limit / 4 * 3, session_limit / 2),
@@ -102,7 +102,7 @@ impl ReceiveWindow {
     /// Grows a new window while the budget is nearly unused, which saves a transfer one round trip. Returns the credit
     /// to grant.
     pub(super) fn head_start(&mut self, session_growth: &mut u32) -> u32 {
-        let growth = self.grow(BULK_WINDOW.saturating_sub(self.size), Priority::HeadStart, session_growth);
+        let growth = self.grow(BULK_WINDOW.saturating_sub(self.size), Priority::Optional, session_growth);
         self.credit += growth;
         growth
     }
@@ -116,12 +116,13 @@ impl ReceiveWindow {
         }
         let now = Instant::now();
         let elapsed = now - std::mem::replace(&mut self.granted_at, now);
-        let rtt = rtt.unwrap_or_default().max(MIN_RTT);
+        let rtt = rtt.unwrap_or_default().max(LAN_RTT);
         let mut granted = std::mem::take(&mut self.read_since_grant);
         if self.size < BULK_WINDOW && elapsed < BUSY_READ_TIME.max(2 * rtt) {
             granted += self.grow(BULK_WINDOW - self.size, self.priority(), session_growth);
         } else if elapsed < 2 * rtt {
-            granted += self.grow(self.size.min(MAX_WINDOW - self.size), self.priority(), session_growth);
+            let priority = if rtt > LAN_RTT { self.priority() } else { Priority::Optional };
+            granted += self.grow(self.size.min(MAX_WINDOW - self.size), priority, session_growth);
         } else if elapsed > SLOW_READ_TIME.max(8 * rtt) {
             granted -= self.shrink(session_growth);
         }
@@ -132,7 +133,7 @@ impl ReceiveWindow {
     fn priority(&self) -> Priority {
         match self.purpose() {
             // A relayed stream passes on its first window even if the next hop is stalled.
-            Purpose::Internal if self.total_read < 2 * MIN_WINDOW_BYTES => Priority::HeadStart,
+            Purpose::Internal if self.total_read < 2 * MIN_WINDOW_BYTES => Priority::Optional,
             Purpose::Internal => Priority::Internal,
             Purpose::Connection if self.total_read < STARTED_BYTES => Priority::NewConnection,
             Purpose::Connection if self.total_read < ESTABLISHED_BYTES => Priority::StartedConnection,
@@ -147,6 +148,7 @@ impl ReceiveWindow {
                 let (budget_ceiling, session_ceiling) = priority.ceilings(reservation.growth_limit());
                 reservation.grow(bytes.min(session_ceiling.saturating_sub(*session_growth)), budget_ceiling)
             }
+            None if matches!(priority, Priority::Optional) => 0,
             None => bytes.min(MAX_SESSION_GROWTH - *session_growth),
         };
         self.size += growth;
@@ -191,18 +193,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_window_in_a_lan_grows_only_while_it_is_used_up_at_once() {
-        let mut window = ReceiveWindow::legacy();
-        window.granted_at -= 2 * MIN_RTT;
-        assert_eq!(transfer(&mut window, 1, None, &mut 0), BULK_WINDOW);
-        assert_eq!(transfer(&mut window, 1, None, &mut 0), 2 * BULK_WINDOW);
+    async fn a_window_in_a_lan_grows_only_while_it_is_used_up_at_once_and_leaves_growth_for_others() {
+        let (budget, mut growth) = (StreamBudget::default(), 0);
+        let [mut first, mut second] = [(); 2].map(|()| open(&budget, Purpose::Connection));
+        assert_eq!(transfer(&mut first, 1, None, &mut growth), BULK_WINDOW);
+        first.granted_at -= 2 * LAN_RTT;
+        assert_eq!(transfer(&mut first, 1, None, &mut growth), BULK_WINDOW);
+        assert_eq!(transfer(&mut first, 20, None, &mut growth), 4 * BULK_WINDOW + MIN_WINDOW_BYTES);
+        assert_eq!(transfer(&mut second, 20, None, &mut growth), BULK_WINDOW);
     }
 
     #[test]
-    fn legacy_windows_grow_within_limits() {
+    fn legacy_windows_grow_only_at_high_rtt_and_within_limits() {
         let mut growth = 0;
         let mut window = ReceiveWindow::legacy();
         assert_eq!(window.head_start(&mut growth), 0);
+        assert_eq!(transfer(&mut window, 20, None, &mut growth), INITIAL_WINDOW_BYTES);
+        assert_eq!(transfer(&mut window, 20, Some(LAN_RTT), &mut growth), INITIAL_WINDOW_BYTES);
         assert_eq!(transfer(&mut window, 20, LONG_RTT, &mut growth), MAX_WINDOW);
         for _ in 0..20 {
             transfer(&mut ReceiveWindow::legacy(), 20, LONG_RTT, &mut growth);
