@@ -1,4 +1,5 @@
 //! Sets the build id: `LONGSHORE_BUILD` if it is set, otherwise the git commit. Also chooses linker options.
+//! `cli` uses this script too.
 
 use std::env;
 use std::path::Path;
@@ -57,7 +58,9 @@ fn git_commit() -> Option<String> {
 /// Runs `git` with these arguments and returns its output, or `None` if it fails.
 fn git(args: &[&str]) -> Option<String> {
     // Pin the git directory, so that sources unpacked inside another repository do not get that repository's commit.
-    let output = Command::new("git").arg("--git-dir=.git").args(args).output().ok()?;
+    let package = env::current_dir().ok()?;
+    let workspace = package.ancestors().find(|dir| dir.join("Cargo.lock").exists())?;
+    let output = Command::new("git").arg("--git-dir").arg(workspace.join(".git")).args(args).output().ok()?;
     if !output.status.success() {
         return None;
     }

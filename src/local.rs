@@ -1,8 +1,7 @@
-//! Commands that do not need a running cluster, or that start their own.
+//! Commands that set up, check or repair a node on this machine, or that start their own cluster.
 
 mod bench;
 mod config;
-mod context;
 mod control_dir;
 mod dev;
 mod discover;
@@ -11,75 +10,15 @@ mod explain;
 mod init;
 mod join;
 mod recover;
-mod snapshot;
+mod restore;
+mod review;
 
 pub(crate) use bench::bench;
 pub(crate) use config::config;
-pub(crate) use context::context;
 pub(crate) use dev::dev;
 pub(crate) use discover::discover;
 pub(crate) use doctor::doctor;
 pub(crate) use init::init;
 pub(crate) use join::{join, join_if_pending};
 pub(crate) use recover::recover;
-pub(crate) use snapshot::snapshot;
-
-use crate::args::Args;
-use crate::output::{self, Format};
-use anyhow::Context as _;
-use clap::CommandFactory as _;
-use longshore_control::FEATURE_LEVEL;
-use longshore_wire::handshake::VERSION;
-use serde::Serialize;
-use std::path::Path;
-
-/// The JSON output of `longshore version`.
-#[derive(Serialize)]
-struct Version {
-    release: &'static str,
-    /// The build identifier of this binary.
-    build: &'static str,
-    /// The version of the wire protocol between nodes.
-    protocol: u16,
-    /// The highest cluster feature level that this binary supports.
-    feature_level: u32,
-}
-
-/// Runs `longshore version`: prints the release, build, protocol version and feature level.
-pub(crate) fn version(format: Format) -> anyhow::Result<()> {
-    let release = env!("CARGO_PKG_VERSION");
-    let build = env!("LONGSHORE_BUILD");
-    match format {
-        // During an upgrade, nodes parse this output to inspect the new binary.
-        Format::Json => output::json(&Version { release, build, protocol: VERSION, feature_level: FEATURE_LEVEL }),
-        _ => output::line(&format!(
-            "longshore {release} (protocol {VERSION}), build {build}, feature level {FEATURE_LEVEL}"
-        )),
-    }
-}
-
-/// Runs `longshore completions`: prints the completion script for `shell`.
-pub(crate) fn completions(shell: clap_complete::Shell) -> anyhow::Result<()> {
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Args::command(), "longshore", &mut script);
-    output::raw(&script)
-}
-
-/// Runs `longshore man`: writes the man pages of all commands to `dir`.
-pub(crate) fn man(dir: &Path) -> anyhow::Result<()> {
-    let mut root = Args::command().disable_help_subcommand(true);
-    root.build();
-    let result = std::fs::create_dir_all(dir).and_then(|()| write_pages(&root, dir));
-    result.with_context(|| format!("cannot write to {}", dir.display()))
-}
-
-/// Writes the man pages of a command and all its visible subcommands to `dir`.
-fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<()> {
-    // By default, the footer would show only the last word of the command.
-    let page = clap_mangen::Man::new(command.clone()).source(concat!("Longshore ", env!("CARGO_PKG_VERSION")));
-    page.generate_to(dir)?;
-    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-        write_pages(subcommand, dir)?;
-    }
-    Ok(())
-}
+pub(crate) use restore::restore;

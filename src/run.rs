@@ -5,7 +5,7 @@
 
 mod allocator;
 mod certificates;
-pub(crate) mod descriptors;
+mod descriptors;
 mod installed;
 mod last_good;
 mod misplaced_data;
@@ -25,9 +25,9 @@ pub(crate) use options::{
 pub(crate) use overlay::{read_overlay, remove_from_overlay};
 pub(crate) use signals::Signals;
 
-use crate::args::local::{Run, UpgradePhase};
-use crate::error::{CliError, Exit};
 use last_good::Loaded;
+use longshore_cli::args::local::{Run, UpgradePhase};
+use longshore_cli::error::{CliError, Exit};
 use longshore_config::ControlOnStop;
 use longshore_upgrade::{BinaryStore, Upgrader};
 use longshore_wire::Role;

@@ -42,6 +42,6 @@ pub use consensus::GroupError;
 pub use lifecycle::StopReason;
 pub use login::Providers as LoginProviders;
 /// `FEATURE_LEVEL` is the highest feature level that this binary supports.
-pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, PlacementSpec, Selector, UpgradeOptions};
+pub use longshore_state::LEVEL as FEATURE_LEVEL;
 pub use node::{ControlNode, StartError};
 pub use options::{ApiListen, Bootstrap, Listen, Options, SnapshotOptions, Timers};

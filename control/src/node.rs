@@ -180,6 +180,14 @@ impl ControlNode {
         &self.api_addresses
     }
 
+    /// Returns the API's first Unix socket.
+    pub fn api_socket(&self) -> Option<&std::path::Path> {
+        self.api_addresses.iter().find_map(|address| match address {
+            ApiListen::Unix(path) => Some(path.as_path()),
+            ApiListen::Tcp(_) => None,
+        })
+    }
+
     /// Returns the addresses that accept workers and control nodes, including the ports that the OS assigned.
     pub fn listen_addresses(&self) -> Vec<(Transport, SocketAddr)> {
         self.listen_addresses.clone()

@@ -1,7 +1,7 @@
 //! `longshore bench`: runs `longshore-bench` against this binary.
 
-use crate::error::{CliError, Exit};
-use crate::output::Format;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::Format;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt as _;

@@ -1,8 +1,8 @@
 //! `longshore config`: validates a configuration file or prints the effective configuration.
 
-use crate::args::local::{Config, ConfigFile};
-use crate::output::{self, Format};
 use crate::run;
+use longshore_cli::args::local::{Config, ConfigFile};
+use longshore_cli::output::{self, Format};
 use longshore_transport::ServerTls;
 use serde::Serialize;
 use std::path::Path;

@@ -1,11 +1,11 @@
 //! Finds the data directory that `snapshot restore` and `recover` work on.
 
-use crate::args::local::ConfigFile;
-use crate::args::snapshot::StoppedNode;
-use crate::args::token::SYSTEM_CONFIG_DIR;
-use crate::error::CliError;
-use crate::output;
 use crate::run;
+use longshore_cli::args::local::ConfigFile;
+use longshore_cli::args::snapshot::StoppedNode;
+use longshore_cli::args::token::SYSTEM_CONFIG_DIR;
+use longshore_cli::error::CliError;
+use longshore_cli::output;
 use longshore_wire::Role;
 use std::path::{Path, PathBuf, absolute};
 

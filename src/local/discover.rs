@@ -1,9 +1,9 @@
 //! `longshore discover`: shows the DNS lookups for a cluster URI and the resulting endpoints.
 
 use super::explain;
-use crate::args::local::Discover;
-use crate::error::{CliError, Exit};
-use crate::output::{self, Format, Table};
+use longshore_cli::args::local::Discover;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::{self, Format, Table};
 use longshore_discovery::{Discovery, DiscoveryError, Resolution, ResolverOptions, Step};
 use longshore_wire::{Endpoint, Transport};
 use serde::Serialize;

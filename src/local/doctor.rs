@@ -9,11 +9,11 @@ mod issuers;
 mod json;
 
 use super::explain;
-use crate::args::Globals;
-use crate::args::local::ConfigFile;
-use crate::error::{CliError, Exit};
-use crate::output::{self, Format, Table};
 use crate::run;
+use longshore_cli::args::Globals;
+use longshore_cli::args::local::ConfigFile;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::{self, Format, Table};
 use longshore_config::Config;
 use longshore_discovery::{Discovery, DiscoveryError, Step};
 use longshore_spawn::JoinSet;

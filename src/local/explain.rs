@@ -1,6 +1,6 @@
 //! Formats DNS lookups for `discover` and `doctor`: one line per record, with what the record is used for.
 
-use crate::output::{Format, Table};
+use longshore_cli::output::{Format, Table};
 use longshore_discovery::{AnnotatedRecord, Outcome, Step};
 use serde::Serialize;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! `longshore init`: generates the configuration and secrets of a new cluster, ready to run on a single machine.
 
-use crate::args::local::Init;
-use crate::args::token::SYSTEM_CONFIG_DIR;
-use crate::error::{CliError, Exit};
-use crate::output;
 use anyhow::Context as _;
+use longshore_cli::args::local::Init;
+use longshore_cli::args::token::SYSTEM_CONFIG_DIR;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output;
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::Role;
 use longshore_wire::credential::Verifier;

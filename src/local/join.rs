@@ -18,14 +18,14 @@ mod settings;
 
 pub(crate) use first_boot::join_if_pending;
 
-use crate::args::Globals;
-use crate::args::local::ConfigFile;
-use crate::args::token::{Join, SYSTEM_CONFIG_DIR};
-use crate::error::{CliError, Exit};
-use crate::output::{self, Format, sanitize};
 use crate::run;
 use anyhow::Context as _;
 use draft::Draft;
+use longshore_cli::args::Globals;
+use longshore_cli::args::local::ConfigFile;
+use longshore_cli::args::token::{Join, SYSTEM_CONFIG_DIR};
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::{self, Format, sanitize};
 use longshore_config::Config;
 use longshore_transport::{Keyring, Secret, make_verifier_with_salt};
 use longshore_util::atomic_file::{self, PRIVATE_MODE};

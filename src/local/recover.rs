@@ -1,10 +1,11 @@
 //! `longshore recover`: turns one stopped control node into the only member of the cluster.
 
 use super::control_dir::ControlDir;
-use super::snapshot::{format_counts, print_next_steps};
-use crate::args::snapshot::Recover;
-use crate::error::{CliError, Exit};
-use crate::output::{self, Format};
+use super::review::print_next_steps;
+use longshore_cli::args::snapshot::Recover;
+use longshore_cli::commands::snapshot::format_counts;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::{self, Format};
 use longshore_storage::{Counts, NewGroup, NodeDataSummary, RestoreReview};
 use longshore_wire::{ClusterId, NodeId};
 use serde::Serialize;

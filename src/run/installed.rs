@@ -3,7 +3,7 @@
 //! Release 0.1.0 does not pass its installation path to the upgraded binary. However, it is the parent process during
 //! the trial, so the new binary records the parent's path at that point.
 
-use crate::args::local::UpgradePhase;
+use longshore_cli::args::local::UpgradePhase;
 use longshore_upgrade::BinaryStore;
 use std::ffi::OsString;
 use std::fs::{self, File};

@@ -4,7 +4,7 @@
 //! same files, which is the service manager's, uses the last ones with which the worker has connected.
 
 use super::options::environment;
-use crate::args::local::UpgradePhase;
+use longshore_cli::args::local::UpgradePhase;
 use longshore_config::{Config, Files, Overlay};
 use longshore_transport::Secret;
 use longshore_util::atomic_file::{self, PRIVATE_MODE};

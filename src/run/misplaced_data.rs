@@ -1,7 +1,7 @@
 //! Stops a control node that is about to start empty although its data is one directory level away.
 
-use crate::args::local::BootstrapMode;
-use crate::error::CliError;
+use longshore_cli::args::local::BootstrapMode;
+use longshore_cli::error::CliError;
 use longshore_config::Config;
 use longshore_wire::{NodeId, Role};
 use std::path::Path;

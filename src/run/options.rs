@@ -2,9 +2,9 @@
 
 use super::overlay::read_overlay;
 use super::proxy::proxy;
-use crate::args::{self, local::ConfigFile};
-use crate::error::CliError;
 use anyhow::Context as _;
+use longshore_cli::args::{self, local::ConfigFile};
+use longshore_cli::error::CliError;
 use longshore_config::{ApiTls, Config, WorkerOnStop};
 use longshore_control::{ApiListen, Bootstrap, Listen, LoginProviders, SnapshotOptions};
 use longshore_discovery::ResolverOptions;

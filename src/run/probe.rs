@@ -1,9 +1,9 @@
 //! Tests the way to the cluster while the worker still has its session.
 
 use super::options::{dial_options, load, resolver_options};
-use crate::args::local::ConfigFile;
 use anyhow::Context as _;
 use futures_util::future::select_ok;
+use longshore_cli::args::local::ConfigFile;
 use longshore_config::Config;
 use longshore_discovery::Discovery;
 use longshore_transport::{DialError, dial};

@@ -3,8 +3,8 @@
 use super::certificates::Certificates;
 use super::last_good::Loaded;
 use super::{control_options, worker_options};
-use crate::args::local::{BootstrapMode, Run};
-use crate::running;
+use longshore_cli::args::local::{BootstrapMode, Run};
+use longshore_cli::running;
 use longshore_config::{ApiTls, Config, ControlOnStop};
 use longshore_control::{ApiListen, ControlNode, StartError, StopReason};
 use longshore_upgrade::Upgrader;
@@ -57,7 +57,9 @@ impl Roles {
                 node = %control.node_id(), name = config.node.name, cluster = config.cluster.name,
                 listen = format_listen_addresses(&control), api = format_api_addresses(&control, config.api.tls), "control node started"
             );
-            running::announce_control(&control);
+            if let Some(socket) = control.api_socket() {
+                running::announce_control(control.node_id(), socket);
+            }
             roles.control = Some(control);
         }
         if config.has_role(Role::Worker) {
@@ -68,7 +70,9 @@ impl Roles {
                     let name = &config.node.name;
                     let cluster = &config.cluster.name;
                     tracing::info!(node = %worker.node_id(), name, cluster, "worker started");
-                    running::announce_worker(&worker);
+                    if let Some(socket) = worker.socket() {
+                        running::announce_worker(worker.node_id(), socket);
+                    }
                     roles.worker = Some(worker);
                 }
                 Err(error) => {

@@ -1,5 +1,6 @@
 //! The command line, `longshore dev`, and the guides.
 
+mod client;
 mod contexts;
 mod conventions;
 mod dev;

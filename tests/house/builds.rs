@@ -27,6 +27,16 @@ fn tests_do_not_recompile_dependencies_of_the_binary() {
 }
 
 #[test]
+fn client_does_not_depend_on_the_roles() {
+    let client = packages(&["--edges=no-dev", "--package=longshore-cli"]);
+    let contains = |name: &str| client.iter().any(|package| package.starts_with(&format!("{name} v")));
+    assert!(contains("longshore-api"), "{client:?}");
+    for name in ["longshore-control", "longshore-worker", "openraft", "tikv-jemallocator"] {
+        assert!(!contains(name), "the client depends on {name}");
+    }
+}
+
+#[test]
 fn installs_from_source_are_optimized_like_the_packages() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let profiles = &toml::from_str::<toml::Table>(&manifest).unwrap()["profile"];

@@ -17,6 +17,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         &[
             "longshore-api",
             "longshore-archive",
+            "longshore-cli",
             "longshore-config",
             "longshore-control",
             "longshore-delta",
@@ -32,6 +33,24 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-util",
             "longshore-wire",
             "longshore-worker",
+        ],
+    ),
+    // The client, which must build quickly and for macOS.
+    (
+        "longshore-cli",
+        &[
+            "longshore-api",
+            "longshore-archive",
+            "longshore-config",
+            "longshore-http",
+            "longshore-input",
+            "longshore-migrate",
+            "longshore-spawn",
+            "longshore-state",
+            "longshore-storage",
+            "longshore-transport",
+            "longshore-util",
+            "longshore-wire",
         ],
     ),
     (
@@ -111,7 +130,8 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
         "lib node api sessions diagnostics rejections services workers resources leader webhooks secret_keys consensus peers lifecycle options login clock metrics collector",
     ),
     ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
-    ("src", "main lib local commands run client running args logging output legacy error"),
+    ("src", "main lib local run"),
+    ("cli/src", "main lib commands client running descriptors args logging output legacy error"),
     (
         "crates/state/src",
         "lib proposals snapshot services reconcile plan deadlines rollouts placement machine events command queue webhooks responses dedup incidents outboxes topics kv flows secrets auth nodes outcome event history shares timers",

@@ -44,7 +44,7 @@ const RESERVED: &[(&[&str], &[&str], &str)] = &[
     (DELIVERY, &["control/src/leader/webhooks", "crates/state/src/webhooks"], "send"),
     (DELIVERY, &["crates/state/src/secrets", "crates/state/src/flows/secrets"], "roll out, send"),
     (HOLD, &["crates/state/src/rollouts"], "wait for promotion, wait for the wave"),
-    (WITHDRAWAL, &["worker/src/services", "control/src/services", "src/commands/service"], "revoke"),
+    (WITHDRAWAL, &["worker/src/services", "control/src/services", "cli/src/commands/service"], "revoke"),
 ];
 
 /// Words that are banned only in prose, because a configuration key, API types and fixture files contain them.

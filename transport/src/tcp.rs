@@ -1,6 +1,5 @@
 //! TCP socket options for low latency: small frames are sent immediately, and the kernel buffers little unsent data.
 
-use socket2::SockRef;
 use std::io;
 use tokio::net::TcpStream;
 
@@ -15,7 +14,8 @@ pub(crate) const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 pub fn set_options(tcp: &TcpStream) -> io::Result<()> {
     // Small frames must not wait for earlier ones to be acknowledged.
     tcp.set_nodelay(true)?;
-    if let Err(error) = SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
         tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT; requests may wait behind bulk data in the kernel");
     }
     Ok(())
@@ -31,7 +31,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         set_options(&tcp).unwrap();
-        assert_eq!(SockRef::from(&tcp).tcp_notsent_lowat().unwrap(), MAX_UNSENT_BYTES);
+        assert_eq!(socket2::SockRef::from(&tcp).tcp_notsent_lowat().unwrap(), MAX_UNSENT_BYTES);
         assert!(tcp.nodelay().unwrap());
     }
 }

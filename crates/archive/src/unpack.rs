@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Above this many entries, the whole file system is synced at once instead of each file. That also waits for the
 /// writes of other programs, which a small archive should not have to.
+#[cfg(target_os = "linux")]
 const MAX_SEPARATELY_SYNCED_FILES: usize = 500;
 /// The space that a file system allocates for the smallest file or directory.
 const DISK_BLOCK_BYTES: u64 = 4096;
@@ -49,14 +50,16 @@ pub fn unpack(
     let staging = StagingDir::create(parent, name)?;
     let io_error = |source| ArchiveError::io(target.display(), source);
     // `syncfs` reports only the write errors that occur after its descriptor was opened.
+    #[cfg(target_os = "linux")]
     let staging_handle = File::open(&staging.0).map_err(io_error)?;
     let manifest = staging.extract(archive, expected, limits, |_| true)?;
     make_read_only(&staging.0).map_err(io_error)?;
-    if manifest.files.len() > MAX_SEPARATELY_SYNCED_FILES {
-        rustix::fs::syncfs(&staging_handle).map_err(|error| io_error(error.into()))?;
-    } else {
-        sync_tree(&staging.0).map_err(io_error)?;
-    }
+    let synced = match manifest.files.len() {
+        #[cfg(target_os = "linux")]
+        count if count > MAX_SEPARATELY_SYNCED_FILES => rustix::fs::syncfs(&staging_handle).map_err(io::Error::from),
+        _ => sync_tree(&staging.0),
+    };
+    synced.map_err(io_error)?;
     fs::rename(&staging.0, &target).and_then(|()| File::open(parent)?.sync_all()).map_err(io_error)?;
     Ok(manifest)
 }

@@ -1,15 +1,15 @@
 //! `longshore dev` with an `apply` file: adapts the file to the small dev cluster and applies it.
 
 use super::secrets;
-use crate::args::apply::Apply;
-use crate::args::local::Dev;
-use crate::args::rollout::RolloutOptions;
-use crate::commands::Remote;
-use crate::commands::apply::{ApplyFile, Apps, apply};
-use crate::output::{self, Format};
 use longshore_api::Client;
 use longshore_api::nodes::{self, NodeQuery};
 use longshore_api::topics::{self, NewTopic};
+use longshore_cli::args::apply::Apply;
+use longshore_cli::args::local::Dev;
+use longshore_cli::args::rollout::RolloutOptions;
+use longshore_cli::commands::Remote;
+use longshore_cli::commands::apply::{ApplyFile, Apps, apply};
+use longshore_cli::output::{self, Format};
 use longshore_wire::topic::EVENTS;
 use std::collections::BTreeSet;
 

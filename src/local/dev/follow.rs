@@ -1,16 +1,16 @@
 //! Follows the task output of the instances under `longshore dev`, prefixing each line with its node or task name.
 
-use crate::args::local::Dev;
-use crate::commands::task::logs::{Layout, print};
-use crate::commands::task::worker_name;
-use crate::error::CliError;
-use crate::legacy::has_no_eligible_worker;
-use crate::output;
 use futures_util::future::try_join_all;
 use longshore_api::Client;
 use longshore_api::instances::{self, Instance};
 use longshore_api::logs::{self, LogFollow, LogQuery};
 use longshore_api::tasks::{Task, TaskState};
+use longshore_cli::args::local::Dev;
+use longshore_cli::commands::task::logs::{Layout, print};
+use longshore_cli::commands::task::worker_name;
+use longshore_cli::error::CliError;
+use longshore_cli::legacy::has_no_eligible_worker;
+use longshore_cli::output;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -1,13 +1,13 @@
 //! The nodes of `longshore dev`. All run in this process and connect to each other over loopback sockets.
 
 use super::sites;
-use crate::args::local::Dev;
 use crate::run::{RELEASE, create_private_dir};
-use crate::running;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use longshore_api::Client;
+use longshore_cli::args::local::Dev;
+use longshore_cli::running;
 use longshore_control::{ApiListen, Bootstrap, ControlNode, Listen, Timers};
 use longshore_discovery::ResolverOptions;
 use longshore_spawn::JoinSet;
@@ -85,7 +85,7 @@ impl DevCluster {
             );
             if number == 1 {
                 config.mark_bootstrapped()?;
-                self.announced = running::announce_control(&control)
+                self.announced = running::announce_control(control.node_id(), &config.api_socket(1))
                     & running::announce_dev(control.node_id(), &config.api_socket(1));
             }
             self.controls.push(control);

@@ -1,10 +1,10 @@
 //! Sets values for the secrets that the flows under `longshore dev` declare.
 
-use crate::args::local::Dev;
-use crate::commands::secret::read_file;
-use crate::error::CliError;
-use crate::output;
 use longshore_api::{Client, secrets};
+use longshore_cli::args::local::Dev;
+use longshore_cli::commands::secret::read_file;
+use longshore_cli::error::CliError;
+use longshore_cli::output;
 use longshore_wire::secret::split_declared;
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! Lets the workers of `longshore dev` belong to a site, as workers that have joined with a token can.
 
-use crate::commands::credential::derive_verifier;
 use anyhow::Context as _;
 use longshore_api::Client;
 use longshore_api::credentials::{self, NewCredential};
+use longshore_cli::commands::credential::derive_verifier;
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::Role;
 use longshore_wire::app::Flow;
@@ -41,7 +41,7 @@ pub(super) async fn create_credentials(client: &Client, workers: &[String], secr
 pub(super) fn add_per_labels<'a>(names: impl Iterator<Item = &'a String>, labels: &mut Vec<(String, String)>) {
     for name in names {
         if labels.iter().all(|(existing, _)| existing != name) {
-            crate::output::message(&format!(
+            longshore_cli::output::message(&format!(
                 "All workers have the label {name}={DEFAULT_SITE}; use --label {name}=… to change that."
             ));
             labels.push((name.clone(), DEFAULT_SITE.to_owned()));

@@ -1,8 +1,8 @@
 //! Prepares the topics of the app that `longshore dev` runs.
 
-use crate::output;
 use longshore_api::topics::{self, NewTopic};
 use longshore_api::{Client, apps, cluster};
+use longshore_cli::output;
 use longshore_wire::level;
 use longshore_wire::topic::EVENTS;
 use std::collections::BTreeSet;

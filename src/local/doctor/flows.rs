@@ -1,11 +1,11 @@
 //! The advice of `longshore doctor` on the cluster's flows.
 
-use crate::args::Globals;
-use crate::client;
-use crate::commands::flow::warnings::describe_claimable_secrets;
-use crate::output::sanitize;
 use longshore_api::instances::{self, InstanceQuery, InstanceState};
 use longshore_api::{Client, Consistency};
+use longshore_cli::args::Globals;
+use longshore_cli::client;
+use longshore_cli::commands::flow::warnings::describe_claimable_secrets;
+use longshore_cli::output::sanitize;
 use longshore_config::Config;
 use longshore_wire::Role;
 

@@ -1,7 +1,7 @@
 //! Checks that this node can fetch the keys of each identity provider.
 
-use crate::output::{self, format_count, sanitize};
 use crate::run;
+use longshore_cli::output::{self, format_count, sanitize};
 use longshore_config::Config;
 use serde::Serialize;
 

@@ -2,10 +2,10 @@
 //! credential.
 
 use super::{first_boot, write_private_file};
-use crate::error::{CliError, Exit};
-use crate::output::sanitize;
 use crate::run;
 use bytes::Bytes;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::sanitize;
 use longshore_config::Config;
 use longshore_discovery::Discovery;
 use longshore_transport::{

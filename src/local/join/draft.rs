@@ -2,11 +2,11 @@
 //! command-line options.
 
 use super::write_private_file;
-use crate::args::token::Join;
-use crate::error::CliError;
-use crate::output::sanitize;
 use crate::run;
 use anyhow::Context as _;
+use longshore_cli::args::token::Join;
+use longshore_cli::error::CliError;
+use longshore_cli::output::sanitize;
 use longshore_config::{Config, ProxyUrl};
 use serde::Serialize;
 use std::fs;

@@ -10,14 +10,14 @@ use super::{
     PENDING_SECRET_FILE, config_text, configure, create_traversable_dir, existing_config, is_template, name,
     read_join_token, run_command, service, settings, write_private_file,
 };
-use crate::args::Globals;
-use crate::args::local::Run;
-use crate::args::token::Join;
-use crate::error::{CliError, Exit};
-use crate::output::{self, Format, sanitize};
 use crate::run::{self, systemd};
 use anyhow::Context as _;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use longshore_cli::args::Globals;
+use longshore_cli::args::local::Run;
+use longshore_cli::args::token::Join;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::{self, Format, sanitize};
 use longshore_config::Config;
 use longshore_transport::Backoff;
 use longshore_wire::credential::JoinToken;

@@ -1,7 +1,7 @@
 //! `join --name TEMPLATE`: a name for each copy of an image, made of what tells the machines apart.
 
-use crate::error::CliError;
-use crate::output::sanitize;
+use longshore_cli::error::CliError;
+use longshore_cli::output::sanitize;
 use longshore_wire::app::is_template;
 use minijinja::{Environment, UndefinedBehavior, Value};
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
 //! What `join` checks on a machine that replaces another one.
 
 use super::{derive_verifier, settings};
-use crate::args::token::Join;
-use crate::error::{CliError, Exit};
-use crate::output::sanitize;
+use longshore_cli::args::token::Join;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::sanitize;
 use longshore_config::Config;
 use longshore_transport::Secret;
 use longshore_wire::credential::JoinToken;

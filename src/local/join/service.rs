@@ -1,11 +1,11 @@
 //! The worker's systemd service, which `join` enables and starts.
 
-use crate::args::Globals;
-use crate::args::token::SYSTEM_CONFIG_DIR;
-use crate::error::{CliError, Exit};
-use crate::output::sanitize;
-use crate::running;
 use anyhow::Context as _;
+use longshore_cli::args::Globals;
+use longshore_cli::args::token::SYSTEM_CONFIG_DIR;
+use longshore_cli::error::{CliError, Exit};
+use longshore_cli::output::sanitize;
+use longshore_cli::running;
 use longshore_worker::stored_node_id;
 use std::fs;
 use std::path::Path;
@@ -67,7 +67,7 @@ pub(super) async fn wait_connected(globals: &Globals, data_dir: &Path, deadline:
 async fn is_connected(globals: &Globals, data_dir: &Path) -> bool {
     let Some(node) = stored_node_id(data_dir) else { return false };
     for socket in running::worker_sockets() {
-        let Ok(client) = crate::client::worker_client(globals, Some(&socket)).await else { continue };
+        let Ok(client) = longshore_cli::client::worker_client(globals, Some(&socket)).await else { continue };
         let worker = client.call(longshore_api::nodes::WORKER, []).await.unwrap_or_default();
         if worker.id == node.to_string() && worker.connected {
             return true;

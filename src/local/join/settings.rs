@@ -1,8 +1,8 @@
 //! `join --set KEY=VALUE`: the keys that it cannot set, and those that the environment sets instead.
 
-use crate::args::token::Join;
-use crate::error::CliError;
-use crate::output;
+use longshore_cli::args::token::Join;
+use longshore_cli::error::CliError;
+use longshore_cli::output;
 use std::path::Path;
 use toml::Value;
 

@@ -1,7 +1,7 @@
 //! Saved contexts: failover over HTTPS, and the precedence of API addresses and tokens.
 
 use crate::harness::cluster::{Cluster, Reachability};
-use crate::harness::process::{BINARY, stderr, wait_for};
+use crate::harness::process::{longshore, stderr, wait_for};
 use crate::harness::single::SingleNode;
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,8 +14,8 @@ struct User<'a>(&'a Path);
 impl User<'_> {
     /// Builds a `longshore` command whose arguments are the space-separated words of `line`.
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(BINARY);
-        command.args(line.split(' ')).current_dir(self.0).env_clear().env("HOME", self.0).stdin(Stdio::null());
+        let mut command = longshore(&Vec::from_iter(line.split(' ')));
+        command.current_dir(self.0).env_clear().env("HOME", self.0).stdin(Stdio::null());
         command
     }
 

@@ -1,6 +1,6 @@
 //! CLI conventions that scripts rely on: exit codes, data on stdout, and graceful shutdown.
 
-use crate::harness::process::{BINARY, Cli, stderr};
+use crate::harness::process::{BINARY, Cli, longshore, stderr};
 use crate::harness::single::SingleNode;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -41,8 +41,8 @@ fn values_are_read_from_standard_input() {
     let single = SingleNode::start();
     let api = single.cli().api;
     let command = |arguments: &[&str]| {
-        let mut command = Command::new(crate::harness::process::BINARY);
-        command.args(arguments).env("LONGSHORE_API", &api).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut command = longshore(arguments);
+        command.env("LONGSHORE_API", &api).stdin(Stdio::piped()).stdout(Stdio::piped());
         command
     };
     let mut put = command(&["kv", "put", "binary", "-"]).spawn().unwrap();
@@ -60,8 +60,8 @@ fn values_are_read_from_standard_input() {
 #[test]
 fn a_missing_subcommand_shows_the_help_although_the_environment_sets_an_option() {
     for (arguments, line) in [(&[][..], "Examples:"), (&["node"], "List nodes")] {
-        let mut command = Command::new(crate::harness::process::BINARY);
-        let output = command.args(arguments).env("LONGSHORE_API", "http://127.0.0.1:9").output().unwrap();
+        let mut command = longshore(arguments);
+        let output = command.env("LONGSHORE_API", "http://127.0.0.1:9").output().unwrap();
         assert_eq!(output.status.code(), Some(2));
         assert!(stderr(&output).contains(line), "{}", stderr(&output));
     }

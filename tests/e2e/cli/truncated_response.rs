@@ -1,9 +1,8 @@
 //! CLI behaviour when the API closes the connection in the middle of a response.
 
-use crate::harness::process::{BINARY, stderr};
+use crate::harness::process::{longshore, stderr};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
-use std::process::Command;
 
 #[test]
 fn a_truncated_response_exits_with_1() {
@@ -15,7 +14,7 @@ fn a_truncated_response_exits_with_1() {
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n[").unwrap();
         }
     });
-    let output = Command::new(BINARY).args(["app", "list", "--api", &api]).output().unwrap();
+    let output = longshore(&["app", "list", "--api", &api]).output().unwrap();
     assert!(stderr(&output).contains("response was truncated"), "{}", stderr(&output));
     assert_eq!(output.status.code(), Some(1));
 }

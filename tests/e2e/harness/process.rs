@@ -15,6 +15,25 @@ pub(crate) const MACHINE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/te
 /// The timeout for every wait. It is generous because tests must not depend on the machine's speed.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// The commands that the client lacks.
+pub(crate) const ROLE_COMMANDS: [&str; 10] =
+    ["dev", "init", "join", "run", "config", "discover", "doctor", "snapshot restore", "recover", "bench"];
+
+pub(crate) fn client_binary() -> Result<PathBuf, String> {
+    let path = Path::new(BINARY).with_file_name("longshore-cli");
+    if path.exists() { Ok(path) } else { Err("longshore-cli, which `cargo test --workspace` builds".to_owned()) }
+}
+
+/// Builds a `longshore` command. With `LONGSHORE_TEST_CLIENT` set, the client runs all that it has.
+pub(crate) fn longshore(arguments: &[&str]) -> Command {
+    let line = arguments.join(" ");
+    let needs_roles = line.starts_with("version") || ROLE_COMMANDS.iter().any(|command| line.starts_with(command));
+    let use_client = !needs_roles && std::env::var_os("LONGSHORE_TEST_CLIENT").is_some();
+    let mut command = Command::new(if use_client { client_binary().unwrap() } else { BINARY.into() });
+    command.args(arguments);
+    command
+}
+
 /// Polls `probe` until it returns `Ok`.
 ///
 /// # Panics
@@ -255,8 +274,7 @@ impl Cli {
 
     /// Starts a command with stdout and stderr piped.
     pub(crate) fn spawn(&self, arguments: &[&str]) -> Child {
-        Command::new(BINARY)
-            .args(arguments)
+        longshore(arguments)
             .env("LONGSHORE_API", &self.api)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

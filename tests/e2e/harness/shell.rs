@@ -1,7 +1,7 @@
 //! Drives `shell` and `task exec`, through pipes and in a terminal. The checks use only `sh`, `cat` and `sleep`, so that
 //! they also work in the example's container.
 
-use crate::harness::process::{BINARY, Cli, stderr, wait_for};
+use crate::harness::process::{BINARY, Cli, longshore, stderr, wait_for};
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
@@ -55,8 +55,8 @@ impl Drop for Tmux {
 
 /// Runs a command to completion with `input` on its stdin.
 pub(crate) fn run_with_input(cli: &Cli, arguments: &[&str], input: &[u8]) -> Output {
-    let mut command = Command::new(BINARY);
-    command.args(arguments).env("LONGSHORE_API", &cli.api);
+    let mut command = longshore(arguments);
+    command.env("LONGSHORE_API", &cli.api);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     std::thread::scope(|scope| {
@@ -83,8 +83,8 @@ pub(crate) fn check_pipes(cli: &Cli, task: &str) {
 /// it reads none. Returns once it runs.
 pub(crate) fn start_until_hangup(cli: &Cli, options: &[&str], task: &str, marker: &str) -> Child {
     let script = format!("trap ': >$LONGSHORE_DATA/{marker}; exit' HUP; echo; while :; do sleep 1 & wait; done");
-    let mut command = Command::new(BINARY);
-    command.args(options).args(["task", "exec", task, "--", "sh", "-c", &script]).env("LONGSHORE_API", &cli.api);
+    let mut command = longshore(options);
+    command.args(["task", "exec", task, "--", "sh", "-c", &script]).env("LONGSHORE_API", &cli.api);
     command.stdin(std::fs::File::open("/dev/zero").unwrap()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let started = child.stdout.as_mut().unwrap().read_exact(&mut [0]);

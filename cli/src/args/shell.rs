@@ -1,0 +1,35 @@
+//! Arguments of `longshore shell` and `longshore task exec`.
+
+use clap::Args;
+
+/// The command-line arguments of `longshore shell`.
+#[derive(Debug, Args)]
+pub struct Shell {
+    /// Name or id of the worker
+    pub node: String,
+    /// Allocate a terminal for PROGRAM, if standard input is one
+    #[arg(short, long)]
+    pub tty: bool,
+    /// The executable and its arguments. The default is the shell of the worker's user
+    #[arg(last = true, value_name = "PROGRAM")]
+    pub command: Vec<String>,
+}
+
+/// The command-line arguments of `longshore task exec`.
+#[derive(Debug, Args)]
+pub struct TaskExec {
+    /// Name of the task, for example counter-2
+    pub task: String,
+    /// Allocate a terminal, if standard input is one. To disconnect, type Enter, then ~ and a period
+    #[arg(short, long)]
+    pub tty: bool,
+    /// The service to run the command in, if the task is a Compose project with several
+    #[arg(long, value_name = "NAME")]
+    pub service: Option<String>,
+    /// Has no effect, because standard input is always passed on. It allows the customary -it
+    #[arg(id = "interactive", short = 'i')]
+    _interactive: bool,
+    /// The executable and its arguments
+    #[arg(last = true, required = true, value_name = "PROGRAM")]
+    pub command: Vec<String>,
+}

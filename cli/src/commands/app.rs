@@ -1,0 +1,370 @@
+//! `longshore app`: packs, inspects, deploys and removes app archives.
+
+mod dry_run;
+mod new;
+pub(super) mod source;
+
+use super::{Remote, flow, service};
+use crate::args::app::{App, AppName, Deploy, Pack};
+use crate::args::{Globals, ReadOptions};
+use crate::client::progress_reader;
+use crate::error::CliError;
+use crate::legacy;
+use crate::output::{self, Format, OutputFile, Progress, Table, cell, format_size};
+use anyhow::Context as _;
+use longshore_api::apps::{self, AppDetails, AppRemoved, Deployed, RemoveAppQuery};
+use longshore_api::{Client, Code, Error};
+use longshore_archive::template::outdated_archive_warnings;
+use longshore_archive::{Limits, PackOptions, PackPhase, PackProgress, PackReport};
+use longshore_wire::Digest;
+use longshore_wire::app::{LARGE_FORMAT, LINKS_FORMAT, Manifest};
+use longshore_wire::version::VersionDetails;
+use serde::Serialize;
+use serde_json::Value;
+use std::fs::File;
+use std::io::{BufWriter, Seek as _, Write as _};
+use std::path::Path;
+
+/// Runs a `longshore app` subcommand.
+pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
+    let remote = || Remote::new(globals);
+    match args {
+        App::New(args) => new::new(&args, globals.format()),
+        App::Pack(args) => longshore_spawn::spawn_blocking(move || pack(args)).await?,
+        App::Inspect { file } => inspect(&file, globals.format()),
+        App::Deploy { source, upgrade, dry_run: true, waves } => {
+            dry_run::run(&remote().await?, &source, upgrade.then_some(&waves)).await
+        }
+        App::Deploy { source, upgrade, waves, .. } => {
+            let remote = remote().await?;
+            let deployed = deploy(&remote.api, &source).await?;
+            remote.print(&deployed, |Deployed { app, version, sha256, .. }| {
+                output::line(&output::sanitize(&format!("{app} version {version} ({sha256})")))
+            })?;
+            if upgrade { flow::rollout::upgrade_all(&remote.api, &deployed, &waves).await } else { Ok(()) }
+        }
+        App::List(read_options) => list(&remote().await?, read_options).await,
+        App::Show { app: AppName { app }, read_options } => show(&remote().await?, &app, read_options).await,
+        App::Remove { app: AppName { app }, purge } => {
+            let remote = remote().await?;
+            let removed = remote.api.call(apps::REMOVE, [&app]).query(&RemoveAppQuery { purge }).await?;
+            flow::warn(removed.data_warning.as_deref());
+            flow::warn(removed.outbox_warning.as_deref());
+            if removed.backlog_bytes > 0 {
+                let size = format_size(removed.backlog_bytes);
+                flow::warn(Some(&format!(
+                    "about {size} of events were undelivered when the app stopped; they are part of its data"
+                )));
+            }
+            for warning in &removed.group_warnings {
+                flow::warn(Some(warning));
+            }
+            remote.print(&removed, |removed| {
+                output::message(&format!(
+                    "removed app {}; {}",
+                    output::sanitize(&app),
+                    describe_data_retention(removed)
+                ));
+                Ok(())
+            })
+        }
+    }
+}
+
+/// Describes what happens to the data of a removed app.
+fn describe_data_retention(removed: &AppRemoved) -> String {
+    let undo = "`longshore data restore` restores it";
+    match (removed.workers_pending, removed.retention_days) {
+        (Some(0), _) => "its data is deleted".to_owned(),
+        (Some(pending), _) => format!(
+            "its data is being deleted; the remaining workers ({pending}) will delete it within a minute, or when they reconnect"
+        ),
+        (None, Some(days)) => {
+            format!("its data is set aside for {days} days, unless it is `scratch`: {undo}, and --purge deletes it now")
+        }
+        _ if removed.data.is_none() => {
+            "workers of release 0.1.0 delete its data within a minute, and newer ones set it aside".to_owned()
+        }
+        _ => format!("its data is set aside until `longshore data remove` deletes it, unless it is `scratch`; {undo}"),
+    }
+}
+
+/// Packs a directory into an archive file. A failure leaves no partial archive behind.
+fn pack(args: Pack) -> anyhow::Result<()> {
+    let (report, out) = if let Some(name) = &args.file {
+        let mut out = OutputFile::create(name.as_ref())?;
+        (pack_into(&args.dir, args.name, out.file())?, out)
+    } else {
+        // The file is named after the app, and the app's name is known only after packing.
+        let mut packed =
+            tempfile::tempfile_in(".").context("cannot create a temporary file in the current directory")?;
+        let report = pack_into(&args.dir, args.name, &mut packed)?;
+        let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
+        packed
+            .rewind()
+            .and_then(|()| std::io::copy(&mut packed, out.file()))
+            .context("cannot write the app archive to the output file")?;
+        (report, out)
+    };
+    let default_name = format!("{}.tar", report.manifest.name);
+    let name = args.file.unwrap_or_else(|| default_name.clone());
+    let output_dir = out.temp_path().with_file_name("").canonicalize()?;
+    let source_dir = args.dir.canonicalize()?;
+    let is_default_file = output_dir == source_dir && Path::new(&name).file_name() == Some(default_name.as_ref());
+    if output_dir.starts_with(&source_dir) && !is_default_file {
+        let reason = "is inside the directory being packed, so the next archive would contain it; choose another path";
+        return Err(CliError::usage(format!("{name} {reason}")).into());
+    }
+    let mode = out.existing_mode().unwrap_or(0o644);
+    let is_stdout = out.is_stdout();
+    out.commit(mode)?;
+    if is_stdout {
+        return Ok(());
+    }
+    let app = &report.manifest.name;
+    let files = report.manifest.files.len();
+    output::line(&format!("{name}: {app}, {files} files, {}, sha256 {}", format_size(report.size), report.digest))
+}
+
+/// Packs an app directory into `out`, and prints any warnings. `name` overrides the app name in the manifest.
+pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
+    let mut out = BufWriter::new(out);
+    let mut progress = Progress::new(format!("packing {}", dir.display()), 0);
+    let mut on_progress = |step| progress.show(|| describe_packing(step));
+    let report = longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &mut on_progress)?;
+    drop(progress);
+    out.flush().context("cannot write the app archive")?;
+    for note in &report.notes {
+        output::message(&output::sanitize(note));
+    }
+    for warning in &report.warnings {
+        output::message(&format!("warning: {}", output::sanitize(warning)));
+    }
+    Ok(report)
+}
+
+/// Describes the progress of packing, for a terminal.
+fn describe_packing(PackProgress { phase, done, total }: PackProgress) -> String {
+    let verb = match phase {
+        PackPhase::Listing => return format!("({done} files found)"),
+        PackPhase::Hashing => "reading",
+        PackPhase::Writing => "writing",
+    };
+    format!("{} {verb} {} of {}", output::progress_bar(done, total), format_size(done), format_size(total))
+}
+
+/// The JSON output of `longshore app inspect`.
+#[derive(Serialize)]
+struct InspectOutput {
+    sha256: Digest,
+    size: u64,
+    manifest: Manifest,
+}
+
+/// Runs `longshore app inspect`: verifies an app archive, and prints its manifest, digest and size.
+fn inspect(path: &Path, format: Format) -> anyhow::Result<()> {
+    let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let archive = longshore_archive::inspect(std::io::BufReader::new(file), &Limits::default())
+        .with_context(|| format!("{} is not a valid archive", path.display()))?;
+    match format {
+        Format::Json => {
+            output::json(&InspectOutput { sha256: archive.digest, size: archive.size, manifest: archive.manifest })
+        }
+        _ => print_manifest(&archive.manifest, archive.digest, archive.size),
+    }
+}
+
+fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Result<()> {
+    output::line(&format!("app      {} (runtime {})", manifest.name, manifest.runtime))?;
+    output::line(&format!("sha256   {digest}"))?;
+    output::line(&format!("size     {}\n", format_size(bytes)))?;
+    let mut flows = Table::new(&["FLOW", "ENTRY", "ARGUMENTS"], false);
+    for (name, flow) in &manifest.flows {
+        let args = flow.args.iter().map(|(name, default)| format_argument(name, default));
+        flows.add_row(vec![name.clone(), flow.settings.entry.join(" "), args.collect::<Vec<_>>().join(", ")]);
+    }
+    flows.print()?;
+    output::line("")?;
+    if !manifest.requests.is_empty() {
+        let mut requests = Table::new(&["REQUEST", "ENTRY"], false);
+        for (name, request) in &manifest.requests {
+            let entry = if request.entry.is_empty() { "(a running task)".to_owned() } else { request.entry.join(" ") };
+            requests.add_row(vec![name.clone(), entry]);
+        }
+        requests.print()?;
+        output::line("")?;
+    }
+    let mut files = Table::new(&["FILE", "SIZE", "SHA256"], false);
+    for file in &manifest.files {
+        let name = match &file.link {
+            Some(target) => format!("{} -> {target}", file.path),
+            None if file.executable => format!("{}*", file.path),
+            None => file.path.clone(),
+        };
+        files.add_row(vec![name, format_size(file.size), file.sha256.to_string()]);
+    }
+    files.print()
+}
+
+/// Uploads an archive, or a directory after packing it.
+pub async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
+    let (mut archive, details) = open_archive(args).await?;
+    // The upload reports an invalid archive.
+    if let Ok(manifest) = longshore_archive::peek(&archive, &Limits::default()) {
+        service::warnings::print_for_deploy(client, &manifest).await;
+    }
+    archive.rewind().with_context(|| format!("cannot read {}", args.path.display()))?;
+    let earlier = if args.note.is_some() { client.call(apps::LIST, []).await? } else { Vec::new() };
+    let deployed = upload(client, archive, &args.path, details).await?;
+    if earlier.iter().any(|it| (&it.app, it.version) == (&deployed.app, deployed.version)) {
+        source::warn_of_unstored_note(&deployed.app);
+    }
+    Ok(deployed)
+}
+
+/// Opens an archive, or packs a directory into a temporary file.
+async fn open_archive(args: &Deploy) -> anyhow::Result<(File, VersionDetails)> {
+    let display_path = args.path.display();
+    let is_dir = std::fs::metadata(&args.path).with_context(|| format!("cannot read {display_path}"))?.is_dir();
+    let (archive, details) = if is_dir {
+        let dir = args.path.clone();
+        let name = args.name.clone();
+        let packing = longshore_spawn::spawn_blocking(move || {
+            let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
+            let details = source::read_commit(&dir);
+            let mounts = pack_into(&dir, name, &mut file)?.mounts;
+            file.rewind()?;
+            Ok::<_, anyhow::Error>((file, VersionDetails { mounts, ..details }))
+        });
+        packing.await??
+    } else if args.name.is_some() {
+        return Err(CliError::usage("--name works only with a directory; an archive already has a name").into());
+    } else {
+        (File::open(&args.path).with_context(|| format!("cannot read {display_path}"))?, VersionDetails::default())
+    };
+    Ok((archive, VersionDetails { note: args.note.clone(), ..details }))
+}
+
+/// Uploads an archive. `source` is the path that the user gave, and appears only in messages.
+pub(super) async fn upload(
+    client: &Client,
+    mut archive: File,
+    source: &Path,
+    details: VersionDetails,
+) -> anyhow::Result<Deployed> {
+    let display_path = source.display();
+    longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {display_path}"))?;
+    archive.rewind()?;
+    if !source.is_dir() {
+        warn_of_outdated_templates(&archive);
+        archive.rewind()?;
+    }
+
+    let bytes = archive.metadata()?.len();
+    let query = source::to_query(client, details).await?;
+    let progress = Progress::new(format!("deploying {display_path}"), bytes);
+    let call =
+        client.call(apps::DEPLOY, []).query(&query).upload(progress_reader(archive.try_clone()?, progress), bytes);
+    let result = call.await;
+    // A cluster with control nodes of an older release may be below the feature level of the archive's format.
+    let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);
+    if result.as_ref().is_err_and(is_too_old) {
+        archive.rewind()?;
+        explain_format(&archive);
+    }
+    Ok(result?)
+}
+
+/// Says which property of an archive older releases do not support, if any.
+fn explain_format(archive: &File) {
+    let Ok(manifest) = longshore_archive::peek(archive, &Limits::default()) else { return };
+    if manifest.format == LINKS_FORMAT {
+        output::message("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
+    } else if manifest.format == LARGE_FORMAT {
+        output::message(&format!(
+            "the app has {} files, too many for releases before 0.5; it needs feature level {} on the control nodes and on its workers",
+            manifest.files.len(),
+            manifest.level()
+        ));
+    }
+}
+
+/// Fetches the details of an app without the list of its files, which may be long.
+pub(crate) async fn details_without_files(client: &Client, app: &str) -> Result<AppDetails, Error> {
+    client.call(apps::SHOW, [app]).header("prefer", "return=minimal").await
+}
+
+/// Warns about each template that may give a wrong result because an older release packed the archive.
+fn warn_of_outdated_templates(archive: &File) {
+    // The check must not prevent a deployment. The control node rejects an invalid archive.
+    let Ok(dir) = tempfile::tempdir() else { return };
+    for warning in outdated_archive_warnings(std::io::BufReader::new(archive), dir.path()).unwrap_or_default() {
+        flow::warn(Some(&warning));
+    }
+}
+
+/// Runs `longshore app list`.
+async fn list(remote: &Remote, read_options: ReadOptions) -> anyhow::Result<()> {
+    let apps = remote.fetch(remote.api.call(apps::LIST, []).query(&read_options.into()), read_options).await?;
+    remote.print(&apps, |apps| {
+        let mut table = Table::new(&["APP", "VERSION", "FLOWS", "SIZE", "(SHA256)"], remote.wide());
+        for app in apps {
+            table.add_row(vec![
+                cell(&app.app),
+                cell(&app.version),
+                cell(&app.flows),
+                format_size(app.size),
+                cell(&app.sha256),
+            ]);
+        }
+        table.print()
+    })
+}
+
+/// Runs `longshore app show`.
+async fn show(remote: &Remote, app: &str, read_options: ReadOptions) -> anyhow::Result<()> {
+    let mut call = remote.api.call(apps::SHOW, [app]).query(&read_options.into());
+    if remote.format != Format::Json {
+        call = call.header("prefer", "return=minimal");
+    }
+    let app = remote.fetch(call, read_options).await?;
+    flow::warn(app.files_error.as_ref().map(|reason| format!("the files are not listed: {reason}")).as_deref());
+    remote.print(&app, |app| {
+        let version = &app.version.to_string();
+        for (name, text) in
+            [("app", &app.app), ("version", version), ("runtime", &app.runtime), ("sha256", &app.sha256)]
+        {
+            output::line(&format!("{name:<8} {}", output::sanitize(text)))?;
+        }
+        output::line("")?;
+        let mut flows = Table::new(&["FLOW", "ENTRY", "ARGUMENTS", "RESTART"], remote.wide());
+        for (name, flow) in &app.flows {
+            let args = flow.args.iter().map(|(name, default)| format_argument(name, default));
+            let entry = flow.entry.iter().map(cell).collect::<Vec<_>>().join(" ");
+            flows.add_row(vec![name.clone(), entry, args.collect::<Vec<_>>().join(", "), cell(&flow.restart)]);
+        }
+        flows.print()?;
+        output::line("")?;
+        service::print_declarations(app)?;
+        if !app.requests.is_empty() {
+            output::line(&format!("requests {}\n", output::sanitize(&cell(&app.requests.keys().collect::<Vec<_>>()))))?;
+        }
+        let source_column = if app.versions.iter().any(|it| it.source.is_some()) { "SOURCE" } else { "(SOURCE)" };
+        let mut versions = Table::new(&["VERSION", "INSTALLED", "SIZE", "SHA256", source_column], remote.wide());
+        for installed in &app.versions {
+            versions.add_row(vec![
+                cell(&installed.version),
+                output::format_timestamp(installed.installed),
+                format_size(installed.size),
+                cell(&installed.sha256),
+                cell(&source::format_source(installed.source.as_ref())),
+            ]);
+        }
+        versions.print()
+    })
+}
+
+/// Formats a flow argument with its default value.
+fn format_argument(name: &str, default: &Value) -> String {
+    if default.is_null() { format!("{name} (required)") } else { format!("{name}={default}") }
+}

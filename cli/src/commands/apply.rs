@@ -1,0 +1,275 @@
+//! `longshore apply`: makes flows and topics match a file.
+//!
+//! ```text
+//! file ──▶ pack the apps ──▶ plan and validate the changes ──▶ send ordinary API requests ──▶ wait
+//! ```
+//!
+//! Nothing is changed until the whole plan has been validated.
+
+mod apps;
+mod data_from;
+mod file;
+mod plan;
+mod preview;
+mod projects;
+mod report;
+
+pub use apps::Apps;
+pub use file::ApplyFile;
+
+use super::Remote;
+use super::failures::Failures;
+use super::flow::follow::{follow, follow_catch_up};
+use super::flow::wait::Proof;
+use super::flow::{delivery, progress, wait, warn, warnings};
+use crate::args::Globals;
+use crate::args::apply::Apply;
+use crate::args::rollout::RolloutOptions;
+use crate::error::{CliError, Exit};
+use crate::output;
+use longshore_api::instances::{self, Instance, InstanceState, Rollout};
+use longshore_api::topics::{self, Retention};
+use longshore_api::{Client, cluster};
+use longshore_state::{Batch, UpgradeOptions};
+use longshore_wire::deployment::MIN_READY_TIME_MS;
+use longshore_wire::level::{CATCH_UP_WAVES, MIN_READY, SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
+use plan::{FlowStep, Plan, TopicStep};
+use report::Report;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// How long to wait for a new cluster to raise its feature level.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An instance that `apply` waits for.
+struct Watched {
+    instance: Instance,
+    /// The rollout to follow before waiting for the tasks, and the instance's revision from before that rollout
+    /// started.
+    rollout: Option<(Rollout, u64)>,
+    is_new: bool,
+}
+
+/// Runs `longshore apply`: loads the apply file, and makes the cluster match it.
+pub async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
+    if let Some(Err(reason)) = args.waves.storable.batch.as_deref().map(str::parse::<Batch>) {
+        return Err(CliError::usage(format!("--batch: {reason}")).into());
+    }
+    if args.waves.storable.deadline.is_some_and(|deadline| deadline < file::MIN_DEADLINE) {
+        return Err(CliError::usage("--deadline must be at least 1 s").into());
+    }
+    let (file, apps) = load(args.file.clone()).await?;
+    apply(&Remote::new(globals).await?, &file, apps, &args).await
+}
+
+/// Reads an apply file, packs its apps, and validates its flows against their manifests.
+pub async fn load(path: PathBuf) -> anyhow::Result<(ApplyFile, Apps)> {
+    let load = move || {
+        let file = ApplyFile::read(&path)?;
+        let apps = Apps::pack(&file)?;
+        Ok((file, apps))
+    };
+    longshore_spawn::spawn_blocking(load).await?
+}
+
+/// Prints the planned changes, and applies them unless this is a dry run.
+pub async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, args: &Apply) -> anyhow::Result<()> {
+    let client = &remote.api;
+    if args.prune && file.name.is_none() {
+        return Err(file
+            .error_at(
+                0,
+                "--prune needs a `name` at the top of the file, to identify the instances that the file manages",
+            )
+            .into());
+    }
+    check_feature_level(client, required_level(file, &args.waves).max(apps.adoption_level())).await?;
+    apps.find_versions(client).await?;
+    let plan = Plan::build(client, file, &apps, args).await?;
+    remote.print(&plan.report, Report::print)?;
+    for warning in &plan.warnings {
+        warn(Some(warning));
+    }
+    if args.dry_run {
+        for instance in &plan.existing {
+            warnings::print_outdated_secrets(instance);
+        }
+        output::message("dry run: nothing was changed");
+        return Ok(());
+    }
+    let versions = apps.deploy(client, &plan.deploy, args.note.as_ref()).await?;
+    for step in plan.topics {
+        match step {
+            TopicStep::Create(name, topic) => client.call(topics::CREATE, [&name]).body(&topic).await?,
+            TopicStep::SetRetention(name, keep) => {
+                client.call(topics::SET_RETENTION, [&name]).body(&Retention { keep }).await?
+            }
+        };
+    }
+    // Prune before starting anything: a renamed instance may need the same port as the one that it replaces.
+    let mut stopped = Vec::new();
+    for name in &plan.prune {
+        let response = delivery::stop_with_warnings(client, name).await?;
+        stopped.push(Watched { instance: response.instance, rollout: None, is_new: false });
+    }
+    wait_for_instances(remote, &apps, stopped, &args.waves).await?;
+    let mut watched = Vec::new();
+    for step in plan.flows {
+        watched.push(match step {
+            FlowStep::Unchanged(instance) => {
+                let rollout = progress::active_rollout(&instance).map(|rollout| (rollout.clone(), rollout.id));
+                Watched { instance: *instance, rollout, is_new: false }
+            }
+            FlowStep::Start { archive, flow, mut request } => {
+                request.version = versions.get(&archive).copied();
+                let instance = client.call(instances::START, [&apps.app_name(archive), &flow]).body(&request).await?;
+                Watched { instance, rollout: None, is_new: true }
+            }
+            FlowStep::Update { archive, name, mut request } => {
+                request.version = request.version.or(versions.get(&archive).copied());
+                let instance = client.call(instances::UPDATE, [&name]).body(&request).await?;
+                let warnings = instance.plan.iter().flat_map(|it| &it.warnings);
+                warnings.filter(|it| !plan.report.warns_of(it)).for_each(|it| warn(Some(it)));
+                let since = request.expected_revision.unwrap_or_default();
+                // A change of only the owner, the window or the stored options starts no rollout.
+                let is_relevant = |rollout: &&Rollout| rollout.id > since || rollout.state.is_in_progress();
+                let rollout =
+                    progress::spec_rollout(&instance).filter(is_relevant).map(|rollout| (rollout.clone(), since));
+                Watched { instance, rollout, is_new: false }
+            }
+        });
+    }
+    wait_for_instances(remote, &apps, watched, &args.waves).await
+}
+
+/// Returns the lowest feature level that supports the file's keys and the command's options.
+fn required_level(file: &ApplyFile, waves: &RolloutOptions) -> u32 {
+    let has_rollout_keys = file.flows.values().any(|flow| flow.rollout.is_some() || flow.window.is_some());
+    let stores_min_ready =
+        file.flows.values().any(|flow| flow.rollout.as_ref().is_some_and(|it| it.min_ready_ms.is_some()));
+    let stores_freeze = file.flows.values().any(|flow| flow.rollout.as_ref().is_some_and(|it| it.freeze.is_some()));
+    if stores_freeze || waves.storable.freeze.is_some() || waves.no_freeze {
+        CATCH_UP_WAVES
+    } else if stores_min_ready || waves.storable.min_ready.is_some() {
+        MIN_READY
+    } else if has_rollout_keys || waves.storable.canary.is_some() {
+        SAFE_CHANGES
+    } else if file.flows.values().any(|flow| flow.lease.is_some()) {
+        SHORT_LEASES
+    } else {
+        TASK_CONFIG
+    }
+}
+
+/// Checks the cluster's feature level up front, so that no request is rejected for it after changes have been made.
+async fn check_feature_level(client: &Client, required: u32) -> anyhow::Result<()> {
+    let start = Instant::now();
+    loop {
+        let status = client.call(cluster::STATUS, []).await?;
+        if status.feature_level >= required {
+            return Ok(());
+        }
+        if status.level_held || start.elapsed() > FEATURE_LEVEL_TIMEOUT {
+            let level = status.feature_level;
+            let reason = format!(
+                "this file needs feature level {required}, but the cluster is at level {level}; see `longshore cluster level`"
+            );
+            return Err(CliError::new(Exit::Failed, reason).into());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Waits for every instance, even after one has failed, and warns about the tasks that are left behind.
+async fn wait_for_instances(
+    remote: &Remote,
+    apps: &Apps,
+    watched: Vec<Watched>,
+    waves: &RolloutOptions,
+) -> anyhow::Result<()> {
+    let client = &remote.api;
+    let mut since_change = Instant::now();
+    let mut failures = Failures::default();
+    for Watched { mut instance, rollout, is_new } in watched {
+        let mut result = Ok(());
+        if !waves.detach {
+            if let Some((rollout, since)) = rollout {
+                result = follow(client, &mut instance, rollout, since).await;
+                since_change = Instant::now();
+            }
+            // A rollout that waits for promotion or its window has gone as far as `apply` takes it.
+            if result.is_ok() && progress::suspended_rollout(&instance).is_none() {
+                let timeout = time_for_verdicts(remote, apps, &instance, waves);
+                let proof = waves.storable.min_ready.filter(|_| is_new).map_or(Proof::Verdict, Proof::ReadyFor);
+                result = wait_for_tasks(client, &mut instance, since_change, timeout, proof).await;
+            }
+        }
+        warnings::print_after_change(&instance);
+        failures.record(&instance.instance, result)?;
+    }
+    Ok(failures.report()?)
+}
+
+/// How long an instance's tasks may take to become healthy, as in a wave.
+fn time_for_verdicts(remote: &Remote, apps: &Apps, instance: &Instance, waves: &RolloutOptions) -> Duration {
+    let stored = instance.rollout_options.clone().unwrap_or_default();
+    let deadline =
+        waves.storable.deadline.or(stored.deadline_ms.map(Duration::from_millis)).or(remote.explicit_timeout);
+    let min_ready = Duration::from_millis(stored.min_ready_ms.unwrap_or(MIN_READY_TIME_MS));
+    let flow = apps.resolved.get(&instance.instance);
+    deadline.unwrap_or(Duration::from_millis(UpgradeOptions::default().deadline_ms))
+        + Duration::from_millis(flow.map_or(0, |flow| flow.declared.settings.start_allowance_ms()))
+        + waves.storable.min_ready.map_or(min_ready, |given| given.max(min_ready))
+}
+
+/// Waits for the tasks on connected workers. Fails if one has failed, or does not run what the file declares.
+async fn wait_for_tasks(
+    client: &Client,
+    instance: &mut Instance,
+    since: Instant,
+    timeout: Duration,
+    proof: Proof,
+) -> anyhow::Result<()> {
+    let start = Instant::now();
+    follow_catch_up(client, instance, timeout).await?;
+    let deadline = since + start.elapsed() + timeout;
+    *instance = wait::until_settled_on_connected_workers(client, instance.clone(), deadline, proof).await?;
+    warn_if_incomplete(instance);
+    warnings::print_task_notes(instance);
+    let failed = instance
+        .tasks
+        .iter()
+        .filter(|task| task.change_failure.is_some() && !wait::is_offline(task) && !task.frozen)
+        .count();
+    if failed == 0 || instance.wanted == InstanceState::Stopped {
+        return Ok(());
+    }
+    let name = output::sanitize(&instance.instance);
+    let message = format!(
+        "{name}: the last change failed on {}; `longshore flow upgrade {name} --to {}` tries again",
+        output::format_count(failed, "worker"),
+        instance.version
+    );
+    Err(CliError::new(Exit::Failed, message).into())
+}
+
+/// Warns about the parts of an instance that are not running and were not waited for.
+fn warn_if_incomplete(instance: &Instance) {
+    let name = &instance.instance;
+    let offline = instance.tasks.iter().filter(|task| wait::is_offline(task) && !task.state.is_final()).count();
+    if offline > 0 {
+        warn(Some(&format!(
+            "{name}: {offline} of {} tasks are on workers that are not connected",
+            instance.tasks.len()
+        )));
+    }
+    if let Some(reason) = &instance.reason {
+        let has_tasks = instance.tasks.iter().any(|task| task.assigned);
+        let problem = if has_tasks { "has too few tasks" } else { "is not running on any worker" };
+        warn(Some(&format!("{name} {problem}: {reason}")));
+    }
+    warnings::print_missing_runtime(instance);
+    if instance.wanted == InstanceState::Paused {
+        warn(Some(&format!("{name} is paused; resume it with `longshore flow resume {name}`")));
+    }
+}

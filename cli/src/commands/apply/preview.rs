@@ -1,0 +1,93 @@
+//! Determines which tasks the steps of `apply` restart, end and start, by dry runs where the cluster has the archive.
+
+use super::plan::FlowEntry;
+use crate::commands::flow::{describe_pending_groups, plan};
+use longshore_api::instances::{self, Instance, InstancePlan, StartFlow, StartRollout, UpdateInstance};
+use longshore_api::{Client, Code};
+use longshore_state::PlacementSpec;
+
+/// Plans the start of an instance. Returns `None` if its workers are not known in advance. Adds a warning for
+/// tasks that would be pending, or whose placement cannot be checked.
+pub(super) async fn start(
+    client: &Client,
+    entry: &FlowEntry<'_>,
+    request: &StartFlow,
+    warnings: &mut Vec<String>,
+) -> Option<InstancePlan> {
+    let archive = entry.archive();
+    let mut plan = InstancePlan { instance: entry.name.clone(), ..InstancePlan::default() };
+    if let Some(&version) = archive.versions.last() {
+        let request = StartFlow { version: Some(version), dry_run: true, ..request.clone() };
+        let path = [archive.manifest.name.as_str(), entry.flow.flow.get_ref()];
+        // The start may depend on an earlier step, such as the creation of a topic, so a rejection is no error yet.
+        let planned = client.call(instances::START, path).body(&request).await.ok()?;
+        warnings
+            .extend(describe_pending_groups(&planned).iter().map(|tasks| format!("{}: pending: {tasks}", entry.name)));
+        warnings.extend(planned.plan.iter().flat_map(|plan| plan.warnings.clone()));
+        plan.start = plan::assigned_workers(&planned);
+        plan.to_version = version;
+    } else if *entry.flow.on.get_ref() == PlacementSpec::ALL {
+        plan.start = plan::ready_workers(client, entry.flow.selector.get_ref()).await.ok()?;
+    } else {
+        warnings.push(format!("{}: its placement is not checked, because this version is not deployed; run `longshore app deploy` first to check it", entry.name));
+    }
+    (!plan.start.is_empty()).then_some(plan)
+}
+
+/// Plans an update, and fails if the cluster would reject it. Returns `None` if the control node is too old to plan, or
+/// the token may only read.
+pub(super) async fn update(
+    client: &Client,
+    entry: &FlowEntry<'_>,
+    instance: &Instance,
+    request: &UpdateInstance,
+) -> anyhow::Result<Option<InstancePlan>> {
+    let archive = entry.archive();
+    let version = request.version.or(archive.versions.last().copied());
+    let mut dry_run = UpdateInstance { version, dry_run: true, ..request.clone() };
+    if version.is_none() {
+        if let Some(canary) = canary(entry, &request.rollout) {
+            plan::check_canary(client, canary).await?;
+        }
+        // The deployed versions may not accept the new arguments, so the cluster plans only the placement.
+        dry_run.args.clear();
+        dry_run.unset_args.clear();
+        // A new version ends the freeze of an earlier command.
+        let freeze = request.rollout.freeze.clone().or(instance.freeze.as_ref().map(|_| String::new()));
+        dry_run.rollout = StartRollout { freeze, ..StartRollout::default() };
+    }
+    let mut planned = client.call(instances::UPDATE, [entry.name]).body(&dry_run).await;
+    if version.is_none() && planned.as_ref().is_err_and(|error| error.code() == Code::Conflict) {
+        // After a failed rollout a change must name its version, as the real one will.
+        dry_run.version = Some(instance.version);
+        planned = client.call(instances::UPDATE, [entry.name]).body(&dry_run).await;
+    }
+    let mut plan = match planned {
+        Ok(planned) => planned.plan,
+        Err(error) if error.code() == Code::Forbidden => None,
+        Err(error) => return Err(error.into()),
+    };
+    if let Some(plan) = &mut plan
+        && version.is_none()
+    {
+        plan::add_new_archive(client, plan, instance, (&archive.manifest, &archive.details), &entry.resolved.args)
+            .await?;
+    }
+    Ok(plan)
+}
+
+/// Says what the rollout of an update waits for.
+pub(super) fn describe_gates(entry: &FlowEntry<'_>, request: &StartRollout) -> Vec<String> {
+    plan::describe_canary_and_window(canary(entry, request), entry.window().filter(|_| !request.now))
+}
+
+/// The canary of the command, or else of the file. `--no-canary` is sent as an empty one.
+fn canary<'a>(entry: &'a FlowEntry<'_>, request: &'a StartRollout) -> Option<&'a str> {
+    let stored = entry.flow.rollout.as_ref().and_then(|stored| stored.canary.as_deref());
+    request.canary.as_deref().or(stored).filter(|canary| !canary.is_empty())
+}
+
+/// Plans the stop of an instance.
+pub(super) fn stop(instance: &Instance) -> InstancePlan {
+    InstancePlan { end: plan::assigned_workers(instance), unchanged: 0, ..plan::without_changes(instance) }
+}

@@ -1,0 +1,228 @@
+//! `longshore flow`: starts, inspects and changes flow instances.
+
+pub(super) mod arguments;
+pub(super) mod delivery;
+pub(super) mod follow;
+pub(super) mod options;
+pub(super) mod plan;
+pub(super) mod progress;
+pub(super) mod rollout;
+mod schedule;
+mod show;
+mod specifications;
+pub(super) mod wait;
+pub mod warnings;
+
+use super::{Remote, service, task};
+use crate::args::flow::{Flow, InstanceArg as InstanceName, Start, StateChange};
+use crate::legacy::has_no_eligible_worker;
+use crate::output::{self, Table, cell};
+use longshore_api::instances::{self, Instance, InstanceQuery, Placement, StartFlow, WhenLost};
+use longshore_api::{Client, Empty, Json, Route};
+use longshore_wire::lease::LeaseLength;
+
+use serde::Serialize;
+use warnings::{missing_topics, warnings};
+
+/// Runs a `longshore flow` subcommand.
+pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
+    match args {
+        Flow::Start(args) if args.dry_run => {
+            let instance = start(&remote.api, &args).await?;
+            service::warnings::print_for_start(&remote.api, &instance).await;
+            instance.plan.iter().for_each(plan::print_warnings);
+            remote.print(&instance, print_dry_run)
+        }
+        Flow::Start(args) => {
+            let mut instance = start(&remote.api, &args).await?;
+            instance.plan.iter().for_each(plan::print_warnings);
+            print_lease_note(&instance);
+            for (heading, warning) in warnings(&instance) {
+                output::message(&format!("{heading}: {warning}"));
+            }
+            if instance.window.is_some() {
+                warn(warnings::describe_unprotected(&instance).as_deref());
+            }
+            // The instance has already started, so a failed lookup must not fail the command.
+            for topic in missing_topics(&remote.api, &instance).await.unwrap_or_default() {
+                warn(Some(&format!(
+                    "the declared topic '{topic}' does not exist; run `longshore topic create {topic}`"
+                )));
+            }
+            service::warnings::print_for_start(&remote.api, &instance).await;
+            // `--wait` prints the reason itself, and only while it holds.
+            if !args.wait
+                && has_no_eligible_worker(&instance)
+                && let Some(pending) = describe_pending(&instance)
+            {
+                output::message(&format!("pending: {pending}"));
+            }
+            if args.wait {
+                instance = wait::until_settled(&remote.api, instance).await?;
+                warnings::print_task_notes(&instance);
+            }
+            remote.print(&instance, |instance| print_action(instance, "started"))
+        }
+        Flow::List(reading) => {
+            let query = InstanceQuery { consistency: reading.into(), ..InstanceQuery::default() };
+            let instances = remote.fetch(remote.api.call(instances::LIST, []).query(&query), reading).await?;
+            remote.print(&instances, |instances| show::list(remote, instances))
+        }
+        Flow::Show { instance: InstanceName { instance }, read_options: reading } => {
+            let call = remote.api.call(instances::SHOW, [&instance]).query(&reading.into());
+            let instance = remote.fetch(call, reading).await?;
+            remote.print(&instance, |instance| show::show(remote, instance))
+        }
+        Flow::Run(args) => schedule::run(remote, args).await,
+        Flow::Stop(args) => stop(remote, args).await,
+        Flow::Pause(args) => change_state(remote, args, instances::PAUSE, ["pausing", "paused"]).await,
+        Flow::Release(args) => change_state(remote, args, instances::RELEASE, ["starting", "started"]).await,
+        Flow::Resume(args) => change_state(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
+        Flow::Upgrade(args) => rollout::upgrade(remote, &args).await,
+        Flow::Update(args) => rollout::update(remote, &args).await,
+        Flow::Promote(args) => rollout::promote(remote, &args).await,
+        Flow::Rollback(args) => rollout::rollback(remote, &args).await,
+    }
+}
+
+/// Formats a value from the API as sanitized text.
+fn display_text(value: &impl Serialize) -> String {
+    output::sanitize(&cell(value))
+}
+
+/// Prints the warning of a response, if it has one.
+pub(super) fn warn(warning: Option<&str>) {
+    if let Some(warning) = warning {
+        output::message(&format!("warning: {}", output::sanitize(warning)));
+    }
+}
+
+/// Runs `longshore flow stop`: stops an instance, and with `--wait` waits until its tasks have exited.
+async fn stop(remote: &Remote, args: StateChange) -> anyhow::Result<()> {
+    let mut stopped = delivery::stop_with_warnings(&remote.api, &args.instance.instance).await?;
+    if args.wait {
+        stopped.instance = wait::until_settled(&remote.api, stopped.instance).await?;
+    }
+    remote.print(&stopped, |stopped| print_action(&stopped.instance, if args.wait { "stopped" } else { "stopping" }))
+}
+
+/// Pauses, resumes or releases an instance through `route`, and with `--wait` waits for its tasks.
+async fn change_state(
+    remote: &Remote,
+    args: StateChange,
+    route: Route<1, (), Json<Empty>, Json<Instance>>,
+    [progressive, past_tense]: [&str; 2],
+) -> anyhow::Result<()> {
+    let mut instance = remote.api.call(route, [&args.instance.instance]).body(&Empty {}).await?;
+    if args.wait {
+        instance = wait::until_settled(&remote.api, instance).await?;
+    }
+    remote.print(&instance, |instance| print_action(instance, if args.wait { past_tense } else { progressive }))
+}
+
+/// Stops an instance, and waits until its tasks have exited.
+pub async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Result<()> {
+    wait::until_settled(client, client.call(instances::STOP, [instance]).body(&Empty {}).await?.instance)
+        .await
+        .map(drop)
+}
+
+/// For an instance with leases, prints a note that its tasks stop when their worker loses contact with the cluster.
+fn print_lease_note(instance: &Instance) {
+    if instance.when_lost == WhenLost::Replace {
+        let lease = lease_length(instance).unwrap_or_default();
+        output::message(&format!(
+            "note: a task stops if its worker cannot reach a quorum of control nodes for {lease}, so that another worker can take over; use `--when-lost wait` to keep it running",
+        ));
+    }
+}
+
+fn lease_length(instance: &Instance) -> Option<LeaseLength> {
+    instance.lease_ms?.try_into().ok()
+}
+
+/// Describes how many tasks or partitions are unassigned, and why.
+fn describe_pending(instance: &Instance) -> Option<String> {
+    let unit = if instance.is_partitioned() { "partition" } else { "task" };
+
+    let reason = output::sanitize(instance.reason.as_ref()?);
+    Some(format!("{}: {reason}", output::format_count(instance.pending, unit)))
+}
+
+/// Like [`describe_pending`], but with one line for each label value of `--per` that lacks tasks.
+pub(super) fn describe_pending_groups(instance: &Instance) -> Vec<String> {
+    let label = instance.base_specification().map_or(&instance.per, |spec| &spec.per);
+    let mut lines = Vec::new();
+    let mut unlisted = instance.pending;
+    for group in &instance.pending_groups {
+        let tasks = output::format_count(group.pending, "task");
+        lines.push(output::sanitize(&format!("{tasks} for {}={}: {}", cell(label), group.value, group.reason)));
+        unlisted = unlisted.saturating_sub(group.pending);
+    }
+    if lines.is_empty() {
+        lines.extend(describe_pending(instance));
+    } else if unlisted > 0 {
+        lines.push(output::format_count(unlisted, "more task"));
+    }
+    lines
+}
+
+/// Formats a placement, such as `all` or `1 per site`.
+fn format_on(on: &str, per: Option<&str>) -> String {
+    per.map_or_else(|| on.to_owned(), |label| format!("{on} per {label}"))
+}
+
+/// Prints the placement that a dry run has computed.
+fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
+    let mut table = Table::new(&["TASK", "NODE", "VERSION", "(PARTITIONS)"], instance.is_partitioned());
+    for task in instance.tasks.iter().filter(|task| task.assigned) {
+        table.add_row(vec![
+            cell(&task.task),
+            cell(&task.node_name),
+            cell(&task.version),
+            task::format_partitions(task),
+        ]);
+    }
+    table.print()?;
+    for pending in describe_pending_groups(instance) {
+        output::line(&format!("pending: {pending}"))?;
+    }
+    for (heading, warning) in warnings(instance) {
+        output::line(&format!("{heading}: {warning}"))?;
+    }
+    print_lease_note(instance);
+    output::message("dry run: nothing was started");
+    Ok(())
+}
+
+/// Prints a confirmation such as `started instance web (version 2)`.
+fn print_action(instance: &Instance, action: &str) -> anyhow::Result<()> {
+    output::message(&format!("{action} instance {} (version {})", display_text(&instance.instance), instance.version));
+    Ok(())
+}
+
+/// Sends the start request for a flow, without waiting for its tasks.
+pub async fn start(client: &Client, args: &Start) -> anyhow::Result<Instance> {
+    let (app, flow) = args.flow.split_once('/').unwrap_or((&args.flow, "main"));
+    let request = StartFlow {
+        instance: args.name.clone(),
+        version: args.app_version,
+        args: arguments::resolve(client, (app, args.app_version), flow, &args.args).await?,
+        on: args.on.clone().map(Placement::Text),
+        per: args.per.clone(),
+        selector: args.selector.clone(),
+        when_lost: args.when_lost.as_deref().map(parse_when_lost),
+        owner: None,
+        lease_ms: args.lease.map(LeaseLength::term_ms),
+        paused: args.paused,
+        dry_run: args.dry_run,
+        rollout: options::to_stored(&args.stored),
+        window: options::to_window(&args.window, None)?,
+    };
+    Ok(client.call(instances::START, [app, flow]).body(&request).await?)
+}
+
+/// Parses the policy for a task whose worker is lost. Any text other than `wait` means `replace`.
+fn parse_when_lost(text: &str) -> WhenLost {
+    if text == "wait" { WhenLost::Wait } else { WhenLost::Replace }
+}

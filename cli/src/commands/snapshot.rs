@@ -1,0 +1,154 @@
+//! `longshore snapshot`: saves and verifies the cluster state as a file, with the app archives next to it.
+
+mod archives;
+
+pub use archives::find_missing;
+
+use crate::commands::Remote;
+use crate::output::{self, Format, OutputFile, format_size};
+use anyhow::{Context as _, ensure};
+use longshore_api::{Call, Client, Raw, snapshots};
+use longshore_archive::ArchiveDir;
+use longshore_storage::Counts;
+use longshore_storage::saved_snapshot::{self, Summary};
+use longshore_wire::{ClusterId, Digest};
+use serde::Serialize;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+use tokio::time::timeout;
+
+/// A snapshot's summary, and the archives that are missing from its archive directory.
+pub struct Backup {
+    pub summary: Summary,
+    pub missing: Vec<Digest>,
+}
+
+/// The JSON output of `longshore snapshot save` and `verify`.
+#[derive(Serialize)]
+pub struct BackupJson {
+    cluster: String,
+    cluster_id: ClusterId,
+    /// The index of the last Raft log entry that the snapshot includes.
+    index: u64,
+    /// The Raft term of the last log entry that the snapshot includes.
+    term: u64,
+    kv_revision: u64,
+    /// When the snapshot was taken, in Unix milliseconds.
+    taken_ms: Option<u64>,
+    /// The size of the snapshot file in bytes.
+    size: u64,
+    /// The number of nodes, apps, keys and other objects in the snapshot.
+    counts: Counts,
+    missing_archives: Vec<Digest>,
+    archives: Vec<Archive>,
+}
+
+/// An app archive that a snapshot refers to, with its size in bytes.
+#[derive(Serialize)]
+struct Archive {
+    digest: Digest,
+    size: u64,
+}
+
+/// Saves a backup. A previous backup at the same path stays complete until the new snapshot has replaced it.
+pub(crate) async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result<()> {
+    let mut out = OutputFile::create(file)?;
+    download(&remote.api, remote.api.call(snapshots::SAVE, []), out.file()).await?;
+    let summary = saved_snapshot::verify(out.temp_path()).context("the API sent an incomplete snapshot")?;
+    let needed = digests(&summary);
+    let is_stdout = out.is_stdout();
+    let dir = if no_archives { None } else { out.regular_path().map(ArchiveDir::for_snapshot) };
+    if dir.is_none() && !no_archives && !needed.is_empty() {
+        output::message("app archives were skipped: they are saved only when the output is a regular file");
+    }
+    let (missing, result) = match &dir {
+        Some(dir) => archives::save(&remote.api, dir, &needed).await,
+        None => (needed.clone(), Ok(())),
+    };
+    out.commit(0o600)?;
+    if let Some(dir) = dir {
+        dir.retain(&needed).with_context(|| format!("cannot remove old archives from {}", dir.0.display()))?;
+    }
+    if !is_stdout {
+        print(&Backup { summary, missing }, file, remote.format, "saved")?;
+    }
+    result
+}
+
+/// Sends `call`, and writes the response body to `out`.
+async fn download(client: &Client, call: Call<(), (), Raw>, out: &mut File) -> anyhow::Result<()> {
+    let mut response = call.send().await?;
+    let timeout_message = "the download stalled: no data received within --timeout";
+    while let Some(chunk) = timeout(client.timeout(), response.chunk()).await.context(timeout_message)?? {
+        out.write_all(&chunk).context("cannot write the backup")?;
+    }
+    Ok(())
+}
+
+/// Runs `longshore snapshot verify`: checks that a snapshot file and its app archives are intact.
+pub(crate) fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
+    let copy = longshore_migrate::converted_snapshot(file)?;
+    let summary = saved_snapshot::verify(copy.as_ref().map_or(file, |copy| copy.path()))?;
+    let summary = Summary { size: fs::metadata(file)?.len(), ..summary };
+    let dir = archive_dir(file);
+    let missing = find_missing(&dir, &digests(&summary));
+    // Without an archive directory, this is a state-only backup and missing archives are not an error.
+    let invalid: Vec<String> =
+        if dir.0.exists() { missing.iter().map(Digest::to_string).collect() } else { Vec::new() };
+    let status = if invalid.is_empty() { "is complete" } else { "lacks archives" };
+    print(&Backup { summary, missing }, file, format, status)?;
+    ensure!(invalid.is_empty(), "{}: these archives are missing or corrupt: {}", dir.0.display(), invalid.join(", "));
+    Ok(())
+}
+
+/// Returns the archive directory of a snapshot file, following symlinks such as `latest.snap`.
+pub fn archive_dir(file: &Path) -> ArchiveDir {
+    ArchiveDir::for_snapshot(file.canonicalize().as_deref().unwrap_or(file))
+}
+
+/// Returns the digests of the app archives that a snapshot refers to.
+pub fn digests(summary: &Summary) -> Vec<Digest> {
+    summary.archives.iter().map(|(digest, _)| *digest).collect()
+}
+
+/// Prints a snapshot's summary. In text output, `status` follows the file name on the first line.
+pub fn print(backup: &Backup, file: &Path, format: Format, status: &str) -> anyhow::Result<()> {
+    if format == Format::Json {
+        return output::json(&to_json(backup));
+    }
+    output::line(&format!("{} {status}", file.display()))?;
+    let summary = &backup.summary;
+    let needed = summary.archives.len();
+    let archives = match needed - backup.missing.len() {
+        0 => format!("0 of {needed}"),
+        saved => format!("{saved} of {needed}, in {}", archive_dir(file).0.display()),
+    };
+    let taken = match summary.taken_ms {
+        Some(taken) => format!("{}, {} ago", output::format_timestamp(taken), output::format_age(taken)),
+        None => "unknown (this snapshot was copied from a data directory)".to_owned(),
+    };
+    let rows = [
+        ("cluster", format!("{} ({})", summary.cluster, summary.cluster_id)),
+        ("state", format!("log index {}, term {}, KV revision {}", summary.index, summary.term, summary.kv_revision)),
+        ("taken", taken),
+        ("size", format_size(summary.size)),
+        ("contains", format_counts(&summary.counts)),
+        ("archives", archives),
+    ];
+    rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<9} {}", output::sanitize(text))))
+}
+
+pub fn format_counts(counts: &Counts) -> String {
+    let Counts { control_nodes, workers, credentials, apps, instances, tasks, keys } = counts;
+    format!(
+        "control nodes: {control_nodes}, workers: {workers}, credentials: {credentials}, apps: {apps}, flows: {instances}, tasks: {tasks}, keys: {keys}"
+    )
+}
+
+pub fn to_json(Backup { summary, missing }: &Backup) -> BackupJson {
+    let Summary { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, archives } = summary.clone();
+    let archives = archives.into_iter().map(|(digest, size)| Archive { digest, size }).collect();
+    let missing_archives = missing.clone();
+    BackupJson { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, missing_archives, archives }
+}

@@ -1,0 +1,138 @@
+//! Command output: data goes to standard output, messages to standard error.
+//!
+//! Only this module writes to either stream. Control characters never reach a terminal, except through [`styled`]. Once
+//! the reader closes the pipe (`longshore exec … | head -1`), output is discarded: the command continues, and its exit
+//! code is unaffected.
+
+mod file;
+mod lines;
+mod progress;
+mod prompt;
+mod stdio;
+mod table;
+mod units;
+
+pub(crate) use file::OutputFile;
+pub(crate) use lines::PartialLines;
+pub(crate) use progress::{Progress, bar as progress_bar};
+pub use prompt::{confirm, is_interactive};
+pub use stdio::stdin;
+pub(crate) use stdio::{async_stdin, read_async, stderr, stdio, stdout, write_async};
+pub use table::{Table, cell};
+pub use units::{
+    format_age, format_count, format_duration, format_names, format_size, format_time_of_day, format_timestamp,
+};
+
+use serde::Serialize;
+use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Whether a write to standard output has failed with a broken pipe.
+static STDOUT_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// How results are printed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Human-readable text.
+    Table,
+    /// Human-readable text with additional columns.
+    Wide,
+    /// Machine-readable JSON.
+    Json,
+}
+
+/// Prints bytes: unchanged to a file or pipe, without control characters to a terminal.
+pub fn raw(bytes: &[u8]) -> anyhow::Result<()> {
+    if io::stdout().is_terminal() {
+        styled(sanitize_multiline(&String::from_utf8_lossy(bytes)).as_bytes())
+    } else {
+        styled(bytes)
+    }
+}
+
+/// Whether the reader has closed standard output. A command that only follows a stream should then exit.
+pub fn is_closed() -> bool {
+    STDOUT_CLOSED.load(Ordering::Relaxed)
+}
+
+/// Prints bytes unfiltered, including colour codes. For a terminal, untrusted text must first pass through
+/// [`sanitize`].
+pub fn styled(bytes: &[u8]) -> anyhow::Result<()> {
+    let mut stdout = stdout();
+    ignore_broken_pipe(stdout.write_all(bytes).and_then(|()| stdout.flush()))
+}
+
+/// Prints a line to standard output.
+pub fn line(text: &str) -> anyhow::Result<()> {
+    raw(format!("{text}\n").as_bytes())
+}
+
+/// Like [`raw`], but writes to standard error, for example to relay that of a remote command.
+pub fn raw_stderr(bytes: &[u8]) {
+    if io::stderr().is_terminal() {
+        let sanitized = sanitize_multiline(&String::from_utf8_lossy(bytes));
+        drop(stderr().write_all(sanitized.as_bytes()));
+    } else {
+        drop(stderr().write_all(bytes));
+    }
+}
+
+/// Prints a value as indented JSON.
+pub fn json(value: &impl Serialize) -> anyhow::Result<()> {
+    print_escaped_json(&serde_json::to_string_pretty(value)?)
+}
+
+/// Prints a value as JSON on a single line.
+pub fn json_line(value: &impl Serialize) -> anyhow::Result<()> {
+    print_escaped_json(&serde_json::to_string(value)?)
+}
+
+fn print_escaped_json(text: &str) -> anyhow::Result<()> {
+    // JSON allows these control characters unescaped, but some terminals interpret them.
+    let mut safe = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\u{7f}'.. if is_terminal_control(character) => safe.push_str(&format!("\\u{:04x}", u32::from(character))),
+            _ => safe.push(character),
+        }
+    }
+    line(&safe)
+}
+
+/// Prints a message for the operator to standard error. Write errors are ignored.
+pub fn message(text: &str) {
+    progress::clear_line();
+    drop(writeln!(stderr(), "{}", sanitize_multiline(text)));
+}
+
+/// Returns the name by which this binary was invoked, so that printed commands work when they are copied.
+pub fn binary_name() -> String {
+    std::env::args().next().unwrap_or_else(|| "longshore".to_owned())
+}
+
+/// Makes untrusted text safe for a terminal by replacing control and bidirectional formatting characters with spaces.
+pub fn sanitize(text: &str) -> String {
+    text.replace(is_terminal_control, " ")
+}
+
+/// Like [`sanitize`], but preserves newlines and tabs.
+pub fn sanitize_multiline(text: &str) -> String {
+    text.replace("\r\n", "\n")
+        .replace(|character| is_terminal_control(character) && !matches!(character, '\n' | '\t'), " ")
+}
+
+fn is_terminal_control(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+fn ignore_broken_pipe(result: io::Result<()>) -> anyhow::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+            STDOUT_CLOSED.store(true, Ordering::Relaxed);
+            Ok(())
+        }
+        Err(error) => Err(anyhow::Error::from(error).context("cannot write to standard output")),
+        Ok(()) => Ok(()),
+    }
+}
