@@ -3,6 +3,7 @@ verify:
     cargo fmt --all --check
     .ci/python
     .ci/javascript
+    .ci/scripts
     .ci/dependencies
     .ci/site
     cargo clippy --workspace --all-targets --locked -- -D warnings
@@ -69,7 +70,7 @@ openapi:
 
 # Regenerates docs/reference/commands.md.
 commands:
-    WRITE_COMMANDS=1 cargo test --locked --lib reference
+    WRITE_COMMANDS=1 cargo test --locked -p longshore-cli --lib reference
 
 # Builds the manual as a site in target/site, and checks its links. Requires mdBook 0.5.
 site:
@@ -86,6 +87,36 @@ advisories:
 # Builds the amd64 and arm64 release files in target/packages. docs/internals/releasing.md lists the required tools.
 dist *architectures:
     packaging/dist {{architectures}}
+
+# Installs the tools for `just dist`. Requires root on Debian 12.
+dist-tools:
+    packaging/tools
+
+# Builds only the client's tarball for this machine, in target/packages. The one for macOS is built this way.
+dist-client:
+    cargo build --locked --profile client -p longshore-cli
+    packaging/build-client "${CARGO_TARGET_DIR:-target}/client/longshore-cli" "${CARGO_TARGET_DIR:-target}/packages"
+    packaging/checksums "${CARGO_TARGET_DIR:-target}/packages"
+
+# Installs this machine's files from target/packages, and runs an example with each. Requires root on Linux.
+test-dist:
+    tests/dist/run "${CARGO_TARGET_DIR:-target}/packages"
+
+# Runs end-to-end tests with the client as their command line.
+test-client *filters="cli:: fleet:: apps::logs:: flows::apply storage::":
+    LONGSHORE_TEST_CLIENT=1 cargo test --workspace --locked --test version --test e2e -- {{filters}}
+
+# Compiles the client for macOS without linking it, which needs Apple's SDK. Requires cargo-zigbuild and that Rust target.
+check-macos:
+    PATH="$(realpath -m "${CARGO_TARGET_DIR:-target}")/dist-tools/bin:$PATH" cargo-zigbuild check --locked --target aarch64-apple-darwin -p longshore-cli
+
+# Prints the notes of a release. Fails if the tag does not name this checkout's version.
+release-notes tag:
+    @packaging/release-notes {{quote(tag)}}
+
+# Publishes target/packages as the GitHub release of a tag. Requires gh.
+publish tag:
+    packaging/publish {{quote(tag)}} "${CARGO_TARGET_DIR:-target}/packages"
 
 # Builds only the Debian package, for this machine's architecture and glibc, in target/.
 package:

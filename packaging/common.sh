@@ -3,6 +3,10 @@
 
 # The oldest glibc that release artifacts support: that of Debian 10 and RHEL 8.
 GLIBC=2.28
+SUMMARY="Run programs on thousands of machines that you cannot reach"
+DESCRIPTION="A few control nodes form a cluster. Workers connect to them from anywhere, and need
+no open port. Nothing runs after the installation: \`longshore join\` makes this
+machine a worker, \`longshore init\` creates a new cluster."
 
 fail() {
     echo "$(basename "$0"): $*" >&2
@@ -13,6 +17,15 @@ need() {
     for tool; do
         command -v "$tool" >/dev/null || fail "$tool is missing; docs/internals/releasing.md lists the tools needed to build a release"
     done
+}
+
+# Prints Rust's target for an architecture.
+triple() {
+    case $1 in
+        amd64 | x86-64 | x86_64) echo x86_64-unknown-linux-gnu ;;
+        arm64 | aarch64) echo aarch64-unknown-linux-gnu ;;
+        *) fail "unsupported architecture '$1'; expected amd64 or arm64" ;;
+    esac
 }
 
 # Prints Debian's name for the architecture of a binary.
@@ -61,21 +74,41 @@ install_binaries() {
     install -D -m 644 -t "$1/share/doc/longshore" "$here"/../LICENSE-*
 }
 
-# Installs man pages, completions and documentation under the prefix $1. $2 is zsh's completion directory, which depends
-# on the prefix.
-install_documents() {
+# Installs man pages and completions under the prefix $1. $2 is zsh's completion directory, which depends on the prefix.
+install_help() {
     native man "$1/share/man/man1"
     gzip -9n "$1"/share/man/man1/*.1
     install -d "$1/share/bash-completion/completions" "$1/share/zsh/$2" "$1/share/fish/vendor_completions.d"
     native completions bash >"$1/share/bash-completion/completions/longshore"
     native completions zsh >"$1/share/zsh/$2/_longshore"
     native completions fish >"$1/share/fish/vendor_completions.d/longshore.fish"
+}
+
+# Like install_help, with the documentation.
+install_documents() {
+    install_help "$@"
     install -D -m 644 -t "$1/share/doc/longshore" "$here/../README.md" "$here/../CHANGELOG.md"
     install -D -m 644 -t "$1/share/doc/longshore/troy" "$here"/../troy/docs/*.md
     install -D -m 644 -t "$1/share/longshore/prometheus" "$here/prometheus/alerts.yml"
 }
 
-# Parses the arguments BINARY and OUTPUT_DIR, and creates the empty staging directory $tree.
+# Installs the files of a package under the root $1. $2 is zsh's completion directory.
+install_package() {
+    install_binaries "$1/usr"
+    install_documents "$1/usr" "$2"
+    install -D -m 644 -t "$1/usr/lib/systemd/system" "$here"/*.service
+    install -D -m 644 "$here/default" "$1/etc/default/longshore"
+}
+
+# Creates the empty staging directory $tree.
+create_tree() {
+    umask 022
+    tree=$(mktemp -d)
+    trap 'rm -rf "$tree"' EXIT
+    chmod 755 "$tree"
+}
+
+# Parses the arguments BINARY and OUTPUT_DIR, and creates $tree.
 begin() {
     program=${1:-$here/../target/release/longshore}
     runtime=$(dirname "$program")/longshore-flow
@@ -84,8 +117,5 @@ begin() {
     [ -x "$runtime" ] || fail "$runtime is missing; build it with \`cargo build --release -p longshore-flow\`"
     version=$(version)
     architecture=$(architecture "$program")
-    umask 022
-    tree=$(mktemp -d)
-    trap 'rm -rf "$tree"' EXIT
-    chmod 755 "$tree"
+    create_tree
 }

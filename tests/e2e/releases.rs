@@ -1,8 +1,9 @@
 //! Packages, upgrades, feature levels and migration.
 
 mod architectures;
-mod debian_package;
 mod feature_levels;
+mod install_script;
 mod migration;
 mod node_upgrade;
 mod old_workers;
+mod packages;

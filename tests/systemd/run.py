@@ -15,6 +15,8 @@ import compose
 import first_boot
 from testbed import HERE, IMAGE, ROOT, Testbed, run, wait_for
 
+# The guest's own packages are not in rpm's database.
+RPM = "rpm --dbpath /var/lib/rpm --nodeps"
 RELEASE = "a29bf41"
 TASKS_CGROUP = "/system.slice/longshore-worker-tasks.service"
 
@@ -167,6 +169,24 @@ def a_reinstall_enables_the_worker_that_the_released_package_disabled(testbed):
     testbed.wait_connected()
 
 
+def an_rpm_upgrade_through_exec_keeps_the_tasks(testbed):
+    task, worker = start_task(testbed, "rpm"), worker_pid(testbed)
+    # This runs the scriptlets of both versions, as an upgrade does.
+    assert testbed.exec(f"{RPM} --reinstall /root/new.rpm && echo installed").stdout.endswith("| installed\n")
+    wait_for("the restart", lambda: worker_pid(testbed) not in ("0", worker))
+    testbed.wait_connected()
+    assert_equal(task_pid(testbed, "rpm"), task)
+
+
+def erasing_the_rpm_stops_the_tasks_and_a_reinstall_starts_them(testbed):
+    task = task_pid(testbed, "rpm")
+    testbed.ssh(f"{RPM} --erase longshore; test ! -e /proc/{task}; {RPM} --install /root/new.rpm")
+    testbed.wait_connected()
+    check_limits(testbed, task_pid(testbed, "rpm"))
+    # Only dpkg can purge.
+    testbed.ssh(f"{RPM} --erase longshore; dpkg -i /root/new.deb")
+
+
 # Each scenario lists the package to install first, followed by its cases.
 SCENARIOS = {
     "fresh": (
@@ -184,6 +204,11 @@ SCENARIOS = {
         "new.deb",
         node_configure_keeps_the_service_and_its_tasks,
         node_reboot_waits_for_a_task_that_needs_30_seconds,
+    ),
+    "rpm": (
+        "new.rpm",
+        an_rpm_upgrade_through_exec_keeps_the_tasks,
+        erasing_the_rpm_stops_the_tasks_and_a_reinstall_starts_them,
     ),
     "compose": ("new.deb", *compose.CASES),
     "first-boot": ("new.deb", *first_boot.IMAGE_CASES),
@@ -216,6 +241,8 @@ def prepare(directory, packages):
     for name in ("longshore", "longshore-flow"):
         run("strip", "-o", directory / name, binary_of(ROOT, "SYSTEMD_TEST_BINARY", ROOT / "target", name))
     os.rename(run(ROOT / "packaging/build-deb", binary, directory).stdout.strip(), directory / "new.deb")
+    if "new.rpm" in packages:
+        os.rename(run(ROOT / "packaging/build-rpm", binary, directory).stdout.strip(), directory / "new.rpm")
     if "old.deb" in packages:
         source = ROOT / "target/systemd-release"
         source.mkdir(parents=True, exist_ok=True)
@@ -240,7 +267,8 @@ def main():
             testbed.copy(directory / package, f"/root/{package}")
         testbed.cli("app", "deploy", HERE / "probe")
         for name, (package, *cases) in scenarios.items():
-            testbed.ssh(f"dpkg -i /root/{package}")
+            installer = RPM if package.endswith(".rpm") else "dpkg"
+            testbed.ssh(f"{installer} -i /root/{package}")
             if name not in ("first-boot", "cloud-init"):
                 testbed.start_worker(name)
             for case in [*cases, purge_leaves_nothing]:

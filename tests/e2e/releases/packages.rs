@@ -1,4 +1,4 @@
-//! Installs, uses and removes the Debian package in an overlay of this machine's file system.
+//! Installs, uses and removes the Debian package and the RPM in an overlay of this machine's file system.
 
 use crate::harness::process::{BINARY, stderr};
 use longshore_testkit::{has_executables, has_root, skip};
@@ -12,11 +12,11 @@ mount --make-rprivate / && mount -t tmpfs tmpfs "$1" && mkdir "$1/upper" "$1/wor
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" "$1/root" || exit 99
 for dir in proc dev; do mount --rbind /$dir "$1/root/$dir"; done
 mount -t tmpfs tmpfs "$1/root/run"
-cp "$3" "$1/root/run/longshore.deb" && exec chroot "$1/root" /bin/sh -exc "$2"
+cp "$3" "$1/root/run/longshore.${3##*.}" && exec chroot "$1/root" /bin/sh -exc "$2"
 "#;
 
 /// An administrator's use of the package, from installation to purge. The first failing command aborts the script.
-const LIFECYCLE_SCRIPT: &str = r#"
+const DEB_SCRIPT: &str = r#"
 # Otherwise each installation indexes all man pages of the machine.
 rm -f /var/lib/man-db/auto-update
 # Release 0.1.0 had the Troy runtime in a package of its own.
@@ -45,9 +45,33 @@ test ! -e /var/lib/longshore
 echo all done
 "#;
 
-/// Builds the Debian package in `dir` and returns its path.
-fn build_package(dir: &Path) -> Result<String, String> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/build-deb");
+/// The same for the RPM, with a mock of systemctl. `just test-systemd rpm` upgrades it under the real one.
+const RPM_SCRIPT: &str = r#"
+mkdir -p /run/systemd/system
+# The removal must not find the tasks of a real worker on this machine.
+rm -rf /var/lib/longshore
+rm -f /usr/bin/systemctl /usr/bin/dpkg
+printf '#!/bin/sh\necho "$*" >>/run/calls\n' >/usr/bin/systemctl && chmod +x /usr/bin/systemctl
+rpm --install --nodeps /run/longshore.rpm 2>/run/errors
+test -z "$(grep 'not found' /run/errors)"
+grep -x 'start longshore-worker.service' /run/calls
+longshore-flow --version
+longshore init /etc/longshore
+echo CONTROL_OPTIONS=--bootstrap >/etc/default/longshore
+: >/run/calls
+rpm --reinstall --nodeps /run/longshore.rpm
+test "$(grep -v daemon-reload /run/calls)" = "try-restart longshore-control.service longshore-worker.service"
+grep -x CONTROL_OPTIONS=--bootstrap /etc/default/longshore
+rpm --erase longshore
+grep ^stop /run/calls
+test ! -e /usr/bin/longshore
+test -s /etc/longshore/worker.secret
+echo all done
+"#;
+
+/// Builds a package in `dir` and returns its path.
+fn build_package(format: &str, dir: &Path) -> Result<String, String> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("packaging/build-{format}"));
     let built = Command::new(script).arg(BINARY).arg(dir).output().map_err(|error| error.to_string())?;
     if !built.status.success() {
         return Err(stderr(&built));
@@ -55,17 +79,30 @@ fn build_package(dir: &Path) -> Result<String, String> {
     Ok(String::from_utf8(built.stdout).unwrap().trim().to_owned())
 }
 
-/// Runs `script` in a throwaway overlay of the file system, with the package at `/run/longshore.deb`.
+/// Runs `script` in a throwaway overlay of the file system, with the package at `/run/longshore.deb` or `.rpm`.
 fn run_in_overlay(script: &str, package: &str) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", OVERLAY_SCRIPT, "sh"]).arg(dir.path()).arg(script).arg(package);
+    command
+        .args(["--mount", "--pid", "--fork", "--mount-proc", "sh", "-c", OVERLAY_SCRIPT, "sh"])
+        .arg(dir.path())
+        .arg(script)
+        .arg(package);
     command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").output().unwrap()
 }
 
 #[test]
-fn the_package_is_installed_used_and_removed() {
-    if !has_root() || !has_executables(&["dpkg", "dpkg-deb", "strip", "unshare"]) {
+fn the_debian_package_is_installed_used_and_removed() {
+    check_package("deb", &["dpkg", "dpkg-deb"], DEB_SCRIPT);
+}
+
+#[test]
+fn the_rpm_is_installed_upgraded_and_removed() {
+    check_package("rpm", &["rpm", "rpmbuild"], RPM_SCRIPT);
+}
+
+fn check_package(format: &str, tools: &[&str], script: &str) {
+    if !has_root() || !has_executables(tools) || !has_executables(&["strip", "unshare"]) {
         return;
     }
     if !Command::new("unshare").args(["--mount", "true"]).output().unwrap().status.success() {
@@ -75,8 +112,8 @@ fn the_package_is_installed_used_and_removed() {
         return skip("longshore-flow, which `cargo test --workspace` builds");
     }
     let dir = tempfile::tempdir().unwrap();
-    let package = build_package(dir.path()).unwrap();
-    let output = run_in_overlay(LIFECYCLE_SCRIPT, &package);
+    let package = build_package(format, dir.path()).unwrap();
+    let output = run_in_overlay(script, &package);
     if output.status.code() == Some(99) {
         return skip(format!("no overlay of the file system: {}", stderr(&output)));
     }
