@@ -117,5 +117,6 @@ begin() {
     [ -x "$runtime" ] || fail "$runtime is missing; build it with \`cargo build --release -p longshore-flow\`"
     version=$(version)
     architecture=$(architecture "$program")
+    mkdir -p "$folder"
     create_tree
 }

@@ -43,6 +43,11 @@ parse_arguments() {
         esac
         shift
     done
+    # A shell does not expand --prefix=~/.local.
+    case $prefix in
+        '' | /*) ;;
+        *) fail "--prefix must be an absolute path, as in --prefix ~/.local" ;;
+    esac
     case $url in
         https://?* | http://?* | file://?*) ;;
         *) fail "give the address of the release's files, as in --url https://HOST/PATH" ;;
@@ -149,6 +154,10 @@ install_tarball() {
 
 # As with the packages, running services restart and their tasks keep running. Existing units may have been edited.
 install_units() {
+    if [ "$prefix" != /usr/local ] || [ ! -w /etc/systemd/system ]; then
+        echo "no service was installed or restarted; the units in $prefix/share/longshore/systemd are for /usr/local"
+        return
+    fi
     for unit in longshore-control.service longshore-worker.service; do
         [ -e /etc/systemd/system/$unit ] || cp "$prefix/share/longshore/systemd/$unit" /etc/systemd/system
     done
@@ -183,7 +192,7 @@ main() {
             ;;
         *) install_tarball ;;
     esac
-    if [ "$format" = tarball ] && [ "$prefix" = /usr/local ] && [ -w /etc/systemd/system ]; then install_units; fi
+    if [ "$format" = tarball ]; then install_units; fi
     version=$("$prefix/bin/longshore" version)
     echo "installed $prefix/bin/longshore: $version"
     case :$PATH: in *":$prefix/bin:"*) ;; *) echo "add $prefix/bin to your PATH" ;; esac

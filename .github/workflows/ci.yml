@@ -13,10 +13,10 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # The tests need root on Debian 12. They create namespaces and run Docker, whose files cannot be on an overlay.
+    # The tests need root on Debian 12. They run Docker, which needs cgroups, and a directory that is no overlay.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init
+      options: --privileged --init --cgroupns=host
       volumes: [/tmp]
     steps:
       - uses: actions/checkout@v5

@@ -114,10 +114,14 @@ impl OutputFile {
 impl Destination {
     /// Determines what kind of destination a path is, following symbolic links. Fails for a directory.
     fn resolve(name: &Path) -> io::Result<Self> {
+        // On macOS these are no links, and their metadata differs from that of the descriptor.
+        if name == "/dev/stdout" || name == "/dev/fd/1" {
+            return Ok(Self::Stdout);
+        }
         let old = match fs::metadata(name) {
             Ok(old) if old.is_dir() => return Err(ErrorKind::IsADirectory.into()),
             Ok(old) if is_stdout(&old) => return Ok(Self::Stdout),
-            Ok(old) if !old.is_file() => return Ok(Self::Stream),
+            Ok(old) if !old.is_file() || name.starts_with("/dev/fd") => return Ok(Self::Stream),
             Ok(old) => Some(Box::new(old)),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(error),

@@ -41,7 +41,9 @@ pub use backup::ArchiveDir;
 pub use digest::Hashing;
 pub use error::ArchiveError;
 pub use manifest::parse as parse_manifest;
-pub use pack::{PackOptions, PackPhase, PackProgress, PackReport, TEMP_FILE_PREFIX, pack, pack_with_progress};
+pub use pack::{
+    PackOptions, PackPhase, PackProgress, PackReport, TEMP_FILE_PREFIX, is_metadata, pack, pack_with_progress,
+};
 pub use probe::{check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;

@@ -5,6 +5,8 @@ mod compose;
 mod largest;
 mod warnings;
 
+pub use collect::is_metadata;
+
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
 use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};

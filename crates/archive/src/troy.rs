@@ -78,7 +78,7 @@ fn describe(file: &Path) -> Result<Description, String> {
         }),
         Ok(output) => Err(format!("{FLOW_BINARY} rejected the file ({})", output.status)),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
-            "Troy apps need the {FLOW_BINARY} binary, next to this binary or on the PATH; install the longshore package, or run `cargo install --locked --path troy` in Longshore's source tree"
+            "Troy apps need the {FLOW_BINARY} binary, next to this binary or on the PATH; on Linux, install the longshore package, or run `cargo install --locked --path troy` in Longshore's source tree"
         )),
         Err(error) => Err(format!("cannot start {FLOW_BINARY}: {error}")),
     }

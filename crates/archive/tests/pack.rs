@@ -20,7 +20,9 @@ fn app() -> TempDir {
     fs::write(dir.path().join("lib/deep/a.txt"), "deep").unwrap();
     fs::write(dir.path().join("lib/.hidden"), "").unwrap();
     fs::create_dir_all(dir.path().join(".git/objects")).unwrap();
-    fs::write(dir.path().join(".git/HEAD"), "x").unwrap();
+    for omitted in [".git/HEAD", "lib/.DS_Store", "._greet.sh"] {
+        fs::write(dir.path().join(omitted), "x").unwrap();
+    }
     dir
 }
 

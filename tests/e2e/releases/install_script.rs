@@ -121,6 +121,11 @@ fn a_platform_without_a_file_is_refused() {
 }
 
 #[test]
+fn an_unexpanded_tilde_is_refused() {
+    assert_refused(&Release::new().install("Linux x86_64", Transfer::Whole, &["--prefix=~/.local"]), "absolute path");
+}
+
+#[test]
 fn an_interrupted_download_resumes() {
     let release = Release::new();
     let output = release.install("Linux x86_64", Transfer::Interrupted, &[]);

@@ -49,7 +49,9 @@ pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
     let example = example(args.template);
     let app = app_name(&args.dir)?;
     let dir = args.dir.display();
-    if fs::read_dir(&args.dir).is_ok_and(|entries| entries.flatten().any(|entry| entry.file_name() != ".git")) {
+    if fs::read_dir(&args.dir)
+        .is_ok_and(|entries| entries.flatten().any(|entry| !longshore_archive::is_metadata(&entry.file_name())))
+    {
         return Err(
             CliError::new(Exit::Conflict, format!("{dir} is not empty; choose a new or empty directory")).into()
         );

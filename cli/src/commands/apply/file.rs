@@ -118,7 +118,12 @@ impl ApplyFile {
         if !path.is_dir() {
             return Some(path.to_owned());
         }
-        let entries = path.read_dir().ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+        let entries = path
+            .read_dir()
+            .ok()?
+            .flatten()
+            .filter(|entry| !longshore_archive::is_metadata(&entry.file_name()))
+            .map(|entry| entry.path());
         let mut files: Vec<PathBuf> =
             entries.filter(|file| file.extension().is_some_and(|ext| ext == "toml")).collect();
         let is_app = ["app.toml", "main.troy"].iter().any(|name| path.join(name).exists())

@@ -5,18 +5,22 @@ use crate::app_toml::APP_TOML;
 use crate::manifest::{EMPTY_DIR_MARKER, entry};
 use crate::{ArchiveError, Limits, link, path};
 use longshore_wire::app::{FileEntry, MANIFEST_NAME};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
-/// Excluded at every depth, because version history is not part of the app.
-const GIT_DIR: &str = ".git";
 /// Listing stops at this multiple of the file limit. That finds the largest directories, and stays quick even for a
 /// home directory that is packed by mistake.
 const LISTING_LIMIT_FACTOR: u64 = 5;
 /// The file that marks the root of a Python virtual environment.
 const VENV_CONFIG: &str = "pyvenv.cfg";
+
+/// Whether a directory entry belongs to git or to macOS's Finder. It is no part of an app, at any depth.
+pub fn is_metadata(name: &OsStr) -> bool {
+    name == ".git" || name == ".DS_Store" || name.as_encoded_bytes().starts_with(b"._")
+}
 
 /// An entry that was found in the app's directory, and has not been read yet.
 struct Listed {
@@ -110,7 +114,7 @@ impl Selection {
             let display_path = format!("{prefix}{}", name.display());
             let is_reserved = self.reserved.contains(&display_path)
                 || name.as_encoded_bytes().starts_with(TEMP_FILE_PREFIX.as_bytes());
-            if name == GIT_DIR || is_reserved || !self.includes(display_path.as_ref()) {
+            if is_metadata(&name) || is_reserved || !self.includes(display_path.as_ref()) {
                 continue;
             }
             path::check(&[prefix.as_bytes(), name.as_encoded_bytes()].concat())?;
