@@ -24,8 +24,9 @@ fn main() {
     println!("cargo::rustc-env=LONGSHORE_BUILD={build}");
 
     // This is not in `.cargo/config.toml`, which `cargo install --git` ignores.
-    let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    let option = if is_release { FOLD_IDENTICAL_CODE } else { FIXED_ADDRESS };
+    // The client's own profile also counts as `debug`.
+    let is_shipped = env!("CARGO_PKG_NAME") == "longshore-cli" || env::var("PROFILE").is_ok_and(|it| it == "release");
+    let option = if is_shipped { FOLD_IDENTICAL_CODE } else { FIXED_ADDRESS };
     if try_link(option).is_some() {
         println!("cargo::rustc-link-arg-bins={option}");
     }

@@ -5,6 +5,7 @@ use tokio::net::TcpStream;
 
 /// Maximum unsent bytes in the kernel. More would delay requests, which can overtake bulk data only in the session's
 /// own queues. 64 KiB take 5 ms at 100 Mbit/s. Unacknowledged bytes do not count, so high-latency paths are not slowed.
+#[cfg(target_os = "linux")]
 pub(crate) const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 
 /// Disables Nagle's algorithm (RFC 896) and limits unsent data in the kernel to 64 KiB (`TCP_NOTSENT_LOWAT`).

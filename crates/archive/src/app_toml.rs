@@ -346,7 +346,7 @@ impl Source<'_> {
                 (offset, reason.to_owned())
             }
             (EXEC, Some(image), ..) => (image.span().start, "`image` needs runtime = \"docker\"".to_owned()),
-            (EXEC, None, None, _) => (offset, format!("entry is missing; {ENTRY_HINT}")),
+            (EXEC, None, None, _) => (offset, format!("entry is missing; {ENTRY_HINT}, or runtime = \"compose\"")),
             _ => return Ok(()),
         };
         Err(self.error_at(offset, reason))

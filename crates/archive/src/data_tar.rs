@@ -2,21 +2,27 @@
 //!
 //! Unlike an app's archive, such a tar has no manifest, and any tool may have made it. Symbolic links are stored and
 //! created, but never followed. File owners are ignored: the files belong to the calling process.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only workers pack and unpack; the client checks"))]
 
 mod comment;
 mod compression;
 mod extensions;
+#[cfg(target_os = "linux")]
 mod extents;
+#[cfg(target_os = "linux")]
 mod pack;
 mod read;
 mod sparse;
 #[cfg(test)]
 mod tests;
+#[cfg(target_os = "linux")]
 mod unpack;
 
 pub use compression::decompress;
+#[cfg(target_os = "linux")]
 pub use pack::{pack, pack_with_owners};
 pub use read::{Summary, check};
+#[cfg(target_os = "linux")]
 pub use unpack::{unpack, unpack_with_owners};
 
 use crate::space::{Space, Usage};

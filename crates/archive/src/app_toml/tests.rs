@@ -44,6 +44,7 @@ fn errors_include_line_key_and_suggestion() {
         ("[flows.main]\nentry = ['x']\nreserve.cpu = -1\n", 3, "flows.main.reserve.cpu: "),
         ("[flows.main]\nentry = ['x']\nreserve.memory = '512'\n", 3, "expected a number and a unit"),
         ("\n[flows.main]\n", 2, "flows.main: entry is missing"),
+        ("[flows.main]\nenv.A = 'b'\n", 1, "or runtime = \"compose\""),
         ("[requests.a]\ntimeout = \"20M\"\n", 2, "ambiguous"),
         ("[flows.main]\nimage = \"x\"\n", 2, "needs runtime"),
         ("runtime = \"docker\"\n[flows.main]\n", 2, "image is missing"),

@@ -6,7 +6,7 @@
 use super::read::{Entry, Kind, Origin, for_each_entry, read_error};
 use super::sparse::SparseMap;
 use super::{TarError, check_space};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps, mkfifoat, utimensat};
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -110,11 +110,7 @@ impl Unpacker<'_> {
             }
             Kind::Fifo => {
                 self.vacate(path)?;
-                #[cfg(target_os = "linux")]
-                let created = rustix::fs::mkfifoat(CWD, &destination, rustix::fs::Mode::RUSR).map_err(io::Error::from);
-                // Only workers unpack data.
-                #[cfg(not(target_os = "linux"))]
-                let created = Err(io::Error::from(io::ErrorKind::Unsupported));
+                let created = mkfifoat(CWD, &destination, Mode::RUSR).map_err(io::Error::from);
                 created.and_then(|()| fs::set_permissions(&destination, Permissions::from_mode(mode & 0o777)))
             }
         };
