@@ -109,6 +109,7 @@ impl ControlNode {
         let (lifecycle, leave_requests) = Lifecycle::new();
         let disk = DiskSpace::new(dir.path(), options.min_free_disk_bytes, lifecycle.stop_token().clone());
         let blobs = Blobs::open(dir.path(), disk.clone()).map_err(StartError::Blobs)?;
+        let admissions = options.listen.iter().map(|listen| listen.options.admission.clone()).collect();
         let sockets = Sockets::bind(options.listen, &options.api, options.api_tls).await?;
         let identity = Identity::new(dir.node(), Role::Control, options.cluster.clone(), options.release.clone());
         let registration = Join {
@@ -128,6 +129,7 @@ impl ControlNode {
             uris: options.discovery,
             dial: options.dial.clone().preferring_direct(),
             session: peer_session_options(&options.timers.session),
+            admissions,
         });
         let group = Group::start(GroupOptions {
             dir: dir.path().to_owned(),

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use longshore_discovery::Discovery;
 use longshore_spawn::{JoinSet, TaskTracker};
 use longshore_transport::{
-    AuthenticatedLink, CloseInfo, DialOptions, Head, Identity, Keyring, RejectAll, Session, SessionHandler,
+    Admission, AuthenticatedLink, CloseInfo, DialOptions, Head, Identity, Keyring, RejectAll, Session, SessionHandler,
     SessionOptions, Stream,
 };
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId, class};
@@ -61,6 +61,8 @@ pub(crate) struct PeersOptions {
     pub(crate) dial: DialOptions,
     /// Timeouts and limits of the sessions.
     pub(crate) session: SessionOptions,
+    /// The admission control of this node's listeners.
+    pub(crate) admissions: Vec<Admission>,
 }
 
 /// The sessions with the other control nodes. Cheap to clone.

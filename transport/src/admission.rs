@@ -20,7 +20,7 @@
 //!
 //! docs/internals/decisions/0052 gives the reasons.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -53,6 +53,8 @@ const PROMPT_OPENING: Duration = Duration::from_secs(1);
 const BASE_OPENING: usize = 32;
 /// Limits the burst that credit from a quiet period allows.
 const MAX_CREDIT: usize = 128;
+/// The number of preferred addresses that are remembered, which exceeds those of the largest group of control nodes.
+const MAX_PREFERRED: usize = 512;
 /// Minimum interval between log lines about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -67,13 +69,32 @@ struct Shared {
     state: Mutex<State>,
 }
 
+/// The parts of the queue. They take turns, so that a stream of new addresses starves neither of the others.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    /// See [`Admission::prefer`].
+    #[default]
+    Preferred,
+    /// Addresses that had no handshake in progress when they connected, newest first.
+    New,
+    /// Addresses with further connections, such as that of a NAT or a load balancer, in round-robin order.
+    Shared,
+}
+
+/// An address's lane, and its position there. The lowest is first.
+type QueueKey = (Lane, i64);
+
 /// The counts and queues of unauthenticated connections.
 #[derive(Debug, Default)]
 struct State {
     /// The unauthenticated connections of each source address.
     addresses: HashMap<IpAddr, AddressState>,
-    /// The addresses that have a waiting connection eligible to become active. Each appears once, lowest key first.
-    ready_queue: BTreeMap<i64, IpAddr>,
+    /// The addresses that have a waiting connection eligible to become active. Each appears once.
+    ready_queue: BTreeMap<QueueKey, IpAddr>,
+    /// The lane that was served last.
+    last_lane: Lane,
+    /// The addresses for [`Lane::Preferred`], oldest first.
+    preferred: VecDeque<IpAddr>,
     /// The number of unauthenticated connections: waiting, in a handshake, or waiting for a delayed rejection.
     pending: usize,
     /// The number of connections whose handshake is in progress.
@@ -102,7 +123,7 @@ struct AddressState {
     /// The connections that wait to become active, by id. Sending on the channel activates one.
     waiting: BTreeMap<i64, oneshot::Sender<()>>,
     /// The key of this address in [`State::ready_queue`], if it is queued.
-    queue_key: Option<i64>,
+    queue_key: Option<QueueKey>,
 }
 
 impl AddressState {
@@ -127,6 +148,17 @@ impl Admission {
             max_active_per_address: limits.max_active_per_address.max(1),
         };
         Self(Arc::new(Shared { limits, state: Mutex::default() }))
+    }
+
+    /// Lets connections from this address overtake a crowd of others. All limits still apply to them.
+    pub fn prefer(&self, address: IpAddr) {
+        let address = network_of(address);
+        let preferred = &mut self.0.state().preferred;
+        preferred.retain(|known| *known != address);
+        preferred.push_back(address);
+        if preferred.len() > MAX_PREFERRED {
+            preferred.pop_front();
+        }
     }
 
     /// Registers a new connection from `address`. Returns `None` if the connection must be rejected.
@@ -168,15 +200,16 @@ impl Shared {
 }
 
 impl State {
-    /// Adds a waiting connection. It moves its address to the front of the queue, unless that has a handshake in progress.
+    /// Adds a waiting connection. It moves its address to the front of a lane, unless that has a handshake in progress.
     fn add_waiting(&mut self, address: IpAddr, id: i64, activation: oneshot::Sender<()>) {
         let entry = self.addresses.entry(address).or_default();
         entry.waiting.insert(id, activation);
         if entry.active == 0 {
-            if let Some(key) = entry.queue_key.replace(-id) {
+            let lane = if self.preferred.contains(&address) { Lane::Preferred } else { Lane::New };
+            if let Some(key) = entry.queue_key.replace((lane, -id)) {
                 self.ready_queue.remove(&key);
             }
-            self.ready_queue.insert(-id, address);
+            self.ready_queue.insert((lane, -id), address);
         }
     }
 
@@ -187,7 +220,7 @@ impl State {
         if self.is_starting || !may_open || self.active >= limits.max_active {
             return;
         }
-        let Some((_, next)) = self.ready_queue.pop_first() else { return };
+        let Some(next) = self.dequeue() else { return };
         let entry = self.addresses.get_mut(&next).expect("a queued address has connections");
         // Newest first, because that client has the most time left.
         let (_, activation) = entry.waiting.pop_last().expect("a queued address has a waiting connection");
@@ -204,15 +237,23 @@ impl State {
         self.enqueue(next, limits);
     }
 
-    /// Adds the address to the back of the queue, if one of its waiting connections may become active.
+    /// Takes the first address of the next lane that has one.
+    fn dequeue(&mut self) -> Option<IpAddr> {
+        let later_lanes = self.ready_queue.range((self.last_lane, i64::MAX)..);
+        let (&key, _) = later_lanes.chain(&self.ready_queue).next()?;
+        self.last_lane = key.0;
+        self.ready_queue.remove(&key)
+    }
+
+    /// Adds the address to the back of [`Lane::Shared`], if one of its waiting connections may become active.
     fn enqueue(&mut self, address: IpAddr, limits: &AdmissionLimits) {
         let Some(entry) = self.addresses.get_mut(&address) else { return };
         if entry.queue_key.is_some() || entry.waiting.is_empty() || entry.active >= limits.max_active_per_address {
             return;
         }
         self.sequence += 1;
-        entry.queue_key = Some(self.sequence);
-        self.ready_queue.insert(self.sequence, address);
+        entry.queue_key = Some((Lane::Shared, self.sequence));
+        self.ready_queue.insert((Lane::Shared, self.sequence), address);
     }
 
     /// Updates the counts for an active connection that advances from one stage to a later one.

@@ -145,6 +145,12 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
             Err(error) => drop(failures.insert(error.to_string())),
         }
     }
+    // That node dials this one too. After a power cut, it must not wait among the workers, which need the quorum.
+    for admission in &peers.0.options.admissions {
+        for endpoint in &endpoints {
+            admission.prefer(endpoint.address.ip());
+        }
+    }
     endpoints.retain(|endpoint| match connected_node_at(peers, endpoint) {
         Some(found) if found != node => {
             failures.insert(format!("a different control node ({found}) responded at {endpoint}"));

@@ -50,6 +50,7 @@ pub(crate) fn start_peers(id: u64) -> Peers {
         uris: Vec::new(),
         dial: DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap()),
         session: SessionOptions::default(),
+        admissions: Vec::new(),
     })
 }
 

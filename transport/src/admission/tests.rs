@@ -102,25 +102,28 @@ async fn the_newest_address_is_served_first() {
     assert!(start(&mut permits[2], Stage::Opening) && start(&mut permits[1], Stage::Opening));
 }
 
-#[tokio::test]
-async fn an_address_that_keeps_connecting_does_not_starve_another() {
-    let admission = admission_with(10, 1, 1);
-    let first = admission.try_admit(host(1)).unwrap();
-    let mut other = admission.try_admit(host(2)).unwrap();
-    let _newer = admission.try_admit(host(1)).unwrap();
-    drop(first);
-    assert!(is_active(&mut other));
+/// Lets these hosts connect in order, completes their handshakes one at a time, and returns the order of those.
+fn order_of_handshakes(admission: &Admission, hosts: &[u8]) -> Vec<u8> {
+    let mut permits = Vec::from_iter(hosts.iter().map(|number| (*number, admission.try_admit(host(*number)).unwrap())));
+    let complete_next = || {
+        let index = permits.iter_mut().position(|(_, permit)| is_active(permit))?;
+        Some(permits.remove(index).0)
+    };
+    std::iter::from_fn(complete_next).collect()
 }
 
-#[tokio::test]
-async fn new_addresses_do_not_starve_a_shared_one() {
+#[test]
+fn a_shared_address_and_new_ones_take_turns() {
     let admission = admission_with(100, 1, 1);
-    let [served, _waiting] = [(); 2].map(|()| admission.try_admit(host(1)).unwrap());
-    let mut others = Vec::from_iter((2..10).map(|number| admission.try_admit(host(number)).unwrap()));
-    drop(served);
-    let mut next = admission.try_admit(host(1)).unwrap();
-    drop(others.pop());
-    assert!(is_active(&mut next));
+    assert_eq!(order_of_handshakes(&admission, &[1, 2, 1, 1, 1, 1]), [1, 1, 2, 1, 1, 1]);
+    assert_eq!(order_of_handshakes(&admission, &[1, 1, 1, 2, 3, 4, 5]), [1, 1, 5, 1, 4, 3, 2]);
+}
+
+#[test]
+fn a_preferred_address_overtakes_newer_ones() {
+    let admission = admission_with(100, 1, 1);
+    admission.prefer(host(2));
+    assert_eq!(order_of_handshakes(&admission, &[1, 2, 3, 4, 5]), [1, 2, 5, 4, 3]);
 }
 
 #[tokio::test]

@@ -151,6 +151,7 @@ impl TestNode {
             uris,
             dial: DialOptions::new(ClientTls::new(ClientTlsOptions::default()).unwrap()),
             session: SessionOptions::default(),
+            admissions: Vec::new(),
         });
         let group = Group::start(GroupOptions {
             dir: dir.to_owned(),
