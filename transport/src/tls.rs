@@ -19,6 +19,7 @@ pub(crate) use explain::TlsHandshakeError;
 pub(crate) use read_ahead::ReadAhead;
 pub use server::ServerTls;
 
+use rustls::CipherSuite;
 use rustls::ConnectionCommon;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
@@ -58,8 +59,12 @@ impl TlsError {
 
 /// Returns the crypto provider. It is passed explicitly because another library may change the process default.
 fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-        LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+        let mut provider = rustls::crypto::ring::default_provider();
+        // As in browsers, AES-128 goes first. It matches the strength of the key exchange, and is faster than AES-256.
+        provider.cipher_suites.sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        Arc::new(provider)
+    });
     Arc::clone(&PROVIDER)
 }
 

@@ -28,8 +28,10 @@ const ESTABLISHED_BYTES: u32 = 2 * 1024 * 1024;
 /// The claim of a stream to the budget for growth, from weakest to strongest.
 #[derive(Debug, Clone, Copy)]
 enum Priority {
-    /// The stream gains little: it has just opened, or it is in a LAN and has a [`BULK_WINDOW`].
-    Optional,
+    /// The stream gains little, because it is in a LAN and has a [`BULK_WINDOW`].
+    Lan,
+    /// The stream has just opened.
+    HeadStart,
     NewConnection,
     /// At least [`STARTED_BYTES`] were read.
     StartedConnection,
@@ -43,7 +45,8 @@ impl Priority {
     fn ceilings(self, growth_limit: usize) -> (usize, u32) {
         let session_limit = u32::try_from(growth_limit).unwrap_or(u32::MAX).min(MAX_SESSION_GROWTH);
         match self {
-            Self::Optional => (growth_limit / 4, session_limit / 16),
+            Self::Lan => (growth_limit / 8, session_limit / 16),
+            Self::HeadStart => (growth_limit / 4, session_limit / 16),
             Self::NewConnection => (growth_limit / 2, session_limit / 4),
             Self::StartedConnection => (growth_limit / 8 * 5, session_limit / 8 * 3),
             Self::EstablishedConnection => (growth_limit / 4 * 3, session_limit / 2),
@@ -102,7 +105,7 @@ impl ReceiveWindow {
     /// Grows a new window while the budget is nearly unused, which saves a transfer one round trip. Returns the credit
     /// to grant.
     pub(super) fn head_start(&mut self, session_growth: &mut u32) -> u32 {
-        let growth = self.grow(BULK_WINDOW.saturating_sub(self.size), Priority::Optional, session_growth);
+        let growth = self.grow(BULK_WINDOW.saturating_sub(self.size), Priority::HeadStart, session_growth);
         self.credit += growth;
         growth
     }
@@ -121,7 +124,7 @@ impl ReceiveWindow {
         if self.size < BULK_WINDOW && elapsed < BUSY_READ_TIME.max(2 * rtt) {
             granted += self.grow(BULK_WINDOW - self.size, self.priority(), session_growth);
         } else if elapsed < 2 * rtt {
-            let priority = if rtt > LAN_RTT { self.priority() } else { Priority::Optional };
+            let priority = if rtt > LAN_RTT { self.priority() } else { Priority::Lan };
             granted += self.grow(self.size.min(MAX_WINDOW - self.size), priority, session_growth);
         } else if elapsed > SLOW_READ_TIME.max(8 * rtt) {
             granted -= self.shrink(session_growth);
@@ -133,7 +136,7 @@ impl ReceiveWindow {
     fn priority(&self) -> Priority {
         match self.purpose() {
             // A relayed stream passes on its first window even if the next hop is stalled.
-            Purpose::Internal if self.total_read < 2 * MIN_WINDOW_BYTES => Priority::Optional,
+            Purpose::Internal if self.total_read < 2 * MIN_WINDOW_BYTES => Priority::HeadStart,
             Purpose::Internal => Priority::Internal,
             Purpose::Connection if self.total_read < STARTED_BYTES => Priority::NewConnection,
             Purpose::Connection if self.total_read < ESTABLISHED_BYTES => Priority::StartedConnection,
@@ -148,7 +151,7 @@ impl ReceiveWindow {
                 let (budget_ceiling, session_ceiling) = priority.ceilings(reservation.growth_limit());
                 reservation.grow(bytes.min(session_ceiling.saturating_sub(*session_growth)), budget_ceiling)
             }
-            None if matches!(priority, Priority::Optional) => 0,
+            None if matches!(priority, Priority::Lan | Priority::HeadStart) => 0,
             None => bytes.min(MAX_SESSION_GROWTH - *session_growth),
         };
         self.size += growth;
