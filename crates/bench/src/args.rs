@@ -287,11 +287,14 @@ pub(crate) struct Storm {
     /// Transport that the workers use
     #[arg(long, default_value = "wss")]
     pub(crate) transport: Transport,
-    /// Restart the node again with this percentage of one core; needs root
+    /// Number of control nodes, all of which restart at once
+    #[arg(long, value_name = "NODES", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub(crate) restart: u8,
+    /// Restart each node again with this percentage of one core; needs root
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) cpu: Option<u32>,
     /// Let the workers join this many control nodes instead, compared with a gradual start
-    #[arg(long, conflicts_with = "cpu", value_parser = clap::value_parser!(u8).range(1..=100))]
+    #[arg(long, conflicts_with_all = ["cpu", "restart"], value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) nodes: Option<u8>,
 }
 

@@ -35,7 +35,18 @@ struct Outcome {
     slowest_write: Duration,
     /// Sessions that closed after their worker had attached.
     lost_sessions: u32,
+    /// Completed TLS handshakes.
     handshakes_per_worker: f64,
+    /// Attempts that the node did not admit, and those that failed later.
+    failures_per_worker: f64,
+}
+
+/// The fleet's counts that do not belong to a storm.
+#[derive(Debug, Clone, Copy, Default)]
+struct Earlier {
+    lost_sessions: u32,
+    connections: u32,
+    failed_attempts: u32,
 }
 
 /// Runs the `storm` benchmark.
@@ -51,19 +62,20 @@ pub(crate) async fn storm(args: &Storm, timing: Timing, builds: &[Build]) -> any
     Ok(table.cases.into_iter().map(|(_, case)| case).collect())
 }
 
-/// Restarts one control node under its workers, and again with less CPU.
+/// Restarts the control nodes under their workers, and again with less CPU.
 async fn restart_round(args: &Storm, count: u32, table: &mut Table<'_>) -> anyhow::Result<()> {
     let (mut full, mut throttled) = (Vec::new(), Vec::new());
     for build in table.builds {
-        full.push(Testbed::start(build, args, 1, count).await?.restart(None).await?);
+        full.push(Testbed::start(build, args, args.restart.into(), count).await?.restart(None).await?);
         if args.cpu.is_some() {
-            throttled.push(Testbed::start(build, args, 1, count).await?.restart(args.cpu).await?);
+            throttled.push(Testbed::start(build, args, args.restart.into(), count).await?.restart(args.cpu).await?);
         }
     }
     let bare = handshake_cpu_time(args.transport, count).await?;
     table.add_storm("restart", &full, None, Some(("bare handshakes", bare)));
     if let Some(percent) = args.cpu {
-        let ideal = ("the unthrottled CPU time, at this rate", full[0].cpu_time * 100 / percent);
+        let ideal =
+            ("the unthrottled CPU time, at this rate", full[0].cpu_time * 100 / (percent * u32::from(args.restart)));
         table.add_storm(&format!("restart with {percent} % of a core"), &throttled, Some(ideal), None);
     }
     Ok(())
@@ -114,51 +126,82 @@ impl Testbed {
             self.fleet.start(number)?;
             wait_until_attached(&self.fleet, number.saturating_sub(at_once), 0).await?;
         }
-        self.observe(start, 0, 0).await
+        self.observe(start, Earlier::default()).await
     }
 
-    /// Lets the workers join, then kills the node and starts it again, with this percentage of a core if one is given.
+    /// Lets the workers join, then kills the nodes and starts them again, each with this percentage of a core if given.
     async fn restart(mut self, cpu_percent: Option<u32>) -> anyhow::Result<Outcome> {
         self.join(self.count).await?;
         self.cluster.wait_ready(self.count).await?;
-        let (lost_sessions, connections) = (self.fleet.lost_sessions() + self.count, self.fleet.connections());
-        let node = &mut self.cluster.control[0];
-        node.kill().await?;
-        node.start()?;
-        let _limit = cpu_percent.map(|percent| CpuLimit::apply(node.pid()?, percent)).transpose()?;
-        let outcome = self.observe(Instant::now(), lost_sessions, connections).await;
-        self.cluster.control[0].kill().await?;
+        let earlier = Earlier {
+            lost_sessions: self.fleet.lost_sessions() + self.count,
+            connections: self.fleet.connections(),
+            failed_attempts: self.fleet.failed_attempts(),
+        };
+        self.kill_nodes().await?;
+        let mut limits = Vec::new();
+        for node in &mut self.cluster.control {
+            node.start()?;
+            limits.push(cpu_percent.map(|percent| CpuLimit::apply(node.pid()?, percent)).transpose()?);
+        }
+        let outcome = self.observe(Instant::now(), earlier).await;
+        self.kill_nodes().await?;
         outcome
     }
 
-    /// Writes keys until all workers are attached. The counts are those that do not belong to this storm.
-    async fn observe(&self, start: Instant, lost_sessions: u32, connections: u32) -> anyhow::Result<Outcome> {
-        let mut slowest_write = Duration::ZERO;
-        tokio::select! {
-            attached = wait_until_attached(&self.fleet, self.count, lost_sessions) => attached?,
-            () = time_writes(self.cluster.api(0)?, &self.fleet, lost_sessions, &mut slowest_write) => (),
+    async fn kill_nodes(&mut self) -> anyhow::Result<()> {
+        for node in &mut self.cluster.control {
+            node.kill().await?;
         }
+        Ok(())
+    }
+
+    /// Writes keys until all workers are attached.
+    async fn observe(&self, start: Instant, earlier: Earlier) -> anyhow::Result<Outcome> {
+        let mut writes = Writes::default();
+        tokio::select! {
+            attached = wait_until_attached(&self.fleet, self.count, earlier.lost_sessions) => attached?,
+            () = writes.run(self.cluster.api(0)?, &self.fleet, earlier.lost_sessions) => (),
+        }
+        writes.record();
+        let per_worker = |count: u32| f64::from(count) / f64::from(self.count);
         Ok(Outcome {
             time: start.elapsed(),
             cpu_time: self.cluster.control.iter().map(|node| node.cpu_time()).sum::<anyhow::Result<_>>()?,
-            slowest_write,
-            lost_sessions: self.fleet.lost_sessions() - lost_sessions,
-            handshakes_per_worker: f64::from(self.fleet.connections() - connections) / f64::from(self.count),
+            slowest_write: writes.slowest,
+            lost_sessions: self.fleet.lost_sessions() - earlier.lost_sessions,
+            handshakes_per_worker: per_worker(self.fleet.connections() - earlier.connections),
+            failures_per_worker: per_worker(self.fleet.failed_attempts() - earlier.failed_attempts),
         })
     }
 }
 
-/// Writes a key again and again, from the time that the first worker is back. A write lasts until it succeeds.
-async fn time_writes(api: Client, fleet: &Fleet, lost_sessions: u32, slowest: &mut Duration) {
-    loop {
-        sleep(WRITE_INTERVAL).await;
-        if fleet.lost_sessions() >= lost_sessions && fleet.attached() > 0 {
-            let start = Instant::now();
-            while api.call(kv::PUT, ["bench"]).bytes(Bytes::new()).await.is_err() {
-                *slowest = start.elapsed().max(*slowest);
-                sleep(WRITE_INTERVAL).await;
+/// Times the writes during a storm.
+#[derive(Default)]
+struct Writes {
+    slowest: Duration,
+    in_flight_since: Option<Instant>,
+}
+
+impl Writes {
+    /// Writes a key again and again, from the time that the first worker is back. A write lasts until it succeeds.
+    async fn run(&mut self, api: Client, fleet: &Fleet, lost_sessions: u32) {
+        loop {
+            sleep(WRITE_INTERVAL).await;
+            if fleet.lost_sessions() >= lost_sessions && fleet.attached() > 0 {
+                self.in_flight_since = Some(Instant::now());
+                while api.call(kv::PUT, ["bench"]).bytes(Bytes::new()).await.is_err() {
+                    sleep(WRITE_INTERVAL).await;
+                }
+                self.record();
             }
-            *slowest = start.elapsed().max(*slowest);
+        }
+    }
+
+    /// Records how long the write in flight has taken.
+    fn record(&mut self) {
+        if let Some(start) = self.in_flight_since.take() {
+            self.slowest = self.slowest.max(start.elapsed());
         }
     }
 }
@@ -183,6 +226,7 @@ impl Table<'_> {
         add("slowest write", "s", |it| it.slowest_write.as_secs_f64(), None);
         add("sessions lost", "sessions", |it| it.lost_sessions.into(), None);
         add("handshakes", "per worker", |it| it.handshakes_per_worker, None);
+        add("failed attempts", "per worker", |it| it.failures_per_worker, None);
     }
 
     fn add(&mut self, name: String, unit: &'static str, values: Vec<f64>, baseline: Baseline) {
