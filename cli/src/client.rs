@@ -7,6 +7,7 @@ use crate::args::Globals;
 use crate::error::CliError;
 use crate::output::{self, Progress};
 use anyhow::Context as _;
+use futures_util::future::LocalBoxFuture;
 use longshore_api::Client;
 use std::io::IsTerminal as _;
 use std::os::unix::fs::FileExt as _;
@@ -16,33 +17,35 @@ use std::path::Path;
 pub(crate) const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
 
 /// Returns a client for the control node that the global options select, with the token and timeout set.
-pub async fn control_client(globals: &Globals) -> anyhow::Result<Client> {
-    let (client, saved_token) = resolve_target(globals).await?;
-    let client = client.with_timeout(globals.timeout);
-    let token = match &globals.token_file {
-        Some(path) => {
-            let token = read_token(path)?;
-            if token.is_empty() {
-                tracing::warn!(path = %path.display(), "the token file is empty");
+pub fn control_client(globals: &Globals) -> LocalBoxFuture<'_, anyhow::Result<Client>> {
+    Box::pin(async move {
+        let (client, saved_token) = resolve_target(globals).await?;
+        let client = client.with_timeout(globals.timeout);
+        let token = match &globals.token_file {
+            Some(path) => {
+                let token = read_token(path)?;
+                if token.is_empty() {
+                    tracing::warn!(path = %path.display(), "the token file is empty");
+                }
+                Some(token)
             }
-            Some(token)
+            None => match std::env::var("LONGSHORE_TOKEN") {
+                Ok(token) if token.is_empty() && saved_token.is_some() => {
+                    return Err(empty_variable_error("LONGSHORE_TOKEN", "unset it to use the token of the context"));
+                }
+                token => token.ok().filter(|token| !token.is_empty()),
+            },
+        };
+        if token.is_some() && client.address().starts_with("unix:") {
+            output::message(
+                "warning: the Unix socket ignores the token, so its scope and site do not limit this command; to apply them, give --api an http:// or https:// address",
+            );
         }
-        None => match std::env::var("LONGSHORE_TOKEN") {
-            Ok(token) if token.is_empty() && saved_token.is_some() => {
-                return Err(empty_variable_error("LONGSHORE_TOKEN", "unset it to use the token of the context"));
-            }
-            token => token.ok().filter(|token| !token.is_empty()),
-        },
-    };
-    if token.is_some() && client.address().starts_with("unix:") {
-        output::message(
-            "warning: the Unix socket ignores the token, so its scope and site do not limit this command; to apply them, give --api an http:// or https:// address",
-        );
-    }
-    match token.or(saved_token) {
-        Some(token) => Ok(client.with_token(longshore_input::trim(&token))?),
-        None => Ok(client),
-    }
+        match token.or(saved_token) {
+            Some(token) => Ok(client.with_token(longshore_input::trim(&token))?),
+            None => Ok(client),
+        }
+    })
 }
 
 /// Creates the error for an environment variable that is set but empty, where ignoring it would select a saved context.

@@ -12,6 +12,7 @@ use crate::error::CliError;
 use crate::legacy;
 use crate::output::{self, Format, OutputFile, Progress, Table, cell, format_size};
 use anyhow::Context as _;
+use futures_util::future::LocalBoxFuture;
 use longshore_api::apps::{self, AppDetails, AppRemoved, Deployed, RemoveAppQuery};
 use longshore_api::{Client, Code, Error};
 use longshore_archive::template::outdated_archive_warnings;
@@ -207,19 +208,21 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 }
 
 /// Uploads an archive, or a directory after packing it.
-pub async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
-    let (mut archive, details) = open_archive(args).await?;
-    // The upload reports an invalid archive.
-    if let Ok(manifest) = longshore_archive::peek(&archive, &Limits::default()) {
-        service::warnings::print_for_deploy(client, &manifest).await;
-    }
-    archive.rewind().with_context(|| format!("cannot read {}", args.path.display()))?;
-    let earlier = if args.note.is_some() { client.call(apps::LIST, []).await? } else { Vec::new() };
-    let deployed = upload(client, archive, &args.path, details).await?;
-    if earlier.iter().any(|it| (&it.app, it.version) == (&deployed.app, deployed.version)) {
-        source::warn_of_unstored_note(&deployed.app);
-    }
-    Ok(deployed)
+pub fn deploy<'a>(client: &'a Client, args: &'a Deploy) -> LocalBoxFuture<'a, anyhow::Result<Deployed>> {
+    Box::pin(async move {
+        let (mut archive, details) = open_archive(args).await?;
+        // The upload reports an invalid archive.
+        if let Ok(manifest) = longshore_archive::peek(&archive, &Limits::default()) {
+            service::warnings::print_for_deploy(client, &manifest).await;
+        }
+        archive.rewind().with_context(|| format!("cannot read {}", args.path.display()))?;
+        let earlier = if args.note.is_some() { client.call(apps::LIST, []).await? } else { Vec::new() };
+        let deployed = upload(client, archive, &args.path, details).await?;
+        if earlier.iter().any(|it| (&it.app, it.version) == (&deployed.app, deployed.version)) {
+            source::warn_of_unstored_note(&deployed.app);
+        }
+        Ok(deployed)
+    })
 }
 
 /// Opens an archive, or packs a directory into a temporary file.

@@ -27,6 +27,7 @@ use crate::args::apply::Apply;
 use crate::args::rollout::RolloutOptions;
 use crate::error::{CliError, Exit};
 use crate::output;
+use futures_util::future::LocalBoxFuture;
 use longshore_api::instances::{self, Instance, InstanceState, Rollout};
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, cluster};
@@ -73,73 +74,81 @@ pub async fn load(path: PathBuf) -> anyhow::Result<(ApplyFile, Apps)> {
 }
 
 /// Prints the planned changes, and applies them unless this is a dry run.
-pub async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, args: &Apply) -> anyhow::Result<()> {
-    let client = &remote.api;
-    if args.prune && file.name.is_none() {
-        return Err(file
-            .error_at(
-                0,
-                "--prune needs a `name` at the top of the file, to identify the instances that the file manages",
-            )
-            .into());
-    }
-    check_feature_level(client, required_level(file, &args.waves).max(apps.adoption_level())).await?;
-    apps.find_versions(client).await?;
-    let plan = Plan::build(client, file, &apps, args).await?;
-    remote.print(&plan.report, Report::print)?;
-    for warning in &plan.warnings {
-        warn(Some(warning));
-    }
-    if args.dry_run {
-        for instance in &plan.existing {
-            warnings::print_outdated_secrets(instance);
+pub fn apply<'a>(
+    remote: &'a Remote,
+    file: &'a ApplyFile,
+    mut apps: Apps,
+    args: &'a Apply,
+) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    Box::pin(async move {
+        let client = &remote.api;
+        if args.prune && file.name.is_none() {
+            return Err(file
+                .error_at(
+                    0,
+                    "--prune needs a `name` at the top of the file, to identify the instances that the file manages",
+                )
+                .into());
         }
-        output::message("dry run: nothing was changed");
-        return Ok(());
-    }
-    let versions = apps.deploy(client, &plan.deploy, args.note.as_ref()).await?;
-    for step in plan.topics {
-        match step {
-            TopicStep::Create(name, topic) => client.call(topics::CREATE, [&name]).body(&topic).await?,
-            TopicStep::SetRetention(name, keep) => {
-                client.call(topics::SET_RETENTION, [&name]).body(&Retention { keep }).await?
+        check_feature_level(client, required_level(file, &args.waves).max(apps.adoption_level())).await?;
+        apps.find_versions(client).await?;
+        let plan = Plan::build(client, file, &apps, args).await?;
+        remote.print(&plan.report, Report::print)?;
+        for warning in &plan.warnings {
+            warn(Some(warning));
+        }
+        if args.dry_run {
+            for instance in &plan.existing {
+                warnings::print_outdated_secrets(instance);
             }
-        };
-    }
-    // Prune before starting anything: a renamed instance may need the same port as the one that it replaces.
-    let mut stopped = Vec::new();
-    for name in &plan.prune {
-        let response = delivery::stop_with_warnings(client, name).await?;
-        stopped.push(Watched { instance: response.instance, rollout: None, is_new: false });
-    }
-    wait_for_instances(remote, &apps, stopped, &args.waves).await?;
-    let mut watched = Vec::new();
-    for step in plan.flows {
-        watched.push(match step {
-            FlowStep::Unchanged(instance) => {
-                let rollout = progress::active_rollout(&instance).map(|rollout| (rollout.clone(), rollout.id));
-                Watched { instance: *instance, rollout, is_new: false }
-            }
-            FlowStep::Start { archive, flow, mut request } => {
-                request.version = versions.get(&archive).copied();
-                let instance = client.call(instances::START, [&apps.app_name(archive), &flow]).body(&request).await?;
-                Watched { instance, rollout: None, is_new: true }
-            }
-            FlowStep::Update { archive, name, mut request } => {
-                request.version = request.version.or(versions.get(&archive).copied());
-                let instance = client.call(instances::UPDATE, [&name]).body(&request).await?;
-                let warnings = instance.plan.iter().flat_map(|it| &it.warnings);
-                warnings.filter(|it| !plan.report.warns_of(it)).for_each(|it| warn(Some(it)));
-                let since = request.expected_revision.unwrap_or_default();
-                // A change of only the owner, the window or the stored options starts no rollout.
-                let is_relevant = |rollout: &&Rollout| rollout.id > since || rollout.state.is_in_progress();
-                let rollout =
-                    progress::spec_rollout(&instance).filter(is_relevant).map(|rollout| (rollout.clone(), since));
-                Watched { instance, rollout, is_new: false }
-            }
-        });
-    }
-    wait_for_instances(remote, &apps, watched, &args.waves).await
+            output::message("dry run: nothing was changed");
+            return Ok(());
+        }
+        let versions = apps.deploy(client, &plan.deploy, args.note.as_ref()).await?;
+        for step in plan.topics {
+            match step {
+                TopicStep::Create(name, topic) => client.call(topics::CREATE, [&name]).body(&topic).await?,
+                TopicStep::SetRetention(name, keep) => {
+                    client.call(topics::SET_RETENTION, [&name]).body(&Retention { keep }).await?
+                }
+            };
+        }
+        // Prune before starting anything: a renamed instance may need the same port as the one that it replaces.
+        let mut stopped = Vec::new();
+        for name in &plan.prune {
+            let response = delivery::stop_with_warnings(client, name).await?;
+            stopped.push(Watched { instance: response.instance, rollout: None, is_new: false });
+        }
+        wait_for_instances(remote, &apps, stopped, &args.waves).await?;
+        let mut watched = Vec::new();
+        for step in plan.flows {
+            watched.push(match step {
+                FlowStep::Unchanged(instance) => {
+                    let rollout = progress::active_rollout(&instance).map(|rollout| (rollout.clone(), rollout.id));
+                    Watched { instance: *instance, rollout, is_new: false }
+                }
+                FlowStep::Start { archive, flow, mut request } => {
+                    request.version = versions.get(&archive).copied();
+                    let instance =
+                        client.call(instances::START, [&apps.app_name(archive), &flow]).body(&request).await?;
+                    Watched { instance, rollout: None, is_new: true }
+                }
+                FlowStep::Update { archive, name, mut request } => {
+                    request.version = request.version.or(versions.get(&archive).copied());
+                    let instance = client.call(instances::UPDATE, [&name]).body(&request).await?;
+                    let warnings = instance.plan.iter().flat_map(|it| &it.warnings);
+                    warnings.filter(|it| !plan.report.warns_of(it)).for_each(|it| warn(Some(it)));
+                    let since = request.expected_revision.unwrap_or_default();
+                    // A change of only the owner, the window or the stored options starts no rollout.
+                    let is_relevant = |rollout: &&Rollout| rollout.id > since || rollout.state.is_in_progress();
+                    let rollout =
+                        progress::spec_rollout(&instance).filter(is_relevant).map(|rollout| (rollout.clone(), since));
+                    Watched { instance, rollout, is_new: false }
+                }
+            });
+        }
+        wait_for_instances(remote, &apps, watched, &args.waves).await
+    })
 }
 
 /// Returns the lowest feature level that supports the file's keys and the command's options.

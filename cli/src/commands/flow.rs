@@ -17,6 +17,7 @@ use super::{Remote, service, task};
 use crate::args::flow::{Flow, InstanceArg as InstanceName, Start, StateChange};
 use crate::legacy::has_no_eligible_worker;
 use crate::output::{self, Table, cell};
+use futures_util::future::LocalBoxFuture;
 use longshore_api::instances::{self, Instance, InstanceQuery, Placement, StartFlow, WhenLost};
 use longshore_api::{Client, Empty, Json, Route};
 use longshore_wire::lease::LeaseLength;
@@ -121,10 +122,12 @@ async fn change_state(
 }
 
 /// Stops an instance, and waits until its tasks have exited.
-pub async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Result<()> {
-    wait::until_settled(client, client.call(instances::STOP, [instance]).body(&Empty {}).await?.instance)
-        .await
-        .map(drop)
+pub fn stop_and_wait<'a>(client: &'a Client, instance: &'a str) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    Box::pin(async move {
+        wait::until_settled(client, client.call(instances::STOP, [instance]).body(&Empty {}).await?.instance)
+            .await
+            .map(drop)
+    })
 }
 
 /// For an instance with leases, prints a note that its tasks stop when their worker loses contact with the cluster.
@@ -202,24 +205,26 @@ fn print_action(instance: &Instance, action: &str) -> anyhow::Result<()> {
 }
 
 /// Sends the start request for a flow, without waiting for its tasks.
-pub async fn start(client: &Client, args: &Start) -> anyhow::Result<Instance> {
-    let (app, flow) = args.flow.split_once('/').unwrap_or((&args.flow, "main"));
-    let request = StartFlow {
-        instance: args.name.clone(),
-        version: args.app_version,
-        args: arguments::resolve(client, (app, args.app_version), flow, &args.args).await?,
-        on: args.on.clone().map(Placement::Text),
-        per: args.per.clone(),
-        selector: args.selector.clone(),
-        when_lost: args.when_lost.as_deref().map(parse_when_lost),
-        owner: None,
-        lease_ms: args.lease.map(LeaseLength::term_ms),
-        paused: args.paused,
-        dry_run: args.dry_run,
-        rollout: options::to_stored(&args.stored),
-        window: options::to_window(&args.window, None)?,
-    };
-    Ok(client.call(instances::START, [app, flow]).body(&request).await?)
+pub fn start<'a>(client: &'a Client, args: &'a Start) -> LocalBoxFuture<'a, anyhow::Result<Instance>> {
+    Box::pin(async move {
+        let (app, flow) = args.flow.split_once('/').unwrap_or((&args.flow, "main"));
+        let request = StartFlow {
+            instance: args.name.clone(),
+            version: args.app_version,
+            args: arguments::resolve(client, (app, args.app_version), flow, &args.args).await?,
+            on: args.on.clone().map(Placement::Text),
+            per: args.per.clone(),
+            selector: args.selector.clone(),
+            when_lost: args.when_lost.as_deref().map(parse_when_lost),
+            owner: None,
+            lease_ms: args.lease.map(LeaseLength::term_ms),
+            paused: args.paused,
+            dry_run: args.dry_run,
+            rollout: options::to_stored(&args.stored),
+            window: options::to_window(&args.window, None)?,
+        };
+        Ok(client.call(instances::START, [app, flow]).body(&request).await?)
+    })
 }
 
 /// Parses the policy for a task whose worker is lost. Any text other than `wait` means `replace`.
