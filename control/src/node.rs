@@ -142,13 +142,11 @@ impl ControlNode {
             limits: CompactionLimits::default(),
             disk: disk.clone(),
         });
-        let group = match group.await {
-            Ok(group) => group,
-            Err(error) => {
-                peers.stop(MIN_STOP_TIMEOUT).await;
-                return Err(handle_group_error(&dir, error));
-            }
-        };
+        let started = group.await;
+        if started.is_err() {
+            peers.stop(MIN_STOP_TIMEOUT).await;
+        }
+        let group = started.map_err(|error| handle_group_error(&dir, error))?;
         let accept_secret = RestoredNode::new(&dir, &options.credential, &own_secret).accept_secret(group.clone());
         lifecycle.spawn_task(accept_secret);
         let own_verifier = own_verifier(&group, options.bootstrap.as_ref(), own_secret, options.credential).await;

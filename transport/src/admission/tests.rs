@@ -135,7 +135,9 @@ async fn a_handshake_starts_only_after_the_work_of_earlier_ones() {
         connections.spawn(async move {
             permit.wait_until_active().await;
             log.lock().unwrap().push_str("start ");
-            tokio::spawn(async move { log.lock().unwrap().push_str("work ") }).await.unwrap();
+            let mut work = tokio::task::JoinSet::new();
+            work.spawn(async move { log.lock().unwrap().push_str("work ") });
+            work.join_all().await;
         });
     }
     connections.join_all().await;
