@@ -34,7 +34,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PEER_STARTUP_GRACE: Duration = Duration::from_secs(5);
 /// How long unresponsive addresses are probed before bootstrap fails. A handshake may take 5 s, and a new node on a
 /// slow CPU responds only after it has derived its key.
-const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(13);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(28);
 /// Maximum number of unresponsive addresses listed in an error.
 const MAX_LISTED_ADDRESSES: usize = 5;
 
