@@ -103,7 +103,7 @@ test-dist:
     tests/dist/run "${CARGO_TARGET_DIR:-target}/packages"
 
 # Runs end-to-end tests with the client as their command line.
-test-client *filters="cli:: fleet:: apps::logs:: flows::apply storage::":
+test-client *filters="cli:: fleet::exec fleet::shell fleet::files fleet::forward flows::apply flows::data_transfer":
     LONGSHORE_TEST_CLIENT=1 cargo test --workspace --locked --test version --test e2e -- {{filters}}
 
 # Compiles the client for macOS without linking it, which needs Apple's SDK. Requires cargo-zigbuild and that Rust target.

@@ -26,7 +26,8 @@ pub(crate) fn client_binary() -> Result<PathBuf, String> {
 
 /// Builds a `longshore` command. With `LONGSHORE_TEST_CLIENT` set, the client runs all that it has.
 pub(crate) fn longshore(arguments: &[&str]) -> Command {
-    let line = arguments.join(" ");
+    let global_options = arguments.iter().step_by(2).take_while(|word| word.starts_with('-')).count();
+    let line = arguments.get(2 * global_options..).unwrap_or_default().join(" ");
     let needs_roles = line.starts_with("version") || ROLE_COMMANDS.iter().any(|command| line.starts_with(command));
     let use_client = !needs_roles && std::env::var_os("LONGSHORE_TEST_CLIENT").is_some();
     let mut command = Command::new(if use_client { client_binary().unwrap() } else { BINARY.into() });
