@@ -1,6 +1,8 @@
 //! Background loops that track the group's leader and members, and detect fatal errors.
 
 use super::Group;
+use super::adapter::convert;
+use super::adapter::types::StoredMembership;
 use super::engine::Engine;
 use super::status;
 use longshore_wire::{ClusterUri, NodeId};
@@ -10,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
 
 /// Keeps the member list in the data directory up to date. A write failure is only logged, because the list is needed
 /// only to recover from a corrupt log.
@@ -33,9 +36,19 @@ pub(crate) async fn persist_members(dir: PathBuf, group: Group) {
     }
 }
 
-/// Keeps [`Leadership`](super::status::Leadership) up to date, and detects when the engine or the log has failed.
-pub(super) async fn track_leader(engine: Arc<Engine>, leader_timeout: Duration) {
-    // Subscribe to the server metrics only: the full metrics change with every entry.
+/// Keeps [`Leadership`](super::status::Leadership) and `members` up to date, and detects when the engine or the log has
+/// failed.
+///
+/// On a follower, openraft's metrics change with every append. Only this loop watches them, and it passes on only
+/// changes, so that a write wakes no further task.
+pub(super) async fn track_group(
+    engine: Arc<Engine>,
+    members: watch::Sender<Arc<StoredMembership>>,
+    leader_timeout: Duration,
+) {
+    // Poll, because nothing wakes this loop when a leader stops responding.
+    let mut poll = interval(leader_timeout / 8);
+    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut server = engine.raft.server_metrics();
     let metrics = engine.raft.metrics();
     let failed = engine.log.failure_token();
@@ -49,9 +62,9 @@ pub(super) async fn track_leader(engine: Arc<Engine>, leader_timeout: Duration) 
         if let Err(fatal) = running {
             engine.fail(engine.root_cause(fatal.to_string()));
         }
-        engine.metrics.record_leader(current);
-        let before = engine.leadership.send_replace(current);
-        if before != current {
+        publish_if_changed(&members, Arc::clone(&server.borrow_watched().membership_config));
+        if publish_if_changed(&engine.leadership, current) {
+            engine.metrics.record_leader(current);
             let state = engine.view.state();
             let leader = current.leader.map_or_else(|| "none".to_owned(), |leader| state.nodes().node_name(leader));
             tracing::info!(leader, term = current.term, "leadership changed");
@@ -69,19 +82,22 @@ pub(super) async fn track_leader(engine: Arc<Engine>, leader_timeout: Duration) 
                 return;
             },
             () = engine.leader_contact_restored.notified() => (),
-            // Poll, because nothing wakes this loop when a leader stops responding.
-            () = sleep(leader_timeout / 8) => (),
+            _ = poll.tick() => (),
         }
     }
 }
 
+/// Stores `value`, but wakes the receivers only if it is new. Returns whether it is.
+fn publish_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
+    sender.send_if_modified(|current| std::mem::replace(current, value) != *current)
+}
+
 /// Passes the group's members and their addresses to the peer sessions, and the cluster id to the handshake identity.
-pub(super) async fn update_peers(engine: Arc<Engine>) {
+pub(super) async fn update_peers(engine: Arc<Engine>, mut membership: watch::Receiver<Arc<StoredMembership>>) {
     let mut changed = engine.view.changed();
-    let mut server = engine.raft.server_metrics();
     loop {
         changed.borrow_and_update();
-        let members = status::members(&server.borrow_and_update());
+        let members = convert::to_stored_members(membership.borrow_and_update().membership()).nodes;
         let state = engine.view.state();
         let mut known: BTreeMap<NodeId, Vec<ClusterUri>> = members.into_iter().map(|node| (node, Vec::new())).collect();
         known.extend(state.nodes().controls().map(|node| (node.id, node.addresses.to_vec())));
@@ -93,7 +109,7 @@ pub(super) async fn update_peers(engine: Arc<Engine>) {
             biased;
             () = engine.stop.cancelled() => return,
             changed = changed.changed() => if changed.is_err() { return },
-            changed = server.changed() => if changed.is_err() { return },
+            changed = membership.changed() => if changed.is_err() { return },
         }
     }
 }

@@ -295,8 +295,9 @@ fn spawn_loops(engine: Arc<Engine>, leader_timeout: Duration) -> Group {
     let group = Group::new(engine.clone(), proposals, reads);
     group.spawn_loop(proposals::run(engine.clone(), proposal_queue));
     group.spawn_loop(reads::run(engine.clone(), read_queue));
-    group.spawn_loop(super::follow::track_leader(engine.clone(), leader_timeout));
-    group.spawn_loop(super::follow::update_peers(engine.clone()));
+    let members = watch::Sender::default();
+    group.spawn_loop(super::follow::update_peers(engine.clone(), members.subscribe()));
+    group.spawn_loop(super::follow::track_group(engine.clone(), members, leader_timeout));
     group.spawn_loop(compaction::run(engine));
     group
 }
