@@ -21,7 +21,7 @@ pub struct Ring {
 }
 
 /// The owner, epoch and worker count of one ring slot.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct SlotState {
     /// The control node that manages the slot's workers.
     pub(crate) owner: Option<NodeId>,
@@ -75,11 +75,13 @@ impl Ring {
         Arc::ptr_eq(&self.owners, &other.owners) && Arc::ptr_eq(&self.slots, &other.slots)
     }
 
-    /// The slots whose owner or epoch differs in `other`.
+    /// The slots whose owner or epoch differs in `other`, and that have workers in both rings.
     pub(crate) fn moved_slots<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Slot> + 'a {
         let compare_count = if Arc::ptr_eq(&self.slots, &other.slots) { 0 } else { usize::from(SLOTS) };
         let slots = self.slots.iter().zip(other.slots.iter()).take(compare_count);
-        let moved = |(mine, theirs): (&SlotState, &SlotState)| (mine.owner, mine.epoch) != (theirs.owner, theirs.epoch);
+        let moved = |(mine, theirs): (&SlotState, &SlotState)| {
+            mine.workers > 0 && theirs.workers > 0 && (mine.owner, mine.epoch) != (theirs.owner, theirs.epoch)
+        };
         (0..SLOTS).zip(slots).filter_map(move |(number, slots)| moved(slots).then_some(Slot(number)))
     }
 
