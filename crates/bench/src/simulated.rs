@@ -10,7 +10,9 @@ use crate::cluster::{CLUSTER_NAME, control_name};
 use crate::session::RELEASE;
 use anyhow::Context as _;
 use jobs::Jobs;
-use longshore_transport::{Backoff, DialOptions, Identity, Keyring, Session, SessionOptions, client_handshake, dial};
+use longshore_transport::{
+    Backoff, DialOptions, Identity, Keyring, Link, Session, SessionOptions, client_handshake, dial,
+};
 use longshore_wire::heartbeat::{HEARTBEAT_INTERVAL, Heartbeat, HeartbeatReply};
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Attach, AttachReply, Report};
@@ -31,6 +33,8 @@ use ulid::Ulid;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same delay before a report as in a real worker.
 const REPORT_DELAY: Duration = Duration::from_millis(50);
+/// The same time to dial the owner as in a real worker, which then uses a tunnel.
+const OWNER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same limit on redirects per attempt as in a real worker.
 const MAX_REDIRECTS: u32 = 4;
 
@@ -165,6 +169,15 @@ impl Shared {
     }
 }
 
+/// A simulated worker's session with its owner.
+struct Attached {
+    /// The owner's index.
+    owner: usize,
+    session: Session,
+    /// The session that carries the tunnel, or else `session` again.
+    _direct: Session,
+}
+
 /// One simulated worker.
 struct Worker {
     shared: Arc<Shared>,
@@ -191,7 +204,9 @@ impl Worker {
         while is_off.wait_for(|is_off| !is_off).await.is_ok() {
             // The retry delay that a busy control node has requested.
             let mut retry_after = Duration::ZERO;
-            if let Some((owner, session)) = self.find_owner(last.take(), successor.take(), &mut retry_after).await {
+            if let Some(Attached { owner, session, _direct }) =
+                self.find_owner(last.take(), successor.take(), &mut retry_after).await
+            {
                 last = Some(owner);
                 backoff.reset();
                 let attached = &self.shared.attached[owner];
@@ -214,13 +229,13 @@ impl Worker {
     }
 
     /// Tries the control nodes in turn until an attach succeeds, starting with the last owner and its successor.
-    /// Returns the owner's index and the session. Sets `retry_after` if a control node requests a delay.
+    /// Sets `retry_after` if a control node requests a delay.
     async fn find_owner(
         &self,
         last: Option<usize>,
         successor: Option<usize>,
         retry_after: &mut Duration,
-    ) -> Option<(usize, Session)> {
+    ) -> Option<Attached> {
         let count = self.shared.endpoints.len();
         let mut nodes: Vec<usize> = (0..count).map(|offset| (self.number + offset) % count).collect();
         nodes.sort_by_key(|node| (last != Some(*node), successor != Some(*node)));
@@ -234,31 +249,47 @@ impl Worker {
     }
 
     /// Attaches through this control node, and follows redirects until the owner accepts this worker.
-    async fn attach(&self, mut node: usize, retry_after: &mut Duration) -> anyhow::Result<(usize, Session)> {
+    async fn attach(&self, mut node: usize, retry_after: &mut Duration) -> anyhow::Result<Attached> {
+        let mut direct = self.authenticate(self.dial(node).await?, retry_after).await?;
+        let mut session = direct.clone();
         for _ in 0..=MAX_REDIRECTS {
-            let link = dial(&self.shared.endpoints[node], &self.dial).await?;
-            self.shared.connections.fetch_add(1, Relaxed);
-            let authenticated = client_handshake(link, &self.identity, &self.shared.keyring).await;
-            let authenticated =
-                authenticated.inspect_err(|error| *retry_after = error.retry_after().unwrap_or_default())?;
-            let session = Session::start(authenticated, SessionOptions::default(), Arc::<Jobs>::clone(&self.jobs));
             let reply = session
                 .request(class::ATTACH, encode(&self.attach_request()), REQUEST_TIMEOUT)
                 .await
                 .context("failed to attach the simulated worker to the control node")?;
             match decode(&reply)? {
-                AttachReply::Accepted(_) => return Ok((node, session)),
+                AttachReply::Accepted(_) => return Ok(Attached { owner: node, session, _direct: direct }),
                 AttachReply::Wait { retry_after_ms, reason } => {
                     *retry_after = Duration::from_millis(retry_after_ms);
                     anyhow::bail!(reason)
                 }
-                AttachReply::Redirect { name, .. } => {
-                    let owner = (0..self.shared.endpoints.len()).find(|index| control_name(*index) == name);
-                    node = owner.with_context(|| format!("no control node is named {name}"))?;
+                AttachReply::Redirect { owner, name, .. } => {
+                    let index = (0..self.shared.endpoints.len()).find(|index| control_name(*index) == name);
+                    node = index.with_context(|| format!("no control node is named {name}"))?;
+                    if let Ok(Ok(link)) = tokio::time::timeout(OWNER_CONNECT_TIMEOUT, self.dial(node)).await {
+                        direct = self.authenticate(link, retry_after).await?;
+                        session = direct.clone();
+                    } else {
+                        let stream = direct.open(class::TUNNEL, encode(&owner)).await?;
+                        session = self.authenticate(Link::tunnel(stream), retry_after).await?;
+                    }
                 }
             }
         }
         anyhow::bail!("cannot attach after {MAX_REDIRECTS} redirects: the worker's owner keeps changing")
+    }
+
+    async fn dial(&self, node: usize) -> anyhow::Result<Link> {
+        let link = dial(&self.shared.endpoints[node], &self.dial).await?;
+        self.shared.connections.fetch_add(1, Relaxed);
+        Ok(link)
+    }
+
+    async fn authenticate(&self, link: Link, retry_after: &mut Duration) -> anyhow::Result<Session> {
+        let authenticated = client_handshake(link, &self.identity, &self.shared.keyring).await;
+        let authenticated =
+            authenticated.inspect_err(|error| *retry_after = error.retry_after().unwrap_or_default())?;
+        Ok(Session::start(authenticated, SessionOptions::default(), Arc::<Jobs>::clone(&self.jobs)))
     }
 
     /// Builds the request with which this worker registers at a control node.
