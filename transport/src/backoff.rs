@@ -31,6 +31,12 @@ impl Backoff {
         Self { base, cap, attempt: 0 }
     }
 
+    /// Returns a new backoff whose delays are `factor` times as long.
+    #[must_use]
+    pub const fn scaled(&self, factor: u32) -> Self {
+        Self::new(self.base.saturating_mul(factor), self.cap.saturating_mul(factor))
+    }
+
     /// Returns the delay before the next attempt, and raises the ceiling.
     #[expect(clippy::should_implement_trait, reason = "the sequence is infinite, so an Option would be noise")]
     pub fn next(&mut self) -> Duration {

@@ -55,6 +55,9 @@ const MIN_STABLE_SESSION_DURATION: Duration = Duration::from_secs(5);
 /// search at the same time, and there may be no control node that can accept them.
 const SEARCH_BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const SEARCH_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// A worker in a tunnel dials its owner this many times less often than one without a session: by default within a
+/// minute at first, and later about twice an hour.
+const BYPASS_BACKOFF_FACTOR: u32 = 300;
 
 /// The loop that maintains this worker's connection to its owner, the control node that manages it.
 pub(crate) struct Link {
@@ -201,8 +204,9 @@ impl Link {
         cancel.drop_guard()
     }
 
-    /// Waits for a session that replaces this one: with a new owner, or authenticated with a new secret, because the
-    /// old secret may expire soon. If the owner is cut off, the worker keeps this session until a successor accepts it.
+    /// Waits for a session that replaces this one: with a new owner, without a tunnel, or authenticated with a new
+    /// secret, because the old secret may expire soon. If the owner is cut off, the worker keeps this session until a
+    /// successor accepts it.
     async fn wait_for_replacement(
         &mut self,
         current: &Attached,
@@ -213,6 +217,7 @@ impl Link {
         let mut has_new_secret = false;
         let mut delay = None;
         let mut search_backoff = Backoff::new(SEARCH_BACKOFF_INITIAL, SEARCH_BACKOFF_MAX);
+        let mut bypass_backoff = self.backoff.scaled(BYPASS_BACKOFF_FACTOR);
         loop {
             tokio::select! {
                 biased;
@@ -235,6 +240,13 @@ impl Link {
                 }
                 Ok(()) = secret_changes.changed() => has_new_secret = true,
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+                direct = self.connector.bypass_tunnel(connection, &mut bypass_backoff), if delay.is_none() => {
+                    match self.connector.attach(direct, AttachTarget::AnyOwner).await {
+                        Ok(next) => return Ok(next),
+                        Err(error) => tracing::debug!(reason = error.message, "cannot leave the tunnel yet"),
+                    }
+                    continue;
+                }
             }
             let latest_directive = directive.borrow().clone();
             let result = match &latest_directive {

@@ -2,7 +2,7 @@
 //!
 //! A session that only carries a tunnel stays open as long as the tunnel does.
 
-use super::connection::{Attached, Connection, Owner, OwnerDirective};
+use super::connection::{Attached, Connection, Owner, OwnerDirective, Tunnel};
 use super::dispatch::{ControlSessionHandler, Dispatcher};
 use super::error::{ConnectError, OwnerHint, Redirect};
 use super::known_controls::KnownControls;
@@ -12,7 +12,7 @@ use crate::fence::Fence;
 use crate::log_index::LogIndex;
 use longshore_discovery::Discovery;
 use longshore_transport::{
-    Carrier, DialAttempt, DialOptions, DialRace, HandshakeError, Identity, Link, Session, SessionOptions,
+    Backoff, Carrier, DialAttempt, DialOptions, DialRace, HandshakeError, Identity, Link, Session, SessionOptions,
     client_handshake,
 };
 use longshore_wire::handshake::RejectCode;
@@ -22,7 +22,7 @@ use longshore_wire::{ClusterUri, Endpoint, Epoch, Labels, RequestId, Transport, 
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Timeout for the response to an attach request. The control node may have to commit the worker's registration first.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -340,7 +340,23 @@ impl Connector {
         if connection.session.peer().node != owner.node {
             return Err(ConnectError::new("the node at the other end of the tunnel is not this worker's owner"));
         }
-        Ok(Connection { tunnel: Some(outer_session.clone()), ..connection })
+        let tunnel = Tunnel { outer_session: outer_session.clone(), owner: owner.clone() };
+        Ok(Connection { tunnel: Some(tunnel), ..connection })
+    }
+
+    /// Returns a direct connection that can replace a tunneled one, because the owner may have been only busy. Never
+    /// returns if `current` is direct.
+    pub(super) async fn bypass_tunnel(&self, current: &Connection, backoff: &mut Backoff) -> Connection {
+        let Some(Tunnel { owner, .. }) = &current.tunnel else { return std::future::pending().await };
+        loop {
+            sleep(backoff.next()).await;
+            if !current.is_in_use()
+                && let Ok(Ok(direct)) = timeout(OWNER_DIAL_TIMEOUT, self.dial_owner(owner, current.carrier())).await
+                && !current.is_in_use()
+            {
+                return direct;
+            }
+        }
     }
 
     /// Authenticates the connection that a dial attempt has opened, and starts a session on it.

@@ -28,11 +28,17 @@ pub(super) struct Owner {
     pub(super) addresses: Vec<ClusterUri>,
 }
 
+/// A route to the owner through another control node.
+pub(super) struct Tunnel {
+    pub(super) outer_session: Session,
+    pub(super) owner: Owner,
+}
+
 /// A connection to a control node. Its sessions close when their last handle is dropped.
 pub(crate) struct Connection {
     pub(super) session: Session,
-    /// The outer session, if `session` runs in a tunnel.
-    pub(super) tunnel: Option<Session>,
+    /// The tunnel in which `session` runs, if any.
+    pub(super) tunnel: Option<Tunnel>,
     /// The control node's latest instruction to stay, move to a new owner, or search for one.
     pub(super) directive: watch::Receiver<OwnerDirective>,
     /// The latest service directory that the control node has sent.
@@ -42,7 +48,12 @@ pub(crate) struct Connection {
 impl Connection {
     /// The directly connected session: `session` itself, or the outer one of a tunnel. It can carry further tunnels.
     pub(super) fn direct_session(&self) -> &Session {
-        self.tunnel.as_ref().unwrap_or(&self.session)
+        self.tunnel.as_ref().map_or(&self.session, |tunnel| &tunnel.outer_session)
+    }
+
+    /// Whether replacing the session would interrupt a stream, such as a shell, or a request from the cluster.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.session.stream_count() > 0 || self.session.inbound_request_count() > 0
     }
 
     /// Returns a future that applies this session's service directories, including one that has already arrived.

@@ -41,7 +41,7 @@ impl HeartbeatSender {
         let Connection { session, tunnel, .. } = &attached.connection;
         Self {
             session: session.clone(),
-            tunnel: tunnel.clone(),
+            tunnel: tunnel.as_ref().map(|tunnel| tunnel.outer_session.clone()),
             owner_supports_heartbeats: attached.accepted.level >= HEARTBEATS,
             is_metered: tasks.is_metered(),
             tasks,

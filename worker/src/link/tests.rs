@@ -7,7 +7,7 @@ use crate::services::site::open_stream;
 use crate::socket::SocketDir;
 use crate::testing::{disconnected_uplink, eventually, pack_script, spec};
 use fake::{FakeControlNode, KvAction, wait_until_attached, worker_options};
-use longshore_transport::{Carrier, CloseInfo, Head, Secret, stream_failure};
+use longshore_transport::{Backoff, Carrier, CloseInfo, Head, Secret, stream_failure};
 use longshore_wire::credential::{NewSecret, Verifier};
 use longshore_wire::job::{JobRequest, PartRequest, ResponsePart};
 use longshore_wire::kv::KvReply;
@@ -17,6 +17,7 @@ use longshore_wire::task::{NodeState, TaskSpec, TaskState};
 use longshore_wire::worker::{ArchiveHead, AttachReply, WorkerCommand};
 use longshore_wire::{Code, Digest, Epoch, Failure, Outcome, RequestId, TaskId, class, decode, encode};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -256,6 +257,33 @@ async fn worker_tunnels_to_an_owner_that_it_cannot_dial() {
         .await
         .expect("the tunnel and its outer session are closed");
     first.send_command(6, WorkerCommand::DropArchives { digests: Vec::new() }).await.unwrap();
+    stop(&worker).await;
+}
+
+#[tokio::test]
+async fn worker_leaves_its_tunnel_once_the_owner_answers_and_no_stream_is_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, owner) = (FakeControlNode::start(1, 1).await, FakeControlNode::start(2, 5).await);
+    first.redirect_to(&owner, &[owner.uri()]);
+    first.tunnel_target.set(Arc::clone(&owner)).ok().unwrap();
+    owner.is_busy.store(true, Ordering::Relaxed);
+    let mut options = worker_options(dir.path(), &[&first]);
+    options.backoff = Backoff::new(Duration::from_micros(100), Duration::from_micros(100));
+    let worker = Worker::start(options).await.unwrap();
+    assert_eq!(wait_until_attached(&worker, &owner).await, Carrier::Tunnel);
+    let session = || worker.session().borrow().clone().unwrap();
+
+    let head = ArchiveHead { epoch: Epoch(5), digest: Digest([9; 32]), size: 100 };
+    let transfer = owner.session().open(class::ARCHIVE, encode(&head)).await.unwrap();
+    eventually("the stream", || (session().stream_count() > 0).then_some(())).await;
+    owner.is_busy.store(false, Ordering::Relaxed);
+    // Long enough for at least ten attempts.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert_eq!(session().peer().carrier, Carrier::Tunnel);
+
+    drop(transfer);
+    eventually("a direct session", || (session().peer().carrier == Carrier::Tcp).then_some(())).await;
+    tokio::time::timeout(TEST_TIMEOUT, first.session().closed()).await.expect("the outer session is closed");
     stop(&worker).await;
 }
 

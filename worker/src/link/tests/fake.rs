@@ -19,6 +19,7 @@ use longshore_wire::worker::{Attach, AttachReply, Moved, OwnerCommand, Report, R
 use longshore_wire::{ClusterUri, Epoch, Failure, NodeId, Role, Transport, class, decode, encode};
 use std::collections::VecDeque;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub(super) struct FakeControlNode {
     pub(super) sessions: Mutex<Vec<Session>>,
     /// The node to which tunnels are connected.
     pub(super) tunnel_target: OnceLock<Arc<FakeControlNode>>,
+    /// Whether this node closes new connections without a handshake.
+    pub(super) is_busy: AtomicBool,
     tracker: TaskTracker,
 }
 
@@ -78,6 +81,7 @@ impl FakeControlNode {
             kv_requests: Mutex::default(),
             sessions: Mutex::default(),
             tunnel_target: OnceLock::new(),
+            is_busy: AtomicBool::new(false),
             tracker: TaskTracker::new(),
         });
         fake.attach_replies.lock().unwrap().push_back(fake.accept_reply(epoch));
@@ -85,6 +89,9 @@ impl FakeControlNode {
         fake.tracker.spawn(async move {
             loop {
                 let pending = listener.accept().await.unwrap();
+                if server.is_busy.load(Ordering::Relaxed) {
+                    continue;
+                }
                 let link = pending.upgrade().await.unwrap();
                 let fake = Arc::clone(&server);
                 server.tracker.spawn(async move { fake.serve(link).await });
