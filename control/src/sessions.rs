@@ -15,6 +15,7 @@
 
 mod accept;
 mod admission;
+mod backpressure;
 mod client;
 mod control;
 mod credentials;
@@ -27,6 +28,7 @@ mod streams;
 mod worker;
 
 pub(crate) use accept::{Acceptor, listen};
+pub(crate) use backpressure::apply_backpressure;
 pub(crate) use client::ClientHandler;
 pub(crate) use control::ControlHandler;
 pub(crate) use credentials::{CredentialUsage, InUsePolicy, UsageReport, find_credential};

@@ -10,13 +10,14 @@
 //! than there is free capacity, so a new address is always admitted, however many connections another one opens.
 //! (Network switches use the same "dynamic threshold" rule for their shared buffers.)
 //!
-//! When a whole fleet dials at once, a handshake that starts must also finish in time, or its work is lost. Two rules
+//! When a whole fleet dials at once, a handshake that starts must also finish in time, or its work is lost. Three rules
 //! pace the starts, without assuming anything about the CPU or the network:
 //!
 //! - Handshakes start one at a time, each after the tasks that are ready to run. Earlier handshakes, sessions and Raft
 //!   therefore go first.
 //! - Only a few connections may be *opening* (establishing TLS and the WebSocket), unless others open promptly. As in
 //!   TCP's slow start, each that does so admits two more.
+//! - The listener's user may ask for a pause before each start, while the work that follows a handshake is backed up.
 //!
 //! docs/internals/decisions/0052 gives the reasons.
 
@@ -25,7 +26,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Limits on the number of unauthenticated connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,6 +102,8 @@ struct State {
     active: usize,
     /// Whether an active connection still waits for its turn on the runtime.
     is_starting: bool,
+    /// See [`Admission::set_pause`].
+    pause: Duration,
     /// The number of active connections that are opening.
     opening: usize,
     /// How many more connections may become active while [`BASE_OPENING`] are opening.
@@ -159,6 +162,11 @@ impl Admission {
         if preferred.len() > MAX_PREFERRED {
             preferred.pop_front();
         }
+    }
+
+    /// Sets the time between the starts of two handshakes.
+    pub fn set_pause(&self, pause: Duration) {
+        self.0.state().pause = pause;
     }
 
     /// Registers a new connection from `address`. Returns `None` if the connection must be rejected.
@@ -339,7 +347,12 @@ impl AdmissionPermit {
             let _ = (&mut self.activation).await;
             self.stage = Stage::Starting;
         }
-        tokio::task::yield_now().await;
+        let pause = self.shared.state().pause;
+        if pause.is_zero() {
+            tokio::task::yield_now().await;
+        } else {
+            sleep(pause).await;
+        }
         self.advance(Stage::Opening, 0);
     }
 

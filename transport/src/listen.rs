@@ -198,6 +198,11 @@ impl Listener {
         self.local
     }
 
+    /// Returns the admission control, which other listeners may share.
+    pub const fn admission(&self) -> &Admission {
+        &self.admission
+    }
+
     /// Accepts the next connection. Connections over the limits are rejected here and not returned. Cancel safe.
     ///
     /// # Errors

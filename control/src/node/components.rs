@@ -197,6 +197,9 @@ impl CoreComponents {
         let dependents = self.create_dependents(&sockets);
         let acceptor = self.create_acceptor(&dependents);
         self.serve_peers(&dependents, &acceptor);
+        let admissions = sockets.listeners.iter().map(|listener| listener.admission().clone()).collect();
+        let backpressure = sessions::apply_backpressure(self.group.clone(), self.registration.node, admissions);
+        self.lifecycle.spawn("backpressure loop", backpressure);
         for listener in sockets.listeners.drain(..) {
             self.lifecycle.spawn("listener", sessions::listen(Arc::clone(&acceptor), listener));
         }

@@ -170,6 +170,17 @@ async fn a_stalled_connection_gives_up_its_place() {
 }
 
 #[tokio::test]
+async fn a_pause_separates_the_starts() {
+    let pause = Duration::from_millis(20);
+    let admission = Admission::default();
+    admission.set_pause(pause);
+    let mut permits: Vec<_> = (0..5).map(|number| admission.try_admit(host(number)).unwrap()).collect();
+    let began = Instant::now();
+    futures_util::future::join_all(permits.iter_mut().map(AdmissionPermit::wait_until_active)).await;
+    assert!(began.elapsed() >= pause * 5);
+}
+
+#[tokio::test]
 async fn a_waiting_connection_is_woken() {
     let admission = admission_with(10, 1, 1);
     let mut first = admission.try_admit(host(1)).unwrap();
