@@ -103,7 +103,7 @@ impl Link {
             };
             // Add jitter to the requested delay, so that workers that were disconnected together do not reconnect
             // together.
-            let delay = error.retry_after.unwrap_or_default() + self.backoff.next();
+            let delay = error.retry_after.unwrap_or_default() + self.reconnect_delay();
             self.set_disconnected(error.message);
             redirect = error.redirect;
             owner_hint = error.owner_hint;
@@ -115,6 +115,12 @@ impl Link {
                 () = sleep(delay) => {}
             }
         }
+    }
+
+    /// Returns the next backoff. It shrinks with a short lease, as does the time after which the worker counts as lost.
+    fn reconnect_delay(&mut self) -> Duration {
+        let lease = self.connector.dispatcher.tasks.required_leases().borrow().shortest_length;
+        lease.scale(self.backoff.next())
     }
 
     /// Attaches to the owner, either by dialing or over an inbound connection from a control node, which may also
@@ -219,6 +225,7 @@ impl Link {
         let mut search_backoff = Backoff::new(SEARCH_BACKOFF_INITIAL, SEARCH_BACKOFF_MAX);
         let mut bypass_backoff = self.backoff.scaled(BYPASS_BACKOFF_FACTOR);
         loop {
+            let mut bypass = None;
             tokio::select! {
                 biased;
                 close_info = connection.session.closed() => {
@@ -241,11 +248,7 @@ impl Link {
                 Ok(()) = secret_changes.changed() => has_new_secret = true,
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
                 direct = self.connector.bypass_tunnel(connection, &mut bypass_backoff), if delay.is_none() => {
-                    match self.connector.attach(direct, AttachTarget::AnyOwner).await {
-                        Ok(next) => return Ok(next),
-                        Err(error) => tracing::debug!(reason = error.message, "cannot leave the tunnel yet"),
-                    }
-                    continue;
+                    bypass = Some(direct);
                 }
             }
             let latest_directive = directive.borrow().clone();
@@ -253,7 +256,12 @@ impl Link {
                 // Reconnect from scratch, because a session that carries a tunnel was also authenticated with the old
                 // secret.
                 _ if has_new_secret => self.connector.connect(AttachTarget::AnyOwner, None).await,
-                OwnerDirective::Stay => continue,
+                OwnerDirective::Stay => match (bypass, &connection.tunnel) {
+                    (Some(direct), _) => self.connector.attach(direct, AttachTarget::AnyOwner).await,
+                    // That attach has failed, but the owner may have accepted it and given up this session.
+                    (None, Some(tunnel)) if delay.is_some() => self.connector.move_to(&tunnel.owner, connection).await,
+                    (None, _) => continue,
+                },
                 OwnerDirective::Moved(owner) => self.connector.move_to(owner, connection).await,
                 OwnerDirective::Search(addresses) => {
                     let redirect = Redirect::new(addresses, connection.carrier());

@@ -9,8 +9,10 @@ use crate::testing::{disconnected_uplink, eventually, pack_script, spec};
 use fake::{FakeControlNode, KvAction, wait_until_attached, worker_options};
 use longshore_transport::{Backoff, Carrier, CloseInfo, Head, Secret, stream_failure};
 use longshore_wire::credential::{NewSecret, Verifier};
+use longshore_wire::heartbeat::Leases;
 use longshore_wire::job::{JobRequest, PartRequest, ResponsePart};
 use longshore_wire::kv::KvReply;
+use longshore_wire::lease::LeaseLength;
 use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::service::{Connect, Reach, ServiceCaller, ServiceDirectory, Upstream};
 use longshore_wire::task::{NodeState, TaskSpec, TaskState};
@@ -187,6 +189,30 @@ async fn worker_follows_redirect_and_retry_delay_of_a_closed_session() {
 }
 
 #[tokio::test]
+async fn short_lease_shortens_the_reconnect_backoff() {
+    const ATTEMPTS: usize = 100;
+    let dir = tempfile::tempdir().unwrap();
+    let control = FakeControlNode::start(1, 1).await;
+    let mut options = worker_options(dir.path(), &[&control]);
+    // The attempts would take about 25 s, which is more than `eventually` waits. The lease makes that 4 s.
+    options.backoff = Backoff::new(Duration::from_millis(500), Duration::from_millis(500));
+    let worker = Worker::start(options).await.unwrap();
+    wait_until_attached(&worker, &control).await;
+    let (digest, bytes) = pack_script("exec sleep 100");
+    push_archive(&control, 1, digest, &bytes).await.unwrap();
+    let spec = TaskSpec { digest, exclusive: true, ..spec("t-1", &["./run.sh"]) };
+    let tasks = vec![(spec.task.clone(), spec.revision, LeaseLength::MIN)];
+    control.leases.set(Leases { number: 1, tasks }).unwrap();
+    control.send_command(1, WorkerCommand::Start(Box::new(spec))).await.unwrap();
+    wait_for_task_state(&control, TaskState::Running).await;
+
+    *control.attach_replies.lock().unwrap() = [AttachReply::Wait { retry_after_ms: 0, reason: "soon".into() }].into();
+    control.session().abort();
+    eventually("the attempts", || (control.attach_requests.lock().unwrap().len() > ATTEMPTS).then_some(())).await;
+    stop(&worker).await;
+}
+
+#[tokio::test]
 async fn job_output_can_be_fetched_again_over_a_later_session() {
     let dir = tempfile::tempdir().unwrap();
     let control = FakeControlNode::start(1, 1).await;
@@ -281,6 +307,8 @@ async fn worker_leaves_its_tunnel_once_the_owner_answers_and_no_stream_is_open()
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(session().peer().carrier, Carrier::Tunnel);
 
+    *owner.attach_replies.lock().unwrap() =
+        [AttachReply::Wait { retry_after_ms: 1, reason: "soon".into() }, owner.accept_reply(5)].into();
     drop(transfer);
     eventually("a direct session", || (session().peer().carrier == Carrier::Tcp).then_some(())).await;
     tokio::time::timeout(TEST_TIMEOUT, first.session().closed()).await.expect("the outer session is closed");

@@ -13,7 +13,7 @@ use longshore_transport::{
 };
 use longshore_upgrade::Upgrader;
 use longshore_wire::credential::{MIN_ITERATIONS, OwnSecret, Verifier};
-use longshore_wire::heartbeat::HeartbeatReply;
+use longshore_wire::heartbeat::{HeartbeatReply, Leases};
 use longshore_wire::kv::{KvReply, KvResponse};
 use longshore_wire::worker::{Attach, AttachReply, Moved, OwnerCommand, Report, ReportReply, TaskKv, WorkerCommand};
 use longshore_wire::{ClusterUri, Epoch, Failure, NodeId, Role, Transport, class, decode, encode};
@@ -45,6 +45,8 @@ pub(super) struct FakeControlNode {
     /// Scripted reactions to KV requests. Each request consumes one.
     pub(super) kv_actions: Mutex<VecDeque<KvAction>>,
     pub(super) attach_requests: Mutex<Vec<Attach>>,
+    /// The leases that every heartbeat reply grants.
+    pub(super) leases: OnceLock<Leases>,
     pub(super) reports: Mutex<Vec<Report>>,
     /// The key-value requests that this node has received, in order.
     pub(super) kv_requests: Mutex<Vec<TaskKv>>,
@@ -77,6 +79,7 @@ impl FakeControlNode {
             attach_replies: Mutex::default(),
             kv_actions: Mutex::default(),
             attach_requests: Mutex::default(),
+            leases: OnceLock::new(),
             reports: Mutex::default(),
             kv_requests: Mutex::default(),
             sessions: Mutex::default(),
@@ -177,7 +180,9 @@ impl SessionHandler for FakeHandler {
                 fake.reports.lock().unwrap().push(decode(&request.body).unwrap());
                 encode(&ReportReply { index: 7, same_name: vec![], number: None })
             }
-            class::HEARTBEAT => encode(&HeartbeatReply { index: 7, ..HeartbeatReply::default() }),
+            class::HEARTBEAT => {
+                encode(&HeartbeatReply { index: 7, leases: fake.leases.get().cloned(), ..HeartbeatReply::default() })
+            }
             class::OUTBOX_REPORT => encode(&()),
             class::KV => {
                 fake.kv_requests.lock().unwrap().push(decode(&request.body).unwrap());
