@@ -2,7 +2,7 @@
 
 use super::address::Address;
 use std::{fmt, io};
-use tokio_rustls::rustls::{self, CertificateError, OtherError};
+use tokio_rustls::rustls::{self, CertificateError, InvalidMessage, OtherError};
 
 /// A failed attempt to connect to one address. See [`Error::connect_errors`](crate::Error::connect_errors).
 #[derive(Debug, Clone)]
@@ -52,6 +52,15 @@ impl ConnectError {
         let (kind, message) = match error.get_ref() {
             Some(inner) if let Some(rustls::Error::InvalidCertificate(cause)) = inner.downcast_ref() => {
                 (certificate_error_kind(cause), cause.to_string())
+            }
+            Some(inner)
+                if let Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) =
+                    inner.downcast_ref() =>
+            {
+                (
+                    ConnectErrorKind::Other,
+                    "the server does not use TLS; set `api.tls = \"on\"` on the control node".to_owned(),
+                )
             }
             Some(inner) if inner.is::<EmptyTrustStoreError>() => (ConnectErrorKind::EmptyTrustStore, error.to_string()),
             _ => (ConnectErrorKind::Other, error.to_string()),
@@ -154,6 +163,20 @@ II30/vHJaA==
         let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_time));
         let error = verifier.verify_server_cert(&parse(presented), &[], &host.try_into().unwrap(), &[], now);
         ConnectError::from_io(&Address::parse("https://a.test").unwrap(), &io::Error::other(error.unwrap_err())).kind
+    }
+
+    #[test]
+    fn plain_http_at_an_https_address_names_the_setting() {
+        let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(rustls::RootCertStore::empty())
+            .with_no_client_auth();
+        let mut client = rustls::ClientConnection::new(Arc::new(config), "a.test".try_into().unwrap()).unwrap();
+        client.read_tls(&mut &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..]).unwrap();
+        let error = io::Error::other(client.process_new_packets().unwrap_err());
+        let message = ConnectError::from_io(&Address::parse("https://a.test").unwrap(), &error).message;
+        assert!(message.contains("api.tls"), "{message}");
     }
 
     #[test]
