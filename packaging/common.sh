@@ -42,6 +42,12 @@ glibc() {
     readelf -W --version-info "$@" | grep -o 'GLIBC_2\.[0-9]*' | sort -V | tail -n 1 | cut -d_ -f2
 }
 
+# Fails if a binary does not run with the oldest supported glibc.
+check_glibc() {
+    needed=$(glibc "$1")
+    dpkg --compare-versions "$needed" le "$GLIBC" || fail "$1 needs glibc $needed, but must run on $GLIBC"
+}
+
 # Prints the Debian packages of the shared libraries, other than glibc, that the given binaries need.
 libraries() {
     readelf -W --dynamic "$@" | sed -n 's/.*(NEEDED).*\[\(.*\)\.so.*/\1/p' | sort -u | while read -r library; do
