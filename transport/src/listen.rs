@@ -12,6 +12,7 @@ mod rejection;
 use crate::admission::{Admission, AdmissionPermit};
 use crate::descriptors;
 use crate::link::{Carrier, Io, Link, LinkInfo};
+use crate::log_limit::LogLimit;
 use crate::quic;
 use crate::tls::ServerTls;
 use crate::ws;
@@ -34,6 +35,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Length of the kernel's accept queue, capped by `net.core.somaxconn`. It is large because a whole fleet may connect
 /// at once, and clients fall back to TCP's slow retransmissions when the queue is full.
 const LISTEN_BACKLOG: u32 = 4096;
+
+static ACCEPT_LOG_LIMIT: LogLimit = LogLimit::new("connections that could not be accepted");
 
 /// Settings of a listener.
 #[derive(Debug, Clone)]
@@ -217,7 +220,9 @@ impl Listener {
                 }
                 Err(error) if is_fatal(&error) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(local = %self.local, %error, "failed to accept a connection");
+                    if ACCEPT_LOG_LIMIT.allow() {
+                        tracing::warn!(local = %self.local, %error, "failed to accept a connection");
+                    }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
@@ -230,7 +235,9 @@ impl Listener {
             && let Some(max_descriptor) = self.descriptor_limit
             && descriptor >= max_descriptor
         {
-            tracing::warn!(%remote, "rejecting a connection: too few file descriptors are left; raise the open file limit of this process (ulimit -n, LimitNOFILE)");
+            if ACCEPT_LOG_LIMIT.allow() {
+                tracing::warn!(%remote, "rejecting a connection: too few file descriptors are left; raise the open file limit of this process (ulimit -n, LimitNOFILE)");
+            }
             return None;
         }
         let Some(permit) = self.admission.try_admit(remote.ip()) else {
