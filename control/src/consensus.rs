@@ -46,7 +46,7 @@ mod status;
 
 pub(crate) use engine::CompactionLimits;
 pub(crate) use follow::persist_members;
-pub(crate) use freshness::MAX_STATE_AGE;
+pub(crate) use freshness::{MAX_STATE_AGE, REFRESH_INTERVAL};
 pub(crate) use group::Group;
 pub(crate) use health::MAX_LAG_ENTRIES;
 pub(crate) use join::maintain_registration;

@@ -17,7 +17,7 @@
 //!   therefore go first.
 //! - Only a few connections may be *opening* (establishing TLS and the WebSocket), unless others open promptly. As in
 //!   TCP's slow start, each that does so admits two more.
-//! - The listener's user may ask for a pause before each start, while the work that follows a handshake is backed up.
+//! - The listener's user may ask for a pause between the starts, while the work that follows a handshake is backed up.
 //!
 //! docs/internals/decisions/0052 gives the reasons.
 
@@ -26,7 +26,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// Limits on the number of unauthenticated connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +104,8 @@ struct State {
     is_starting: bool,
     /// See [`Admission::set_pause`].
     pause: Duration,
+    /// When the last connection began to open. One that its client had closed does not count.
+    last_started_at: Option<Instant>,
     /// The number of active connections that are opening.
     opening: usize,
     /// How many more connections may become active while [`BASE_OPENING`] are opening.
@@ -245,6 +247,11 @@ impl State {
         self.enqueue(next, limits);
     }
 
+    /// Returns when the next handshake may start, if it must wait.
+    fn pause_end(&self) -> Option<Instant> {
+        Some(self.last_started_at? + self.pause).filter(|end| *end > Instant::now())
+    }
+
     /// Takes the first address of the next lane that has one.
     fn dequeue(&mut self) -> Option<IpAddr> {
         let later_lanes = self.ready_queue.range((self.last_lane, i64::MAX)..);
@@ -340,24 +347,24 @@ pub(crate) struct AdmissionPermit {
 }
 
 impl AdmissionPermit {
-    /// Waits until this connection may start its handshake. Cancel safe.
+    /// Waits until this connection may start its handshake. The next one waits for [`Self::open`]. Cancel safe.
     pub(crate) async fn wait_until_active(&mut self) {
         if self.stage == Stage::Waiting {
             // The sender is never dropped without sending.
             let _ = (&mut self.activation).await;
             self.stage = Stage::Starting;
         }
-        let pause = self.shared.state().pause;
-        if pause.is_zero() {
-            tokio::task::yield_now().await;
-        } else {
-            sleep(pause).await;
+        let pause_end = self.shared.state().pause_end();
+        match pause_end {
+            Some(pause_end) => sleep_until(pause_end).await,
+            None => tokio::task::yield_now().await,
         }
-        self.advance(Stage::Opening, 0);
     }
 
     /// Runs `opening`, which establishes TLS and the WebSocket, and earns credit if that succeeds promptly.
     pub(crate) async fn open<T, E>(&mut self, mut opening: impl Future<Output = Result<T, E>> + Unpin) -> Result<T, E> {
+        self.shared.state().last_started_at = Some(Instant::now());
+        self.advance(Stage::Opening, 0);
         let prompt = timeout(PROMPT_OPENING, &mut opening).await;
         self.advance(Stage::Authenticating, if matches!(prompt, Ok(Ok(_))) { 2 } else { 0 });
         match prompt {

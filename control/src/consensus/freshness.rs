@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 /// A node whose state is older than this does not manage workers.
 pub(crate) const MAX_STATE_AGE: Duration = Duration::from_secs(5);
 /// Delay between reads. It is short enough that one lost read does not matter.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Tracks how up to date each control node's state is: the start time of its latest linearizable read, as far as this
 /// node knows.

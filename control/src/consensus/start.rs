@@ -22,6 +22,7 @@ use longshore_storage::{DiskSpace, LOG_DIR, Log, LogError, SNAPSHOT_DIR, Snapsho
 use longshore_wire::Failure;
 use longshore_wire::handshake::Membership;
 use longshore_wire::peer::Join;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, SnapshotPolicy};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -295,7 +296,7 @@ fn spawn_loops(engine: Arc<Engine>, leader_timeout: Duration) -> Group {
     let group = Group::new(engine.clone(), proposals, reads);
     group.spawn_loop(proposals::run(engine.clone(), proposal_queue));
     group.spawn_loop(reads::run(engine.clone(), read_queue));
-    let members = watch::Sender::default();
+    let members = watch::Sender::new(Arc::clone(&engine.raft.server_metrics().borrow_watched().membership_config));
     group.spawn_loop(super::follow::update_peers(engine.clone(), members.subscribe()));
     group.spawn_loop(super::follow::track_group(engine.clone(), members, leader_timeout));
     group.spawn_loop(compaction::run(engine));

@@ -4,6 +4,7 @@
 mod bootstrap;
 mod cluster;
 mod confirm;
+mod follow;
 mod leader_transfer;
 mod snapshot_transfer;
 mod suite;

@@ -198,7 +198,8 @@ impl CoreComponents {
         let acceptor = self.create_acceptor(&dependents);
         self.serve_peers(&dependents, &acceptor);
         let admissions = sockets.listeners.iter().map(|listener| listener.admission().clone()).collect();
-        let backpressure = sessions::apply_backpressure(self.group.clone(), self.registration.node, admissions);
+        let backpressure =
+            sessions::apply_backpressure(self.group.clone(), self.peers.clone(), self.timers.election_min, admissions);
         self.lifecycle.spawn("backpressure loop", backpressure);
         for listener in sockets.listeners.drain(..) {
             self.lifecycle.spawn("listener", sessions::listen(Arc::clone(&acceptor), listener));

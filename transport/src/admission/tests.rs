@@ -134,6 +134,7 @@ async fn a_handshake_starts_only_after_the_work_of_earlier_ones() {
         let log = Arc::clone(&log);
         connections.spawn(async move {
             permit.wait_until_active().await;
+            permit.open(std::future::ready(Ok::<_, ()>(()))).await.unwrap();
             log.lock().unwrap().push_str("start ");
             let mut work = tokio::task::JoinSet::new();
             work.spawn(async move { log.lock().unwrap().push_str("work ") });
@@ -170,14 +171,20 @@ async fn a_stalled_connection_gives_up_its_place() {
 }
 
 #[tokio::test]
-async fn a_pause_separates_the_starts() {
-    let pause = Duration::from_millis(20);
+async fn a_pause_follows_each_handshake_but_no_closed_connection() {
     let admission = Admission::default();
-    admission.set_pause(pause);
-    let mut permits: Vec<_> = (0..5).map(|number| admission.try_admit(host(number)).unwrap()).collect();
-    let began = Instant::now();
-    futures_util::future::join_all(permits.iter_mut().map(AdmissionPermit::wait_until_active)).await;
-    assert!(began.elapsed() >= pause * 5);
+    admission.set_pause(Duration::from_secs(3600));
+    let admit = async |limit| {
+        let mut permit = admission.try_admit(host(1)).unwrap();
+        timeout(limit, permit.wait_until_active()).await.map(|()| permit)
+    };
+    let closed = admit(Duration::from_secs(5)).await.unwrap();
+    drop(closed);
+    let mut first = admit(Duration::from_secs(5)).await.unwrap();
+    first.open(std::future::ready(Ok::<_, ()>(()))).await.unwrap();
+    assert!(admit(Duration::from_millis(50)).await.is_err());
+    admission.set_pause(Duration::from_millis(100));
+    admit(Duration::from_secs(5)).await.unwrap();
 }
 
 #[tokio::test]
