@@ -62,8 +62,8 @@ pub(super) async fn track_group(
         if let Err(fatal) = running {
             engine.fail(engine.root_cause(fatal.to_string()));
         }
-        publish_if_changed(&members, Arc::clone(&server.borrow_watched().membership_config));
-        if publish_if_changed(&engine.leadership, current) {
+        send_if_changed(&members, Arc::clone(&server.borrow_watched().membership_config));
+        if send_if_changed(&engine.leadership, current) {
             engine.metrics.record_leader(current);
             let state = engine.view.state();
             let leader = current.leader.map_or_else(|| "none".to_owned(), |leader| state.nodes().node_name(leader));
@@ -88,7 +88,7 @@ pub(super) async fn track_group(
 }
 
 /// Stores `value`, but wakes the receivers only if it is new. Returns whether it is.
-fn publish_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
     sender.send_if_modified(|current| std::mem::replace(current, value) != *current)
 }
 
