@@ -362,12 +362,13 @@ async fn leadership_transfer_takes_one_election_and_fences_the_old_term() {
     leader.put("before", "1").await.unwrap();
     let term = leader.group.status().term;
     leader.group.transfer_leadership(TEST_TIMEOUT).await;
-    let status = leader.group.status();
+    // Requests are routed by this. `status()` may follow a moment later.
+    let leadership = *leader.group.leadership().borrow();
     assert!(
-        status.leader.is_some_and(|other| other != leader.id),
-        "another node is the leader as soon as the transfer returns: {status:?}"
+        leadership.leader.is_some_and(|other| other != leader.id),
+        "another node is the leader as soon as the transfer returns: {leadership:?}"
     );
-    assert_eq!(status.term, term + 1, "the transfer takes one election");
+    assert_eq!(leadership.term, term + 1, "the transfer takes one election");
     leader.put("after", "2").await.unwrap();
     for node in &nodes {
         assert_eq!(node.get("after").await, Some("2".to_owned()));

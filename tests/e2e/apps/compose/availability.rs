@@ -89,14 +89,15 @@ fn changes_and_failures_touch_only_their_own_service() {
     assert_nowhere(&fleet.single.dir.path().join("worker-1"), b"second-value");
 }
 
-/// Three services in a chain ignore their signal, and the database's hook fails.
-const CHAIN: &str = r#"x-deaf: &deaf {image: "box:1", command: sleep 900, stop_grace_period: 2s, restart: always}
+/// Three services in a chain ignore their signal, and the database's hook fails. One after another, they would use up
+/// the flow's 20 s before the database gets its signal.
+const CHAIN: &str = r#"x-deaf: &deaf {image: "box:1", command: sleep 900, stop_grace_period: 8s, restart: always}
 services:
   db:
     image: box:1
     restart: always
     command: sh -c 'trap "sleep 1; echo closed; exit" TERM; echo open; while :; do sleep 0.2; done'
-    stop_grace_period: 3s
+    stop_grace_period: 12s
     pre_stop: [{command: "false"}]
   a: {<<: *deaf, depends_on: [db]}
   b: {<<: *deaf, depends_on: [a]}
@@ -106,8 +107,8 @@ services:
 #[test]
 fn a_stop_signals_every_service_in_time_and_is_finished_after_a_power_cut() {
     let Some(mut fleet) = Fleet::start() else { return };
-    let task =
-        fleet.run(&[("compose.yaml", CHAIN), ("app.toml", "runtime = 'compose'\n[flows.main]\nstop.timeout = '6s'\n")]);
+    let task = fleet
+        .run(&[("compose.yaml", CHAIN), ("app.toml", "runtime = 'compose'\n[flows.main]\nstop.timeout = '20s'\n")]);
     fleet.stop();
     let log = format!("cat {}/worker-1/tasks/{task}/log/*", fleet.single.dir.path().display());
     assert!(fleet.engine.shell(&log).contains("db | closed"));

@@ -182,7 +182,8 @@ impl Comparison {
 
     fn crash(&self, service: &str) {
         let before = self.starts("plain");
-        self.on_both(service, "docker exec $id touch /tmp/crash");
+        // Detached, because the crash can kill this command before it has exited.
+        self.on_both(service, "docker exec --detach $id touch /tmp/crash");
         if service == "helper" {
             self.wait_working("plain", &["db", "web"]);
             self.by_hand("up --detach --no-deps helper");
