@@ -374,6 +374,8 @@ enums! {
         Backoff,
         /// Its worker is being drained, or is shutting down.
         WorkerStopping,
+        /// Its worker has just started, and its container engine or another runtime has not.
+        Runtime,
         /// Its worker cannot provide the addresses of the services that it uses.
         Services,
         /// Another task still uses its data directory.

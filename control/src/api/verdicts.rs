@@ -50,6 +50,7 @@ pub(super) const fn wait_reason(reason: Waiting) -> api::WaitReason {
         Waiting::Lease => api::WaitReason::Lease,
         Waiting::Backoff => api::WaitReason::Backoff,
         Waiting::WorkerStopping => api::WaitReason::WorkerStopping,
+        Waiting::Runtime => api::WaitReason::Runtime,
         Waiting::Services => api::WaitReason::Services,
         Waiting::DataInUse => api::WaitReason::DataInUse,
         Waiting::Claim => api::WaitReason::Claim,

@@ -173,6 +173,8 @@ pub enum Waiting {
     Backoff,
     /// The worker is being drained, or is shutting down.
     WorkerStopping,
+    /// The worker has just started, and its container engine or another runtime has not.
+    Runtime,
     /// The worker cannot provide the addresses of the services that it uses.
     Services,
     /// Another task still uses its data directory.

@@ -51,6 +51,8 @@ pub const CATCH_UP_WAVES: u32 = MIN_READY;
 pub const MAINTENANCE: u32 = MIN_READY;
 /// The feature level that adds the tokens of logins.
 pub const LOGIN: u32 = MIN_READY;
+/// The feature level that records one `task.ended` for a first run without an exit code.
+pub const SINGLE_END: u32 = MIN_READY;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = MIN_READY;
 

@@ -144,8 +144,9 @@ impl TaskMachine {
             // Its last run has ended, and its restart policy asks for another. The delay doubles from 1 s to 1 min.
             Waiting::Backoff
         } else if let Some((obstacle, _)) = self.observed.obstacle {
-            // The worker is shutting down (`WorkerStopping`), cannot provide the addresses of the services that the task
-            // uses (`Services`), or has another task on the same data directory (`DataInUse`).
+            // The worker is shutting down (`WorkerStopping`), has started before the task's runtime (`Runtime`), cannot
+            // provide the addresses of the services that the task uses (`Services`), or has another task on the same
+            // data directory (`DataInUse`).
             obstacle
         } else if self.pending_claim().is_some() {
             // A run of an exclusive schedule is due, and the cluster has yet to confirm that no other worker had it.

@@ -24,7 +24,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 /// The values that `worker.runtimes` can list.
@@ -99,20 +99,32 @@ impl Runtimes {
     }
 
     /// Offers the runtimes in `in_use` immediately, and returns a future that keeps checking for missing runtimes.
-    pub(super) fn run_detection(self, mut in_use: BTreeSet<String>) -> impl Future<Output = ()> {
+    /// It notifies `wakeup` whenever a [`Runtimes::wait_reason`] may have ended.
+    pub(super) fn run_detection(self, mut in_use: BTreeSet<String>, wakeup: Arc<Notify>) -> impl Future<Output = ()> {
         self.offer(&in_use);
         let start = Instant::now();
         async move {
             loop {
                 sleep(DETECT_INTERVAL).await;
+                let is_awaited = in_use.iter().any(|name| self.wait_reason(name).is_some());
                 let runtimes = self.clone();
                 let _ = longshore_spawn::spawn_blocking(move || runtimes.detect_missing()).await;
                 in_use.retain(|_| start.elapsed() < STARTUP_GRACE_PERIOD);
                 if self.offer(&in_use) {
                     tracing::info!(runtimes = self.names().join(","), "available runtimes changed");
                 }
+                if is_awaited {
+                    wakeup.notify_one();
+                }
             }
         }
+    }
+
+    /// Says what a runtime lacks while it is offered anyway. Its tasks wait then, since failed starts would look like
+    /// a crash loop, which ends a trial and ignores the window.
+    pub(super) fn wait_reason(&self, name: &str) -> Option<String> {
+        let error = self.get(name).err()?;
+        self.offered.borrow().iter().any(|offered| offered == name).then(|| error.to_string())
     }
 
     /// Checks whether each allowed runtime that was not found so far has become available. Blocks.

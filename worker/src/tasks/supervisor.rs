@@ -123,7 +123,8 @@ impl Supervisor {
         context.data_dir.budget().register(Kind::Log, &context, janitor::old_logs);
         background.spawn("disk budget", Arc::clone(context.data_dir.budget()).run());
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
-        background.spawn("runtimes", context.runtimes.clone().run_detection(actor.runtimes_in_use()));
+        let wakeup = context.sockets.supervisor_wakeup();
+        background.spawn("runtimes", context.runtimes.clone().run_detection(actor.runtimes_in_use(), wakeup));
         background.spawn("supervisor", actor.run(messages));
         Ok(Self { context, sender, statuses, required_leases, containers })
     }

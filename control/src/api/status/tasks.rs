@@ -77,7 +77,7 @@ fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_ms: u64) -> 
             return Some(broken(Kind::TaskFailed, "failed").detail(reason));
         }
         _ if cause == Some(Cause::Crashed) || (cause == Some(Cause::Interrupted) && verdict.is_persistent()) => {
-            let last_run = message().map(|message| format!("its last run {message}"));
+            let last_run = message().map(|message| format!("its last run failed: {message}"));
             return Some(broken(Kind::TaskCrashing, "crashing").detail(view.reason.clone().or(last_run)));
         }
         _ if cause == Some(Cause::NewerData) => {

@@ -6,6 +6,7 @@ use crate::flows::Flows;
 use crate::flows::tasks::Task;
 use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::legacy;
+use longshore_wire::level::SINGLE_END;
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
@@ -45,10 +46,10 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     let transitions = match (unchecked.as_ref().or(old), new) {
         (old, Some(new)) if rollback.is_some() => {
             let mut transitions = failed_trial_transitions(old, task);
-            transitions.extend(transitions_with_health(None, new));
+            transitions.extend(transitions_with_health(flows.level(), None, new));
             transitions
         }
-        (old, Some(new)) => transitions_with_health(old, new),
+        (old, Some(new)) => transitions_with_health(flows.level(), old, new),
         (Some(old), None) if is_live(old.state) || old.state == Paused => {
             let (reason, failed) = match before {
                 _ if flows.nodes().node(task.node).is_none_or(|node| node.is_disconnected()) => {
@@ -138,10 +139,10 @@ fn failed_trial_transitions(old: Option<&TaskStatus>, task: &Task) -> Vec<Transi
 }
 
 /// Derives a task's lifecycle and health transitions from two successive status reports.
-fn transitions_with_health(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
+fn transitions_with_health(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
     let mut transitions = match &new.schedule {
         Some(schedule) => super::runs::transitions(old, new, schedule),
-        None => process_transitions(old, new),
+        None => process_transitions(level, old, new),
     };
     let Some(health) = &new.health else { return transitions };
     let old_health =
@@ -168,7 +169,7 @@ fn is_unhealthy(status: &TaskStatus) -> bool {
 }
 
 /// Derives the lifecycle transitions of an unscheduled task from two successive status reports.
-fn process_transitions(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
+fn process_transitions(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
     let mut transitions = Vec::new();
     if old.is_some_and(|old| old.started_revision() != new.started_revision() && is_live(old.state)) {
         transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
@@ -176,8 +177,11 @@ fn process_transitions(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transi
     let old = old.filter(|old| old.started_revision() == new.started_revision());
     let old_is_stopping = old.is_some_and(is_stopping);
     let exit_is_failure = new.exit_code != Some(0) || is_unhealthy(new) || old.is_some_and(is_unhealthy);
+    // A run that has ended without an exit code, as in a power cut, shows only in that the task is pending again.
+    let is_end_recorded =
+        |old: &TaskStatus| has_exited(old) || (level >= SINGLE_END && old.state == Pending && new.exit_code.is_none());
     // An earlier run exited between the two reports. `exit_code` belongs to the most recent run that exited.
-    if new.restarts > old.map_or(0, |old| old.restarts.saturating_add(has_exited(old).into())) {
+    if new.restarts > old.map_or(0, |old| old.restarts.saturating_add(is_end_recorded(old).into())) {
         let exit_code = if has_exited(new) { None } else { new.exit_code };
         let failed = !old_is_stopping && exit_is_failure;
         transitions.push(Transition::Ended { reason: exit_reason(exit_code), exit_code, failed });
@@ -228,6 +232,10 @@ mod tests {
 
     /// Formats the transitions between successive reports, each given as revision, restarts, state and exit code.
     fn format_transitions(reports: &[(u64, u32, TaskState, Option<i32>)]) -> String {
+        format_at_level(SINGLE_END, reports)
+    }
+
+    fn format_at_level(level: u32, reports: &[(u64, u32, TaskState, Option<i32>)]) -> String {
         let mut old = None;
         let mut words = Vec::new();
         for &(revision, restarts, state, exit_code) in reports {
@@ -246,13 +254,14 @@ mod tests {
                 deployment: None,
                 delivery: None,
             };
-            words.extend(process_transitions(old.as_ref(), &new).into_iter().map(|transition| match transition {
+            let transitions = process_transitions(level, old.as_ref(), &new);
+            words.extend(transitions.into_iter().map(|transition| match transition {
                 Transition::Ended { reason, failed, .. } => {
                     format!("{}({reason})", if failed { "Failed" } else { "Ended" })
                 }
                 other => format!("{other:?}"),
             }));
-            assert_eq!(process_transitions(Some(&new), &new), [], "a repeated report must cause no transition");
+            assert_eq!(process_transitions(level, Some(&new), &new), [], "a repeated report must cause no transition");
             old = Some(new);
         }
         words.join(" ")
@@ -276,6 +285,15 @@ mod tests {
             format_transitions(&[(1, 0, Pending, Some(3)), (1, 1, Pending, Some(4))]),
             "Started Failed(exit code 3) Started Failed(exit code 4)"
         );
+    }
+
+    #[test]
+    fn first_run_without_an_exit_code_ends_once() {
+        let reports = [(1, 0, Running, None), (1, 0, Pending, None), (1, 1, Starting, None)];
+        let ended = "Failed(its exit code was not reported)";
+        assert_eq!(format_transitions(&reports), format!("Started Ready {ended} Started"));
+        assert_eq!(format_transitions(&[reports[0], reports[2]]), format_transitions(&reports));
+        assert_eq!(format_at_level(SINGLE_END - 1, &reports), format!("Started Ready {ended} {ended} Started"));
     }
 
     #[test]

@@ -128,6 +128,22 @@ fn a_stop_signals_every_service_in_time_and_is_finished_after_a_power_cut() {
 }
 
 #[test]
+fn an_engine_that_starts_after_its_worker_causes_no_crashes() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    fleet.run(&[("compose.yaml", "services:\n  web: {image: 'box:1', init: true, command: sleep 900}\n")]);
+    fleet.worker.kill();
+    drop(TaskReaper(fleet.single.dir.path().to_owned()));
+    fleet.engine.shell("mv docker.sock hidden.sock");
+    fleet.worker.start(&[]);
+    fleet.wait_task(|task| task["waiting"] == "runtime");
+
+    fleet.engine.shell("mv hidden.sock docker.sock");
+    assert_eq!(fleet.wait_task(|task| task["state"] == "running")["restarts"], 1);
+    let events = fleet.cli.text(&["events", "--kind", "task"]);
+    assert_eq!(events.matches("task.ended").count(), 1, "{events}");
+}
+
+#[test]
 fn a_changed_definition_is_applied_and_neither_a_failed_hook_nor_a_prune_holds_a_version_back() {
     let Some(fleet) = Fleet::start() else { return };
     let project = |size: &str, hook: &str| {

@@ -92,7 +92,7 @@ impl TaskMachine {
             Waiting::Resend => Some("a file of the task is corrupt on the worker; waiting for a new copy".to_owned()),
             Waiting::Lease => after_last_exit("waiting for a lease from the control nodes"),
             Waiting::Backoff => after_last_exit(&format!("restarting in {} s", self.history.backoff_ms / 1000)),
-            Waiting::WorkerStopping | Waiting::Services | Waiting::DataInUse => {
+            Waiting::WorkerStopping | Waiting::Runtime | Waiting::Services | Waiting::DataInUse => {
                 self.observed.obstacle.as_ref().and_then(|(_, message)| after_last_exit(message))
             }
             Waiting::Claim => after_last_exit("waiting for the control nodes to confirm this run"),

@@ -146,6 +146,8 @@ impl Actor {
             let spec = task.machine.spec();
             let obstacle = if is_winding_down {
                 Some((Waiting::WorkerStopping, "its worker is being drained or stopped".to_owned()))
+            } else if let Some(reason) = self.context.runtimes.wait_reason(&spec.runtime) {
+                Some((Waiting::Runtime, reason))
             } else if let Err(reason) = task.services.check_start(spec) {
                 Some((Waiting::Services, reason))
             } else if data_in_use.iter().any(|(key, holder)| holder != id && *key == data_key(spec)) {
