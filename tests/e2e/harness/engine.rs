@@ -115,8 +115,10 @@ impl Engine {
         self.shell(&format!(
             "shims=$(for pid in {pids}; do awk '/^PPid/ && $2 > 1 {{ print $2 }}' /proc/$pid/status; done || :)
             kill -9 $(cat exec/containerd/containerd.pid) $shims {pids} || :
-            umount -l exec/netns/* || :; rm -rf pid exec"
+            umount -l exec/netns/* || :"
         ));
+        // A health check that was starting may still write there.
+        self.wait_output("rm -rf pid exec", "");
         self.start_again();
     }
 

@@ -15,16 +15,17 @@ const PROJECT: &str = r#"x-service: &service
   image: box:1
   pull_policy: never
   volumes: ["${NOTES}:/notes"]
+  tmpfs: [/tmp]
   command: |
-    sh -c 'trap "touch /notes/$$NAME.closed; exit" TERM; rm -f /tmp/*; echo >> /notes/$$NAME
-    if rm /notes/slow; then sleep 4; fi; touch /tmp/healthy
+    sh -c 'trap "touch /notes/$$NAME.closed; exit" TERM; echo >> /notes/$$NAME
+    if rm /notes/slow; then sleep 7; fi; touch /tmp/healthy
     until test -e /tmp/crash; do sleep 0.3; done; exit 1'
 services:
   db:
     <<: *service
     restart: unless-stopped
     environment: {NAME: db, CHANGE: "${db}"}
-    healthcheck: {test: [CMD, test, -e, /tmp/healthy], interval: 1s, retries: 2}
+    healthcheck: {test: [CMD, test, -e, /tmp/healthy], interval: 1s, retries: 4}
   migrate:
     <<: *service
     command: sh -c 'echo >> /notes/migrate'
@@ -165,12 +166,15 @@ impl Comparison {
                 self.by_hand("up --detach --no-deps helper");
             }
             Mishap::PowerCut => {
+                let restarts = self.fleet.wait_task(|_| true)["restarts"].as_u64();
                 self.fleet.worker.kill();
                 drop(TaskReaper(self.fleet.single.dir.path().to_owned()));
                 self.fleet.engine.cut_power();
                 SIDES.iter().for_each(|side| self.wait_working(side, &["db", "web"]));
                 self.fleet.worker.start(&[]);
                 self.by_hand("up --detach");
+                // The next mishap must interrupt the task's `up` no more than the one by hand.
+                self.fleet.wait_task(|task| task["state"] == "running" && task["restarts"].as_u64() > restarts);
             }
             Mishap::Change => {
                 *self.changes.get_mut(service).unwrap() += 1;
