@@ -127,6 +127,13 @@ impl Runtimes {
         self.offered.borrow().iter().any(|offered| offered == name).then(|| error.to_string())
     }
 
+    /// Waits until a runtime has no [`Runtimes::wait_reason`], which takes at most the grace period.
+    pub(super) async fn wait_for(&self, name: &str) {
+        while self.wait_reason(name).is_some() {
+            sleep(DETECT_INTERVAL).await;
+        }
+    }
+
     /// Checks whether each allowed runtime that was not found so far has become available. Blocks.
     fn detect_missing(&self) {
         for (name, slot) in self.allowed.iter().filter(|(_, slot)| slot.get().is_none()) {

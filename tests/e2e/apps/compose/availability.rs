@@ -128,19 +128,29 @@ fn a_stop_signals_every_service_in_time_and_is_finished_after_a_power_cut() {
 }
 
 #[test]
-fn an_engine_that_starts_after_its_worker_causes_no_crashes() {
+fn an_engine_that_starts_after_its_worker_fails_neither_a_task_nor_a_change() {
     let Some(mut fleet) = Fleet::start() else { return };
+    let boot_without_engine = |fleet: &mut Fleet| {
+        fleet.worker.kill();
+        drop(TaskReaper(fleet.single.dir.path().to_owned()));
+        fleet.engine.shell("mv docker.sock hidden.sock");
+        fleet.worker.start(&[]);
+        fleet.wait_task(|task| task["waiting"] == "runtime");
+    };
     fleet.run(&[("compose.yaml", "services:\n  web: {image: 'box:1', init: true, command: sleep 900}\n")]);
-    fleet.worker.kill();
-    drop(TaskReaper(fleet.single.dir.path().to_owned()));
-    fleet.engine.shell("mv docker.sock hidden.sock");
-    fleet.worker.start(&[]);
-    fleet.wait_task(|task| task["waiting"] == "runtime");
-
+    boot_without_engine(&mut fleet);
     fleet.engine.shell("mv hidden.sock docker.sock");
     assert_eq!(fleet.wait_task(|task| task["state"] == "running")["restarts"], 1);
-    let events = fleet.cli.text(&["events", "--kind", "task"]);
+    let events = fleet.cli.text(&["events"]);
     assert_eq!(events.matches("task.ended").count(), 1, "{events}");
+
+    assert!(fleet.deploy(&[("page", "two")], &[]).status.success());
+    boot_without_engine(&mut fleet);
+    let upgrade = fleet.cli.spawn(&["flow", "upgrade", "stack", "--min-ready=1s"]);
+    fleet.wait_task(|task| task["change"]["phase"] == "preparing");
+    fleet.engine.shell("mv hidden.sock docker.sock");
+    let output = upgrade.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use longshore_wire::schedule::{RunResult, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure};
 
-/// How many times a failed start is retried, which takes about a minute. After a boot, Docker may not be up yet.
+/// How many times a failed start is retried, which takes about a minute. Docker may be restarting.
 const MAX_START_RETRIES: u32 = 6;
 
 impl TaskMachine {

@@ -47,6 +47,7 @@ pub(crate) async fn prepare(
     if !context.archives.check(spec.digest).await && context.archives.find(spec.digest).is_none() {
         return Err(PrepareError::ArchiveLost);
     }
+    context.runtimes.wait_for(&spec.runtime).await;
     context.services.wait_for_site(&spec).await.map_err(PrepareError::Failed)?;
     let task_dir = context.data_dir.task_dir(&spec.task);
     let plan = blocking(move || Ok(check_plan(spec, &context))).await;
