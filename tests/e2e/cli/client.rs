@@ -51,6 +51,7 @@ fn nodes_refuse_an_upgrade_to_the_client() {
     let dir = tempfile::tempdir().unwrap();
     // The debug binary itself would take long to send.
     let file = crate::harness::binaries::script(dir.path(), "client", &format!("exec {} \"$@\"", client.display()));
-    let output = single.cli().run(&["node", "upgrade", &file, "control-1"]);
+    // A node that has just started first hashes and copies its own debug binaries.
+    let output = single.cli().run(&["node", "upgrade", &file, "control-1", "--timeout", "90s"]);
     assert!(!output.status.success() && format!("{output:?}").contains("client_only"), "{output:?}");
 }
