@@ -120,7 +120,8 @@ publish tag:
 
 # Builds only the Debian package, for this machine's architecture and glibc, in target/.
 package:
-    cargo build --profile dist --locked --no-default-features -p longshore -p longshore-flow
+    cargo build --profile dist --locked --no-default-features -p longshore
+    cargo build --profile dist --locked --no-default-features -p longshore-flow
     DEB_COMPRESSION=-Zxz packaging/build-deb "${CARGO_TARGET_DIR:-target}/dist/longshore" "${CARGO_TARGET_DIR:-target}"
 
 alias package-flow := package
