@@ -107,7 +107,7 @@ impl Fleet {
     fn run(&self, files: &[(&str, &str)]) -> String {
         let output = self.deploy(files, &[]);
         assert!(output.status.success(), "{output:?}");
-        self.cli.text(&["flow", "start", "stack", "--wait", "--timeout", "90s"]);
+        self.cli.text(&["flow", "start", "stack", "--wait"]);
         self.wait_task(|_| true)["task"].as_str().unwrap().to_owned()
     }
 

@@ -202,7 +202,7 @@ stop.timeout = "60s"
 "#;
     fs::write(dir.join("app.toml"), toml).unwrap();
     cli.text(&["app", "deploy", dir.to_str().unwrap()]);
-    cli.text(&["flow", "start", "checked", "--wait", "--timeout", "90s"]);
+    cli.text(&["flow", "start", "checked", "--wait"]);
     let task = cli.json(&["task", "list"])[0]["task"].take();
     cli.text(&["task", "exec", task.as_str().unwrap(), "--", "sh", "-c", "echo >/longshore/data/hang"]);
     // The container survives SIGTERM, so the check was killed by its timeout and not by the container's exit.

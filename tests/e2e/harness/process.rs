@@ -31,6 +31,11 @@ pub(crate) fn longshore(arguments: &[&str]) -> Command {
     let needs_roles = line.starts_with("version") || ROLE_COMMANDS.iter().any(|command| line.starts_with(command));
     let use_client = !needs_roles && std::env::var_os("LONGSHORE_TEST_CLIENT").is_some();
     let mut command = Command::new(if use_client { client_binary().unwrap() } else { BINARY.into() });
+    // This wait has a fixed deadline, whose default a busy machine can miss.
+    let has_timeout = arguments.iter().any(|word| word.starts_with("--timeout"));
+    if line.starts_with("flow ") && arguments.contains(&"--wait") && !has_timeout {
+        command.arg(format!("--timeout={}s", WAIT_TIMEOUT.as_secs()));
+    }
     command.args(arguments);
     command
 }

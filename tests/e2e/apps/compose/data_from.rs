@@ -42,9 +42,7 @@ fn a_job_reads_the_data_of_a_container_and_as_root_that_of_a_project() {
     let app = format!("{SOURCES}{}[flows.not-root]\n{READ}\ndata_from = 'stack'\n", flows.concat());
     let deployed = fleet.deploy(&[("app.toml", &app), ("compose.yaml", PROJECT)], &[]);
     assert!(deployed.status.success(), "{deployed:?}");
-    let start = |flow: &str| {
-        cli.text(&["flow", "start", &format!("stack/{flow}"), "--name", flow, "--wait", "--timeout", "90s"])
-    };
+    let start = |flow: &str| cli.text(&["flow", "start", &format!("stack/{flow}"), "--name", flow, "--wait"]);
     for source in ["stack", "box"] {
         start(source);
         wait_logs(cli, &[source], "written");
@@ -53,7 +51,7 @@ fn a_job_reads_the_data_of_a_container_and_as_root_that_of_a_project() {
     assert!(stderr(&cli.run(&["flow", "start", "stack/not-root"])).contains("needs user = \"root\""));
     for (name, source, _) in readers {
         start(name);
-        cli.text(&["flow", "run", name, "--wait", "--timeout", "90s"]);
+        cli.text(&["flow", "run", name, "--wait"]);
         wait_logs(cli, &[name], &format!("rows of {source}"));
         wait_logs(cli, &[name], "Read-only file system");
     }
