@@ -7,10 +7,33 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command};
+use std::sync::{Condvar, Mutex};
 use tempfile::TempDir;
 
 /// Names the prefix of a Podman installation, to test with that instead of Docker.
 const PODMAN_VAR: &str = "LONGSHORE_TEST_PODMAN";
+
+/// How many more engines may run. Health checks and probes cost CPU time for as long as a test takes, so with more
+/// engines, two cores do little else.
+static FREE_SLOTS: Mutex<usize> = Mutex::new(4);
+static SLOT_FREED: Condvar = Condvar::new();
+
+/// The right to run an engine.
+struct Slot;
+
+impl Slot {
+    fn acquire() -> Self {
+        *SLOT_FREED.wait_while(FREE_SLOTS.lock().unwrap(), |free| *free == 0).unwrap() -= 1;
+        Self
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        *FREE_SLOTS.lock().unwrap() += 1;
+        SLOT_FREED.notify_one();
+    }
+}
 
 /// A private `dockerd` in its own network namespace, which is stopped when dropped.
 pub(crate) struct Engine {
@@ -20,6 +43,7 @@ pub(crate) struct Engine {
     pub(crate) dir: TempDir,
     /// The shell command that runs the engine.
     line: String,
+    _slot: Slot,
 }
 
 impl Engine {
@@ -64,6 +88,7 @@ impl Engine {
         if !has_root() || !has_executables(&["docker", "dockerd", "unshare"]) {
             return None;
         }
+        let slot = Slot::acquire();
         let dir = tempfile::tempdir().unwrap();
         let dir_path = dir.path().display();
         fs::write(dir.path().join("config"), "{}").unwrap();
@@ -78,7 +103,7 @@ impl Engine {
             )
         };
         let line = format!("PATH=$PATH:/usr/sbin exec {enter} {engine}");
-        let mut engine = Self { process: launch(&line, dir.path()), host, dir, line };
+        let mut engine = Self { process: launch(&line, dir.path()), host, dir, line, _slot: slot };
         or_skip(engine.wait_up()).map(|_| engine)
     }
 

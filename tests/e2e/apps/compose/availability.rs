@@ -182,7 +182,7 @@ fn a_changed_definition_is_applied_and_neither_a_failed_hook_nor_a_prune_holds_a
 
 #[test]
 fn the_dashboard_lists_the_services_and_restarts_one() {
-    let (Some(browser), Some(fleet)) = (Browser::start(), Fleet::start()) else { return };
+    let (Some(fleet), Some(browser)) = (Fleet::start(), Browser::start()) else { return };
     let task = fleet.run_stack();
     let (db, web) = (fleet.process("db"), fleet.process("web"));
     let page = browser.open(fleet.cli.text(&["dashboard"]).trim());
