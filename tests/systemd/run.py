@@ -118,14 +118,19 @@ def a_reboot_sends_one_sigterm_while_network_and_mounts_are_up(testbed):
 
 
 def node_configure_keeps_the_service_and_its_tasks(testbed):
-    task, worker = start_task(testbed, "kept"), worker_pid(testbed)
+    task, worker = start_task(testbed, "configured"), worker_pid(testbed)
     testbed.cli("node", "configure", testbed.worker, "--set", "worker.shell=true", "--wait")
-    assert_equal((task_pid(testbed, "kept"), worker_pid(testbed)), (task, worker))
+    assert_equal((task_pid(testbed, "configured"), worker_pid(testbed)), (task, worker))
     assert_equal(testbed.ssh("systemctl is-active longshore-worker"), "active")
 
 
 def node_reboot_waits_for_a_task_that_needs_30_seconds(testbed):
-    testbed.cli("flow", "start", "probe/slow", "--name", "slow", "--where", f"name={testbed.worker}", "--wait")
+    # This is not a flow of `probe`, because the released worker cannot run an app with `stop.timeout`.
+    with tempfile.TemporaryDirectory() as app:
+        shutil.copy(HERE / "probe/run", app)
+        Path(app, "app.toml").write_text('name = "slow"\n[flows.main]\nentry = ["./run", "30"]\nstop.timeout = "1m"\n')
+        testbed.cli("app", "deploy", app)
+    testbed.cli("flow", "start", "slow", "--name", "slow", "--where", f"name={testbed.worker}", "--wait")
     before = testbed.boot_id()
     reboot = ("node", "reboot", testbed.worker, "--if-required", "--wait")
     assert "no reboot is required" in testbed.cli(*reboot).stdout
