@@ -12,8 +12,8 @@ mod tests;
 use crate::finding::{Finding, PROCESS_KINDS};
 use crate::scan::Scan;
 use crate::summary::{self, MAX_SEPARATE_WORKERS};
-use ending::Ending;
-use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
+use ending::{Ending, is_out_of_sight};
+use longshore_api::status::ProblemKind as Kind;
 use longshore_state::{CaseId, Command, Headline, MAX_CASES_PER_COMMAND, OpenCase, ProblemCommand, ProblemId};
 use longshore_wire::NodeId;
 use longshore_wire::level::PROBLEMS;
@@ -192,26 +192,6 @@ fn is_outage(finding: &Finding) -> bool {
 fn is_implied(scan: &Scan, finding: &Finding) -> bool {
     let mut others = finding.scope.affected_workers().iter().flat_map(|worker| scan.findings_on(*worker));
     finding.kind == Kind::TaskLost && others.any(|other| other.kind == Kind::WorkerOffline && other.is_critical())
-}
-
-/// Whether a case may be absent only because the node that would report it does not. It is then not known to be over.
-fn is_out_of_sight(scan: &Scan, (problem, worker): &CaseId) -> bool {
-    let (inputs, state) = (&scan.inputs, &scan.inputs.state);
-    let name = problem.name.as_deref().unwrap_or_default();
-    let is_about = |subject: Subject| problem.subject == subject.to_string();
-    let reports = |control| inputs.diagnostics.get(&control).is_some_and(Result::is_ok);
-    if is_about(Subject::ControlNode) {
-        return state.nodes().nodes_named(name).any(|node| node.is_control() && !reports(node.id));
-    }
-    let Some(worker) = worker.filter(|worker| state.nodes().node(*worker).is_some()) else { return false };
-    if is_about(Subject::Instance) {
-        let has_task = state.flows().task_at(name, worker).is_some_and(|task| task.should_run());
-        has_task && !inputs.is_worker_connected(worker)
-    } else if problem.kind == Kind::WorkerOffline.to_string() {
-        false
-    } else {
-        !inputs.is_worker_connected(worker) || state.nodes().owner_of(worker).is_none_or(|(owner, _)| !reports(owner))
-    }
 }
 
 /// Whether a past incident has happened again, well after the occurrence that was announced.

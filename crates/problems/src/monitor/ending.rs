@@ -2,7 +2,7 @@
 
 use crate::finding::{Finding, PROCESS_KINDS};
 use crate::scan::Scan;
-use longshore_api::status::ProblemSubject as Subject;
+use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
 use longshore_state::{CaseId, DesiredInstanceState, OpenCase, Task};
 use longshore_wire::deployment::MIN_READY_TIME_MS;
 use longshore_wire::task::{DesiredNodeState, TaskState};
@@ -67,6 +67,26 @@ impl Ending {
             Self::Removed => "closed, because the worker was removed",
             Self::Stopped => "closed, because it was stopped, paused or moved",
         }
+    }
+}
+
+/// Whether a case may be absent only because the node that would report it does not. It is then not known to be over.
+pub(super) fn is_out_of_sight(scan: &Scan, (problem, worker): &CaseId) -> bool {
+    let (inputs, state) = (&scan.inputs, &scan.inputs.state);
+    let name = problem.name.as_deref().unwrap_or_default();
+    let is_about = |subject: Subject| problem.subject == subject.to_string();
+    let reports = |control| inputs.diagnostics.get(&control).is_some_and(Result::is_ok);
+    if is_about(Subject::ControlNode) {
+        return state.nodes().nodes_named(name).any(|node| node.is_control() && !reports(node.id));
+    }
+    let Some(worker) = worker.filter(|worker| state.nodes().node(*worker).is_some()) else { return false };
+    if is_about(Subject::Instance) {
+        let has_task = state.flows().task_at(name, worker).is_some_and(|task| task.should_run());
+        has_task && !inputs.is_worker_connected(worker)
+    } else if problem.kind == Kind::WorkerOffline.to_string() {
+        false
+    } else {
+        !inputs.is_worker_connected(worker) || state.nodes().owner_of(worker).is_none_or(|(owner, _)| !reports(owner))
     }
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::finding::Scope;
 use crate::scan::Inputs;
-use longshore_api::status::Severity;
+use longshore_api::status::{ProblemSubject as Subject, Severity};
 use longshore_state::{ControlNode, Event, IncidentKey, IncidentKind, Proposal, Selector, State, WorkerNode};
 use longshore_wire::level::CURRENT;
 use longshore_wire::task::NodeState;

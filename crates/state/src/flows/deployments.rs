@@ -303,6 +303,11 @@ impl Flows {
         self.has_deployments() && self.nodes().node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
     }
 
+    /// Whether a task's latest revision has yet to reach its worker, and nothing is known to prevent that.
+    pub(crate) fn is_on_its_way(&self, task: &Task) -> bool {
+        task.current_status().is_none() && task.start_error.is_none() && self.resolver().secret_error(task).is_none()
+    }
+
     /// Whether a task's worker can wait for a window, and roll back by itself. A leased task may move at any time.
     pub(crate) fn is_autonomous(&self, task: &Task) -> bool {
         !task.leased && self.can_stage(task.node)

@@ -7,10 +7,11 @@
 //! changed must prove itself again, and is not skipped for a failure that the series has caused.
 
 mod moves;
+mod secrets;
+mod specs;
 
 use super::planner::{Input, Member, Policy, Position, Tally};
-use super::stage::{Attempt, Skip, Stage, has_current_terms, is_kept_since};
-use super::terms;
+use super::stage::{Attempt, Skip, Stage};
 use crate::flows::deployments::ready_deadline_ms;
 use crate::flows::options::{Batch, Canary, UpgradeOptions};
 use crate::flows::record::Instance;
@@ -19,15 +20,11 @@ use crate::flows::tasks::Task;
 use crate::gate::{Condition, Gate};
 use crate::machine::State;
 use crate::nodes::record::Node;
-use crate::timers::{Timer, Timers};
+use crate::timers::Timers;
 use longshore_wire::deployment::Phase;
-use longshore_wire::task::TaskState;
-use longshore_wire::verdict::{Cause, Verdict};
+use longshore_wire::verdict::Verdict;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
-
-/// A worker's report has been committed by this time after it has connected.
-const FIRST_REPORT_MS: u64 = 10_000;
 
 /// The tasks of one instance, relative to one target.
 pub(super) struct Survey<'a> {
@@ -138,87 +135,10 @@ impl<'a> Survey<'a> {
     }
 
     pub(super) fn need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
-        let turn = self.turn(task);
-        let need = match (self.track, self.rollout) {
-            (Track::Secrets, Some(_)) if self.state.flows.resolver().awaits_secrets(task) => Need::Change,
-            (Track::Secrets, None) if self.state.flows.must_catch_up_secrets(self.instance, task, node) => Need::Change,
-            _ if turn.is_some() => Need::Sent,
-            (Track::Secrets, _) if self.waves.is_none() && secrets_revision(task).is_some() => Need::Sent,
-            (Track::Secrets, _) => Need::Nothing,
-            (Track::Spec, Some(rollout)) => self.rollout_need(rollout, task),
-            (Track::Spec, None) => self.catch_up_need(task, node, timers),
-        };
-        let would_switch = match need {
-            Need::Change | Need::Restart => true,
-            Need::Sent => terms::is_pending(task) && turn.is_none_or(|turn| turn.result.is_none()),
-            Need::Nothing | Need::Renumber | Need::Verify | Need::Unstage => false,
-        };
-        if would_switch && self.track == Track::Spec && self.freeze.matches(node) { Need::Nothing } else { need }
-    }
-
-    /// The need of a task that has had no turn in this rollout. A *series* is the rollout and the unfinished ones that
-    /// it has replaced: what they started has yet to be judged.
-    fn rollout_need(&self, rollout: &Rollout, task: &Task) -> Need {
-        let is_of_series = task
-            .turn_since(Track::Spec, rollout.first_revision)
-            .is_some_and(|turn| !rollout.is_retry || turn.result != Some(TurnResult::Passed));
-        let is_target_new = !self.has_target_work(self.instance.spec());
-        let is_unproven = || {
-            let has_failed = self.state.flows.verdict(task).fault().is_some();
-            let is_starting = task.state() == TaskState::Starting && !task.is_on_schedule();
-            (has_failed || is_starting) && !is_kept_since(task, rollout.first_revision)
-        };
-        let keeps_process =
-            || task.runs_desired_spec() && !self.state.flows.process_differs(self.instance, task.spec(), self.to);
-        let is_refused = rollout.is_retry && task.has_newer_data();
-        if (is_refused || (is_of_series && is_unproven())) && keeps_process() {
-            Need::Restart
-        } else if !self.has_target_work(task.spec()) {
-            self.change_need(task)
-        } else if is_of_series || is_target_new {
-            if task.runs_desired_spec() { Need::Verify } else { Need::Change }
-        } else if !rollout.is_rollback && self.to == self.instance.spec() && task.change().is_some() {
-            Need::Change
-        } else if task.spec() == self.to {
-            Need::Nothing
-        } else {
-            Need::Renumber
+        match self.track {
+            Track::Spec => self.spec_need(task, node, timers),
+            Track::Secrets => self.secrets_need(task, node),
         }
-    }
-
-    /// The need of a task that was last sent other work than the target's.
-    fn change_need(&self, task: &Task) -> Need {
-        let runs_target = task.is_before_switch()
-            && task.running_version() == self.instance.specification(self.to).version
-            && self.has_target_work(task.running_spec());
-        if runs_target { Need::Unstage } else { Need::Change }
-    }
-
-    fn catch_up_need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
-        if task.spec() == self.to {
-            let is_watched = task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some());
-            return match self.waves {
-                Some(_) if task.is_staged() && task.phase() != Some(Phase::RolledBack) => Need::Change,
-                None if task.is_staged() || is_watched => Need::Sent,
-                _ => Need::Nothing,
-            };
-        }
-        if node.is_disconnected() || !self.placement().is_some_and(|it| it.keeps(&self.state.flows, task, node)) {
-            return Need::Nothing;
-        }
-        // What a failed or unpromoted rollout has changed stays until the operator decides, and so does what a failed
-        // rollback has not reached.
-        if let Some(rollout) = self.instance.unfinished_rollout().filter(|rollout| !rollout.is_retry) {
-            let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
-            // A worker before 0.5.0 gets no command at all for a task that waits for its wave.
-            let is_cut_off = task.is_staged()
-                && !self.state.flows.can_stage(node.id)
-                && timers.poll(Timer::Connected(node.id)) >= FIRST_REPORT_MS;
-            if (is_of_series || [task.spec(), self.to].contains(&rollout.spec())) && !is_cut_off {
-                return Need::Nothing;
-            }
-        }
-        if self.has_target_work(task.spec()) { Need::Renumber } else { self.change_need(task) }
     }
 
     /// `downloaded_bytes` is that of [`Attempt`].
@@ -233,14 +153,9 @@ impl<'a> Survey<'a> {
         }
         let baseline = turn.map_or(Baseline::Working, |turn| turn.baseline);
         let attempt = Attempt { downloaded_bytes, ..self.attempt(task, node, baseline) };
-        if self.track == Track::Spec {
-            return attempt.spec_stage(timers);
-        }
-        let since = secrets_revision(task).unwrap_or(task.revision);
-        match (Attempt { since, ..attempt }).secrets_stage(timers) {
-            // A task that changes its version at the same time says nothing about the new value.
-            Stage::Failed(reason) if self.is_changing_spec(task, since) => Stage::Skipped(Skip::AlreadyFailing(reason)),
-            stage => stage,
+        match self.track {
+            Track::Spec => attempt.spec_stage(timers),
+            Track::Secrets => self.secrets_stage(attempt, timers),
         }
     }
 
@@ -263,37 +178,15 @@ impl<'a> Survey<'a> {
     }
 
     fn position(&self, task: &Task, node: &Node, need: Need, stage: &Stage) -> Position {
-        let is_of_spec = self.track == Track::Spec;
-        let is_due = task.phase() == Some(Phase::Due) && has_current_terms(task);
-        match need {
-            Need::Sent if self.turn(task).is_some_and(|turn| turn.result.is_some()) => Position::Counted,
-            Need::Sent if !is_of_spec || !terms::is_pending(task) || !task.waits_for_wave() => match stage {
-                Stage::Skipped(Skip::Offline) => Position::Eligible,
-                _ => Position::InWave,
-            },
-            Need::Sent if task.terms().uses_window && !is_due => Position::BeforeWindow,
-            Need::Change if is_of_spec && terms::uses_window(&self.state.flows, self.instance, task, self.to) => {
-                let is_on_its_way = task.status.is_none()
-                    && task.start_error.is_none()
-                    && self.state.flows.resolver().secret_error(task).is_none();
-                if is_on_its_way { Position::Deferred } else { Position::BeforeWindow }
-            }
-            // The new version may need the new values.
-            Need::Change if is_of_spec && self.rollout.is_none() && self.is_catching_up_secrets(task, node) => {
-                Position::Deferred
-            }
-            Need::Change if !is_of_spec && self.rollout.is_none() && self.state.flows.has_erased_secret(task) => {
-                Position::Exempt
-            }
-            Need::Unstage => Position::Exempt,
-            _ => Position::Eligible,
+        if need == Need::Sent && self.turn(task).is_some_and(|turn| turn.result.is_some()) {
+            return Position::Counted;
         }
-    }
-
-    fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
-        let flows = &self.state.flows;
-        flows.must_catch_up_secrets(self.instance, task, node)
-            && flows.halted_rollout(self.instance, Track::Secrets).is_none()
+        let position = match self.track {
+            Track::Spec => self.spec_position(task, node, need),
+            Track::Secrets => self.secrets_position(task, need),
+        };
+        let has_left_wave = position == Position::InWave && *stage == Stage::Skipped(Skip::Offline);
+        if has_left_wave { Position::Eligible } else { position }
     }
 
     /// The task's condition before this series of rollouts, unless one of them has repaired it.
@@ -389,50 +282,6 @@ impl<'a> Survey<'a> {
         let turn = if self.has_relapsed(task) { Turn { result: None, ..turn } } else { turn };
         (self.track == Track::Secrets || task.spec() == self.to).then_some(turn)
     }
-
-    /// Whether a task that has passed is failing now, which cancels its pass. A rollout with a window runs for days,
-    /// so a single crash does not count there. After the rollout, a failure counts only while it can stop another task.
-    fn has_relapsed(&self, task: &Task) -> bool {
-        let Some(rollout) = self.waves.filter(|rollout| self.track == Track::Spec && !rollout.is_rollback) else {
-            return false;
-        };
-        let has_passed =
-            task.turn_since(Track::Spec, rollout.revision).is_some_and(|turn| turn.result == Some(TurnResult::Passed));
-        let is_own_process = task.spec() == self.to
-            && task.runs_desired_spec()
-            && !is_kept_since(task, task.attempt().max(rollout.first_revision))
-            && secrets_revision(task).is_none_or(|revision| revision <= task.attempt());
-        let has_stragglers = || self.state.flows.stragglers(self.instance).any(|(_, node)| !node.is_disconnected());
-        if !has_passed
-            || !is_own_process
-            || (self.rollout.is_none() && !self.has_stragglers.get_or_init(has_stragglers))
-        {
-            return false;
-        }
-        let verdict = self.state.flows.verdict(task);
-        let is_failing =
-            if self.instance.uses_window(rollout) { verdict.is_persistent() } else { verdict.is_failing() };
-        is_failing
-            && verdict.fault().is_some_and(|fault| !matches!(fault.cause, Cause::Interrupted | Cause::Unprepared))
-    }
-
-    /// Whether this specification has the target's version and arguments.
-    fn has_target_work(&self, number: u32) -> bool {
-        let Self { state, instance, to, .. } = *self;
-        number == to
-            || !state.flows.work_differs(instance, &instance.specification(number), &instance.specification(to))
-    }
-
-    fn is_changing_spec(&self, task: &Task, since: u64) -> bool {
-        let turn = self.instance.unfinished_rollout().and_then(|other| task.turn_since(Track::Spec, other.revision));
-        let is_unproven = turn.is_some_and(|turn| turn.result != Some(TurnResult::Passed));
-        !task.is_staged() && (task.attempt() > since || is_unproven)
-    }
-}
-
-/// The revision at which the task was last sent new secret values.
-fn secrets_revision(task: &Task) -> Option<u64> {
-    Some(task.deployment.as_ref()?.secret_update?.revision)
 }
 
 fn counted_stage(result: TurnResult) -> Stage {

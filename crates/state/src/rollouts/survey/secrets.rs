@@ -1,0 +1,57 @@
+//! What a task needs to get the newest secret values.
+
+use super::{Need, Survey};
+use crate::flows::rollout::{Track, TurnResult};
+use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
+use crate::rollouts::planner::Position;
+use crate::rollouts::stage::{Attempt, Skip, Stage};
+use crate::timers::Timers;
+
+impl Survey<'_> {
+    pub(super) fn secrets_need(&self, task: &Task, node: &Node) -> Need {
+        let flows = &self.state.flows;
+        match self.rollout {
+            Some(_) if flows.resolver().awaits_secrets(task) => Need::Change,
+            None if flows.must_catch_up_secrets(self.instance, task, node) => Need::Change,
+            _ if self.turn(task).is_some() => Need::Sent,
+            _ if self.waves.is_none() && secrets_revision(task).is_some() => Need::Sent,
+            _ => Need::Nothing,
+        }
+    }
+
+    pub(super) fn secrets_stage(&self, attempt: Attempt, timers: &mut Timers) -> Stage {
+        let task = attempt.task;
+        let since = secrets_revision(task).unwrap_or(task.revision);
+        match (Attempt { since, ..attempt }).secrets_stage(timers) {
+            // A task that changes its version at the same time says nothing about the new value.
+            Stage::Failed(reason) if self.is_changing_spec(task, since) => Stage::Skipped(Skip::AlreadyFailing(reason)),
+            stage => stage,
+        }
+    }
+
+    pub(super) fn secrets_position(&self, task: &Task, need: Need) -> Position {
+        match need {
+            Need::Sent => Position::InWave,
+            Need::Change if self.rollout.is_none() && self.state.flows.has_erased_secret(task) => Position::Exempt,
+            _ => Position::Eligible,
+        }
+    }
+
+    pub(super) fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
+        let flows = &self.state.flows;
+        flows.must_catch_up_secrets(self.instance, task, node)
+            && flows.halted_rollout(self.instance, Track::Secrets).is_none()
+    }
+
+    fn is_changing_spec(&self, task: &Task, since: u64) -> bool {
+        let turn = self.instance.unfinished_rollout().and_then(|other| task.turn_since(Track::Spec, other.revision));
+        let is_unproven = turn.is_some_and(|turn| turn.result != Some(TurnResult::Passed));
+        !task.is_staged() && (task.attempt() > since || is_unproven)
+    }
+}
+
+/// The revision at which the task was last sent new secret values.
+pub(super) fn secrets_revision(task: &Task) -> Option<u64> {
+    Some(task.deployment.as_ref()?.secret_update?.revision)
+}
