@@ -49,9 +49,13 @@ impl Task {
         let is_same_outage = self.status.as_ref().zip(new).is_some_and(|(old, new)| {
             let was_brief_run =
                 old.state == TaskState::Running && new.since_ms.abs_diff(old.since_ms) < MIN_READY_TIME_MS;
-            is_trying(old) || was_brief_run
+            is_trying(old) || old.state == TaskState::Stopping || was_brief_run
         });
-        self.down_since_ms = self.down_since_ms.filter(|_| is_same_outage).or(Some(now_ms));
+        // A stop continues an outage, but begins none: it has a timeout of its own.
+        let is_stopping = new.is_some_and(|new| new.state == TaskState::Stopping);
+        if !is_same_outage || self.down_since_ms.is_none() {
+            self.down_since_ms = (!is_stopping).then_some(now_ms);
+        }
     }
 }
 
