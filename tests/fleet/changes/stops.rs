@@ -1,6 +1,8 @@
 //! What `apply` does after a stop and after a failed change.
 
-use crate::harness::changes::{Fleet, SERVICE_SCRIPT, assert_mentions};
+use crate::harness::changes::{Fleet, SERVICE_SCRIPT, WITH_PASSWORD, assert_mentions};
+use crate::harness::process::wait_for;
+use crate::harness::secrets;
 
 fn file(options: &str) -> String {
     format!("[flows.till]\napp = './till'\nrollout = {{ batch = 1, min_ready = '2s', {options} }}\n")
@@ -76,6 +78,24 @@ fn version_that_was_rolled_back_returns_only_in_waves_after_a_stop() {
     fleet.wait_rollout("till", "complete");
     assert_eq!(fleet.instance("till")["version"], 1);
     assert!(["till-w1", "till-w2"].iter().any(|task| fleet.starts(task) == ["1", "1"]));
+}
+
+#[test]
+fn failed_secret_value_stays_held_back_when_another_secret_changes_during_a_stop() {
+    let fleet = Fleet::start(2, "");
+    let script = SERVICE_SCRIPT.replace("exec ", "[ $PASSWORD != wrong ] && exec ");
+    fleet.write_app("till", &script, &WITH_PASSWORD.replace("'db'", "'db', 'api'"));
+    secrets::put(&fleet.cli, &["till/db"], "right");
+    secrets::put(&fleet.cli, &["till/api"], "old");
+    fleet.apply(&file(""), "", 0);
+    secrets::put(&fleet.cli, &["till/db"], "wrong");
+    wait_for("the failure", || {
+        let instance = fleet.cli.get("/v1/instances/till")?;
+        if instance["secret_rollout"]["state"] == "failed" { Ok(()) } else { Err(instance.to_string()) }
+    });
+    fleet.run("flow stop till --wait", 0);
+    secrets::put(&fleet.cli, &["till/api"], "new");
+    assert_mentions(&fleet.apply(&file(""), "", 1), &["1 of 2 tasks have failed"]);
 }
 
 #[test]

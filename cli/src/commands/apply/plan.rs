@@ -385,6 +385,9 @@ fn rollout_change(
             let flags = Some(options::describe_stored(&given)).filter(|flags| !flags.is_empty())?;
             Some(field_change("rollout", state, format!("{state} with {flags}")))
         }
+        _ if instance.waiting.is_some() && waves.storable.batch.is_some() => {
+            Some(field_change("rollout", "waiting", "running"))
+        }
         _ => instance.halted.as_ref().map(|_| field_change("rollout", "halted", "running")),
     }
 }

@@ -12,6 +12,7 @@ use crate::flows::rollout::{Purpose, Rollout, RolloutState, Track};
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
 use longshore_wire::level::GATE;
+use longshore_wire::secret::split_declared;
 use longshore_wire::{Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -210,7 +211,7 @@ impl Flows {
         });
     }
 
-    /// After a further change of a secret, the next tasks start with the newest values, as any new task does.
+    /// After a further change of a secret, the next tasks start with its newest value, as any new task does.
     pub(super) fn forget_stopped_secrets(&mut self, secret: (&str, &str), version: Option<u64>) {
         let is_affected = |instance: &&Instance| {
             (instance.is_stopped() || !instance.stopped_tasks.is_empty())
@@ -218,9 +219,13 @@ impl Flows {
         };
         for name in BTreeSet::from_iter(self.resumable_instances().filter(is_affected).map(|it| it.name.clone())) {
             self.modify_instance(&name, |instance| {
-                Arc::make_mut(&mut instance.stopped_tasks).values_mut().for_each(|task| task.secrets.clear());
+                for task in Arc::make_mut(&mut instance.stopped_tasks).values_mut() {
+                    task.secrets.retain(|declared, _| split_declared(&instance.app, declared) != secret);
+                }
                 if instance.is_stopped() {
-                    instance.secret_rollout = None;
+                    if instance.stopped_tasks.values().all(|task| task.secrets.is_empty()) {
+                        instance.secret_rollout = None;
+                    }
                     instance.withdrawn_secrets.retain(|withdrawn| Some(*withdrawn) != version);
                 }
             });
