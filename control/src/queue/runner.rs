@@ -12,6 +12,7 @@ use super::messages::{self, DISCONNECT_GRACE_MS, PART_BYTES};
 use crate::workers::{AttachedSession, map_unknown_handler};
 use bytes::Bytes;
 use longshore_state::Command;
+use longshore_state::gate::awaits_exit;
 use longshore_state::queue::{
     Action, Attempt, Clearance, End, Entry, Job, Machine, OutputTail, QueueCommand, Request, Target,
 };
@@ -108,6 +109,10 @@ impl JobRunner {
         }
         if let Err(delay) = self.record_health().await {
             return Some(delay);
+        }
+        let report = clearance.as_ref().and_then(|_| self.context.proxies.report(self.job.worker));
+        if report.is_some_and(|report| awaits_exit(&self.request.action, &report.tasks)) {
+            return Some(RETRY_DELAY);
         }
         let Ok(clearance) = self.renew_clearance(clearance) else { return Some(RETRY_DELAY) };
         self.boot = attached.boot;

@@ -125,6 +125,11 @@ impl Proxies {
         self.read().get(&worker)?.attached()
     }
 
+    /// Returns the last report of a worker that this node owns.
+    pub(crate) fn report(&self, worker: NodeId) -> Option<Report> {
+        self.read().get(&worker)?.view().report
+    }
+
     /// Whether the state shows a worker of this node as connected, although it has not attached since this node
     /// started or became its owner. The proxy reports that only after a grace period, so that no task moves needlessly.
     pub(crate) fn awaits(&self, state: &longshore_state::State, worker: &longshore_state::Node) -> bool {
@@ -327,8 +332,14 @@ mod tests {
         let (lifecycle, _requests) = Lifecycle::new();
         let connection = Arc::new(WorkerConnection::new(NodeId::from(1)));
         let (worker, session) = session_pair(NodeId::from(1)).await;
-        let attached =
-            AttachedSession { id: 1, boot: RequestId::from_u128(1), level: 2, platform: Default::default(), session };
+        let attached = AttachedSession {
+            id: 1,
+            boot: RequestId::from_u128(1),
+            level: 2,
+            platform: Default::default(),
+            has_unrecorded_runtimes: false,
+            session,
+        };
         connection.attach(attached, Report { state: NodeState::Ready, tasks: vec![], archives: vec![] });
         let (count, mut starts) = watch::channel(0);
         let proxy = move || {

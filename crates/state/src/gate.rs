@@ -10,7 +10,7 @@
 mod reboots;
 mod wait;
 
-pub use reboots::RebootGate;
+pub use reboots::{RebootGate, awaits_exit};
 pub use wait::{Wait, WaitReason};
 
 use crate::flows::record::{DesiredInstanceState, Instance};
@@ -170,14 +170,9 @@ impl<'a> Gate<'a> {
         };
         let (of_spec, of_secrets) = (has_open_turn(Track::Spec) && !task.is_staged(), has_open_turn(Track::Secrets));
         let secrets_phase = task.deployment_status().and_then(|it| it.secrets_change.as_ref()).map(|it| it.phase);
-        let is_on_its_way = || {
-            task.current_status().is_none()
-                && task.start_error.is_none()
-                && self.state.flows.resolver().secret_error(task).is_none()
-        };
         let awaits_switch = (of_spec && matches!(task.phase(), Some(Phase::Preparing | Phase::Staged | Phase::Due)))
             || (of_secrets && secrets_phase == Some(Phase::Preparing))
-            || ((of_spec || of_secrets) && is_on_its_way());
+            || ((of_spec || of_secrets) && self.state.flows.is_on_its_way(task));
         let is_judged = of_spec || (of_secrets && instance.running_secret_rollout().is_some());
         if awaits_switch || (is_judged && !is_up(task)) {
             return Some(Condition::Changing);

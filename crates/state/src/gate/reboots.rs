@@ -6,6 +6,7 @@ use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::queue::{Action, Clearance};
 use longshore_wire::service::SITE_LABEL;
+use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{NodeId, ShortId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -121,6 +122,11 @@ impl<'a> Gate<'a> {
         let labels = instances.filter_map(|name| Some(flows.instance(name)?.site_label())).chain([SITE_LABEL]);
         labels.filter_map(|label| site_name(flows.nodes().node(worker)?, label)).collect()
     }
+}
+
+/// Whether a reboot must wait for a task in its worker's own report. After a restore, the state may not know that task.
+pub fn awaits_exit(reboot: &Action, reported: &[TaskStatus]) -> bool {
+    matches!(reboot, Action::Reboot { force: false, .. }) && reported.iter().any(|it| it.state == TaskState::Stopping)
 }
 
 fn site_name<'a>(node: &'a Node, label: &'a str) -> Option<SiteName<'a>> {

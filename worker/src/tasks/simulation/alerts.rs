@@ -5,7 +5,7 @@ use super::coverage::Invariant;
 use super::exclusions::Exclusion;
 use super::world::World;
 use longshore_state::queue::TargetState;
-use longshore_state::{DesiredInstanceState, Distribution, ProblemId, Selector};
+use longshore_state::{CaseId, DesiredInstanceState, Distribution, Selector};
 use longshore_wire::NodeId;
 use longshore_wire::task::{DesiredNodeState, TaskState, TaskStatus};
 
@@ -62,10 +62,11 @@ pub(super) fn check(world: &mut World) {
             assert!(is_announced, "site {site} has been down for two minutes, and nobody is told");
         } else if condition == Condition::Serving && duration_ms >= MAX_RESOLUTION_MS {
             world.coverage.reach(Invariant::ServingSiteIsResolved);
-            // With `per`, such a problem may be that of another site.
+            // With `per`, a relabelled worker may have such a problem of the site that it has left.
             let is_placed_per_site =
                 world.state().flows().instance(TILL).is_some_and(|till| till.for_placement().per.is_some());
-            let stale = open_problems(world, site).find(|problem| {
+            let own = open_problems(world, site).filter(|(_, worker)| worker.is_none_or(|worker| worker == node));
+            let stale = own.map(|(problem, _)| problem).find(|problem| {
                 !(PAST_INCIDENTS.contains(&problem.kind.as_str())
                     || (is_placed_per_site && problem.kind == "instance_down"))
             });
@@ -118,11 +119,9 @@ fn is_wanted(world: &World, site: usize) -> bool {
 }
 
 /// The announced critical problems of a site's worker and its till.
-fn open_problems(world: &World, site: usize) -> impl Iterator<Item = &ProblemId> {
+fn open_problems(world: &World, site: usize) -> impl Iterator<Item = &CaseId> {
     let node = world.sites[site].host.node;
     let cases = world.state().open_problems().iter().map(|(case, _)| case);
     let on_site = cases.filter(move |(problem, worker)| *worker == Some(node) || problem.kind == "instance_down");
-    on_site
-        .map(|(problem, _)| &**problem)
-        .filter(|it| it.is_critical && it.name.as_deref().is_none_or(|name| name == TILL))
+    on_site.filter(|(it, _)| it.is_critical && it.name.as_deref().is_none_or(|name| name == TILL))
 }

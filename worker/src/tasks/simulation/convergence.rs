@@ -330,7 +330,7 @@ fn upgrade_to_working_versions(operator: &mut Operator) {
     }
 }
 
-/// Upgrades an instance on all workers at once with auto-rollback, and promotes the rollout if it awaits promotion.
+/// Upgrades an instance on all workers at once, and promotes the rollout if it awaits promotion.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
     let rollout = operator.world.state().flows().instance(instance).unwrap().rollout.as_ref();
     if rollout.is_some_and(|rollout| rollout.awaits_promotion() && rollout.to == version) {
@@ -342,7 +342,8 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
         max_failures: usize::MAX,
         deadline_ms: DEADLINE_MS,
         min_ready_ms: None,
-        auto_rollback: true,
+        // The ledger's version works, but a till may still take its machine down.
+        auto_rollback: instance == TILL,
     };
     let gates = RolloutGates { canary: Some(Canary::Off), now: true, freeze: None };
     let (instance, to) = (instance.to_owned(), UpgradeTarget::Version(version));
@@ -379,12 +380,11 @@ fn placed_tasks(world: &World) -> impl Iterator<Item = Placed<'_>> {
 }
 
 impl Placed<'_> {
-    /// Whether a version may have exited with code 0, and the worker cannot have known that it must keep running. No
+    /// Whether a version has exited with code 0, and the worker cannot have known that it must keep running. No
     /// rollback returns to what a job has replaced.
     fn passes_as_job(&self) -> bool {
         let is_told = self.world.has_all_protections(self.host.site) && !self.world.memory.had_idle_rollout;
-        let mut versions = self.world.app.versions.values();
-        let has_exited = versions.any(|contents| contents.behavior(self.host.site) == Behavior::ExitsAtStart);
+        let has_exited = self.world.sites[self.host.site].data[&self.instance.name].has_exited_at_start;
         self.world
             .coverage
             .excludes(Exclusion::ExitPassesAsJob, has_exited && !is_told && !self.world.app.has_health_check)

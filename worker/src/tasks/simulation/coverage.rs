@@ -37,7 +37,7 @@ invariants! {
     DataWaitsForItsMachine: 250,
     FrozenTaskKeepsItsSpecification: 20,
     FrozenTaskKeepsItsRights: 100,
-    FlagsCoverOnlyTheirPlan: 2000,
+    FlagsCoverOnlyTheirPlan: 5000,
     StartKeepsFreeze: 250,
     StartSpreadsNoTriedVersion: 100,
     PastCrashHaltsNoCatchUp: 250,

@@ -9,15 +9,15 @@ use super::world::{REPORT_MS, World};
 use longshore_state::{Batch, DesiredInstanceState, Instance, RolloutState, State, Task};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::MIN_READY_TIME_MS;
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::verdict::STABLE_RUN_MS;
 
 /// What these invariants remember of earlier steps.
 #[derive(Debug, Default)]
 pub(super) struct Interruptions {
-    /// Since when each worker has had no till process that is ready.
-    down_since: [Option<u64>; MAX_SITES],
+    /// Since when each worker has had a till, but no process that is ready. A change of a label makes new neighbours,
+    /// and starts these times again.
+    pub(super) down_since: [Option<u64>; MAX_SITES],
     /// The rebooting machine that has the ledger's data, until the operator's next command.
     pub(super) awaited_ledger: Option<usize>,
     /// The workers that were frozen at the latest change of the till, if that had `--now`.
@@ -28,7 +28,8 @@ pub(super) struct Interruptions {
 pub(super) fn check(world: &mut World) {
     for site in 0..world.sites.len() {
         let is_up = process(world, site, TILL).is_some_and(|it| it.is_up(world.sites[site].host.now));
-        let is_expected = is_running(world, TILL);
+        let task = world.state().flows().task_at(TILL, world.sites[site].host.node);
+        let is_expected = is_running(world, TILL) && task.is_some_and(Task::should_run);
         let since = &mut world.memory.interruptions.down_since[site];
         *since = if is_up || !is_expected { None } else { since.or(Some(world.now)) };
     }
@@ -62,9 +63,7 @@ pub(super) fn check_reboot(world: &mut World, site: usize) {
     for process in world.sites[site].tasks.values().filter_map(|task| task.process.as_ref()) {
         world.coverage.reach(Invariant::RebootWaitsForChange);
         let is_stopping = process.replaced_at.is_some_and(|time| time + REPORT_MS < now);
-        // A worker before 0.5.0 reports a switch under its old revision, which a restored cluster does not know.
-        let is_unreported = || world.memory.had_restore && world.is_below_level(site, SAFE_CHANGES);
-        assert!(!is_stopping || is_unreported(), "a reboot comes while a task is being replaced: site {site}");
+        assert!(!is_stopping, "a reboot comes while a task is being replaced: site {site}");
     }
     assert!(
         !is_last_working(world, site, Invariant::RebootSparesLastWorkingTask),

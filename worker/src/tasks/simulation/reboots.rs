@@ -6,7 +6,7 @@ use super::interruptions;
 use super::world::World;
 use longshore_problems::maintenance::{self, Recovery};
 use longshore_state::Command;
-use longshore_state::gate::RebootGate;
+use longshore_state::gate::{RebootGate, awaits_exit};
 use longshore_state::queue::{Action, End, Job, Machine, OutputTail, Phase, QueueCommand, Request};
 use longshore_wire::maintenance::RebootOptions;
 use longshore_wire::{Code, Failure, Outcome, RequestId};
@@ -68,6 +68,9 @@ fn decide(world: &World, site: usize) -> Option<QueueCommand> {
     let mut due = state.queue().due(worker).into_iter();
     let entry = due.find(|entry| entry.target(worker).unwrap().phase == Phase::Waiting && entry.free_slots() > 0)?;
     if !world.sites[site].is_online() || state.nodes().node(worker)?.is_disconnected() {
+        return None;
+    }
+    if awaits_exit(&entry.request.action, &world.proxies[site].report.tasks) {
         return None;
     }
     let clearance = RebootGate::new(state, START_UNIX_MS + world.now).clear(worker, &entry.request.action).ok()?;

@@ -50,6 +50,8 @@ pub(super) struct Data {
     pub(super) last_version: Option<u32>,
     /// The last version whose process has worked for as long as a trial takes.
     pub(super) proven_version: Option<u32>,
+    /// Whether a process has exited with code 0 before it was ready.
+    pub(super) has_exited_at_start: bool,
     /// The policy that the worker has recorded.
     pub(super) policy: DataPolicy,
     pub(super) lineage: Option<Lineage>,
@@ -280,6 +282,7 @@ impl Task {
             data.proven_version = Some(process.spec.version);
         }
         if let Some((_, code)) = process.exit().filter(|(time, _)| *time <= now) {
+            data.has_exited_at_start |= process.behavior == Behavior::ExitsAtStart;
             if code != 0 {
                 self.failures.push((process.spec.revision, host.unix_ms));
             }

@@ -155,6 +155,9 @@ impl World {
             command,
             Command::Planned { .. } | Command::Upgrade { .. } | Command::Update(_) | Command::Promote { .. }
         );
+        if matches!(command, Command::SetLabels { .. }) {
+            self.memory.interruptions.down_since.fill(None);
+        }
         let outcome = self.cluster.apply(command, self.now);
         if self.is_traced {
             trace::print_changes(self, &before, &outcome);
