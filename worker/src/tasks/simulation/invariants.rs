@@ -45,7 +45,7 @@ pub(super) struct Memory {
     pub(super) interruptions: Interruptions,
     pub(super) expected_starts: Vec<Expectation>,
     /// How often the process of each site and revision has taken its machine down while it could be rolled back.
-    machine_crashes: BTreeMap<(usize, u64), u32>,
+    pub(super) machine_crashes: BTreeMap<(usize, u64), u32>,
 }
 
 /// A change of a process in the latest step.

@@ -193,6 +193,7 @@ impl<'a> Operator<'a> {
         self.world.run_for(RESTART_MS);
         self.world.trace(format_args!("operator: restores the snapshot"));
         self.world.memory.had_restore = true;
+        self.world.memory.machine_crashes.clear();
         self.world.memory.interruptions = Default::default();
         self.world.memory.released.clear();
         self.world.memory.has_lost_versions |=

@@ -62,7 +62,8 @@ fn is_settled(world: &World, site: &Site) -> bool {
             let is_young = site.host.now < process.started_at + DEADLINE_MS;
             is_lasting && record.instance != REPORT && (is_young || record.state() == TaskState::Stopping)
         });
-        !is_undecided && !reported.change.iter().chain(&reported.secrets_change).any(is_in_progress)
+        let is_switching = actual.process.as_ref().is_some_and(|process| process.replaced_at.is_some());
+        !is_undecided && !is_switching && !reported.change.iter().chain(&reported.secrets_change).any(is_in_progress)
     };
     site.host.downloads.is_empty() && site.tasks.len() <= records().count() && records().all(is_task_settled)
 }

@@ -47,7 +47,8 @@ pub(super) fn stop_and_start(operator: &mut Operator, name: &'static str) {
         ..InstanceSpec::default()
     };
     assert!(operator.send(Command::StartInstance(spec)));
-    let rolls_back = operator.always_rolls_back || before.rollout.as_ref().is_some_and(|it| it.is_rollback());
+    let rolls_back = before.rollout_defaults.auto_rollback == Some(true)
+        || before.rollout.as_ref().is_some_and(|it| it.is_rollback());
     operator.allow_return_to(name, if rolls_back { 0 } else { wanted.version });
     // A version that has not been tried starts everywhere at once, as at a first start.
     if tried.is_none() && wanted.version != before.version {

@@ -86,10 +86,12 @@ impl Flows {
 
     /// Whether a task has other work than specification `to`, and that has not failed on it.
     pub(crate) fn is_behind(&self, instance: &Instance, task: &Task, to: u32) -> bool {
-        task.should_run()
-            && !task.phase().is_some_and(Phase::is_failure)
-            && task.running_spec() != to
-            && self.work_differs(instance, &instance.specification(task.running_spec()), &instance.specification(to))
+        let running = task.running_spec();
+        // After a restore, only the worker may know that its process has other arguments.
+        let differs = (task.spec() == to && matches!(task.phase(), Some(Phase::Staged | Phase::Due)))
+            || (running != to
+                && self.work_differs(instance, &instance.specification(running), &instance.specification(to)));
+        task.should_run() && !task.phase().is_some_and(Phase::is_failure) && differs
     }
 
     /// The tasks that have missed the instance's specification, are not frozen, and have not been taken by a wave.

@@ -31,9 +31,11 @@ impl Survey<'_> {
     }
 
     pub(super) fn secrets_position(&self, task: &Task, need: Need) -> Position {
+        // Only the waves of the revocation itself may delay the end of an erased value.
+        let is_revoking = self.instance.running_secret_rollout().is_some_and(|running| running.kind.erases());
         match need {
             Need::Sent => Position::InWave,
-            Need::Change if self.rollout.is_none() && self.state.flows.has_erased_secret(task) => Position::Exempt,
+            Need::Change if !is_revoking && self.state.flows.has_erased_secret(task) => Position::Exempt,
             _ => Position::Eligible,
         }
     }
