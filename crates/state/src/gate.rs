@@ -138,18 +138,19 @@ impl<'a> Gate<'a> {
         // A task keeps serving until its worker has received a new revision, so the last status counts.
         let state = task.status.as_ref().map(|status| status.state);
         let (is_connected, verdict) = (!node.is_disconnected(), flows.verdict(task));
-        let is_wanted =
-            instance.desired_state == DesiredInstanceState::Running && node.desired_state != DesiredNodeState::Drained;
+        let is_drained = node.desired_state == DesiredNodeState::Drained;
+        let is_wanted = instance.desired_state == DesiredInstanceState::Running && !is_drained;
+        let is_stopping = state == Some(TaskState::Stopping) || (is_drained && state == Some(TaskState::Running));
         let is_broken = is_connected && verdict.is_failing();
         let condition = match self.reboots.get(&node.id).map(|target| target.state()) {
-            None if is_connected && state == Some(TaskState::Stopping) => Condition::Changing,
+            None if is_connected && is_stopping => Condition::Changing,
             _ if !is_wanted || !task.should_run() || task.is_done() => Condition::Idle,
             Some(TargetState::Started) if !is_broken => Condition::Rebooting,
             Some(_) => Condition::NotReady,
             None if !is_connected => Condition::Offline,
             None if let Some(condition) = self.condition_in_wave(instance, task, &verdict) => condition,
             // A task that is still paused is about to resume.
-            None if is_broken || !(is_up(task) || state == Some(TaskState::Paused)) => Condition::NotReady,
+            None if is_broken || !(is_up(task) || task.state() == TaskState::Paused) => Condition::NotReady,
             None if self.running_reader(&instance.name, node.id).is_some() => Condition::InRun,
             None => Condition::Ready,
         };

@@ -96,8 +96,9 @@ impl<'a> Reconciliation<'a> {
         }
         let lacks_secret = self.state.flows.resolver().secret_error(task).is_some();
         if !self.desired.uses_deployments {
-            // A start command takes effect at once, so it would bypass the task's rollout wave.
-            return (!lacks_secret && !task.is_staged()).then_some(Step::Start(spec));
+            // A start command takes effect at once, so it would bypass the wave of a task that has a process.
+            let awaits_wave = task.is_staged() && status_of(self.report, &task.id).is_some();
+            return (!lacks_secret && !awaits_wave).then_some(Step::Start(spec));
         }
         // A worker that already has the task must learn that a secret is gone, so that it erases the value.
         if lacks_secret && status_of(self.report, &task.id).is_none() {

@@ -1,6 +1,7 @@
 //! Asks the gate for a whole machine. A machine belongs to its own `site`, and to the sites of its tasks.
 
 use super::{Gate, Operation, Site, Wait, WaitReason, is_in_run};
+use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
@@ -99,12 +100,18 @@ impl<'a> RebootGate<'a> {
     }
 
     fn wait_of_task(&self, task: &'a Task) -> Option<Wait> {
-        let next_run_ms = task.schedule_status().and_then(|schedule| schedule.next_ms);
-        if is_in_run(task) || next_run_ms.is_some_and(|next_ms| next_ms.abs_diff(self.now_ms) < RUN_MARGIN_MS) {
-            return Some(Wait::for_task(WaitReason::ScheduledRun, task));
-        }
         let state = self.gate.state;
         let (instance, node) = state.flows.instance(&task.instance).zip(state.nodes().node(task.node))?;
+        let may_resume_run = instance.desired_state == DesiredInstanceState::Running
+            && task.state() == TaskState::Paused
+            && task.schedule_status().is_some();
+        let next_run_ms = task.schedule_status().and_then(|schedule| schedule.next_ms);
+        if is_in_run(task)
+            || may_resume_run
+            || next_run_ms.is_some_and(|next_ms| next_ms.abs_diff(self.now_ms) < RUN_MARGIN_MS)
+        {
+            return Some(Wait::for_task(WaitReason::ScheduledRun, task));
+        }
         let site =
             site_name(node, instance.site_label()).and_then(|name| self.sites.get(&name)?.tasks.get(&*task.instance));
         let obstacle = Operation::Reboot.obstacle(node.id, self.gate.condition(instance, task, node), site)?;
