@@ -208,6 +208,22 @@ responses! {
         /// The template of the name of the hand-run Compose project that the tasks take over.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub adopt: Option<String>,
+        /// What an adoption may lose. `*` stands for everything.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub adopt_accept: Vec<String>,
+        /// The mode and the owner of mounted files, by path.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub permissions: BTreeMap<String, FilePermissions>,
+    }
+
+    /// The mode and the owner of a mounted file. What is not set keeps its default.
+    pub struct FilePermissions {
+        /// In octal.
+        pub mode: Option<String>,
+        /// The id of the owner.
+        pub uid: Option<u32>,
+        /// The id of the group.
+        pub gid: Option<u32>,
     }
 
     /// A health check. Exactly one of `http`, `tcp` and `command` is set.

@@ -138,6 +138,9 @@ responses! {
         pub frozen: bool,
         /// Set if the task started without its previous data, or with that of an adopted project.
         pub data_note: Option<String>,
+        /// Whether the project that the task is to adopt still runs in its place.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub hand_run: bool,
         /// The number of times that the worker has restarted the task.
         pub restarts: u32,
         /// The id of the task's main process on the worker's machine. Only the route that shows one task has it, and

@@ -85,6 +85,7 @@ impl DiagnosticsCollector {
         };
         self.proxies.add_machine_faults(&mut report);
         let state = self.group.state();
+        self.proxies.add_unmanaged_tasks(&state, &mut report);
         report.rejected = self.rejections.list(&state);
         report.awaited =
             state.nodes().workers().filter(|node| self.proxies.awaits(&state, node)).map(|node| node.id).collect();
@@ -99,7 +100,13 @@ impl DiagnosticsCollector {
                 }
             }
         }
-        let lengths = [report.disks.len(), report.disk_faults.len(), report.clocks.len(), report.awaited.len()];
+        let lengths = [
+            report.disks.len(),
+            report.disk_faults.len(),
+            report.clocks.len(),
+            report.awaited.len(),
+            report.unmanaged.len(),
+        ];
         report.truncated = lengths.iter().any(|length| *length > MAX_WORKERS)
             || report.connections.len().max(report.config_errors.len()).max(report.certificate_errors.len())
                 > MAX_MESSAGES;
@@ -107,6 +114,7 @@ impl DiagnosticsCollector {
         report.certificate_errors.truncate(MAX_MESSAGES);
         report.disks.truncate(MAX_WORKERS);
         report.disk_faults.truncate(MAX_WORKERS);
+        report.unmanaged.truncate(MAX_WORKERS);
         report.awaited.truncate(MAX_WORKERS);
         report.clocks.truncate(MAX_WORKERS);
         report.connections.truncate(MAX_MESSAGES);

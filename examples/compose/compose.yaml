@@ -19,7 +19,7 @@ services:
     environment:
       GREETING: ${GREETING:-Hello}
     ports:
-      - 127.0.0.1:8080:80
+      - 127.0.0.1:${PORT:-8080}:80
 
 volumes:
   visits:

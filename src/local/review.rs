@@ -44,8 +44,9 @@ pub(super) fn print_next_steps(group: &NewGroup, dir: &ControlDir, cluster: &str
         "\nApps may connect to the services that this state allows them. Repeat every later deploy that revoked a right.",
     )?;
     line(
-        "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
-          wait for its workers, and check `longshore data list`: the cluster does not know where the newest data is.",
+        "\nFlows that were started later are stopped when their workers reconnect, unless they have adopted a Compose project.\n\
+          Their data stays. Before you start one again, wait for its workers, and check `longshore data list`:\n\
+          the cluster does not know where the newest data is.",
     )?;
     line(
         "\nWorkers that wait for `node admit` get their labels back; their tasks that this state lacks then restart once, with their data.\n\

@@ -1,5 +1,9 @@
 //! Taking over a project that was started by hand, and starting beside one.
 
+mod neighbours;
+mod oracle;
+mod waves;
+
 use crate::harness::compose::{Fleet, assert_applied};
 use crate::harness::process::wait_for;
 
@@ -53,7 +57,8 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     assert_eq!((fleet.engine.shell(OLD_STATE), fleet.exec("db", READ)), (old, DATA.to_owned()));
     fleet.wait_task(|task| task["data_note"].to_string().contains("has set aside what it wrote"));
     assert!(fleet.cli.text(&["data", "list"]).contains("set aside"));
-    assert_applied(fleet.apply(&[], &["--dry-run"]), true, &["may adopt later (after `task restart`)"]);
+    assert_applied(fleet.apply(&[], &["--dry-run"]), true, &["would adopt the project 'stack'"]);
+    assert_applied(fleet.apply(&[], &["--no-retry"]), false, &["has already failed"]);
 
     // What the old project writes meanwhile is in the second copy.
     fleet.exec("db", "echo later > /uploads/b");
@@ -88,9 +93,9 @@ fn an_adoption_names_what_the_new_project_does_without() {
     fleet.start_by_hand(&format!("{project}  tool: {service}}}\n"));
 
     let files = [ADOPT, ("compose.yaml", &project), ("certs/.gitkeep", ""), ("conf/a", ""), ("acme.json", "test\n")];
-    let omitted = ["'stack' without its service 'tool', '/", "/by-hand/stack/acme.json' and 1 more"];
-    assert_applied(fleet.apply(&files, &[]), true, &omitted);
-    assert!(fleet.cli.text(&["task", "logs", "stack-2"]).contains("/by-hand/stack/conf/site"));
+    let changes = "and changed service 'tool', file ./acme.json of 'db', file ./conf/site of 'db'";
+    assert_applied(fleet.apply(&files, &[]), true, &[changes]);
+    assert!(fleet.cli.text(&["task", "logs", "stack-2"]).contains("./conf/site"));
     assert_eq!(fleet.exec("db", "cat /certs/key /acme.json"), "secret\ntest");
     assert_applied(fleet.apply(&[("certs/README", "")], &[]), true, &["keeps 'binds/certs' in its data directory"]);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);

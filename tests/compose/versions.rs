@@ -66,3 +66,28 @@ fn an_env_file_that_only_the_workers_have_can_be_packed() {
     let options = longshore_archive::PackOptions { name: Some("a".to_owned()) };
     assert_eq!(longshore_archive::pack(dir.path(), &options, &mut Vec::new()).unwrap().warnings, [""; 0]);
 }
+
+#[test]
+fn a_mounted_file_gets_its_permissions_and_a_missing_env_file_stops_the_apply() {
+    let Some(fleet) = Fleet::start() else { return };
+    let mounts = "['./keys:/keys:ro', './rw.key:/rw.key', '${LONGSHORE_CONFIG}/site.key:/site.key:ro']";
+    let project = format!(
+        "services:\n  db:\n    image: box:1\n    init: true\n    command: sleep 900\n    env_file: db.env\n    volumes: {mounts}\n"
+    );
+    let app = "runtime = 'compose'\n[flows.main]\nfiles.'site.key' = 'keys/public'\n";
+    let files =
+        [("compose.yaml", &*project), ("app.toml", app), ("keys/ro.key", "a"), ("keys/public", "b"), ("rw.key", "c")];
+    assert_applied(fleet.apply(&files, &["--dry-run"]), false, &["needs the env_file 'db.env'"]);
+    fleet.engine.shell("chmod 600 stack/keys/ro.key");
+    assert_applied(fleet.apply(&[("db.env", "")], &["--dry-run"]), true, &["add permissions.\"keys/ro.key\""]);
+
+    let with = |names: &[&str]| {
+        let lines = names.iter().map(|name| format!("permissions.'{name}' = {{ mode = '600', owner = '999:998' }}\n"));
+        lines.fold(app.to_owned(), |app, line| app + &line)
+    };
+    assert_applied(fleet.apply(&[("app.toml", &with(&["typo.key"]))], &[]), false, &["names 'typo.key'"]);
+    assert_applied(fleet.apply(&[("app.toml", &with(&["keys/ro.key", "rw.key", "site.key"]))], &[]), true, &[]);
+    assert_eq!(fleet.exec("db", "stat -c %a:%u:%g /keys/ro.key /rw.key /site.key | uniq"), "600:999:998");
+    assert_eq!(fleet.exec("db", "stat -c %u /keys/public"), "0");
+    fleet.stop();
+}

@@ -28,7 +28,7 @@ mod usage;
 pub(crate) use ports::reserve as reserve_port;
 pub(crate) use run_cgroup::RunCgroup;
 pub(crate) use table::{LocalProvider, LocalProviders};
-pub(crate) use task::{RunEndpoints, TaskServices};
+pub(crate) use task::{RunEndpoints, TaskLog, TaskServices};
 
 use crate::background::Background;
 use crate::fence::WorkerName;

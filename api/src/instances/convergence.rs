@@ -67,6 +67,8 @@ enums! {
         NotConnected,
         /// A task has missed the last rollout, and catches up.
         CatchUp,
+        /// A task is taking over a hand-run project, or waits for its turn to do so.
+        Adoption,
         /// A task is starting, pausing or stopping.
         Transition,
         /// A task has a critical problem that may pass, such as a first crash or a missing runtime.

@@ -250,7 +250,9 @@ async fn wait_for_instances(
                 since_change = Instant::now();
             }
             // A rollout that waits for promotion or its window has gone as far as `apply` takes it.
-            if result.is_ok() && (is_start || progress::suspension(&instance).is_none()) {
+            let is_suspended = progress::suspension(&instance).is_some()
+                && progress::spec_rollout(&instance).is_some_and(|rollout| rollout.state.is_in_progress());
+            if result.is_ok() && (is_start || !is_suspended) {
                 let timeout = time_for_verdicts(remote, apps, &instance, waves);
                 result = wait_for_tasks(client, &mut instance, since_change, timeout, legacy_timer).await;
             }
@@ -285,6 +287,12 @@ async fn wait_for_tasks(
     follow_catch_up(client, instance, timeout).await?;
     let deadline = since + start.elapsed() + timeout;
     *instance = wait::until(Goal::HealthyWhereConnected, client, instance.clone(), (deadline, legacy_timer)).await?;
+    // A new task may only now have found a project to adopt.
+    if unsettled(instance, UnsettledReason::Adoption).is_some() {
+        follow_catch_up(client, instance, timeout).await?;
+        let deadline = Instant::now() + timeout;
+        *instance = wait::until(Goal::HealthyWhereConnected, client, instance.clone(), (deadline, None)).await?;
+    }
     warn_if_incomplete(instance);
     warnings::print_task_notes(instance);
     let Some(failed) = unsettled(instance, UnsettledReason::ChangeFailed) else { return Ok(()) };
@@ -306,6 +314,10 @@ fn warn_if_incomplete(instance: &Instance) {
             "{name}: {offline} of {} tasks are on workers that are not connected",
             instance.tasks.len()
         )));
+    }
+    if let Some(staged) = unsettled(instance, UnsettledReason::Window).filter(|it| it.task.is_some()) {
+        let count = output::format_count(staged.count, "adoption");
+        output::message(&format!("{name}: {count} prepared for the next window; `apply --now` does not wait for it"));
     }
     if let Some(reason) = &instance.reason {
         let has_tasks = instance.tasks.iter().any(|task| task.assigned);

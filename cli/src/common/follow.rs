@@ -79,21 +79,28 @@ pub(crate) async fn follow(
     Ok(())
 }
 
-/// Waits until the connected workers that have missed the last rollout have switched. Fails if their catch-up is
-/// halted, or makes no progress for `timeout`.
+/// Waits until the connected workers that have missed the last rollout, or have a project to adopt, have switched.
+/// Fails if their catch-up is halted, or makes no progress for `timeout`.
 pub(crate) async fn follow_catch_up(client: &Client, instance: &mut Instance, timeout: Duration) -> anyhow::Result<()> {
     let name = display_text(&instance.instance);
     let mut last_line = String::new();
     let mut last_change = Instant::now();
     while instance.wanted == InstanceState::Running {
         if let Some(reason) = &instance.halted {
-            let message = format!("{name}: the catch-up is halted: {}", output::sanitize(reason));
+            let is_adopting = instance.tasks.iter().any(|task| task.hand_run);
+            let subject = if is_adopting { "the adoptions are" } else { "the catch-up is" };
+            let message = format!("{name}: {subject} halted: {}", output::sanitize(reason));
             return Err(CliError::new(Exit::Failed, message).into());
         }
-        let Some(Unsettled { count, .. }) = unsettled(instance, UnsettledReason::CatchUp) else { break };
-        let downloads = progress::describe_downloads(instance).map(|text| format!(", {text}")).unwrap_or_default();
-        let line =
-            format!("{name}: {} catching up{downloads}{}", output::format_count(count, "task"), wait_suffix(instance));
+        let (count, activity) =
+            match [UnsettledReason::Adoption, UnsettledReason::CatchUp].map(|it| unsettled(instance, it)) {
+                [Some(Unsettled { count, .. }), _] => (count, "yet to complete an adoption"),
+                [None, Some(Unsettled { count, .. })] => (count, "catching up"),
+                [None, None] => break,
+            };
+        let step = progress::describe_downloads(instance).or_else(|| progress::describe_preparation(instance));
+        let step = step.map(|text| format!(", {text}")).unwrap_or_default();
+        let line = format!("{name}: {} {activity}{step}{}", output::format_count(count, "task"), wait_suffix(instance));
         if line != last_line {
             output::message(&line);
             (last_line, last_change) = (line, Instant::now());
@@ -102,7 +109,11 @@ pub(crate) async fn follow_catch_up(client: &Client, instance: &mut Instance, ti
             break;
         } else if last_change.elapsed() > timeout && (instance.waiting.is_none() || progress::waits_for_fault(instance))
         {
-            return Err(CliError::new(Exit::TimedOut, format!("{line}; see `longshore flow show {name}`")).into());
+            let adopting = unsettled(instance, UnsettledReason::Adoption).and_then(|it| wait::example(instance, &it));
+            let detail = adopting.map(|it| format!(": {}", task::describe_task(it))).unwrap_or_default();
+            return Err(
+                CliError::new(Exit::TimedOut, format!("{line}{detail}; see `longshore flow show {name}`")).into()
+            );
         }
         *instance = wait::poll(client, instance).await?;
     }

@@ -11,6 +11,11 @@ use longshore_api::topics::OutboxBacklog;
 use longshore_wire::deployment::Download;
 use std::collections::BTreeMap;
 
+/// Whether a task's adoption was refused or undone, so that only a command tries it again.
+pub(crate) const fn has_failed_adoption(task: &Task) -> bool {
+    task.hand_run && task.change_failure.is_some() && !task.frozen
+}
+
 /// Returns the name of a task's worker, or its id if it has no name.
 pub fn worker_name(task: &Task) -> String {
     output::sanitize(task.node_name.as_ref().unwrap_or(&task.node))

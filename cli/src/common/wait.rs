@@ -35,6 +35,8 @@ impl Goal {
         match reason {
             Reason::Placement | Reason::Transition | Reason::Problem | Reason::Other => true,
             Reason::NoWorker | Reason::NotConnected => self == Self::Ready,
+            // `apply` follows the waves of adoptions as it follows those of a catch-up.
+            Reason::Adoption => self != Self::HealthyWhereConnected,
             Reason::Recovering | Reason::MinReady => self == Self::HealthyWhereConnected,
             Reason::Rollout | Reason::Window | Reason::Promotion | Reason::CatchUp => false,
             Reason::Failed | Reason::ChangeFailed | Reason::RolloutFailed => false,
@@ -175,7 +177,7 @@ pub(crate) fn describe_status(instance: &Instance, (ready, tasks): (usize, usize
     format!("{} {action} {} ({elapsed} s)", output::progress_bar(bytes, size), output::format_size(size))
 }
 
-fn example<'a>(instance: &'a Instance, unsettled: &Unsettled) -> Option<&'a Task> {
+pub(crate) fn example<'a>(instance: &'a Instance, unsettled: &Unsettled) -> Option<&'a Task> {
     instance.tasks.iter().find(|task| unsettled.task.as_ref() == Some(&task.task))
 }
 

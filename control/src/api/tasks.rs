@@ -260,6 +260,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         waiting: waiting.map(verdicts::wait_reason),
         frozen: node.zip(state.flows().instance(&task.instance)).is_some_and(|(node, it)| it.freeze().matches(node)),
         data_note: task.data_note.clone().or_else(|| Some(task.reported_data_note()?.text.to_string())),
+        hand_run: task.is_hand_run(),
         restarts: status.map_or(0, |status| status.restarts),
         pid: None,
         containers: Vec::new(),

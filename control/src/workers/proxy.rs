@@ -125,6 +125,10 @@ impl Proxies {
         self.read().get(&worker)?.attached()
     }
 
+    pub(crate) fn add_unmanaged_tasks(&self, state: &longshore_state::State, report: &mut Diagnostics) {
+        self.read().values().for_each(|connection| connection.add_unmanaged_tasks(state, report));
+    }
+
     /// Returns the last report of a worker that this node owns.
     pub(crate) fn report(&self, worker: NodeId) -> Option<Report> {
         self.read().get(&worker)?.view().report

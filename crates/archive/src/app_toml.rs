@@ -115,6 +115,9 @@ struct RawFlow {
     registry_login: Option<Spanned<toml::Value>>,
     /// The template of the name of the hand-run Compose project to take over.
     adopt: Option<Spanned<String>>,
+    adopt_accept: Option<Spanned<toml::Value>>,
+    #[serde(default)]
+    permissions: BTreeMap<Spanned<String>, compose::RawPermissions>,
     /// The user that the flow's tasks run as.
     user: Option<Spanned<String>>,
     /// When a started task counts as ready: `"socket"`, or a duration.
@@ -357,7 +360,8 @@ impl Source<'_> {
         let own_runtime = raw.runtime.take().map(|runtime| self.runtime(runtime)).transpose()?;
         let runtime = own_runtime.as_deref().unwrap_or(app_runtime);
         self.check_runtime_keys(offset, runtime, &raw)?;
-        let adopt = self.adopt(runtime, &raw)?;
+        let (adopt, adopt_accept) = (self.adopt(runtime, &raw)?, self.adopt_accept(&raw)?);
+        let permissions = self.permissions(runtime, &raw)?;
         let is_compose = runtime == COMPOSE_RUNTIME;
         let defaults = if is_compose { compose::default_settings() } else { TaskSettings::default() };
         let mut args = BTreeMap::new();
@@ -386,6 +390,8 @@ impl Source<'_> {
             registry_login: logins.only,
             registry_logins: logins.by_registry,
             adopt,
+            adopt_accept,
+            permissions,
             entry: self.entry(raw.entry)?,
             health: raw.health.map(|health| self.health(offset, health)).transpose()?,
             schedule: raw.schedule.map(|schedule| self.schedule(offset, schedule, &raw.restart)).transpose()?,

@@ -99,7 +99,10 @@ fn process_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &Task
     let has_next_run = task.schedule_status().is_some_and(|schedule| schedule.next_ms.is_some());
     match view.state {
         _ if !task.assigned => None,
+        // The site is down, or may be, so the loss of its worker excuses nothing.
+        _ if task.is_adopting() && desired == TaskState::Running => Some(Reason::Adoption),
         state if is_offline && !state.is_final() => Some(Reason::NotConnected),
+        _ if task.is_hand_run() && desired == TaskState::Running => hand_run_reason(inputs, instance, task),
         _ if verdict.is_persistent() && is_down(inputs, task, view.state) => {
             Some(if is_being_replaced(instance, task) { Reason::Problem } else { Reason::Failed })
         }
@@ -116,6 +119,15 @@ fn process_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &Task
         TaskState::Running if !is_scheduled && verdict.is_failing() => Some(Reason::Recovering),
         TaskState::Running if !is_scheduled && verdict == Verdict::Pending => Some(Reason::MinReady),
         _ => None,
+    }
+}
+
+fn hand_run_reason(inputs: &Inputs, instance: &Instance, task: &Task) -> Option<Reason> {
+    match task.phase() {
+        _ if instance.freeze().matches(inputs.state.nodes().node(task.node)?) => None,
+        Some(Phase::PrepareFailed | Phase::RolledBack) => Some(Reason::Failed),
+        Some(Phase::Staged) => Some(Reason::Window),
+        _ => Some(Reason::Adoption),
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod deployments;
 pub(crate) mod exclusive;
 mod failed_jobs;
 pub(crate) mod groups;
+pub(crate) mod hand_run;
 pub(crate) mod instances;
 pub(crate) mod legacy;
 mod min_ready;

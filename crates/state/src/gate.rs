@@ -1,5 +1,5 @@
-//! Says whether a working task may be stopped now (docs/internals/decisions/0055-one-gate.md). Rollouts, catch-ups and
-//! reboots all ask here.
+//! Says whether a working task may be stopped now (docs/internals/decisions/0055-one-gate.md). Rollouts, catch-ups,
+//! adoptions and reboots all ask here.
 //!
 //! A task's *site* is the value of its `per` label, or else of `site`. The gate is closed while the task or its machine
 //! is busy, and while it is its site's last ready task and another one there is not ready.
@@ -141,14 +141,22 @@ impl<'a> Gate<'a> {
         let is_drained = node.desired_state == DesiredNodeState::Drained;
         let is_wanted = instance.desired_state == DesiredInstanceState::Running && !is_drained;
         let is_stopping = state == Some(TaskState::Stopping) || (is_drained && state == Some(TaskState::Running));
-        let is_broken = is_connected && verdict.is_failing();
+        let is_broken = is_connected && verdict.is_failing() && !task.is_hand_run();
         let condition = match self.reboots.get(&node.id).map(|target| target.state()) {
             None if is_connected && is_stopping => Condition::Changing,
             _ if !is_wanted || !task.should_run() || task.is_done() => Condition::Idle,
             Some(TargetState::Started) if !is_broken => Condition::Rebooting,
             Some(_) => Condition::NotReady,
             None if !is_connected => Condition::Offline,
+            None if task.is_adopting() => Condition::Changing,
             None if let Some(condition) = self.condition_in_wave(instance, task, &verdict) => condition,
+            // Its worker looks for a hand-run project only after the download.
+            None if state == Some(TaskState::Fetching)
+                && !is_broken
+                && flows.adopts_project(instance, task.version) =>
+            {
+                Condition::OnTrial
+            }
             // A task that is still paused is about to resume.
             None if is_broken || !(is_up(task) || task.state() == TaskState::Paused) => Condition::NotReady,
             None if self.running_reader(&instance.name, node.id).is_some() => Condition::InRun,
@@ -169,7 +177,8 @@ impl<'a> Gate<'a> {
             let turn = task.turn_since(track, 0).filter(|turn| turn.result.is_none());
             turn.zip(waves).is_some_and(|(turn, waves)| turn.rollout == waves.revision)
         };
-        let (of_spec, of_secrets) = (has_open_turn(Track::Spec) && !task.is_staged(), has_open_turn(Track::Secrets));
+        let of_spec = has_open_turn(Track::Spec) && !task.is_staged();
+        let of_secrets = has_open_turn(Track::Secrets) && !task.is_hand_run();
         let secrets_phase = task.deployment_status().and_then(|it| it.secrets_change.as_ref()).map(|it| it.phase);
         let awaits_switch = (of_spec && matches!(task.phase(), Some(Phase::Preparing | Phase::Staged | Phase::Due)))
             || (of_secrets && secrets_phase == Some(Phase::Preparing))
@@ -202,7 +211,8 @@ impl<'a> Gate<'a> {
 }
 
 pub(crate) fn is_up(task: &Task) -> bool {
-    task.status.as_ref().is_some_and(|status| matches!(status.state, TaskState::Running | TaskState::Scheduled))
+    task.is_hand_run()
+        || task.status.as_ref().is_some_and(|status| matches!(status.state, TaskState::Running | TaskState::Scheduled))
 }
 
 /// Whether a scheduled task's run is in progress, or has been requested.

@@ -63,9 +63,12 @@ impl<'a> Reconciliation<'a> {
         steps.into_iter().filter_map(sendable).collect()
     }
 
-    /// Returns the step that stops a reported task, or `None` if the report will assign the task again.
+    /// Returns the step that stops a reported task, or `None` if it must stay, or the report will assign it again.
     fn stop_step(&self, id: TaskId) -> Option<Step> {
         let status = status_of(self.report, &id)?;
+        if self.state.flows.is_unmanaged(self.worker, status) {
+            return None;
+        }
         let mut recorded_losses = None;
         if let Some(task) = self.state.flows.task(&id).filter(|task| task.node == self.worker) {
             if self.state.flows.must_reinstate(task, status) {

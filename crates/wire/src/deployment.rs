@@ -14,6 +14,7 @@
 //! active specification, and [`DeploymentStatus`] the progress of the change.
 
 use crate::StatusMessage;
+use crate::adoption::AdoptionStage;
 use crate::codec::deserialize_known_variant;
 use crate::data::{DataContents, DataNote, is_default};
 use crate::task::TaskSpec;
@@ -58,6 +59,10 @@ pub struct Deployment {
     /// Whether the worker, having prepared the specification, must wait for its rollout wave before it switches.
     #[serde(rename = "hold", default, skip_serializing_if = "is_default")]
     pub wave_wait: WaveWait,
+    /// Whether the terms were chosen without knowledge of a hand-run project. A worker that finds one reports it, and
+    /// leaves it running until a deployment without this flag arrives.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub holds_adoption: bool,
     /// If set, the worker switches only while this window is open, or the task is failing anyway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<Window>,
@@ -149,6 +154,12 @@ pub struct DeploymentStatus {
     pub data: Option<DataContents>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_note: Option<DataNote>,
+    /// Set once the task has found a project to adopt. Workers before 0.8.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "deserialize_known_variant")]
+    pub adoption: Option<AdoptionStage>,
+    /// The whole [`Change::reason`] of an adoption that has been refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
     /// [`Verdict::is_persistent`], for control nodes below feature level 10.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_failing: bool,
@@ -177,7 +188,7 @@ pub enum Waiting {
     Secret,
     /// Its archive is being downloaded.
     Archive,
-    /// The worker is checking that a new scheduled task can run.
+    /// The worker is checking that a new scheduled task can run, or a hand-run project still serves in its place.
     Preparation,
     /// A file of the task is corrupt, and the owner must send the task again.
     Resend,

@@ -44,6 +44,8 @@ pub struct Diagnostics {
     pub rejected: Vec<(NodeId, String, Option<String>)>,
     /// The nodes that this node has told to try a new binary, until they have a result or are overdue.
     pub upgrading: Vec<NodeId>,
+    /// The tasks that have adopted a project, and that a restore has lost, each with its worker.
+    pub unmanaged: Vec<(NodeId, TaskId)>,
     /// Whether a list was cut short.
     pub truncated: bool,
 }

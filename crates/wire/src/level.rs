@@ -57,6 +57,8 @@ pub const SINGLE_END: u32 = MIN_READY;
 pub const PROBLEMS: u32 = 12;
 /// The feature level that adds the gate's clearance of reboots, stops that forget nothing, and the rights of frozen tasks.
 pub const GATE: u32 = PROBLEMS;
+/// The feature level that adds waves for adoptions, `adopt_accept` and `permissions`.
+pub const ADOPTION_WAVES: u32 = PROBLEMS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = PROBLEMS;
 

@@ -61,8 +61,20 @@ pub struct TaskSettings {
     pub data_from: Option<String>,
     /// For the runtime `compose`: the template of the name of the hand-run project to take over.
     pub adopt: Option<String>,
+    /// The names of what an adoption may lose.
+    pub adopt_accept: Vec<String>,
+    /// For the runtime `compose`: by the archive path of a mounted file, or the name of a rendered one.
+    pub permissions: BTreeMap<String, FilePermissions>,
     /// In place of `registry_login`: the name of the secret for each registry, by host.
     pub registry_logins: BTreeMap<String, String>,
+}
+
+/// The mode and the owner of a mounted file. What is not set keeps its default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilePermissions {
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
 }
 
 impl TaskSettings {
@@ -112,6 +124,8 @@ impl TaskSettings {
             keys,
             data_from,
             adopt,
+            adopt_accept,
+            permissions,
             registry_logins,
         } = self;
         level::required([
@@ -126,6 +140,7 @@ impl TaskSettings {
             (true, *syntax_level),
             (!compose.is_empty(), level::COMPOSE),
             (!topic_rights.is_empty() || !is_default(keys), level::RIGHTS),
+            (!adopt_accept.is_empty() || !permissions.is_empty(), level::ADOPTION_WAVES),
             (data_from.is_some(), level::BACKUPS),
             (adopt.is_some() || !registry_logins.is_empty(), level::ADOPTION),
             (schedule.as_ref().is_some_and(|schedule| schedule.overdue_ms.is_some()), level::BACKUPS),
@@ -252,6 +267,10 @@ impl_flat_serde! {
             data_from: Option<String>,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             adopt: Option<String>,
+            #[serde(default, skip_serializing_if = "Vec::is_empty")]
+            adopt_accept: Vec<String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            permissions: BTreeMap<String, FilePermissions>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             registry_logins: BTreeMap<String, String>,
         }
@@ -346,6 +365,10 @@ impl_flat_serde! {
             data_from: Option<String>,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             adopt: Option<String>,
+            #[serde(default, skip_serializing_if = "Vec::is_empty")]
+            adopt_accept: Vec<String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            permissions: BTreeMap<String, FilePermissions>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             registry_logins: BTreeMap<String, String>,
         }

@@ -20,7 +20,8 @@ fn the_guide_from_docker_compose_works_as_written() {
     engine.import("redis:7.4", &["redis-server", "redis-cli"]);
     engine.shell("docker tag box:1 busybox:1.37");
     machine.follow_blocks(&code_blocks("guides/from-docker-compose.md"));
-    assert_eq!(machine.retry("curl -fs http://127.0.0.1:8080/"), "Hello from ulm, visitor 4");
+    assert_eq!(machine.retry("curl -fs http://127.0.0.1:8080/"), "Servus, visitor 4");
+    assert_eq!(machine.retry("curl -fs http://127.0.0.1:8081/"), "Moin, visitor 1");
     machine.retry("longshore flow stop shop --wait");
 }
 
@@ -59,5 +60,15 @@ fn only_a_projects_own_containers_reach_the_services_that_it_uses() {
     assert!(matches!(from_machine.status.code(), Some(7 | 55 | 56)), "{from_machine:?}");
     engine.try_shell(&format!("docker run --rm box:1 wget -qO- {url}")).unwrap_err();
     machine.retry("longshore task logs site | grep 'refused a connection'");
+
+    // A change of another service leaves an open connection alone.
+    let client = "$(docker ps -q --filter label=com.docker.compose.service=client)";
+    let address = line.rsplit(' ').next().unwrap().replace(':', " ");
+    let request = r#"printf "GET / HTTP/1.0\r\n"; until test -e /go; do sleep 0.1; done; printf "\r\n"; sleep 900"#;
+    engine.shell(&format!("docker exec -d {client} sh -c '({request}) | nc {address} > /reply'"));
+    let helper = "services:\n  helper: {image: 'box:1', init: true, command: sleep 900}";
+    fs::write(dir.join("compose.yaml"), SERVICES_PROJECT.replace("services:", helper)).unwrap();
+    machine.retry("longshore app deploy site --upgrade --min-ready 1s");
+    engine.wait_output(&format!("docker exec {client} sh -c 'touch /go; tail -1 /reply'"), "served");
     machine.retry("longshore flow stop site --wait");
 }

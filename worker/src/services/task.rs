@@ -8,6 +8,7 @@ use super::usage::lock;
 use super::{LocalProvider, RunCgroup, Services, socket_owner};
 use longshore_http::Routes;
 use longshore_wire::TaskId;
+use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::service::full_name;
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,18 @@ pub(crate) struct TaskServices {
     port_warning: Option<String>,
 }
 
+/// Writes to the log of whichever run a task has.
+#[derive(Clone)]
+pub(crate) struct TaskLog(CurrentCaller);
+
+impl TaskLog {
+    pub(crate) fn write(&self, line: String) {
+        if let Some(caller) = lock(&self.0).as_ref() {
+            let _ = caller.log.try_send(line);
+        }
+    }
+}
+
 struct Listener {
     port: u16,
     _close_on_drop: DropGuard,
@@ -69,7 +82,8 @@ struct Listener {
 struct ActiveRun {
     uid: u32,
     endpoints: RunEndpoints,
-    _exit_on_drop: DropGuard,
+    /// A project has none, because its containers outlive its runs.
+    _exit_on_drop: Option<DropGuard>,
 }
 
 impl TaskServices {
@@ -89,6 +103,10 @@ impl TaskServices {
             start_warning: None,
             port_warning: None,
         }
+    }
+
+    pub(crate) fn log(&self) -> TaskLog {
+        TaskLog(Arc::clone(&self.caller))
     }
 
     /// Returns the routes to add to the task's app socket.
@@ -225,7 +243,8 @@ impl TaskServices {
     ) {
         self.served.clone_from(&endpoints.serves);
         let exited = CancellationToken::new();
-        self.run = Some(ActiveRun { uid, endpoints, _exit_on_drop: exited.clone().drop_guard() });
+        let _exit_on_drop = (spec.runtime != COMPOSE_RUNTIME).then(|| exited.clone().drop_guard());
+        self.run = Some(ActiveRun { uid, endpoints, _exit_on_drop });
         let uses = spec.settings.uses.clone();
         for (name, upstream) in &uses {
             if let Some(meter) = self.services.usage.find(&self.task, name) {

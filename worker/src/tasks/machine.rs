@@ -18,6 +18,7 @@
 //!
 //! Times are milliseconds of the boot clock.
 
+mod adoption;
 mod calendar;
 mod data;
 mod delivery;
@@ -46,7 +47,7 @@ pub(super) use health::HealthVerdict;
 pub(super) use longshore_wire::delivery::EventLosses;
 pub(super) use longshore_wire::deployment::Waiting;
 pub(super) use preparation::PrepareJob;
-pub(super) use project::Remains;
+pub(super) use project::Leftovers;
 pub(super) use run::{Run, SocketActivity};
 pub(super) use stored::StoredTask;
 
@@ -82,7 +83,7 @@ enum State<'a> {
 pub(super) enum Action {
     /// Call [`TaskMachine::start_run`], and start a guard.
     Start,
-    /// Stop and remove the containers of the task's Compose project. See [`Remains`].
+    /// Stop and remove the containers of the task's Compose project. See [`Leftovers`].
     TakeDown,
     /// Remove the task. Its log and data directory remain until the janitor or an operator deletes them.
     Remove,
@@ -167,8 +168,9 @@ impl TaskMachine {
         } else if !self.observed.has_archive(&self.spec) {
             // Its app has yet to be downloaded.
             Waiting::Archive
-        } else if self.is_unprepared_schedule() {
-            // A new scheduled task is checked first, or its errors would show only at its first run.
+        } else if self.is_unprepared_schedule() || self.is_hand_run() {
+            // A new scheduled task is checked first, or its errors would show only at its first run. A hand-run project
+            // serves until the switch.
             Waiting::Preparation
         } else if self.history.awaits_resend {
             // Its secrets file is corrupt, so the owner must send the task again.

@@ -11,16 +11,19 @@
 //!
 //! Each run has three parts. [`scenario`] mixes operator commands with faults. [`invariants`], [`interruptions`],
 //! [`stops`] and [`alerts`] check every step, and [`convergence`] checks the result once the faults have ended.
+//! Some seeds continue with [`adoptions`], in a cluster of their own.
 //! [`coverage`] lists all invariants, and [`exclusions`] the situations in which one is not checked.
 //!
 //! `just simulate FROM..TO` runs other seeds. A range of one seed prints every step.
 
+mod adoptions;
 mod agenda;
 mod alerts;
 mod app;
 mod cluster;
 mod convergence;
 mod coverage;
+mod engine;
 mod exclusions;
 mod interruptions;
 mod invariants;
@@ -57,6 +60,8 @@ const MAX_FAILED_SEEDS: usize = 20;
 /// The number of simulated workers in most runs, and in the others.
 const SITES: usize = 3;
 const MAX_SITES: usize = 8;
+/// One seed in this many also simulates adoptions.
+const SEEDS_PER_ADOPTION: u64 = 8;
 /// The wall-clock time at which each run starts.
 const START_UNIX_MS: u64 = 1_800_000_000_000;
 
@@ -104,6 +109,21 @@ fn simulate(seed: u64, [current, legacy]: &[State; 2], is_traced: bool) -> Cover
     let mut random = Random::new(seed);
     let state = if random.one_in(6) { legacy } else { current };
     let levels: &[u32] = if random.one_in(4) { &[SITE_TOKENS, SAFE_CHANGES, CURRENT] } else { &[CURRENT] };
+    let mut world = new_world(state, levels, random, is_traced);
+    let mut operator = Operator::new(&mut world);
+    scenario::run(&mut operator);
+    convergence::check(&mut operator);
+    if !seed.is_multiple_of(SEEDS_PER_ADOPTION) {
+        return world.coverage;
+    }
+    let mut moving = new_world(current, &[CURRENT], Random::new(seed), is_traced);
+    moving.coverage = world.coverage;
+    adoptions::run(&mut Operator::new(&mut moving));
+    moving.coverage
+}
+
+/// Returns a cluster with connected workers, each of one of these feature levels.
+fn new_world(state: &State, levels: &[u32], mut random: Random, is_traced: bool) -> World {
     let count = if random.one_in(10) { MAX_SITES } else { SITES };
     let sites = (0..count).map(|site| Site::new(site, random.pick(levels), &mut random)).collect();
     let mut world = World::new(state.clone(), sites, random);
@@ -113,8 +133,5 @@ fn simulate(seed: u64, [current, legacy]: &[State; 2], is_traced: bool) -> Cover
         world.trace(format_args!("site {site} has level {}", world.sites[site].host.level));
         world.join(site, None);
     }
-    let mut operator = Operator::new(&mut world);
-    scenario::run(&mut operator);
-    convergence::check(&mut operator);
-    world.coverage
+    world
 }

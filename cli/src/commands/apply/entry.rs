@@ -2,6 +2,7 @@
 
 use super::apps::{Apps, Archive, ResolvedFlow};
 use super::file::{ApplyFile, Flow};
+use crate::common::task;
 use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Client;
@@ -39,9 +40,10 @@ impl FlowEntry<'_> {
         // Another placement is no reason to try a failed version again.
         let only_moves = instance.base_specification().is_some_and(has_work);
         let is_declared = |spec: &&Specification| has_work(spec) && (!only_moves || has_placement(spec));
+        let repeats_adoption = only_moves && instance.tasks.iter().any(task::has_failed_adoption);
         let mut attempts = instance.base_specification().into_iter().chain(instance.specifications.iter().rev());
         (&instance.app, &instance.flow) == (&self.archive().manifest.name, flow.flow.get_ref())
-            && attempts.find(is_declared).is_some_and(|spec| spec.failed)
+            && attempts.find(is_declared).is_some_and(|spec| spec.failed || repeats_adoption)
     }
 
     /// The entry's `on`, spelled as in `base` if both mean the same.

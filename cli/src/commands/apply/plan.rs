@@ -22,6 +22,7 @@ use crate::common::plan::assigned_workers;
 use crate::common::plan::describe_ended_tasks;
 use crate::common::progress;
 use crate::common::services::ServiceCatalog;
+use crate::common::task;
 use crate::error::{CliError, Exit};
 use longshore_api::Client;
 use longshore_api::instances::{
@@ -384,6 +385,9 @@ fn rollout_change(
             given.auto_rollback = options::to_request(waves).auto_rollback;
             let flags = Some(options::describe_stored(&given)).filter(|flags| !flags.is_empty())?;
             Some(field_change("rollout", state, format!("{state} with {flags}")))
+        }
+        _ if instance.tasks.iter().any(task::has_failed_adoption) => {
+            Some(field_change("adoption", "failed", "running"))
         }
         _ if instance.waiting.is_some() && waves.storable.batch.is_some() => {
             Some(field_change("rollout", "waiting", "running"))

@@ -69,7 +69,7 @@ pub(super) async fn preview_adoption(
     for node in &nodes {
         let Some(reply) = replies.get(node.id.as_str()).filter(|reply| !reply.has_data) else { continue };
         let mut tasks = unchanged.into_iter().flat_map(|instance| &instance.tasks);
-        let has_failed = tasks.any(|task| task.node == node.id && task.state == TaskState::Failed);
+        let has_failed = tasks.any(|task| task.node == node.id && task.state == TaskState::Failed && !task.hand_run);
         let group = match (render(adopt, entry, node), &reply.error) {
             (Ok(None), _) => continue,
             _ if has_failed => (Outcome::Unknown, "after `task restart`".to_owned()),

@@ -156,7 +156,8 @@ fn rollout_rows(instance: &Instance) -> Vec<(&'static str, String)> {
         rows.push((heading, progress::describe(instance, rollout)));
         rows.extend(warnings::describe_already_failing(instance, rollout).map(|text| ("warning", text)));
     }
-    let suspended = progress::spec_rollout(instance).filter(|_| progress::suspension(instance).is_some());
+    let suspended = progress::spec_rollout(instance)
+        .filter(|it| it.state.is_in_progress() && progress::suspension(instance).is_some());
     rows.extend(suspended.map(|rollout| ("next", progress::describe_next_step(instance, rollout))));
     rows
 }

@@ -10,6 +10,7 @@ use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::resources::Resources;
 use longshore_wire::rights::KeyScope;
 use longshore_wire::schedule::Schedule;
+use longshore_wire::settings::FilePermissions;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 use longshore_wire::version::VersionDetails;
@@ -105,6 +106,8 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         keys,
         data_from,
         adopt,
+        adopt_accept,
+        permissions,
         registry_logins,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
@@ -118,6 +121,8 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         compose,
         data_from,
         adopt,
+        adopt_accept,
+        permissions: permissions.into_iter().map(|(path, it)| (path, describe_permissions(it))).collect(),
         registry_logins,
         entry,
         args,
@@ -126,12 +131,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         reserve: reservation(reserve),
         ready,
         health: health.map(health_check),
-        schedule: schedule.map(|Schedule { cron, time_zone, timeout_ms, overdue_ms }| api::Schedule {
-            cron,
-            time_zone,
-            timeout_ms,
-            overdue_ms,
-        }),
+        schedule: schedule.map(describe_schedule),
         image,
         user,
         data,
@@ -183,4 +183,12 @@ pub(in crate::api) fn reservation(reserve: Resources) -> Option<api::Reservation
     let memory = (reserve.memory > 0).then_some(reserve.memory);
     let cpu = (reserve.cpu > 0).then_some(reserve.cpu);
     (!reserve.is_zero()).then_some(api::Reservation { memory, cpu })
+}
+
+fn describe_permissions(FilePermissions { mode, uid, gid }: FilePermissions) -> api::FilePermissions {
+    api::FilePermissions { mode: mode.map(|mode| format!("{mode:03o}")), uid, gid }
+}
+
+fn describe_schedule(Schedule { cron, time_zone, timeout_ms, overdue_ms }: Schedule) -> api::Schedule {
+    api::Schedule { cron, time_zone, timeout_ms, overdue_ms }
 }

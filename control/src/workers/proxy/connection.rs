@@ -296,6 +296,14 @@ impl WorkerConnection {
         }
     }
 
+    /// Adds the reported tasks that keep running without a record.
+    pub(super) fn add_unmanaged_tasks(&self, cluster: &longshore_state::State, report: &mut Diagnostics) {
+        let state = self.state();
+        let tasks = state.report.iter().flat_map(|report| &report.tasks);
+        let unmanaged = tasks.filter(|status| cluster.flows().is_unmanaged(self.worker, status));
+        report.unmanaged.extend(unmanaged.map(|status| (self.worker, status.task.clone())));
+    }
+
     pub(super) fn was_attached(&self) -> bool {
         self.state().was_attached
     }

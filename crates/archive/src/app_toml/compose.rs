@@ -2,12 +2,37 @@
 
 use super::{AppToml, RawFlow, Source};
 use crate::{ArchiveError, watch};
-use longshore_wire::adoption::check_project_name;
+use longshore_wire::adoption::{ACCEPT_ALL, check_project_name};
 use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
 use longshore_wire::data::DataPolicy;
-use longshore_wire::settings::TaskSettings;
+use longshore_wire::settings::{FilePermissions, TaskSettings};
 use longshore_wire::task::Ready;
-use toml::Spanned;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use toml::{Spanned, Value};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table such as { mode = \"600\", owner = \"999\" }")]
+pub(super) struct RawPermissions {
+    mode: Option<String>,
+    owner: Option<String>,
+}
+
+impl RawPermissions {
+    fn parse(&self) -> Result<FilePermissions, String> {
+        let parse_mode = |text: &str| {
+            let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777 && text.len() >= 3);
+            mode.ok_or_else(|| format!("'{text}' is not a mode; use three octal digits, such as \"600\""))
+        };
+        let parse_id = |text: &str| {
+            let id = text.parse().ok().filter(|id| *id < u32::MAX);
+            id.ok_or_else(|| format!("'{text}' is not an id; the owner is UID or UID:GID, as the container sees them"))
+        };
+        let mut ids = self.owner.iter().flat_map(|owner| owner.splitn(2, ':')).map(parse_id);
+        let (uid, gid) = (ids.next().transpose()?, ids.next().transpose()?);
+        Ok(FilePermissions { mode: self.mode.as_deref().map(parse_mode).transpose()?, uid, gid })
+    }
+}
 
 /// Returns the settings of a Compose flow that sets none. It is ready as soon as its services are. Packing derives
 /// its stop timeout from the project.
@@ -62,6 +87,37 @@ impl Source<'_> {
             check_project_name(name)
         };
         checked.map(|()| Some(name.clone())).map_err(|reason| self.error_at(adopt.span().start, reason))
+    }
+
+    pub(super) fn adopt_accept(&self, raw: &RawFlow) -> Result<Vec<String>, ArchiveError> {
+        let Some(accepted) = &raw.adopt_accept else { return Ok(Vec::new()) };
+        let error = |reason: &str| self.error_at(accepted.span().start, reason.to_owned());
+        let name = |value: &Value| value.as_str().map(str::to_owned).or_else(|| Some(value.as_integer()?.to_string()));
+        let names = match accepted.get_ref() {
+            _ if raw.adopt.is_none() => return Err(error("`adopt_accept` needs `adopt`")),
+            Value::Boolean(all) => Some(Vec::from_iter(all.then(|| ACCEPT_ALL.to_owned()))),
+            Value::Array(values) => values.iter().map(name).collect(),
+            _ => None,
+        };
+        names.ok_or_else(|| error("`adopt_accept` is true, or a list of names such as [\"VAT\", \"8081\"]"))
+    }
+
+    /// Parses a flow's `permissions`. Packing checks that the project mounts each file.
+    pub(super) fn permissions(
+        &self,
+        runtime: &str,
+        raw: &RawFlow,
+    ) -> Result<BTreeMap<String, FilePermissions>, ArchiveError> {
+        let parse = |path: &str, permissions: &RawPermissions| {
+            if runtime != COMPOSE_RUNTIME {
+                return Err("`permissions` needs runtime = \"compose\"".to_owned());
+            }
+            Ok((watch::parse_path(path)?, permissions.parse()?))
+        };
+        let entries = raw.permissions.iter();
+        entries
+            .map(|(path, it)| parse(path.get_ref(), it).map_err(|why| self.error_at(path.span().start, why)))
+            .collect()
     }
 
     /// Converts a flow's `compose` key to archive paths.

@@ -1,6 +1,7 @@
 //! Checks an app's Compose projects, and builds their images. Only a project with `build` needs a Docker engine.
 
 mod data;
+mod files;
 
 use super::collect::Selection;
 use crate::app_toml::AppToml;
@@ -69,8 +70,12 @@ pub(super) fn add_projects(
         let failed = |reason| ArchiveError::Compose { flow: name.clone(), reason };
         let project = Project::load(selection, app_name, &flow.settings).map_err(failed)?;
         let mut paths = project.packed_paths().map_err(failed)?;
+        project.check_env_files().and_then(|()| project.check_permissions()).map_err(failed)?;
         let found = project.check_variables().map_err(failed)?.into_iter().chain(project.grace_period_warnings());
-        let found = found.chain(project.login_warnings()).chain(project.ignored_seed_warning());
+        let found = found
+            .chain(project.login_warnings())
+            .chain(project.ignored_seed_warning())
+            .chain(project.private_file_warning());
         projects.mounts.insert(name.clone(), project.data_mounts());
         projects
             .env_files
@@ -189,13 +194,7 @@ impl<'a> Project<'a> {
         if self.selection.includes(&self.dir.join(".env")) {
             sources.push(".env");
         }
-        for (_, service) in entries(&self.model["services"]) {
-            let binds = items(&service["volumes"]).iter().filter(|mount| mount["type"] == "bind");
-            sources.extend(binds.filter_map(|mount| mount["source"].as_str()));
-        }
-        sources.extend(self.env_files());
-        let files = entries(&self.model["secrets"]).chain(entries(&self.model["configs"]));
-        sources.extend(files.filter_map(|(_, definition)| definition["file"].as_str()));
+        sources.extend(self.mounted_sources().chain(self.env_files()));
 
         let mut paths = self.settings.compose.clone();
         if paths.is_empty() {

@@ -201,13 +201,16 @@ fn check_stall(inputs: &Inputs, instance: &Instance) -> Option<Finding> {
     let (state, name) = (&*inputs.state, &instance.name);
     let reason = state.rollouts().stall_reason(instance, inputs.now_ms)?;
     let is_catch_up = state.rollouts().halted_catch_up(instance, inputs.now_ms).is_some();
-    let message = if is_catch_up {
+    let is_adopting = state.flows().tasks_of_instance(name).any(Task::has_failed_adoption);
+    let message = if is_catch_up && is_adopting {
+        format!("{name}: the adoptions are halted")
+    } else if is_catch_up {
         format!("{name}: the workers that have missed version {} do not catch up", instance.version)
     } else {
         format!("{name}: the rollout of version {} cannot proceed", instance.rollout.as_ref()?.to)
     };
     let advice = if is_catch_up && state.flows().is_catch_up_halted(instance) {
-        "Fix the cause and repeat the change, or roll back"
+        if is_adopting { "Fix the cause and apply again" } else { "Fix the cause and repeat the change, or roll back" }
     } else {
         "It continues when the lost workers reconnect, or are removed"
     };

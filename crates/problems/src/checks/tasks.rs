@@ -5,7 +5,8 @@ use crate::finding::Finding;
 use crate::scan::Inputs;
 use longshore_api::status::ProblemKind as Kind;
 use longshore_state::{DesiredInstanceState, Instance, RolloutState, State, Task, TaskView};
-use longshore_wire::deployment::{LOCAL_TIME_ZONE, Phase, UNKNOWN_TIME_ZONE_REASON, Waiting};
+use longshore_wire::adoption::AdoptionStage;
+use longshore_wire::deployment::{LOCAL_TIME_ZONE, MIN_READY_TIME_MS, Phase, UNKNOWN_TIME_ZONE_REASON, Waiting};
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Cause;
 use std::collections::HashMap;
@@ -42,6 +43,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
             !of_process.as_ref().is_some_and(Finding::is_critical) && !task.down_services().is_empty();
         findings.extend(of_process);
         findings.extend(check_change(state, task, &view));
+        findings.extend(check_duplicate(task));
         findings.extend(check_windows(state, instance, task));
         findings.extend(check_impairment(instance, task).map(|finding| finding.critical_if(has_unreported_service)));
         check_secrets(state, instance, task, findings);
@@ -65,6 +67,8 @@ pub(crate) fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_m
     let stopped =
         |predicate| finding(Kind::TaskStopped, predicate, "Start it again", "restart").critical_if(task.exclusive);
     let found = match view.state {
+        // The hand-run project serves. `check_change` reports an adoption that has failed.
+        TaskState::Pending | TaskState::Failed if task.is_hand_run() => return None,
         TaskState::Failed => broken(Kind::TaskFailed, "failed"),
         TaskState::Lost => finding(Kind::TaskLost, "lost", "Reconnect or replace its worker", "show").critical(),
         TaskState::Unknown if inputs.is_worker_connected(task.node) => {
@@ -88,6 +92,12 @@ pub(crate) fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_m
         _ if cause == Some(Cause::Crashed) || (cause == Some(Cause::Interrupted) && verdict.is_persistent()) => {
             let last_run = message().map(|message| format!("its last run failed: {message}"));
             return Some(broken(Kind::TaskCrashing, "crashing").detail(view.reason.clone().or(last_run)));
+        }
+        _ if cause == Some(Cause::Unprepared)
+            && task.deployment_status().is_some_and(|it| matches!(it.waiting, None | Some(Waiting::Backoff)))
+            && view.state != TaskState::Running =>
+        {
+            finding(Kind::TaskPending, "unable to start", "See why", "show").critical()
         }
         _ if cause == Some(Cause::NewerData) => {
             finding(Kind::TaskPending, "waiting, because a newer version has run on the data", "See why", "show")
@@ -138,7 +148,8 @@ fn is_overdue(state: &State, task: &Task, down_ms: u64) -> bool {
         .max(STARTING_GRACE_MS)
         .saturating_add(flows.running_settings(task).map_or(0, |settings| settings.start_allowance_ms()));
     let is_copying = task.change().is_some_and(|change| change.phase == Phase::Preparing && change.pull_progress > 0);
-    down_ms >= allowed_ms && !is_copying
+    let trial_ms = if task.is_adopting() { flows.min_ready_ms(task).unwrap_or(MIN_READY_TIME_MS) } else { 0 };
+    down_ms >= allowed_ms.saturating_add(trial_ms) && !is_copying
 }
 
 /// Whether a pending or fetching task is held up by more than the normal steps of a start.
@@ -169,11 +180,16 @@ fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> 
     let advice = || {
         let instance = state.flows().instance(&task.instance);
         let is_frozen = instance.zip(state.nodes().node(task.node)).is_some_and(|(it, node)| it.freeze().matches(node));
-        let remedy = if is_frozen { "end the worker's freeze" } else { "roll back" };
-        format!("Remove the cause, or {remedy}; see `longshore task show {}`", task.id)
+        let remedy = match (is_frozen, task.is_hand_run()) {
+            (true, _) => "or end the worker's freeze",
+            (false, true) => "and apply again",
+            (false, false) => "or roll back",
+        };
+        format!("Remove the cause, {remedy}; see `longshore task show {}`", task.id)
     };
     if let Some(reason) = state.flows().change_failure(task) {
         let predicate = match task.change() {
+            _ if task.is_hand_run() => "whose adoption has failed".to_owned(),
             Some(change) if change.phase == Phase::RolledBack => {
                 format!("went back to version {}", task.running_version())
             }
@@ -184,6 +200,13 @@ fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> 
     let error = task.start_error.as_ref()?;
     let finding = Finding::for_task(Kind::RolloutStalled, task, "cannot receive the last change", advice());
     matches!(view.state, TaskState::Running | TaskState::Scheduled).then(|| finding.detail(error.to_string()))
+}
+
+fn check_duplicate(task: &Task) -> Option<Finding> {
+    let predicate = "beside the project that it has adopted, which runs again on outdated data";
+    let advice = "Run `docker compose down` in the old directory on that machine, and remove whatever starts it";
+    (task.adoption() == Some(AdoptionStage::Duplicated))
+        .then(|| Finding::for_task(Kind::TaskImpaired, task, predicate, advice).critical())
 }
 
 fn check_windows(state: &State, instance: &Instance, task: &Task) -> Option<Finding> {

@@ -41,6 +41,14 @@ pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Find
             let (kind, texts, advice) = describe_disk_fault(fault);
             findings.push(warning(kind, worker, texts, advice).critical());
         }
+        for (worker, task) in &report.unmanaged {
+            let texts =
+                ["runs an adopted project that the restore has lost", "run adopted projects that the restore has lost"];
+            let advice =
+                "Apply its file again, so that the cluster watches and updates it. `longshore node drain` ends it";
+            findings
+                .push(warning(Kind::TaskUnplaced, *worker, texts, advice).critical().detail(format!("task {task}")));
+        }
         for (worker, error) in &report.config_errors {
             let texts = ["runs with its last good configuration", "run with their last good configurations"];
             let advice = "Correct the file, and restart the worker; `longshore node configure NODE --set worker.shell=true` allows a shell for that";

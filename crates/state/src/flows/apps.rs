@@ -80,11 +80,6 @@ impl Flows {
         self.flow_of(instance, version).is_some_and(|(_, flow)| flow.settings.adopt.is_some())
     }
 
-    /// Whether a rollout may add tasks that adopt a project. A rollback would end them, and leave their sites with nothing.
-    pub(crate) fn adopts_in_rollout(&self, instance: &Instance) -> bool {
-        instance.moving_rollout().is_some_and(|rollout| self.adopts_project(instance, rollout.to))
-    }
-
     /// The number of an app's next version. After a restore it skips one for each second of lost history, because
     /// workers may still run the versions that were deployed then.
     fn version_after(&self, newest: &AppVersion) -> u32 {

@@ -2,6 +2,7 @@
 //! switching to it; the worker decides when that is safe (`longshore_wire::deployment`).
 
 use crate::flows::Flows;
+use crate::flows::hand_run::HAND_RUN_SPEC;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
@@ -174,6 +175,7 @@ impl Task {
     /// The number of the specification that the task runs, as far as its worker has reported.
     pub(crate) fn running_spec(&self) -> u32 {
         match &self.deployment {
+            _ if self.is_hand_run() => HAND_RUN_SPEC,
             // A forced restart also reports a switch, from the desired version to itself.
             Some(record) if self.running_version() == self.version && record.previous_version != self.version => {
                 self.spec()
@@ -203,6 +205,8 @@ impl Task {
         };
         let reason = change.reason.as_ref().map_or_else(|| "no reason was reported".to_owned(), ToString::to_string);
         match change.phase {
+            Phase::PrepareFailed if let Some(refusal) = &self.deployment_status()?.refusal => Some(refusal.clone()),
+            Phase::RolledBack if self.is_hand_run() => Some(format!("rolled back because {reason}")),
             Phase::PrepareFailed => Some(format!("cannot prepare version {version}: {reason}")),
             Phase::RolledBack if self.running_version() == version => {
                 Some(format!("rolled back because the change failed: {reason}"))
@@ -315,7 +319,9 @@ impl Flows {
 
     /// The trial for a task's switch to specification `to`, if its worker can roll back by itself.
     pub(crate) fn trial(&self, instance: &Instance, task: &Task, to: u32) -> Option<Trial> {
-        let options = instance.rollout.as_ref().map_or_else(UpgradeOptions::default, |rollout| rollout.options);
+        let of_adoptions = if task.is_hand_run() { instance.previous_rollout.as_deref() } else { None };
+        let options =
+            instance.rollout.as_ref().or(of_adoptions).map_or_else(UpgradeOptions::default, |rollout| rollout.options);
         let (_, flow) = self.flow_of(instance, instance.specification(to).version)?;
         self.is_autonomous(task).then(|| Trial { deadline_ms: ready_deadline_ms(flow, &options) })
     }
@@ -336,15 +342,20 @@ impl Flows {
         };
         let Terms { wave_wait, uses_window, trial } = task.terms();
         let spec = spec_of(task)?;
+        // After a restore, a new task may find its project running.
+        let is_restart = match &task.deployment {
+            Some(record) => record.restart_revision > record.attempt,
+            None => task.revision > task.oldest_revision,
+        };
         Some(Deployment {
             fallbacks: task.fallback_specs(instance).filter_map(fallback).collect(),
             attempt: task.attempt(),
             restart_revision: task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision),
-            keeps_containers: spec.runtime == COMPOSE_RUNTIME
-                && task.deployment.as_ref().is_some_and(|record| record.restart_revision <= record.attempt),
+            keeps_containers: spec.runtime == COMPOSE_RUNTIME && !is_restart,
             spec,
             secrets,
             wave_wait,
+            holds_adoption: self.holds_adoption(instance, task),
             window: if uses_window { instance.window.clone() } else { None },
             trial,
             min_ready_ms: self.min_ready_ms(task),

@@ -90,6 +90,7 @@ impl Flows {
         }
         self.inherit_adoption(&mut instance);
         self.store_started(ctx, instance, &flags)?;
+        self.start_adoptions(ctx, name, &flags);
         self.record_groups(name, spec.per.as_deref());
         self.prefer_lost_run_worker(name);
         self.update_pins(name);

@@ -8,7 +8,8 @@ use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
 use crate::nodes::registry::stale_epoch_error;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::deployment::{Phase, WaveWait};
+use longshore_wire::adoption::MAX_REFUSAL_BYTES;
+use longshore_wire::deployment::{DeploymentStatus, Phase, WaveWait};
 use longshore_wire::level::{INCIDENTS, PROBLEMS};
 use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
 use longshore_wire::task::TaskStatus;
@@ -63,6 +64,7 @@ impl Flows {
             match change {
                 TaskChange::Status(status) => {
                     self.store_status(&instance, worker, status.map(|status| *status), ctx.now_ms);
+                    self.track_adoption(ctx, &instance, worker);
                     self.track_delivery(&instance, worker, ctx.now_ms);
                 }
                 TaskChange::Ended => self.mark_task_exited(&instance, worker),
@@ -140,7 +142,10 @@ impl Flows {
 
     /// Follows a worker that runs another version than the cluster has expected, because it switched or rolled back by
     /// itself.
-    fn track_running_spec(&self, task: &mut Task) {
+    pub(super) fn track_running_spec(&self, task: &mut Task) {
+        if task.is_hand_run() {
+            return;
+        }
         let version = task.running_version();
         let is_lost_start = task.status.as_ref().is_some_and(|status| self.is_lost_revision(status.started_revision()));
         let (Some(instance), Some(record)) = (self.instance(&task.instance), &mut task.deployment) else { return };
@@ -186,7 +191,9 @@ impl Flows {
             unknown += 1;
             status.message = None;
             status.delivery = None;
-            status.deployment = None;
+            // See `is_unmanaged`.
+            let adoption = status.deployment.take().and_then(|reported| reported.adoption);
+            status.deployment = adoption.map(|_| Box::new(DeploymentStatus { adoption, ..Default::default() }));
             status.partitions = Vec::new();
             unknown <= MAX_UNKNOWN_ITEMS && has_valid_id
         });
@@ -232,6 +239,10 @@ impl Flows {
                 reported.waiting = None;
                 reported.change.iter_mut().for_each(|change| change.has_missed_windows = false);
             }
+            if self.level() < longshore_wire::level::ADOPTION_WAVES {
+                (reported.adoption, reported.refusal) = (None, None);
+            }
+            reported.refusal.take_if(|refusal| refusal.len() > MAX_REFUSAL_BYTES);
             let has_services = self.level() >= PROBLEMS;
             let is_kept = |service: &String| has_services && service.len() <= MAX_SERVICE_NAME_BYTES;
             reported.service_failure.take_if(|failure| !is_kept(&failure.service));

@@ -54,7 +54,7 @@ impl Flows {
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
-        let reported = self.with_schedule_failure(task, reported);
+        let reported = self.with_failure(task, reported);
         match worker {
             Some(NodeState::Ready | NodeState::Standby) if is_being_sent => {
                 TaskView { state: TaskState::Fetching, ..reported }
@@ -90,11 +90,14 @@ impl Flows {
         }
     }
 
-    /// Shows a scheduled task as failed if its last run or its preparation has failed.
-    fn with_schedule_failure(&self, task: &Task, reported: TaskView) -> TaskView {
+    /// Shows a waiting task as failed if its last scheduled run, the preparation for that, or its adoption has failed.
+    fn with_failure(&self, task: &Task, reported: TaskView) -> TaskView {
         match task.failed_run().and_then(|run| run.failure.as_ref()) {
             Some(error) if reported.state == TaskState::Scheduled => {
                 TaskView { state: TaskState::Failed, reason: Some(format!("its last run failed: {error}")), ..reported }
+            }
+            _ if task.is_hand_run() && task.phase() == Some(Phase::RolledBack) => {
+                TaskView { state: TaskState::Failed, ..reported }
             }
             // A job that cannot be prepared has no process that could fail.
             _ if reported.state == TaskState::Pending

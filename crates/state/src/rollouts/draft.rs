@@ -288,24 +288,25 @@ impl Draft {
     }
 
     fn fail(&mut self) -> Result<(), Failure> {
-        let is_adopting = self.state.flows.adopts_in_rollout(&self.instance());
-        let is_stranded = is_stranded(&self.state, &self.instance());
-        self.push(Step::Fail(Track::Spec))?;
         let instance = self.instance();
-        let current = instance.spec();
-        if let Some(target) = instance.rollout.as_ref().map(Rollout::spec).filter(|target| *target != current) {
-            self.set_warning(target, Some(VersionWarning::UpgradeFailed))?;
+        let (Some(failed), current) = (&instance.rollout, instance.spec()) else { return Ok(()) };
+        let mut rolls_back =
+            (failed.options.auto_rollback || is_stranded(&self.state, &instance)) && failed.spec() != current;
+        if rolls_back && let Err(refusal) = self.state.flows.check_keeps_adopted(&instance, current) {
+            let reason = format!("{}; {}", failed.reason.as_deref().unwrap_or_default(), refusal.message);
+            self.push(Step::SetReason(Track::Spec, reason, failed.failed_task.clone()))?;
+            rolls_back = false;
         }
-        match &instance.rollout {
-            Some(failed)
-                if (failed.options.auto_rollback || is_stranded) && failed.spec() != current && !is_adopting =>
-            {
-                self.choose(current)?;
-                self.push(Step::Begin(current, Purpose::AutoRollback, None))?;
-                self.push(Step::SetOptions(UpgradeOptions { auto_rollback: false, ..failed.options }, false))
-            }
-            _ => Ok(()),
+        self.push(Step::Fail(Track::Spec))?;
+        if failed.spec() != current {
+            self.set_warning(failed.spec(), Some(VersionWarning::UpgradeFailed))?;
         }
+        if rolls_back {
+            self.choose(current)?;
+            self.push(Step::Begin(current, Purpose::AutoRollback, None))?;
+            self.push(Step::SetOptions(UpgradeOptions { auto_rollback: false, ..failed.options }, false))?;
+        }
+        Ok(())
     }
 
     fn complete(&mut self) -> Result<(), Failure> {

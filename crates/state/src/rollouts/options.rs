@@ -103,9 +103,13 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
     if let Some(rollout) = after.moving_rollout().filter(is_new) {
         let starts_new_process = flows.process_differs(after, after.spec(), rollout.spec());
         unused.push((stored.canary.is_some() && !starts_new_process, "--canary", "a change of placement"));
-        let is_adopting = rollout.options.auto_rollback && flows.adopts_in_rollout(after);
-        unused.push((is_adopting, "--auto-rollback", "a change of placement with `adopt`"));
-        unused.push((after.window.is_some() && !rollout.now, "--window", "the tasks that are added or removed"));
+        let unbound =
+            if flows.level() >= longshore_wire::level::ADOPTION_WAVES && flows.adopts_project(after, rollout.to) {
+                "the tasks that are removed, or find nothing to adopt"
+            } else {
+                "the tasks that are added or removed"
+            };
+        unused.push((after.window.is_some() && !rollout.now, "--window", unbound));
     }
     if after.running_secret_rollout().is_some_and(|secrets| is_new(&&secrets.rollout)) {
         unused.push((stored.auto_rollback == Some(true), "--auto-rollback", "secrets"));

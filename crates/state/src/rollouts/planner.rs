@@ -81,7 +81,7 @@ pub(super) struct Member<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
     /// No wave can take it yet. It is new, and would start with the change whatever the window, or its new secret values
-    /// come first.
+    /// or an earlier adoption come first.
     Deferred,
     /// No wave can take it until its worker reports the window as open.
     BeforeWindow,

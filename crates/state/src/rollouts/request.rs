@@ -29,6 +29,8 @@ struct Change<'a> {
     gates: &'a RolloutGates,
     /// Whether the command names the version, which may then start on the data of a newer one.
     names_version: bool,
+    /// Whether it names the placement, and so may end a task that has adopted a project.
+    names_placement: bool,
     /// Whether the command, if it asks for the current specification, is meant for the tasks that have not reached it.
     is_upgrade: bool,
 }
@@ -47,7 +49,7 @@ pub(super) fn upgrade(
     let version = draft.state.flows.resolve_version(&instance, target).unwrap_or(instance.version);
     let desired = Specification { version, ..instance.base_spec() };
     mark_rolled_back(draft, &|_, left| left.version > version)?;
-    change(draft, &Change { desired, options, gates, names_version: true, is_upgrade: true })
+    change(draft, &Change { desired, options, gates, names_version: true, names_placement: false, is_upgrade: true })
 }
 
 pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> {
@@ -81,8 +83,9 @@ pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> 
     if update.changes_settings() && !update.changes_spec() && !gates.need_rollout() && !continues_rollout {
         return set_freeze(draft, gates, false);
     }
+    let names_placement = update.selector.is_some() || update.on.is_some() || update.per.is_some();
     let names_version = update.version.is_some();
-    change(draft, &Change { desired, options: *options, gates, names_version, is_upgrade: false })
+    change(draft, &Change { desired, options: *options, gates, names_version, names_placement, is_upgrade: false })
 }
 
 /// Promotes a rollout. Unless `force` is set, its canaries must still show that the target works.
@@ -169,6 +172,7 @@ fn roll_back(draft: &mut Draft, options: UpgradeOptions) -> Result<(), Failure> 
     let Some(to) = instance.rollback_spec() else {
         return Err(conflict(format!("the instance '{name}' has no previous version; {advice}")));
     };
+    draft.state.flows.check_keeps_adopted(&instance, to)?;
     mark_rolled_back(draft, &|number, _| number != to)?;
     draft.choose(to)?;
     if instance.running_rollout().is_none_or(|running| running.spec() != to || !running.is_rollback) {
@@ -222,6 +226,9 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
     let flows: &Flows = &draft.state.flows;
     let Some(purpose) = purpose(flows, &instance, to, change) else { return Ok(()) };
     flows.check_target(&instance, to)?;
+    if !change.names_placement && instance.running_rollout().is_none() {
+        flows.check_keeps_adopted(&instance, to)?;
+    }
     flows.check_room(&instance, to)?;
     let canary = resolve_canary(flows, &instance, to, gates.canary.as_ref())?;
     draft.push(Step::Begin(to, purpose, canary))?;
@@ -235,8 +242,11 @@ fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Opti
     let is_behind = |task: &Task| {
         task.has_newer_data() || task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged))
     };
-    let retries_tasks = (change.is_upgrade || change.gates.need_rollout())
-        && flows.placed_tasks(instance).any(|(task, node)| is_behind(task) && !freeze.matches(node));
+    let is_retried = |task: &Task| {
+        (is_behind(task) && (change.is_upgrade || change.gates.need_rollout()))
+            || (task.has_failed_adoption() && change.names_version)
+    };
+    let retries_tasks = flows.placed_tasks(instance).any(|(task, node)| is_retried(task) && !freeze.matches(node));
     let has_stragglers =
         || flows.is_catch_up_halted(instance) || flows.stragglers(instance).any(|(_, node)| !node.is_disconnected());
     match instance.unfinished_rollout() {

@@ -96,6 +96,7 @@ impl Attempt<'_> {
             }
             Some((Phase::AfterRun, _)) => Stage::Passed,
             Some((Phase::Switching, _)) => self.until_deadline(Stage::Switching, timers),
+            _ if self.node.is_disconnected() && task.is_adopting() => self.until_deadline(Stage::Switching, timers),
             _ if self.node.is_disconnected() => Stage::Skipped(Skip::Offline),
             Some((Phase::Downloading | Phase::Preparing, change)) => self.preparing(change, timers),
             Some((Phase::Staged, _)) if has_current_terms(task) => Stage::Staged,
@@ -119,7 +120,7 @@ impl Attempt<'_> {
                 Stage::Failed(with_detail("cannot use the new value".to_owned(), reason.as_ref()))
             }
             Some(_) => self.until_deadline(Stage::Switching, timers),
-            None if task.state() == TaskState::Paused => Stage::Passed,
+            None if task.state() == TaskState::Paused || task.is_hand_run() => Stage::Passed,
             None => self.verifying(timers),
         };
         self.skip_if_already_failing(stage)
@@ -183,6 +184,8 @@ impl Attempt<'_> {
             flows.verdict_after(task, if is_ready { timers.poll(Timer::Ready(task.revision, node.id)) } else { 0 })
         };
         match &verdict {
+            // Its worker has yet to remove the old containers, or to start them again.
+            _ if task.is_adopting() => self.until_deadline(Stage::Verifying, timers),
             Verdict::Healthy | Verdict::Completed => Stage::Passed,
             Verdict::Failed(_) if is_kept && (!verdict.is_failing() || self.baseline == Baseline::Failing) => {
                 Stage::Passed

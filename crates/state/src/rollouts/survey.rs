@@ -21,7 +21,7 @@ use crate::gate::{Condition, Gate};
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::timers::Timers;
-use longshore_wire::deployment::Phase;
+use longshore_wire::deployment::{MIN_READY_TIME_MS, Phase};
 use longshore_wire::verdict::Verdict;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -38,6 +38,8 @@ pub(super) struct Survey<'a> {
     freeze: Freeze,
     /// Whether a connected task has yet to catch up.
     has_stragglers: OnceCell<bool>,
+    /// Whether an adoption that an earlier rollout has released is still in progress.
+    has_earlier_adoption: OnceCell<bool>,
     /// The target specification.
     pub(super) to: u32,
     placement: OnceCell<Option<TargetPlacement<'a>>>,
@@ -74,6 +76,7 @@ impl<'a> Survey<'a> {
             waves: rollout.or_else(|| state.flows.missed_rollout(instance, track)),
             freeze: instance.freeze(),
             has_stragglers: OnceCell::new(),
+            has_earlier_adoption: OnceCell::new(),
             to,
             placement: OnceCell::new(),
         }
@@ -160,6 +163,9 @@ impl<'a> Survey<'a> {
     }
 
     fn attempt<'t>(&'t self, task: &'t Task, node: &'t Node, baseline: Baseline) -> Attempt<'t> {
+        // An adoption is reported as starting until it has passed, and its worker needs time to undo it.
+        let min_ready_ms = self.options().min_ready_ms.unwrap_or(MIN_READY_TIME_MS);
+        let adoption_ms = if task.is_adopting() { min_ready_ms.saturating_add(self.options().deadline_ms) } else { 0 };
         Attempt {
             flows: &self.state.flows,
             task,
@@ -168,7 +174,7 @@ impl<'a> Survey<'a> {
             baseline,
             since: task.attempt().max(self.waves.map_or(0, |rollout| rollout.first_revision)),
             stall_deadline_ms: self.options().deadline_ms,
-            ready_deadline_ms: self.ready_deadline_ms(task.version),
+            ready_deadline_ms: self.ready_deadline_ms(task.version).saturating_add(adoption_ms),
             // The longer a version is watched, the likelier is an outage that it has not caused.
             lost_deadline_ms: self
                 .ready_deadline_ms(task.version)

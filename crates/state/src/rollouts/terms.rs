@@ -2,7 +2,7 @@
 //!
 //! - It switches only while its task is in a wave. A task leaves its wave if its worker disconnects or its window
 //!   closes, and a later wave or the catch-up takes it again.
-//! - Offline, it may switch in the window if it can roll back by itself.
+//! - Offline, it may switch in the window if it can roll back by itself. It begins no adoption then.
 //! - It never switches to the target of a rollout that has failed, awaits promotion or was replaced, or of a halted
 //!   catch-up, or while it is frozen.
 //!
@@ -25,8 +25,13 @@ pub(super) fn is_pending(task: &Task) -> bool {
 /// Whether a task's switch to specification `to` waits for the window. A return to an earlier one never does.
 pub(crate) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> bool {
     let target = instance.specification(to);
-    let is_in_plan = || flows.nodes().node(task.node).is_some_and(|node| !target.outside_plan.contains(&node.short_id));
+    let node = flows.nodes().node(task.node);
+    let is_in_plan = || node.is_some_and(|node| !target.outside_plan.contains(&node.short_id));
     let applies = match rollout_to(instance, to) {
+        Some(rollout) if task.is_hand_run() && rollout.is_rollback => instance.window.is_some(),
+        None if task.is_hand_run() => {
+            instance.window.is_some() && !node.is_some_and(|it| instance.was_started_now_on(it))
+        }
         Some(rollout) if !rollout.now => instance.uses_window(rollout),
         Some(_) => instance.window.is_some() && !is_in_plan(),
         None => instance.window.is_some() && !(target.ignores_window && is_in_plan()),
@@ -37,7 +42,7 @@ pub(crate) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u
 /// The terms of a task whose wave has come.
 pub(super) fn released(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
     let target = instance.specification(to);
-    let is_protected = target.auto_rollback || task.running_spec() < target.protects_below;
+    let is_protected = target.auto_rollback || task.running_spec() < target.protects_below || task.is_hand_run();
     Terms {
         wave_wait: WaveWait::Never,
         uses_window: uses_window(flows, instance, task, to),
@@ -48,17 +53,18 @@ pub(super) fn released(flows: &Flows, instance: &Instance, task: &Task, to: u32)
 /// The terms of a task that waits for its wave.
 pub(super) fn staged(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
     let terms = released(flows, instance, task, to);
-    Terms {
-        wave_wait: if terms.uses_window && terms.trial.is_some() { WaveWait::WhileConnected } else { WaveWait::Always },
-        ..terms
-    }
+    let may_switch_offline = terms.uses_window && terms.trial.is_some() && !task.is_hand_run();
+    Terms { wave_wait: if may_switch_offline { WaveWait::WhileConnected } else { WaveWait::Always }, ..terms }
 }
 
 /// The terms that a task with a pending change must have now.
 pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &Node) -> Terms {
     let (to, last) = (task.spec(), task.terms());
     let has_window_closed = last.uses_window && task.phase() == Some(Phase::Staged) && has_current_terms(task);
-    let is_in_wave = last.wave_wait == WaveWait::Never && !node.is_disconnected() && !has_window_closed;
+    let is_in_wave = last.wave_wait == WaveWait::Never
+        && !node.is_disconnected()
+        && !has_window_closed
+        && !task.has_failed_adoption();
     let has_turn = rollout_to(instance, to).is_some_and(|it| task.turn_since(Track::Spec, it.revision).is_some());
     let catches_up = || {
         !flows.work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()))

@@ -33,6 +33,8 @@ fn deployment_status_fields_are_documented() {
         lacks_time_zone: true,
         waiting: Some(longshore_wire::deployment::Waiting::Lease),
         data: Some(Default::default()),
+        adoption: Some(longshore_wire::adoption::AdoptionStage::HandRun),
+        refusal: Some(String::new()),
         data_note: Some(longshore_wire::data::DataNote { text: String::new().into(), is_loss: true }),
         is_failing: true,
         change: Some(change),

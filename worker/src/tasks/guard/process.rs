@@ -18,7 +18,7 @@ use crate::tasks::process::lifecycle::{
     Deadlines, DesiredState, MAX_SHUTDOWN_GRACE, RunOutcome, STOP_GRACE_PERIOD, StopCause,
 };
 use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
-use crate::tasks::runtimes::compose::Order;
+use crate::tasks::runtimes::compose::DesiredProject;
 use crate::tasks::runtimes::plan::{PauseMode, RunPlan};
 use longshore_spawn::JoinSet;
 use longshore_wire::task::StopSignal;
@@ -115,7 +115,7 @@ struct Guard<'a> {
     /// The outcome that a project's launcher has sent, if it was read along with its reports.
     reported: Option<RunOutcome>,
     /// The last order sent to a project's launcher.
-    order: Option<Order>,
+    order: Option<DesiredProject>,
 }
 
 impl Guard<'_> {

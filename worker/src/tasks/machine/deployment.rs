@@ -3,6 +3,7 @@
 //! [`longshore_wire::deployment`] describes the steps. The active specification is the machine's own, and always has
 //! the latest revision. A run keeps the revision, the archive and the secret versions that it was started with.
 
+use super::adoption;
 use super::preparation::Preparation;
 use super::trial::RunTimers;
 use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
@@ -30,6 +31,14 @@ pub(super) struct DeploymentState {
     /// Whether a prepared specification must wait for its rollout wave before it replaces the active one.
     #[serde(rename = "hold")]
     pub(super) wave_wait: WaveWait,
+    /// See [`Deployment::holds_adoption`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) holds_adoption: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) adoption: Option<adoption::Progress>,
+    /// Whether the task's data is that of an adopted project.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) has_adopted: bool,
     /// The recurring maintenance window to which a working task's change of specification is restricted, if any.
     pub(super) window: Option<Window>,
     /// When the worker will have missed two windows in a row with a staged specification, in Unix milliseconds.
@@ -103,11 +112,13 @@ pub(super) enum RestartReason {
 impl DeploymentState {
     /// Splits a task's first deployment into its active specification and its state.
     pub(super) fn first(deployment: Deployment) -> (TaskSpec, Self) {
-        let Deployment { mut spec, attempt, secrets, wave_wait, window, trial, min_ready_ms, .. } = deployment;
+        let Deployment { mut spec, attempt, secrets, wave_wait, holds_adoption, window, trial, min_ready_ms, .. } =
+            deployment;
         update_secrets(&mut spec, &secrets);
         let state = Self {
             attempt,
             wave_wait,
+            holds_adoption,
             window,
             trial,
             min_ready_ms,
@@ -228,13 +239,14 @@ impl TaskMachine {
     /// Records the desired specification and its conditions. A repeated request retains the progress made so far.
     fn stage(
         &mut self,
-        Deployment { spec, attempt, wave_wait, window, trial, min_ready_ms, .. }: Deployment,
+        Deployment { spec, attempt, wave_wait, holds_adoption, window, trial, min_ready_ms, .. }: Deployment,
         now: u64,
     ) {
         let state = &mut self.deployment;
         let is_retry = attempt > state.attempt;
         state.attempt = attempt;
         state.wave_wait = wave_wait;
+        state.holds_adoption = holds_adoption;
         state.windows_missed_ms.take_if(|_| state.window != window);
         state.window = window;
         state.next_min_ready_ms = min_ready_ms;
@@ -307,7 +319,8 @@ impl TaskMachine {
     /// Returns the active specification, and the staged and last good ones if there are any.
     pub(crate) fn startable_specs(&self) -> impl Iterator<Item = &TaskSpec> {
         let last_good = self.deployment.last_good.as_ref();
-        [Some(&self.spec), self.staged().map(|staged| &staged.spec), last_good].into_iter().flatten()
+        let specs = [Some(&self.spec), self.staged().map(|staged| &staged.spec), last_good];
+        specs.into_iter().flatten().filter(|spec| !adoption::is_hand_run(spec))
     }
 
     /// Returns the specifications whose secret values must stay on disk. All other values are erased.

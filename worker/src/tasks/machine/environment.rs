@@ -1,6 +1,6 @@
 //! What a task depends on outside itself: archives and their downloads, the session, the time zone and the window.
 
-use super::{Remains, TaskMachine, Waiting};
+use super::{Leftovers, TaskMachine, Waiting};
 use longshore_archive::LocalZone;
 use longshore_archive::window::{self, WindowState};
 use longshore_wire::Digest;
@@ -39,7 +39,7 @@ pub(super) struct Observations {
     pub(super) time_zone: LocalZone,
     pub(super) unix_ms: u64,
     /// What the engine may have of the task's project.
-    pub(super) remains: Remains,
+    pub(super) leftovers: Leftovers,
     /// What keeps the supervisor from starting the task, with a message for users.
     pub(super) obstacle: Option<(Waiting, String)>,
     window_time_ms: u64,
@@ -83,8 +83,8 @@ impl TaskMachine {
         self.staged().and(self.deployment.window.as_ref())
     }
 
-    pub(crate) const fn set_remains(&mut self, remains: Remains) {
-        self.observed.remains = remains;
+    pub(crate) const fn set_leftovers(&mut self, leftovers: Leftovers) {
+        self.observed.leftovers = leftovers;
     }
 
     pub(crate) fn set_obstacle(&mut self, obstacle: Option<(Waiting, String)>) {

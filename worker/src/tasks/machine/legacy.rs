@@ -98,6 +98,7 @@ fn unconditional(spec: TaskSpec) -> Deployment {
         restart_revision: 0,
         keeps_containers: false,
         secrets: spec.secrets.clone(),
+        holds_adoption: false,
         wave_wait: WaveWait::Never,
         window: None,
         trial: None,

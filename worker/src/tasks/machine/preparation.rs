@@ -14,6 +14,8 @@ pub(crate) struct PrepareJob<'a> {
     /// Identifies the attempt. Each retry has a new id.
     pub(crate) id: u64,
     pub(crate) spec: &'a TaskSpec,
+    /// Whether the specification is to replace a hand-run project.
+    pub(crate) is_hand_run: bool,
 }
 
 /// The progress of checking that one specification can start. It is not stored, so a restarted worker checks again.
@@ -89,10 +91,9 @@ impl TaskMachine {
     pub(crate) fn prepare_jobs(&self) -> impl Iterator<Item = PrepareJob<'_>> {
         let active = (&self.deployment.preparation, &self.spec);
         let staged = self.staged().map(|staged| (&staged.preparation, &staged.spec));
-        [active]
-            .into_iter()
-            .chain(staged)
-            .filter_map(|(preparation, spec)| Some(PrepareJob { id: preparation.job?, spec }))
+        [active].into_iter().chain(staged).filter_map(|(preparation, spec)| {
+            Some(PrepareJob { id: preparation.job?, spec, is_hand_run: self.is_hand_run() })
+        })
     }
 
     /// Records the result of a job, unless the job is obsolete. An error is a message for users.
@@ -146,7 +147,7 @@ impl TaskMachine {
     /// Starts the jobs that are due, and cancels those whose archive or secrets are missing.
     pub(super) fn update_preparations(&mut self, now: u64) {
         let must_prepare_active = self.must_prepare_active();
-        let is_suspended = self.stop_requested || self.history.awaits_resend;
+        let is_suspended = self.stop_requested || self.history.awaits_resend || self.is_returning_to_hand_run();
         let state = &mut self.deployment;
         let mut update = |preparation: &mut Preparation, spec: &TaskSpec| {
             if is_suspended || !self.observed.has_archive(spec) || missing_secret(spec).is_some() {

@@ -3,7 +3,9 @@
 use super::{Run, StopReason, TaskMachine};
 use crate::tasks::guard::ServiceCrashes;
 use crate::tasks::process::lifecycle::RunOutcome;
-use crate::tasks::runtimes::compose::{AdoptionReport, AdoptionStep, Opening, ProjectReport, ServiceState, Standing};
+use crate::tasks::runtimes::compose::{
+    AdoptionReport, AdoptionStep, ProjectReport, ServiceCondition, ServiceState, Startup,
+};
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::data::DataNote;
 use longshore_wire::deployment::{Change, Phase, ServiceFailure};
@@ -17,7 +19,7 @@ const UP: &str = "";
 
 /// What the engine may have of the task's project.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Remains {
+pub(crate) enum Leftovers {
     #[default]
     Nothing,
     Networks,
@@ -35,22 +37,20 @@ pub(super) struct ProjectState {
     worst: (ServiceState, Option<String>),
     /// Names the services that do not work, although the task has not failed for them.
     pub(super) impairment: Option<String>,
-    /// During an adoption: whether the task is healthy, once that is known.
-    pub(super) adoption_verdict: Option<bool>,
 }
 
 impl ProjectState {
     fn new(report: ProjectReport, excused: &BTreeSet<String>) -> Self {
-        let worst = standings(&report).filter(|(name, _)| !excused.contains(*name)).max_by_key(|(_, it)| it.state);
-        let worst = worst.map(|(name, standing)| (standing.state, describe(name, standing))).unwrap_or_default();
-        let impaired = report.services.iter().filter(|(name, standing)| match standing.state {
+        let worst = conditions(&report).filter(|(name, _)| !excused.contains(*name)).max_by_key(|(_, it)| it.state);
+        let worst = worst.map(|(name, condition)| (condition.state, describe(name, condition))).unwrap_or_default();
+        let impaired = report.services.iter().filter(|(name, condition)| match condition.state {
             ServiceState::LeftStopped => true,
             state => excused.contains(*name) && !state.works(),
         });
         let unrecovered = |name| format!("service '{name}' has not recovered yet");
         let impaired = impaired.map(|(name, it)| describe(name, it).unwrap_or_else(|| unrecovered(name)));
         let impaired = Vec::from_iter(impaired.chain(report.warnings.iter().cloned()));
-        Self { worst, impairment: (!impaired.is_empty()).then(|| impaired.join("; ")), adoption_verdict: None, report }
+        Self { worst, impairment: (!impaired.is_empty()).then(|| impaired.join("; ")), report }
     }
 
     /// Describes a service that keeps a running project from working.
@@ -59,20 +59,20 @@ impl ProjectState {
     }
 }
 
-fn standings(report: &ProjectReport) -> impl Iterator<Item = (&str, &Standing)> {
-    [(UP, &report.up)].into_iter().chain(report.services.iter().map(|(name, standing)| (name.as_str(), standing)))
+fn conditions(report: &ProjectReport) -> impl Iterator<Item = (&str, &ServiceCondition)> {
+    [(UP, &report.up)].into_iter().chain(report.services.iter().map(|(name, condition)| (name.as_str(), condition)))
 }
 
 fn is_broken(state: ServiceState) -> bool {
     state.is_failing() || state == ServiceState::Waiting
 }
 
-fn describe(name: &str, standing: &Standing) -> Option<String> {
-    match standing.state {
+fn describe(name: &str, condition: &ServiceCondition) -> Option<String> {
+    match condition.state {
         ServiceState::Completed | ServiceState::Ready => None,
         // Each new message is an entry in the cluster's log, so an ordinary start has none.
         ServiceState::Starting | ServiceState::Failing | ServiceState::Failed => {
-            standing.fault.as_ref().map(|(_, message)| message.clone())
+            condition.fault.as_ref().map(|(_, message)| message.clone())
         }
         ServiceState::Waiting => Some("a service waits for those that it depends on".to_owned()),
         ServiceState::Stopped | ServiceState::LeftStopped => Some(format!(
@@ -113,6 +113,10 @@ impl Run {
         }
     }
 
+    pub(super) fn project_report(&self) -> Option<&ProjectReport> {
+        Some(&self.project.as_ref()?.report)
+    }
+
     pub(super) fn adoption(&self) -> Option<&AdoptionReport> {
         self.project.as_ref()?.report.adoption.as_ref()
     }
@@ -144,13 +148,13 @@ impl Run {
 
     pub(super) fn has_working_service(&self) -> bool {
         let mut services = self.project.iter().flat_map(|project| project.report.services.values());
-        self.has_passed() && services.any(|standing| standing.state == ServiceState::Ready)
+        self.has_passed() && services.any(|condition| condition.state == ServiceState::Ready)
     }
 }
 
 impl TaskMachine {
     pub(crate) fn has_containers(&self) -> bool {
-        matches!(self.observed.remains, Remains::Containers | Remains::Unwanted)
+        matches!(self.observed.leftovers, Leftovers::Containers | Leftovers::Unwanted)
     }
 
     /// Whether the task is leaving this worker, so that its networks go too.
@@ -160,24 +164,25 @@ impl TaskMachine {
 
     /// Whether a task without a run must wait for its project to be taken down.
     pub(super) fn must_take_down(&self) -> bool {
-        match self.observed.remains {
-            Remains::Nothing => false,
-            Remains::Networks => self.stop_requested,
-            Remains::Containers if self.is_orphan() => self.stop_requested,
-            Remains::Containers => self.is_finished() || self.spec.settings.schedule.is_some(),
-            Remains::Unwanted => true,
+        match self.observed.leftovers {
+            Leftovers::Nothing => false,
+            _ if self.is_hand_run() => true,
+            Leftovers::Networks => self.stop_requested,
+            Leftovers::Containers if self.is_orphan() => self.stop_requested,
+            Leftovers::Containers => self.is_finished() || self.spec.settings.schedule.is_some(),
+            Leftovers::Unwanted => true,
         }
     }
 
     /// Returns what the run that is about to start does with the project's containers.
-    pub(crate) fn opening(&self) -> Opening {
+    pub(crate) fn startup(&self) -> Startup {
         let runs_once = self.spec.settings.restart == RestartPolicy::Never && self.spec.settings.schedule.is_none();
         if self.must_replace_containers {
-            Opening::Restart
+            Startup::Restart
         } else if runs_once && self.history.restarts > 0 && self.has_containers() {
-            Opening::Watch
+            Startup::Watch
         } else {
-            Opening::Up
+            Startup::Up
         }
     }
 
@@ -195,28 +200,33 @@ impl TaskMachine {
 
     /// Applies a report of the project's launcher. `has_started` is whether the project has been ready in this run.
     pub(crate) fn record_report(&mut self, report: ProjectReport, has_started: bool, now: u64) {
+        self.track_adoption(&report, now);
         if self.deployment.last_good.is_none() {
             // Nothing has worked here yet, so a change of a service is an attempt to repair it.
             self.deployment
                 .excused_services
-                .retain(|name| report.services.get(name).is_none_or(|standing| !standing.is_replaced));
+                .retain(|name| report.services.get(name).is_none_or(|condition| !condition.is_replaced));
         }
         let excused = self.deployment.excused_services.clone();
-        let counted = || standings(&report).filter(|(name, _)| !excused.contains(*name));
+        let counted = || conditions(&report).filter(|(name, _)| !excused.contains(*name));
         // A project that has worked is running after a boot, even if one of its services fails then.
         let has_been_healthy = self.history.evidence.has_been_healthy;
         let is_ready = counted().all(|(_, it)| it.is_ready || (has_been_healthy && is_broken(it.state)));
-        for (name, standing) in standings(&report).filter(|(_, standing)| standing.failures > 0) {
-            let seen = self.history.evidence.service_failures.insert(name.to_owned(), standing.failures);
-            let new = standing.failures.saturating_sub(seen.unwrap_or(0));
-            if let Some(fault) = standing.fault.clone().filter(|_| new > 0 && !excused.contains(name)) {
+        // After a power cut, a database may be unhealthy for a while. An undo would lose its rows, so the deadline decides.
+        let is_recovering = self.is_adopting() && self.history.restarts > 0 && !has_started;
+        for (name, condition) in conditions(&report).filter(|(_, condition)| condition.failures > 0) {
+            let seen = self.history.evidence.service_failures.insert(name.to_owned(), condition.failures);
+            let new = condition.failures.saturating_sub(seen.unwrap_or(0));
+            if let Some(fault) =
+                condition.fault.clone().filter(|_| new > 0 && !excused.contains(name) && !is_recovering)
+            {
                 let stays_down =
-                    self.spec.settings.restart == RestartPolicy::Never && standing.state == ServiceState::Failed;
+                    self.spec.settings.restart == RestartPolicy::Never && condition.state == ServiceState::Failed;
                 self.record_service_failure(fault, if name == UP || stays_down { 0 } else { new }, now);
                 if name != UP {
                     let (service, restarts) = (name.to_owned(), self.history.restarts);
                     self.history.evidence.service_failure =
-                        Some(ServiceFailure { service, exit_code: standing.exit_code, restarts });
+                        Some(ServiceFailure { service, exit_code: condition.exit_code, restarts });
                 }
             }
         }
@@ -256,18 +266,6 @@ impl TaskMachine {
         }
     }
 
-    /// Tells an adopting project what its launcher cannot know: `min_ready`, and the flow's own health check.
-    pub(super) fn judge_adoption(&mut self) {
-        let verdict = if self.history.health.reason.is_some() {
-            Some(false)
-        } else {
-            self.history.evidence.has_been_healthy.then_some(true)
-        };
-        if let Some(project) = self.run.as_mut().and_then(|run| run.project.as_mut()) {
-            project.adoption_verdict = project.report.adoption.as_ref().and(verdict);
-        }
-    }
-
     /// Lets an excused service count again once it works.
     pub(super) fn judge_project(&mut self, now: u64) {
         let Some(run) = &self.run else { return };
@@ -283,7 +281,7 @@ impl TaskMachine {
         if let Some(project) = &run.project
             && (self.history.evidence.has_been_healthy || (is_changed && self.deployment.last_good.is_none()))
         {
-            let failing = project.report.services.iter().filter(|(_, standing)| is_broken(standing.state));
+            let failing = project.report.services.iter().filter(|(_, condition)| is_broken(condition.state));
             self.deployment.excused_services.extend(failing.map(|(name, _)| name.clone()));
         }
     }

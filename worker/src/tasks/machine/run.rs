@@ -111,6 +111,9 @@ pub(crate) struct Run {
     /// Names the limits that the guard cannot enforce.
     #[serde(skip)]
     pub(crate) limits_warning: Option<String>,
+    /// Whether the launcher may remove the containers of the project that it has adopted.
+    #[serde(skip)]
+    pub(super) has_passed_adoption: bool,
     /// Set once the launcher of a Compose project has reported to this worker process.
     #[serde(skip)]
     pub(super) project: Option<ProjectState>,
@@ -138,6 +141,7 @@ impl Run {
             throughput: Damper::default(),
             render_error: None,
             limits_warning: None,
+            has_passed_adoption: false,
             project: None,
         }
     }
@@ -175,7 +179,7 @@ impl Run {
     pub(crate) fn desired_state(&self) -> DesiredState {
         let stop = self.pending_stop.map(|pending_stop| pending_stop.deadlines);
         let keeps_containers = self.keeps_containers();
-        let is_healthy = self.project.as_ref().and_then(|project| project.adoption_verdict);
+        let is_healthy = self.has_passed_adoption.then_some(true);
         DesiredState {
             stop,
             paused: self.spec.paused,

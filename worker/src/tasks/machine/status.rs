@@ -4,9 +4,11 @@ use super::deployment::{RestartReason, Staged, missing_secret};
 use super::environment::Observations;
 use super::preparation::Preparation;
 use super::switch::Gate;
-use super::{Run, State, TaskMachine, Waiting};
+use super::{Run, State, TaskMachine, Waiting, adoption};
+use longshore_wire::adoption::MAX_REFUSAL_BYTES;
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{Change, DeploymentStatus, Phase};
+use longshore_wire::shorten;
 use longshore_wire::task::{TaskSpec, TaskState, TaskStatus};
 use std::collections::BTreeSet;
 
@@ -88,6 +90,8 @@ impl TaskMachine {
             Waiting::Paused => return (TaskState::Paused, None),
             Waiting::Schedule => return (TaskState::Scheduled, None),
             Waiting::Archive => return (TaskState::Fetching, self.input_failure(reason)),
+            Waiting::Preparation if self.is_hand_run() && self.input_failure(reason).is_some() => None,
+            Waiting::Preparation if self.is_hand_run() => Some("the hand-run project still serves".to_owned()),
             Waiting::NewerData | Waiting::Secret | Waiting::Preparation => self.input_failure(reason),
             Waiting::Resend => Some("a file of the task is corrupt on the worker; waiting for a new copy".to_owned()),
             Waiting::Lease => after_last_exit("waiting for a lease from the control nodes"),
@@ -104,14 +108,16 @@ impl TaskMachine {
         let state = &self.deployment;
         let version = match &self.run {
             Some(run) if run.is_orphan() || state.restart == Some(RestartReason::Deployment) => run.spec.version,
-            _ => self.spec.version,
+            _ => self.own_spec().version,
         };
         let verdict = self.verdict();
+        let last_good = state.last_good.as_ref().filter(|spec| !adoption::is_hand_run(spec));
+        let refusal = self.staged().and_then(|staged| staged.preparation.failure.clone());
         DeploymentStatus {
             version,
-            last_good_version: state.last_good.as_ref().map(|spec| spec.version).filter(|good| *good != version),
+            last_good_version: last_good.map(|spec| spec.version).filter(|good| *good != version),
             started_revision: state.started_revision,
-            secrets: self.run.as_ref().map_or(&self.spec, Run::spec).secrets.clone(),
+            secrets: self.run.as_ref().map_or(self.own_spec(), Run::spec).secrets.clone(),
             secrets_change: self.secrets_change(),
             is_failing: verdict.is_persistent(),
             verdict: Some(verdict),
@@ -122,6 +128,8 @@ impl TaskMachine {
             lacks_time_zone: !self.observed.time_zone.is_known(),
             data: None,
             data_note: self.run.as_ref().and_then(Run::data_note),
+            adoption: self.adoption_stage(),
+            refusal: if self.is_hand_run() { refusal.map(|text| shorten(text, MAX_REFUSAL_BYTES)) } else { None },
             change: self.change(now),
         }
     }
@@ -144,7 +152,7 @@ impl TaskMachine {
 
     /// Describes why the task does not run the desired specification, if it does not.
     fn change(&self, now: u64) -> Option<Change> {
-        if self.deployment.restart == Some(RestartReason::Deployment) {
+        if self.deployment.restart == Some(RestartReason::Deployment) || self.is_returning_to_hand_run() {
             return Some(Phase::Switching.into());
         }
         if let Some(staged) = &self.deployment.staged {
@@ -218,7 +226,7 @@ fn preparation_change(observed: &Observations, spec: &TaskSpec, preparation: &Pr
             pull_progress: preparation.pull_progress,
             ..with_reason(Phase::Preparing, format!("getting the image '{image}'"))
         },
-        None => Phase::Preparing.into(),
+        None => Change { pull_progress: preparation.pull_progress, ..Phase::Preparing.into() },
     }
 }
 

@@ -1,5 +1,6 @@
 //! Decides when a staged specification becomes the active one, and when a process is restarted for new secret values.
 
+use super::adoption::Progress;
 use super::deployment::{RestartReason, missing_secret};
 use super::preparation::Preparation;
 use super::trial::can_return_to;
@@ -33,7 +34,8 @@ impl TaskMachine {
         if !self.stop_requested {
             self.judge_project(now);
             self.advance_trial(now);
-            self.judge_adoption();
+            let has_passed = self.has_passed_adoption();
+            self.run.iter_mut().for_each(|run| run.has_passed_adoption = has_passed);
             self.advance_staged(now);
             self.replace_outdated_run(now);
             self.update_preparations(now);
@@ -55,21 +57,27 @@ impl TaskMachine {
         let is_window_open = state.window.is_none() || self.observed.window_state().is_some_and(|state| state.is_open);
         let cannot_start = self.run.is_none() && !self.is_finished() && !self.has_inputs(&self.spec);
         let is_broken = self.verdict().is_persistent() && !self.run.as_ref().is_some_and(Run::has_working_service);
-        let is_working = !state.is_new && !cannot_start && !is_broken;
+        let is_working = self.is_hand_run() || (!state.is_new && !cannot_start && !is_broken);
         let waits_for_wave = match state.wave_wait {
+            _ if state.holds_adoption && self.is_hand_run() => true,
             WaveWait::Never => false,
             WaveWait::WhileConnected => self.observed.offline_at().is_none_or(|time| now < time),
             WaveWait::Always => true,
         };
         if !is_window_open && is_working {
             Some(Gate::Window)
-        } else if waits_for_wave || (self.spec.paused && self.run.is_some()) {
+        } else if waits_for_wave || (self.spec.paused && self.has_process()) {
             Some(Gate::Wave)
         } else if self.run.as_ref().is_some_and(|run| run.spec.settings.schedule.is_some()) {
             Some(Gate::ScheduledRun)
         } else {
             None
         }
+    }
+
+    /// Whether a switch would stop anything.
+    fn has_process(&self) -> bool {
+        self.run.is_some() || self.is_hand_run()
     }
 
     /// Whether a specification has its archive, and a value for each of its secrets.
@@ -80,6 +88,7 @@ impl TaskMachine {
     /// Activates the staged specification if it needs no restart, or if it is prepared and all gates are open.
     fn advance_staged(&mut self, now: u64) {
         let is_open = self.closed_gate(now).is_none() && self.staged_data_conflict().is_none();
+        let has_process = self.has_process();
         let Some(staged) = &mut self.deployment.staged else { return };
         if staged.spec.is_same_workload(&self.spec) {
             if self.observed.has_archive(&staged.spec) {
@@ -88,7 +97,7 @@ impl TaskMachine {
         } else if is_open && let Some(prepared_at) = staged.preparation.prepared_at {
             let has_images = staged.spec.runtime == COMPOSE_RUNTIME || staged.spec.settings.image.is_some();
             let max_age_ms = if has_images { MAX_IMAGE_PREPARATION_AGE_MS } else { MAX_PREPARATION_AGE_MS };
-            if self.run.is_some() && now > prepared_at + max_age_ms {
+            if has_process && now > prepared_at + max_age_ms {
                 staged.preparation.invalidate();
             } else {
                 self.switch(now);
@@ -111,12 +120,15 @@ impl TaskMachine {
 
     /// Activates the staged specification, and replaces the process.
     fn switch(&mut self, now: u64) {
-        if self.deployment.has_been_ready && self.pending_trial().is_none() && !self.verdict().is_persistent() {
+        if self.is_hand_run() {
+            self.deployment.adoption = Some(Progress::Copying);
+        } else if self.deployment.has_been_ready && self.pending_trial().is_none() && !self.verdict().is_persistent() {
             self.mark_good();
         }
+        let of_adoption = if self.is_adopting() { self.deployment.trial } else { None };
         let state = &mut self.deployment;
         let Some(staged) = state.staged.take() else { return };
-        state.trial = staged.trial;
+        state.trial = staged.trial.or(of_adoption);
         state.is_new = false;
         state.has_been_ready = false;
         // A scheduled task has no readiness to test, so it passes its trial immediately. A version that was left by

@@ -1,8 +1,8 @@
 //! The last good specification, the trial of the active one, and the local rollback.
 
-use super::TaskMachine;
 use super::deployment::{Staged, copy_assignment};
 use super::preparation::Preparation;
+use super::{TaskMachine, adoption};
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
 use std::time::Duration;
@@ -20,6 +20,9 @@ impl TaskMachine {
     /// Returns the trial that the active specification has yet to pass, provided that the last good one could start.
     pub(super) fn pending_trial(&self) -> Option<Trial> {
         let state = &self.deployment;
+        if self.is_adopting() {
+            return Some(state.trial.unwrap_or(adoption::DEFAULT_TRIAL));
+        }
         let last_good = state.last_good.as_ref()?;
         if last_good.is_same_workload(&self.spec) || !self.has_inputs(last_good) { None } else { state.trial }
     }
@@ -30,6 +33,9 @@ impl TaskMachine {
 
     /// Records that the active specification works.
     pub(super) fn mark_good(&mut self) {
+        if self.is_adopting() {
+            self.end_adoption();
+        }
         let state = &mut self.deployment;
         if !can_return_to(&self.spec) || self.history.result == Some(TaskState::Complete) {
             state.last_good = None;
@@ -71,7 +77,8 @@ impl TaskMachine {
                     self.mark_good();
                 }
             }
-            TaskState::Starting => {
+            // The copy of an adoption takes as long as it takes.
+            TaskState::Starting if run.adoption_change().is_none() => {
                 let Some(Trial { deadline_ms }) = trial else { return };
                 let waiting_since = previous.waiting_since.unwrap_or(now);
                 state.timers.waiting_since = Some(waiting_since);

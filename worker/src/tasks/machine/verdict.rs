@@ -1,5 +1,6 @@
 //! Judges whether the task works. The local rollback, the window and the cluster all go by this verdict.
 
+use super::adoption::Progress;
 use super::{Run, StopReason, TaskMachine, Waiting};
 use crate::tasks::process::lifecycle::{RunOutcome, StopCause};
 use longshore_wire::data::is_default;
@@ -87,6 +88,10 @@ impl TaskMachine {
             Waiting::NewerData => self.history.data_conflict.clone(),
             Waiting::Secret => super::missing_secret(&self.spec),
             Waiting::Archive => self.observed.download_failure.clone(),
+            Waiting::Preparation if self.is_hand_run() => {
+                let staged = self.staged()?;
+                staged.trial_failure.clone().or_else(|| staged.preparation.failure.clone())
+            }
             Waiting::Preparation => self.deployment.preparation.failure.clone(),
             _ => None,
         }
@@ -141,7 +146,10 @@ impl TaskMachine {
                 (Cause::Exited, description.clone())
             }
             _ if run.is_interrupted(outcome) => {
-                if has_been_healthy || !run.was_shut_down(outcome) {
+                if has_been_healthy
+                    || self.deployment.adoption == Some(Progress::Copying)
+                    || !run.was_shut_down(outcome)
+                {
                     return false;
                 }
                 let count = self.history.evidence.interruptions.saturating_add(1);
@@ -160,9 +168,8 @@ impl TaskMachine {
                 return false;
             }
             (RunOutcome::Exited { code: Some(0), description, .. }, None) => (Cause::Exited, description.clone()),
-            (RunOutcome::Exited { description: message, .. } | RunOutcome::NotStarted { reason: message, .. }, _) => {
-                (Cause::Crashed, message.clone())
-            }
+            (RunOutcome::Exited { description, .. }, _) => (Cause::Crashed, description.clone()),
+            (RunOutcome::NotStarted { reason, .. }, _) => (Cause::Unprepared, reason.clone()),
         };
         self.history.evidence.failure = Some(failure);
         true

@@ -16,7 +16,9 @@ mod cli;
 mod container;
 mod content;
 mod data_record;
+mod difference;
 mod down;
+mod error;
 mod events;
 mod first_start;
 mod hand_run;
@@ -29,6 +31,7 @@ mod model;
 mod mounts;
 mod neighbours;
 mod networks;
+mod origin;
 mod record;
 mod relay;
 mod report;
@@ -38,26 +41,28 @@ mod volumes;
 
 pub(crate) use adoption::Adoption;
 pub(crate) use data_record::DataRecord;
-pub(crate) use launcher::{Ending, Order};
+pub(crate) use launcher::{DesiredProject, Ending};
 pub(crate) use record::{ProjectRecord, take_down_project};
-pub(crate) use report::{AdoptionReport, AdoptionStep, ProjectReport, ServiceState, Standing};
+pub(crate) use report::{AdoptionReport, AdoptionStep, ProjectReport, ServiceCondition, ServiceState};
 
 use super::engine::{ContainerExec, Engine, PROJECT_LABEL, query_blocking, short_hash};
 use super::error::SpawnError;
 use super::plan::RunPlan;
+use error::ProjectError;
 use longshore_archive::compose::Compose;
 use longshore_wire::app::is_template;
+use longshore_wire::settings::FilePermissions;
 use longshore_wire::shell::ShellRequest;
 use longshore_wire::task::{RestartPolicy, TaskSpec};
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 
-/// The Compose-specific part of a run's plan. The errors of its methods are messages for users.
+/// The Compose-specific part of a run's plan.
 ///
 /// Release 0.6.0 reads and writes this too, so a later field needs a default.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -78,8 +83,8 @@ pub(crate) struct Project {
     restart: RestartPolicy,
     #[serde(default)]
     is_scheduled: bool,
-    #[serde(default)]
-    pub(crate) opening: Opening,
+    #[serde(default, rename = "opening")]
+    pub(crate) startup: Startup,
     /// The addresses that no network of the project may hide from the worker.
     #[serde(default)]
     pub(crate) uplink: Vec<IpAddr>,
@@ -92,12 +97,22 @@ pub(crate) struct Project {
     /// The hand-run project to take over if the task has no data.
     #[serde(default)]
     pub(crate) adopt: Option<String>,
+    #[serde(default)]
+    adopt_accept: Vec<String>,
+    /// Whether a run only reports a running project that it would adopt.
+    #[serde(default)]
+    pub(crate) holds_adoption: bool,
+    #[serde(default)]
+    permissions: BTreeMap<String, FilePermissions>,
+    /// The service in `uses` to which the worker relays each port. A launcher before 0.8.0 relays them itself.
+    #[serde(default)]
+    pub(crate) relays: BTreeMap<u16, String>,
 }
 
 /// What a run first does with the containers that it finds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Opening {
+pub(crate) enum Startup {
     /// It brings them up to date.
     #[default]
     Up,
@@ -112,6 +127,8 @@ pub(crate) enum Opening {
 pub(crate) enum Predecessor {
     /// Nothing, or containers of the same project.
     Project,
+    /// The project that is to be adopted.
+    HandRun,
     /// A run of another runtime, whose ports are unknown.
     Process,
 }
@@ -144,32 +161,45 @@ impl Project {
             stop_timeout_ms: crate::tasks::process::lifecycle::stop_timeout_ms(spec),
             restart: spec.settings.restart,
             is_scheduled: spec.settings.schedule.is_some(),
-            opening: Opening::Up,
+            startup: Startup::Up,
             uplink: Vec::new(),
             dir: PathBuf::new(),
             salt: String::new(),
             adopt: None,
+            adopt_accept: spec.settings.adopt_accept.clone(),
+            holds_adoption: false,
+            permissions: spec.settings.permissions.clone(),
+            relays: BTreeMap::new(),
         });
         Ok(())
     }
 
     /// Checks that the project can start, and provides its images. Changes nothing that a running project reads.
+    /// Returns what an adoption would change, if anything. An error has become a message without secrets.
     pub(crate) async fn prepare(
         &self,
         plan: &RunPlan,
         predecessor: Predecessor,
         progress: &AtomicU64,
-    ) -> Result<(), String> {
+    ) -> Result<Option<String>, String> {
         let validate = async {
             let adapted = self.load(plan, progress).await?;
             if let Some(conflicts) = &adapted.mounts.conflicts {
-                return Err(format!("{conflicts}; make the two equal, or add `:ro` to the mount to use the app's"));
+                return Err(ProjectError::ConflictingFiles(conflicts.clone()));
             }
             // This comes after the images, because a pull can take hours.
             self.check_start(plan, &adapted, predecessor).await?;
-            adapted.mounts.record_names()
+            adapted.mounts.record_names()?;
+            let old = if predecessor == Predecessor::HandRun { self.find_adoptee(&plan.launch).await? } else { None };
+            let Some(old) = old else { return Ok(None) };
+            let changes = self.check_adoption(&plan.launch, &old, &adapted).await?.changes;
+            Ok(changes.map(|changes| format!("adopting project '{}' will change {changes}", old.name)))
         };
-        Box::pin(validate).await.map_err(|reason| self.redact(&plan.launch, reason))
+        Box::pin(validate).await.map_err(|error| match &error {
+            // A refusal has no values, and its names must stay usable.
+            ProjectError::Adoption { source, .. } if matches!(**source, ProjectError::Refused(_)) => error.to_string(),
+            _ => self.redact(&plan.launch, error.to_string()),
+        })
     }
 
     async fn check_start(
@@ -177,7 +207,11 @@ impl Project {
         plan: &RunPlan,
         adapted: &adapt::Adapted,
         predecessor: Predecessor,
-    ) -> Result<(), String> {
+    ) -> Result<(), ProjectError> {
+        let uid = rustix::process::geteuid();
+        if !uid.is_root() && self.permissions.values().any(|it| it.uid.is_some_and(|owner| owner != uid.as_raw())) {
+            return Err(ProjectError::NeedsRoot("give a file the `owner` in `permissions`"));
+        }
         let adopted = self.adoptee(&adapted.mounts.data)?;
         checks::check_machine(&adapted.model, self, predecessor, adopted.as_deref()).await?;
         self.call(plan, &adapted.model, &["config", "--quiet"]).await

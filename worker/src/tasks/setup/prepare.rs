@@ -39,11 +39,12 @@ pub(crate) enum PrepareError {
 }
 
 /// Verifies the archive, renders the templates, checks the runtime, user, executable and ports, and provides the image.
+/// Returns what the adoption of a hand-run project would change, if the task has found one.
 pub(crate) async fn prepare(
-    spec: TaskSpec,
+    (spec, is_hand_run): (TaskSpec, bool),
     context: Arc<Context>,
     pull_progress: Arc<AtomicU64>,
-) -> Result<(), PrepareError> {
+) -> Result<Option<String>, PrepareError> {
     if !context.archives.check(spec.digest).await && context.archives.find(spec.digest).is_none() {
         return Err(PrepareError::ArchiveLost);
     }
@@ -54,15 +55,16 @@ pub(crate) async fn prepare(
     let (plan, _rendered_files) = plan.map_err(|error| PrepareError::Failed(error.to_string()))??;
     if let Some(project) = &plan.project {
         let predecessor = match blocking(move || LiveRun::read(&task_dir)).await {
+            _ if is_hand_run => Predecessor::HandRun,
             Ok(Some(run)) if run.plan.project.is_none() => Predecessor::Process,
             _ => Predecessor::Project,
         };
         return project.prepare(&plan, predecessor, &pull_progress).await.map_err(PrepareError::Failed);
     }
-    match &plan.container {
-        Some(container) => container.prepare(&plan.launch, &pull_progress).await.map_err(PrepareError::Failed),
-        None => Ok(()),
+    if let Some(container) = &plan.container {
+        container.prepare(&plan.launch, &pull_progress).await.map_err(PrepareError::Failed)?;
     }
+    Ok(None)
 }
 
 /// Builds the plan with which the specification would start, and checks its executable. Also returns the directory

@@ -30,7 +30,8 @@ pub(super) struct Service {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Condition {
-    /// The operator wants no till there, its first download is making progress, or it serves out of the cluster's sight.
+    /// The operator wants no till there, its first download is making progress, or it serves out of the cluster's sight,
+    /// as a hand-run project does.
     #[default]
     Unjudged,
     Down,
@@ -88,7 +89,11 @@ fn condition(world: &World, site: usize) -> Condition {
         _ => false,
     };
     let status = worker.task(TILL).filter(|_| process.is_none()).map(|task| task.machine.status(worker.host.now));
-    if !is_wanted(world, site) || !world.has_all_protections(site) || status.is_some_and(is_excused) {
+    if worker.is_hand_run()
+        || !is_wanted(world, site)
+        || !world.has_all_protections(site)
+        || status.is_some_and(is_excused)
+    {
         Condition::Unjudged
     } else if !process.is_some_and(|process| process.is_serving(worker.host.now)) {
         Condition::Down

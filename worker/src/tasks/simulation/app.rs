@@ -82,6 +82,8 @@ pub(super) struct App {
     /// Whether the flows use `watch`, which a worker of 0.4.2 cannot run.
     pub(super) watches_files: bool,
     pub(super) restart: RestartPolicy,
+    /// Whether the flows have `adopt`.
+    pub(super) adopts: bool,
     /// The secret values by version.
     pub(super) values: BTreeMap<u64, SecretValue>,
 }
@@ -123,6 +125,7 @@ impl App {
             entry: vec!["./run".to_owned()],
             ready: Ready::Socket,
             restart: self.restart,
+            adopt: self.adopts.then(|| APP.to_owned()),
             health: self.has_health_check.then_some(health),
             watch_digest: self.watches_files.then(|| archive_digest(contents.first_archive)),
             ..TaskSettings::default()

@@ -27,7 +27,8 @@ pub(super) struct Interruptions {
 /// Checks the latest step.
 pub(super) fn check(world: &mut World) {
     for site in 0..world.sites.len() {
-        let is_up = process(world, site, TILL).is_some_and(|it| it.is_up(world.sites[site].host.now));
+        let is_up = world.sites[site].is_hand_run()
+            || process(world, site, TILL).is_some_and(|it| it.is_up(world.sites[site].host.now));
         let task = world.state().flows().task_at(TILL, world.sites[site].host.node);
         let is_expected = is_running(world, TILL) && task.is_some_and(Task::should_run);
         let since = &mut world.memory.interruptions.down_since[site];
@@ -120,10 +121,11 @@ fn is_last_working(world: &World, site: usize, invariant: Invariant) -> bool {
         return false;
     }
     let is_down = |other: usize| {
-        let has_lasted = world.memory.interruptions.down_since[other].is_some_and(|it| it + REPORT_MS < world.now);
+        let down_since = world.memory.interruptions.down_since[other];
+        let has_lasted = down_since.is_some_and(|it| it + REPORT_MS < world.now);
         let has_exited = world.state().flows().task_at(TILL, world.sites[other].host.node).is_some_and(Task::is_done);
         !world.coverage.excludes(Exclusion::ExitPassesAsJob, has_exited)
-            && (is_rebooting(world, other) || (has_lasted && world.is_in_contact(other)))
+            && ((down_since.is_some() && is_rebooting(world, other)) || (has_lasted && world.is_in_contact(other)))
     };
     let others = Vec::from_iter(neighbours(world, site));
     world.coverage.reach_if(!others.is_empty(), invariant);
@@ -132,7 +134,9 @@ fn is_last_working(world: &World, site: usize, invariant: Invariant) -> bool {
 
 /// Whether another till of this one's site does not work. That fault lasts until the operator repairs it.
 pub(super) fn has_broken_neighbour(world: &World, site: usize) -> bool {
-    neighbours(world, site).any(|other| process(world, other, TILL).is_none_or(|it| it.behavior != Behavior::Works))
+    let mut tills = neighbours(world, site)
+        .filter(|other| !world.sites[*other].task(TILL).is_some_and(|it| it.machine.is_hand_run()));
+    tills.any(|other| process(world, other, TILL).is_none_or(|it| it.behavior != Behavior::Works))
 }
 
 /// Whether a till has worked for so long that its earlier failures no longer count.
@@ -146,7 +150,7 @@ pub(super) fn works(world: &World, site: usize) -> bool {
 }
 
 /// The other workers that should run a till in the site of this one's till.
-fn neighbours(world: &World, site: usize) -> impl Iterator<Item = usize> {
+pub(super) fn neighbours(world: &World, site: usize) -> impl Iterator<Item = usize> {
     let state = world.state();
     let per = state.flows().instance(TILL).and_then(|till| till.for_placement().per.clone().or(till.per.clone()));
     let site_of = move |site: usize| {

@@ -42,6 +42,7 @@ pub(super) struct Memory {
     /// The last task that has crashed once, and the rollout that was complete without a failure by then.
     pub(super) unrelated_crash: Option<(TaskId, u64)>,
     pub(super) services: [Service; MAX_SITES],
+    pub(super) adoptions: super::adoptions::Adoptions,
     pub(super) interruptions: Interruptions,
     pub(super) expected_starts: Vec<Expectation>,
     /// How often the process of each site and revision has taken its machine down while it could be rolled back.
@@ -68,6 +69,7 @@ pub(super) fn check(world: &mut World) {
     exclusive_task_runs_at_most_once(world);
     interruptions::check(world);
     alerts::check(world);
+    super::adoptions::check(world);
 }
 
 /// A revoked or removed value never leaves the cluster again.

@@ -65,7 +65,8 @@ impl<'a> Operator<'a> {
 
     /// Deploys a new version of the app.
     pub(super) fn deploy(&mut self, contents: Contents) {
-        let data = self.world.random.pick(&[DataPolicy::Keep, DataPolicy::Keep, DataPolicy::Scratch]);
+        let policies = [DataPolicy::Keep, DataPolicy::Keep, DataPolicy::Scratch];
+        let data = if self.world.app.adopts { DataPolicy::Keep } else { self.world.random.pick(&policies) };
         let command = self.world.app.install_command(contents, data);
         let Ok(Reply::Installed { version, .. }) = self.world.commit(command) else { panic!("cannot deploy") };
         self.world.trace(format_args!("operator: version {version} has {contents:?}, {data:?}"));

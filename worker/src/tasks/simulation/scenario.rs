@@ -164,7 +164,7 @@ fn send_command(operator: &mut Operator) {
 }
 
 /// Returns the contents of a new version: good, defective on one site or on all others, not renderable everywhere, or unchanged.
-fn random_contents(World { random, app, sites, .. }: &mut World) -> Contents {
+pub(super) fn random_contents(World { random, app, sites, .. }: &mut World) -> Contents {
     let secret_count = random.pick(&[1, 1, 2]);
     let good = Contents { first_archive: app.versions.len() + 1, secret_count, ..Contents::FIRST };
     let behavior = random.pick(&[
@@ -315,7 +315,7 @@ fn crash_once(world: &mut World, site: usize) {
 }
 
 /// Cuts the line of the control nodes for a while. The sites then return one by one.
-fn cut_off_fleet(world: &mut World) {
+pub(super) fn cut_off_fleet(world: &mut World) {
     world.trace(format_args!("fault: all sites are cut off"));
     let first = world.random_site();
     let count = world.sites.len();

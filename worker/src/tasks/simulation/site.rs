@@ -1,7 +1,8 @@
 //! A simulated worker: its machine, its downloads and its tasks.
 
 use super::START_UNIX_MS;
-use super::app::{App, Contents, LEDGER, PRINTER_LABEL};
+use super::app::{App, Contents, LEDGER, PRINTER_LABEL, TILL};
+use super::engine::Original;
 use super::random::Random;
 use super::task::{Data, Task};
 use crate::tasks::machine::{Action, TaskMachine};
@@ -241,7 +242,7 @@ impl Site {
     }
 
     pub(super) fn offer(&self) -> Offer {
-        let in_use = RuntimeUse::new(self.tasks.values().map(|task| task.machine.spec()));
+        let in_use = RuntimeUse::new(self.tasks.values().map(|task| task.machine.own_spec()));
         let uptime = Duration::from_millis(self.host.now - self.host.started_at);
         Offer::new([("exec", self.host.has_runtime)].into_iter(), &in_use, uptime)
     }
@@ -296,6 +297,11 @@ impl Site {
     pub(super) fn reboot_without_runtime(&mut self) {
         self.host.has_runtime = false;
         self.reboot();
+    }
+
+    /// Whether a hand-run project serves in place of the till.
+    pub(super) fn is_hand_run(&self) -> bool {
+        self.is_powered && self.data.get(TILL).is_some_and(|data| data.engine.original == Original::Running)
     }
 
     /// The site's task of an instance.

@@ -1,6 +1,7 @@
 //! A task on a simulated worker: the real state machine, driven as the supervisor drives it, and a simulated process.
 
 use super::app::{App, Behavior, TILL};
+use super::engine::Engine;
 use super::site::Host;
 use crate::tasks::data::lineage::Lineage;
 use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
@@ -55,6 +56,7 @@ pub(super) struct Data {
     /// The policy that the worker has recorded.
     pub(super) policy: DataPolicy,
     pub(super) lineage: Option<Lineage>,
+    pub(super) engine: Engine,
 }
 
 /// A running process and its guard.
@@ -195,6 +197,7 @@ impl Task {
         let now = host.now;
         self.process.iter_mut().for_each(|process| process.skip_pause(now));
         self.observe(host);
+        self.report_adoption(data, now);
         self.check_health(host);
         self.reap_process(host, data);
         self.machine.advance_schedule(host.unix_ms);
@@ -209,8 +212,12 @@ impl Task {
         let activity = SocketActivity { ready, drained: true, ..SocketActivity::default() };
         let mut action = self.machine.tick(activity.clone(), now);
         // A failed start can cause a local rollback, after which the task starts again at once.
-        while action == Some(Action::Start) {
-            self.start(host, app, data);
+        while let Some(due @ (Action::Start | Action::TakeDown)) = action {
+            if due == Action::Start {
+                self.start(host, app, data);
+            } else {
+                data.engine.take_down(&mut self.machine);
+            }
             self.observe(host);
             action = self.machine.tick(SocketActivity::default(), now);
         }
@@ -218,7 +225,12 @@ impl Task {
         if self.machine.run().is_some_and(|run| run.desired_state().stop.is_some()) {
             self.machine.tick(activity, now);
         }
+        self.report_adoption(data, now);
         self.machine.data_use(None).record(&mut data.policy, &mut data.lineage);
+        if self.machine.is_hand_run() {
+            // The copy has been set aside.
+            (data.lineage, data.last_version) = (None, None);
+        }
         self.machine.record_state_change(now, host.unix_ms);
         self.update_jobs(host, app);
         self.update_guard(host, app);
@@ -261,6 +273,13 @@ impl Task {
             window_time_ms: unix_ms,
         });
         self.machine.set_obstacle((!host.has_runtime).then(|| (Waiting::Runtime, NO_RUNTIME.to_owned())));
+    }
+
+    fn report_adoption(&mut self, data: &mut Data, now: u64) {
+        data.engine.feed(&mut self.machine);
+        if let Some(process) = &self.process {
+            data.engine.report(&mut self.machine, process.started_at, now);
+        }
     }
 
     fn check_health(&mut self, host: &Host) {
@@ -330,6 +349,7 @@ impl Task {
             Ok(rendered) => rendered,
             Err(reason) => return self.machine.finish_run(RunOutcome::NotStarted { reason, permanent: false }, now),
         };
+        let Some(delay_ms) = data.engine.launch(&mut self.machine, now, host.unix_ms) else { return };
         let behavior = match app.contents(spec.version).behavior(host.site) {
             _ if app.has_wrong_value(&spec.secrets) => Behavior::CrashesAtStart,
             Behavior::Works => Behavior::Works,
@@ -344,7 +364,7 @@ impl Task {
         self.process = Some(Process {
             spec,
             behavior,
-            started_at: now,
+            started_at: now + delay_ms,
             paused_at: None,
             replaced_at: None,
             crashes_at: None,

@@ -251,7 +251,7 @@ impl Actor {
     }
 
     pub(super) fn runtimes_in_use(&self) -> RuntimeUse {
-        RuntimeUse::new(self.machines().map(TaskMachine::spec))
+        RuntimeUse::new(self.machines().map(TaskMachine::own_spec))
     }
 
     fn archives_in_use(&self) -> BTreeSet<Digest> {

@@ -38,7 +38,7 @@ impl Project<'_> {
     }
 
     /// Returns the archive path of a mount's source, if that is in the app's directory.
-    fn app_path(&self, source: &str) -> Option<String> {
+    pub(super) fn app_path(&self, source: &str) -> Option<String> {
         if source.starts_with(['/', '~']) || source.contains('$') { None } else { self.archive_path(source).ok() }
     }
 

@@ -36,6 +36,8 @@ impl Survey<'_> {
         match need {
             Need::Sent => Position::InWave,
             Need::Change if !is_revoking && self.state.flows.has_erased_secret(task) => Position::Exempt,
+            // A hand-run project does not use the values.
+            Need::Change if task.is_hand_run() => Position::Exempt,
             _ => Position::Eligible,
         }
     }

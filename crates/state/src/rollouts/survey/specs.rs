@@ -45,8 +45,24 @@ impl Survey<'_> {
             // The new version may need the new values.
             Need::Change if self.rollout.is_none() && self.is_catching_up_secrets(task, node) => Position::Deferred,
             Need::Unstage => Position::Exempt,
+            _ if task.is_hand_run() && self.has_earlier_adoption() => Position::Deferred,
             _ => Position::Eligible,
         }
+    }
+
+    fn has_earlier_adoption(&self) -> bool {
+        let is_in_wave =
+            |task: &Task| self.turn(task).is_some_and(|turn| turn.result.is_none()) && !terms::is_pending(task);
+        let may_begin = |task: &Task| {
+            let has_earlier_turn = task.turn.is_some_and(|turn| turn.result.is_none()) && self.turn(task).is_none();
+            task.is_hand_run() && has_earlier_turn && !(task.waits_for_wave() && has_current_terms(task))
+        };
+        *self.has_earlier_adoption.get_or_init(|| {
+            let mut tasks = self.state.flows.placed_tasks(self.instance);
+            tasks.any(|(task, node)| {
+                !node.is_disconnected() && (may_begin(task) || (task.is_adopting() && !is_in_wave(task)))
+            })
+        })
     }
 
     /// The need of a task that has had no turn in this rollout. A *series* is the rollout and the unfinished ones that
@@ -64,7 +80,11 @@ impl Survey<'_> {
         let keeps_process =
             || task.runs_desired_spec() && !self.state.flows.process_differs(self.instance, task.spec(), self.to);
         let is_refused = rollout.is_retry && task.has_newer_data();
-        if (is_refused || (is_of_series && is_unproven())) && keeps_process() {
+        if rollout.is_rollback && (task.is_hand_run() || task.is_adopting()) {
+            Need::Nothing
+        } else if task.is_hand_run() {
+            Need::Change
+        } else if (is_refused || (is_of_series && is_unproven())) && keeps_process() {
             Need::Restart
         } else if !self.has_target_work(task.spec()) {
             self.change_need(task)
@@ -95,6 +115,11 @@ impl Survey<'_> {
                 None if task.is_staged() || is_watched => Need::Sent,
                 _ => Need::Nothing,
             };
+        }
+        // Each attempt to adopt stops the site, so only a new version tries again by itself.
+        let was_tried = task.is_adopting() || (task.is_hand_run() && task.phase() == Some(Phase::RolledBack));
+        if was_tried && self.to < task.spec() {
+            return Need::Nothing;
         }
         if node.is_disconnected() || !self.placement().is_some_and(|it| it.keeps(&self.state.flows, task, node)) {
             return Need::Nothing;

@@ -3,7 +3,7 @@
 use super::Guard;
 use crate::tasks::guard::{Condition, send_json};
 use crate::tasks::process::clock::boot_ms;
-use crate::tasks::runtimes::compose::{Ending, Order, ProjectReport};
+use crate::tasks::runtimes::compose::{DesiredProject, Ending, ProjectReport};
 use rustix::process::Signal;
 use tokio::net::UnixStream;
 
@@ -29,7 +29,7 @@ impl Guard<'_> {
         let due = self.desired.stop.filter(|stop| stop.term <= now);
         let ending =
             due.map(|stop| if self.desired.keeps_containers { Ending::Release } else { Ending::TakeDown(stop.kill) });
-        let order = Order { paused: self.desired.paused, ending, is_healthy: self.desired.is_healthy };
+        let order = DesiredProject { paused: self.desired.paused, ending, is_healthy: self.desired.is_healthy };
         if self.order.replace(order) != Some(order) {
             send_json(launcher, &order);
         }

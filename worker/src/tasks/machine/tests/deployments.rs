@@ -44,6 +44,7 @@ fn deployment(version: u8, revision: u64) -> Deployment {
         attempt: revision,
         restart_revision: 0,
         keeps_containers: false,
+        holds_adoption: false,
         secrets,
         wave_wait: WaveWait::Never,
         window: None,

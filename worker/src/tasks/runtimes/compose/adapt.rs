@@ -4,10 +4,12 @@
 //! comparison replaces only the containers for which something has changed.
 
 use super::content::Content;
+use super::error::ProjectError;
 use super::judge::Rules;
 use super::model::{Model, Resource, Service};
 use super::mounts::Mounts;
 use super::neighbours::VOLUME_NAMES_LABEL;
+use super::origin::Origin;
 use super::{Project, checks, images, networks, volumes};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{EngineInfo, NO_SELINUX_LABEL, WORKER_LABEL, worker_id};
@@ -25,33 +27,42 @@ pub(super) struct Adapted {
     pub(super) model: Model,
     pub(super) rules: BTreeMap<String, Rules>,
     pub(super) mounts: Mounts,
+    pub(super) images: images::Images,
+    /// Set if the project adopts another one, or has done so.
+    pub(super) origin: Option<Origin>,
     /// How it differs from what its files say.
     pub(super) warnings: Vec<String>,
 }
 
 impl Project {
     /// Interpolates the files, provides their images, and adapts the model. Writes nothing to the task's directory.
-    pub(super) async fn load(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, String> {
+    pub(super) async fn load(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, ProjectError> {
         let launch = &plan.launch;
         let (info, model) = tokio::join!(self.engine.info(), self.interpolate(launch));
-        let (info, mut model) = (info?, model?);
-        info.check_project()?;
+        let (info, mut model) = (info.map_err(ProjectError::UnsuitableEngine)?, model?);
+        info.check_project().map_err(ProjectError::UnsuitableEngine)?;
         checks::check_services(&model, &plan.endpoints)?;
         let rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
         let (images, mut warnings) = images::provide(&mut model, self, launch, progress).await?;
+        let origin = self.origin(launch, &model).await?;
+        if let Some(origin) = &origin {
+            self.keep_names(origin, &mut model).await?;
+        }
         let containers = self.engine.list_projects().await?;
         let (project, launch) = (self.clone(), launch.clone());
         // Hashing the mounted content may take a while.
         let adapt = move || {
+            let content = project.content().with_permissions(&launch, &project.permissions);
             let earlier_keys = volumes::earlier_keys(&model, &project.name, &containers);
-            let mounts =
-                Mounts::redirect(&mut model, &images, (&project.name, &earlier_keys), &launch, project.content())?;
+            let mounts = Mounts::redirect(&mut model, &images, (&project.name, &earlier_keys), &launch, content)?;
             warnings.extend(project.shared_name_warnings(&mounts.volumes.names, &containers));
             warnings.extend(mounts.conflicts.iter().map(|conflicts| format!("{conflicts}, so the worker's stays")));
             project.finish(&mut model, &mounts, &launch, &info);
-            Ok(Adapted { model, rules, mounts, warnings })
+            Ok(Adapted { model, rules, mounts, images, origin, warnings })
         };
-        longshore_spawn::spawn_blocking(adapt).await.map_err(|error| error.to_string())?
+        longshore_spawn::spawn_blocking(adapt)
+            .await
+            .map_err(|error| ProjectError::io("adapt the model", error.into()))?
     }
 
     pub(super) fn content(&self) -> Content {

@@ -6,24 +6,29 @@
 //! ```
 //!
 //! Each run continues at the recorded stage. The old containers lose their restart policy before they stop, so Docker
-//! never starts them beside the new ones. The old volumes and directories are only read. Errors are messages for users.
+//! never starts them beside the new ones. The old volumes and directories are only read.
 
+mod compare;
 pub(super) mod copy;
-mod omissions;
+mod files;
 mod record;
+mod settings;
 mod undo;
 
 pub(crate) use record::Adoption;
 
 use super::adapt::Adapted;
 use super::container::{Container, Policy, RestartPolicy};
-use super::data_record::DataRecord;
-use super::hand_run::{Copies, HandRun, mark_adopted};
+use super::data_record::{DataRecord, data_dir};
+use super::error::ProjectError;
+use super::hand_run::{Copies, HandRun, RENAMED_SUFFIX, mark_adopted, was_adopted};
 use super::model::Model;
+use super::origin::Origin;
 use super::report::{AdoptionReport, AdoptionStep};
 use super::seeds::name_paths;
 use super::{Predecessor, Project, logs};
 use crate::budget::list_dir;
+use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{Engine, Error};
 use crate::tasks::runtimes::plan::RunPlan;
 use record::{Original, Stage};
@@ -31,11 +36,17 @@ use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Follows the name of an old container while a new one has that.
-const RENAMED_SUFFIX: &str = "-before-longshore";
-
 /// Tells the launcher how far an adoption has got.
 pub(super) type Reporter<'a> = &'a dyn Fn(AdoptionReport);
+
+/// What an adoption is going to do.
+pub(super) struct Plan {
+    copies: Copies,
+    /// Of the copies, in bytes.
+    size: u64,
+    /// Lists what the app changes, if anything.
+    pub(super) changes: Option<String>,
+}
 
 /// Whether a data directory is missing or empty. A new file system counts as empty. Blocks.
 pub(super) fn has_no_data(data: &Path) -> bool {
@@ -44,35 +55,86 @@ pub(super) fn has_no_data(data: &Path) -> bool {
 
 impl Project {
     /// Returns the name of the project that is being adopted, or that a start on `data` would adopt. Blocks.
-    pub(super) fn adoptee(&self, data: &Path) -> Result<Option<String>, String> {
+    pub(super) fn adoptee(&self, data: &Path) -> Result<Option<String>, ProjectError> {
         Ok(match Adoption::read(&self.dir).map_err(unrecorded)? {
             Some(adoption) => Some(adoption.project),
             None => self.adopt.clone().filter(|_| has_no_data(data)),
         })
     }
 
-    /// Checks everything that can be known while the old project runs. Returns what to copy, and its size in bytes.
-    pub(super) async fn check_adoption(&self, old: &HandRun, new: &Adapted) -> Result<(Copies, u64), String> {
+    /// Returns the project that a start would adopt, or is adopting.
+    pub(super) async fn find_adoptee(&self, launch: &LaunchSpec) -> Result<Option<HandRun>, ProjectError> {
+        let Some(name) = self.adoptee(data_dir(launch))? else { return Ok(None) };
+        Ok(self.find_hand_run(&name).await?)
+    }
+
+    /// Whether a start would stop a running project before its wave has come.
+    pub(super) async fn must_await_wave(&self, launch: &LaunchSpec) -> bool {
+        self.holds_adoption
+            && Adoption::read(&self.dir).is_ok_and(|begun| begun.is_none())
+            && matches!(self.find_adoptee(launch).await, Ok(Some(old)) if old.is_running())
+    }
+
+    /// Returns the names that the model keeps from an adopted project. One that release 0.7.0 has adopted keeps none.
+    pub(super) async fn origin(&self, launch: &LaunchSpec, model: &Model) -> Result<Option<Origin>, ProjectError> {
+        if let Some(record) = DataRecord::read(data_dir(launch))? {
+            // A copy of the data elsewhere must not join the networks of a live project with the same services.
+            let is_adopting = Adoption::read(&self.dir).map_err(unrecorded)?.is_some();
+            let is_own =
+                |it: &Origin| it.successor == self.name && (is_adopting || was_adopted(self.tasks_dir(), &it.project));
+            return Ok(record.origin.filter(is_own));
+        }
+        let Some(old) = self.find_adoptee(launch).await? else { return Ok(None) };
+        Ok(Some(self.find_origin(&old, model).await?))
+    }
+
+    /// Names the project that this one has adopted, or may adopt. Blocks.
+    pub(super) fn original(&self, launch: &LaunchSpec) -> Option<String> {
+        let origin = DataRecord::find(data_dir(launch)).and_then(|record| record.origin);
+        origin.map(|origin| origin.project).or_else(|| self.adopt.clone())
+    }
+
+    /// Checks everything that can be known while the old project runs.
+    pub(super) async fn check_adoption(
+        &self,
+        launch: &LaunchSpec,
+        old: &HandRun,
+        new: &Adapted,
+    ) -> Result<Plan, ProjectError> {
         let check = async {
             if !rustix::process::geteuid().is_root() {
-                return Err("the worker must run as root, to keep the owners of the files".to_owned());
+                return Err(ProjectError::NeedsRoot("keep the owners of the files"));
             }
             self.check_subnets_beside(&new.model, &old.name).await?;
             let copies = old.plan_copies(new, self.project_dir())?;
+            let changes = match Adoption::read(&self.dir).map_err(unrecorded)? {
+                // The old project no longer runs as it did.
+                Some(begun) => begun.changes,
+                None => self
+                    .compare(launch, old, (new, &copies))
+                    .await?
+                    .judge(&self.adopt_accept)
+                    .map_err(ProjectError::Refused)?,
+            };
             let size = copy::check_room(&copies, &new.mounts.data).await?;
-            Ok((copies, size))
+            Ok(Plan { copies, size, changes })
         };
-        check.await.map_err(|reason| format!("cannot adopt '{}': {reason}", old.name))
+        check.await.map_err(|reason| ProjectError::Adoption { project: old.name.clone(), source: Box::new(reason) })
     }
 
     /// Begins or continues an adoption, up to its trial. Returns false if there is none.
-    pub(super) async fn adopt(&self, plan: &RunPlan, new: &Adapted, report: Reporter<'_>) -> Result<bool, String> {
+    pub(super) async fn adopt(
+        &self,
+        plan: &RunPlan,
+        new: &Adapted,
+        report: Reporter<'_>,
+    ) -> Result<bool, ProjectError> {
         let data = &new.mounts.data;
         let Some(project) = self.adoptee(data)? else { return Ok(false) };
         let report = |step| report(AdoptionReport { project: project.clone(), step });
         let earlier = Adoption::read(&self.dir).map_err(unrecorded)?;
         match earlier.clone().map(|adoption| (adoption.stage, adoption)) {
-            Some((Stage::Undoing | Stage::Undone, _)) => return Err("it was interrupted".to_owned()),
+            Some((Stage::Undoing | Stage::Undone, _)) => return Err(ProjectError::UndoInterrupted),
             Some((Stage::Adopted, _)) => return self.complete_adoption().await.map(|()| true),
             Some((Stage::Trial, mut adoption)) => {
                 self.retire(&mut adoption, &new.model).await?;
@@ -80,30 +142,30 @@ impl Project {
                 return Ok(true);
             }
             Some((Stage::Copying, _)) => {
-                clear(data).map_err(|error| format!("cannot remove a partial copy: {error}"))?
+                clear(data).map_err(|error| ProjectError::io("remove a partial copy", error))?
             }
             None => {}
         }
         let Some(old) = self.find_hand_run(&project).await? else {
-            return earlier.map_or(Ok(false), |_| Err("it is gone".to_owned()));
+            return earlier.map_or(Ok(false), |_| Err(ProjectError::OriginalRemoved(project.clone())));
         };
+        if self.must_await_wave(&plan.launch).await {
+            return Err(ProjectError::OriginalStarted(project.clone()));
+        }
         report(AdoptionStep::Checking);
         self.check_start(plan, new, Predecessor::Project).await?;
-        let (copies, size) = self.check_adoption(&old, new).await?;
+        let Plan { copies, size, changes } = self.check_adoption(&plan.launch, &old, new).await?;
         let first = || Adoption {
             project: project.clone(),
             stage: Stage::Copying,
             data: data.clone(),
             containers: Default::default(),
             has_run: false,
-            omitted: None,
+            changes,
             problem: None,
         };
         let mut adoption = earlier.unwrap_or_else(first);
-        // A second attempt finds the old containers stopped.
-        if adoption.containers.is_empty() {
-            adoption.omitted = omissions::describe(&old, new, &copies, &plan.launch.dir.join(self.project_dir()));
-        }
+        adoption.changes.iter().for_each(|changes| logs::note(&format!("the adoption changes {changes}")));
         report(AdoptionStep::Stopping);
         let starts = self.retire(&mut adoption, &new.model).await?;
         for (path, source) in &copies {
@@ -111,7 +173,7 @@ impl Project {
         }
         copy::copy(&copies, data, &|bytes| report(AdoptionStep::Copying { bytes: bytes.min(size), size })).await?;
         if start_times(&self.other(&project).containers().await?).iter().any(|start| !starts.contains(start)) {
-            return Err("someone has started it during the copy".to_owned());
+            return Err(ProjectError::OriginalStarted(project.clone()));
         }
         accept_binds(new, &copies)?;
         adoption.has_run = true;
@@ -121,12 +183,15 @@ impl Project {
     }
 
     /// Stops the old containers for good, and frees the names that the model needs. Returns when each had started.
-    async fn retire(&self, adoption: &mut Adoption, model: &Model) -> Result<Vec<String>, String> {
+    async fn retire(&self, adoption: &mut Adoption, model: &Model) -> Result<Vec<String>, ProjectError> {
         let old = self.other(&adoption.project);
         let containers = old.containers().await?;
         for container in &containers {
             let policy = container.host_config.restart_policy;
-            let original = Original { name: container.name().to_owned(), policy, was_running: container.may_run() };
+            let service = model.services.get(container.service());
+            let depends_on = service.iter().flat_map(|service| service.depends_on.keys().cloned()).collect();
+            let original =
+                Original { name: container.name().to_owned(), policy, was_running: container.may_run(), depends_on };
             adoption.containers.entry(container.id.clone()).or_insert(original);
         }
         adoption.enter(adoption.stage, &self.dir).map_err(unrecorded)?;
@@ -134,7 +199,7 @@ impl Project {
             self.engine.set_restart_policy(&container.id, RestartPolicy::default()).await?;
         }
         // Without a deadline, each container gets its whole grace period.
-        old.stop_containers(&|| u64::MAX, None).await?;
+        old.stop_in_order(&|| u64::MAX, &|container, service| adoption.depends(container, service), None).await?;
         for container in &containers {
             if model.services.values().any(|service| service.container_name.as_deref() == Some(container.name())) {
                 self.engine.rename(&container.id, &format!("{}{RENAMED_SUFFIX}", container.name())).await?;
@@ -145,13 +210,13 @@ impl Project {
 
     /// Returns the task's note on an adoption that is about to be completed. Blocks.
     pub(super) fn describe_adoption(&self) -> Option<String> {
-        let Adoption { project, omitted, .. } = Adoption::read(&self.dir).ok()??;
-        let omitted = omitted.map(|omitted| format!(" without its {omitted}; see `task logs`"));
-        Some(format!("has adopted project '{project}'{}", omitted.unwrap_or_default()))
+        let Adoption { project, changes, .. } = Adoption::read(&self.dir).ok()??;
+        let changes = changes.map(|changes| format!(", and changed {changes}"));
+        Some(format!("has adopted project '{project}'{}", changes.unwrap_or_default()))
     }
 
     /// Ends a trial that the new project has passed. Only a failure to record that is an error.
-    pub(super) async fn complete_adoption(&self) -> Result<(), String> {
+    pub(crate) async fn complete_adoption(&self) -> Result<(), ProjectError> {
         let Some(mut adoption) = Adoption::read(&self.dir).map_err(unrecorded)? else { return Ok(()) };
         adoption.enter(Stage::Adopted, &self.dir).map_err(unrecorded)?;
         let remove = async {
@@ -184,8 +249,8 @@ fn start_times(containers: &[Container]) -> Vec<String> {
 }
 
 /// Records the copied binds as the site's own, so that this version adds nothing to them.
-fn accept_binds(new: &Adapted, copies: &Copies) -> Result<(), String> {
-    let mut record = DataRecord::default();
+fn accept_binds(new: &Adapted, copies: &Copies) -> Result<(), ProjectError> {
+    let mut record = DataRecord { origin: new.origin.clone(), ..DataRecord::default() };
     let binds = copies.keys().filter_map(|path| new.mounts.in_app(path));
     let differing: Vec<PathBuf> = binds.flat_map(|bind| new.mounts.seeds.accept(&mut record, bind)).collect();
     if let Some(paths) = name_paths(differing.iter().map(PathBuf::as_path)) {
@@ -199,6 +264,6 @@ fn clear(data: &Path) -> io::Result<()> {
     list_dir(data).filter(|path| !path.ends_with("lost+found")).try_for_each(|path| longshore_archive::remove(&path))
 }
 
-fn unrecorded(error: io::Error) -> String {
-    format!("cannot keep the record of the adoption: {error}")
+fn unrecorded(error: io::Error) -> ProjectError {
+    ProjectError::io("keep the record of the adoption", error)
 }

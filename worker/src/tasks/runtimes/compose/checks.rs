@@ -1,33 +1,22 @@
 //! Finds the reasons for which `compose up` would fail, while the previous version still runs.
 
+use super::error::ProjectError;
 use super::model::{Model, Service, Text};
 use super::{Predecessor, Project};
 use crate::services::RunEndpoints;
 use crate::tasks::runtimes::engine::{PROJECT_LABEL, WORKER_LABEL, elements};
-use longshore_archive::compose::{PROVIDER_REFUSAL, items};
+use longshore_archive::compose::items;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 
-/// Why a service cannot start.
-pub(super) struct Obstacle {
-    pub(super) reason: String,
-    /// Whether a hand-run project is in its way.
-    pub(super) is_adoptable: bool,
-}
-
-impl Obstacle {
-    /// Adds the project of the container that is in the way, if that was started by hand.
-    fn new(reason: String, container: Option<&Value>) -> Self {
-        let labels = container.map(|container| &container["Labels"]).filter(|labels| labels[WORKER_LABEL].is_null());
-        match labels.and_then(|labels| labels[PROJECT_LABEL].as_str()) {
-            Some(project) => {
-                let advice = format!("to take it over with its data, set adopt = \"{project}\" in app.toml");
-                Self { reason: format!("{reason} of project '{project}'; {advice}"), is_adoptable: true }
-            }
-            None => Self { reason, is_adoptable: false },
-        }
+/// Adds the project of the container that holds a resource, if that was started by hand.
+fn in_use(resource: String, holder: String, container: Option<&Value>) -> ProjectError {
+    let labels = container.map(|container| &container["Labels"]).filter(|labels| labels[WORKER_LABEL].is_null());
+    match labels.and_then(|labels| labels[PROJECT_LABEL].as_str()) {
+        Some(project) => ProjectError::InUseByHand { resource, holder, project: project.to_owned() },
+        None => ProjectError::InUse { resource, holder },
     }
 }
 
@@ -70,18 +59,16 @@ impl Published {
 }
 
 /// Checks that each service is a container, and the model against the flow's `serves` and `uses`.
-pub(super) fn check_services(model: &Model, endpoints: &RunEndpoints) -> Result<(), String> {
+pub(super) fn check_services(model: &Model, endpoints: &RunEndpoints) -> Result<(), ProjectError> {
     let services = || model.services.iter();
     if let Some((name, _)) = services().find(|(_, service)| !service.get("provider").is_null()) {
-        return Err(format!("service '{name}' {PROVIDER_REFUSAL}"));
+        return Err(ProjectError::Provider(name.clone()));
     }
     if let Some((name, _)) = services().find(|(_, service)| service.network_mode.as_deref() == Some("host")) {
         if endpoints.uses.is_empty() {
             return Ok(());
         }
-        return Err(format!(
-            "service '{name}' has `network_mode: host`, which a flow with `uses` cannot have: its connections cannot be told from those of other users"
-        ));
+        return Err(ProjectError::HostNetworkWithUses(name.clone()));
     }
     let is_reachable = |port: &Published| !port.is_udp && (port.ip.is_unspecified() || port.ip.is_loopback());
     for (name, port) in &endpoints.serves {
@@ -90,9 +77,7 @@ pub(super) fn check_services(model: &Model, endpoints: &RunEndpoints) -> Result<
             .filter(is_reachable)
             .any(|published| published.port == *port)
         {
-            return Err(format!(
-                "serves.{name} has port {port}, which no service publishes; add \"127.0.0.1:{port}:{port}\" to a service's `ports`"
-            ));
+            return Err(ProjectError::UnpublishedPort { name: name.clone(), port: *port });
         }
     }
     Ok(())
@@ -105,14 +90,14 @@ pub(super) async fn check_machine(
     project: &Project,
     predecessor: Predecessor,
     adopted: Option<&str>,
-) -> Result<(), String> {
+) -> Result<(), ProjectError> {
     project.check_writers(model, adopted).await?;
     project.check_subnets(model)?;
     project.outdated_resources(model).await?;
     for (kind, definitions) in [("volumes", &model.volumes), ("networks", &model.networks)] {
         for (key, name) in definitions.iter().filter(|(_, it)| it.external).map(|(key, it)| (key, &it.name.0)) {
             if project.engine.get(&format!("/{kind}/{name}")).call().await.is_err_and(|error| error.is_not_found()) {
-                return Err(format!("{kind}.{key} is external, but this machine's engine has no '{name}'"));
+                return Err(ProjectError::MissingExternal { kind, key: key.clone(), name: name.clone() });
             }
         }
     }
@@ -121,7 +106,7 @@ pub(super) async fn check_machine(
         if let Some((key, _)) =
             definitions.iter().find(|(_, definition)| definition.file.as_ref().is_some_and(is_missing))
         {
-            return Err(format!("the file of {kind}.{key} does not exist"));
+            return Err(ProjectError::MissingFile { kind, key: key.clone() });
         }
     }
     let mut obstacles = find_obstacles(model, project, predecessor, adopted).await?;
@@ -131,7 +116,7 @@ pub(super) async fn check_machine(
             obstacles.remove(container.service());
         }
     }
-    obstacles.pop_first().map_or(Ok(()), |(name, obstacle)| Err(format!("service '{name}': {}", obstacle.reason)))
+    obstacles.pop_first().map_or(Ok(()), |(name, obstacle)| Err(obstacle.in_service(&name)))
 }
 
 /// Returns why each service cannot start on this machine, if it cannot.
@@ -140,7 +125,7 @@ pub(super) async fn find_obstacles(
     project: &Project,
     predecessor: Predecessor,
     adopted: Option<&str>,
-) -> Result<BTreeMap<String, Obstacle>, String> {
+) -> Result<BTreeMap<String, ProjectError>, ProjectError> {
     let listed = project.engine.get("/containers/json?all=true").call().await?;
     let is_own = |name: &str| name == project.name || Some(name) == adopted;
     let (own, others): (Vec<&Value>, Vec<&Value>) =
@@ -150,13 +135,12 @@ pub(super) async fn find_obstacles(
     let mut claimed: Vec<(&String, Published)> = Vec::new();
     let mut obstacles = BTreeMap::new();
     for (name, service) in &model.services {
-        obstacles
-            .extend(check_service(service, project).err().map(|reason| (name.clone(), Obstacle::new(reason, None))));
+        obstacles.extend(check_service(service, project).err().map(|reason| (name.clone(), reason)));
         if let Some(other) =
             others.iter().find(|other| service.container_name.as_deref() == Some(container_name(other)))
         {
-            let reason = format!("its `container_name` is in use by container '{}'", container_name(other));
-            obstacles.insert(name.clone(), Obstacle::new(reason, Some(other)));
+            let holder = format!("container '{}'", container_name(other));
+            obstacles.insert(name.clone(), in_use("its `container_name`".to_owned(), holder, Some(other)));
         }
         for port in Published::of_service(service) {
             let publishes = |container: &&&Value| Published::of_container(container).any(|other| other.overlaps(port));
@@ -173,27 +157,26 @@ pub(super) async fn find_obstacles(
                     continue;
                 }
             };
-            obstacles
-                .insert(name.clone(), Obstacle::new(format!("port {} is in use by {holder}", port.port), container));
+            obstacles.insert(name.clone(), in_use(format!("port {}", port.port), holder, container));
         }
     }
     Ok(obstacles)
 }
 
 /// Checks a service's devices and mounts.
-fn check_service(service: &Service, project: &Project) -> Result<(), String> {
+fn check_service(service: &Service, project: &Project) -> Result<(), ProjectError> {
     for device in items(service.get("devices")) {
         // Older releases of Compose keep the short syntax. A device that is not a path is the engine's to resolve.
         let source = device["source"].as_str().or_else(|| device.as_str()?.split(':').next());
         if let Some(source) = source.filter(|source| source.starts_with('/') && !std::path::Path::new(source).exists())
         {
-            return Err(format!("this machine has no device {source}"));
+            return Err(ProjectError::MissingDevice(source.to_owned()));
         }
     }
     let required = service.volumes.iter().filter(|mount| mount.bind["create_host_path"] == false);
     let mut sources = required.filter_map(|mount| mount.source.as_ref().map(Text::as_path));
     if let Some(source) = sources.find(|source| !source.exists() && !project.content().holds(source)) {
-        return Err(format!("the mount source {} does not exist", source.display()));
+        return Err(ProjectError::MissingSource(source.to_owned()));
     }
     Ok(())
 }

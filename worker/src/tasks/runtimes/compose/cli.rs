@@ -1,15 +1,17 @@
 //! Runs the Compose program for a project, and keeps secrets out of its messages.
 
 use super::Project;
+use super::error::ProjectError;
 use super::model::Model;
 use crate::tasks::process::Process;
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::RegistryLogin;
 use crate::tasks::runtimes::plan::{RUN_ID_VAR, RunPlan};
 use longshore_archive::compose::{Config, check};
+use serde_json::Value;
 use std::ffi::OsString;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -23,35 +25,48 @@ const MIN_REDACTED_PART_BYTES: usize = 5;
 
 impl Project {
     /// Returns the model of the project's files with this run's variables.
-    pub(super) async fn interpolate(&self, launch: &LaunchSpec) -> Result<Model, String> {
+    pub(super) async fn interpolate(&self, launch: &LaunchSpec) -> Result<Model, ProjectError> {
         let print_model = |extra_variables: Vec<(String, String)>| async move {
             let mut command = self.command(launch);
             command.envs(extra_variables).args(Config::args(&self.files));
             let output = timeout(CONFIG_TIMEOUT, run(command, String::new())).await;
             Config::parse(output.unwrap_or_else(|elapsed| Err(elapsed.into())))
         };
-        let mut config = print_model(Vec::new()).await?;
+        let mut config = print_model(Vec::new()).await.map_err(ProjectError::Compose)?;
         if !config.unset.is_empty() {
             config.forget_unused(&print_model(config.placeholders()).await);
             // Compose takes what follows a `$` in a rendered `env_file` for a name, but it may be part of a secret.
             let rendered = rendered_text(launch);
             if config.unset.iter().any(|name| rendered.contains(name)) {
-                let reason =
-                    "a rendered file has a `$`, which Compose reads as a variable; put the value in single quotes";
-                return Err(reason.to_owned());
+                return Err(ProjectError::DollarInRenderedFile);
             }
         }
-        config.describe_unset().map_or_else(|| Model::parse(config.model), Err)
+        config.describe_unset().map_or_else(|| Model::parse(config.model), |unset| Err(ProjectError::Compose(unset)))
+    }
+
+    /// Returns the model of a hand-run project's files without its variables, if they can still be read.
+    pub(super) async fn read_uninterpolated(
+        &self,
+        launch: &LaunchSpec,
+        dir: &Path,
+        files: &[PathBuf],
+    ) -> Option<Value> {
+        let basic = launch.env.iter().filter(|(name, _)| name == "PATH" || name == "HOME");
+        let basic = Vec::from_iter(basic.map(|(name, value)| (name.into(), value.clone())));
+        let mut command = Command::from(self.compose.project_command(&self.name, dir, &basic));
+        command.args(files.iter().flat_map(|file| ["--file".as_ref(), file.as_os_str()]));
+        command.args(Config::args(&[])).arg("--no-interpolate");
+        Some(Config::parse(timeout(CONFIG_TIMEOUT, run(command, String::new())).await.ok()?).ok()?.model)
     }
 
     /// Runs a Compose command on the adapted model. Dropping the future kills it.
-    pub(super) async fn call(&self, plan: &RunPlan, model: &Model, args: &[&str]) -> Result<(), String> {
+    pub(super) async fn call(&self, plan: &RunPlan, model: &Model, args: &[&str]) -> Result<(), ProjectError> {
         let mut command = self.command(&plan.launch);
         command.arg("--project-directory").arg(Path::new(".").join(self.project_dir())).arg("--file=-").args(args);
         // Unlike the option, this variable is ignored by releases that lack it.
         command.env("COMPOSE_PROGRESS", "quiet").env(RUN_ID_VAR, &plan.id);
         let input = serde_json::to_string(model).expect("a model has only strings as keys");
-        check(run(command, input).await).map(drop)
+        check(run(command, input).await).map(drop).map_err(ProjectError::Compose)
     }
 
     /// Returns the directory of the first file, relative to the app.
@@ -80,12 +95,14 @@ impl Project {
                 message = message.replace(form, &format!("${{{name}}}"));
             }
         }
+        // Users know a file by its path in the app, and not in the worker's cache.
+        message = message.replace(&format!("{}/", launch.dir.display()), "./");
         if self.has_secrets { hide_lines(&rendered_text(launch), message) } else { message }
     }
 }
 
 /// Returns the lines of all rendered files.
-fn rendered_text(launch: &LaunchSpec) -> String {
+pub(super) fn rendered_text(launch: &LaunchSpec) -> String {
     launch.path_in("LONGSHORE_CONFIG").map(read_files).unwrap_or_default()
 }
 

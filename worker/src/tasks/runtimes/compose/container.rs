@@ -164,6 +164,12 @@ pub(super) struct Endpoint {
     pub(super) address: String,
 }
 
+impl MountPoint {
+    pub(super) fn describe(&self) -> String {
+        if self.name.is_empty() { self.source.display().to_string() } else { format!("volume {:.40}", self.name) }
+    }
+}
+
 impl Container {
     pub(super) fn label(&self, name: &str) -> Option<&str> {
         self.config.labels.get(name).map(String::as_str)
@@ -199,6 +205,10 @@ impl Container {
     /// Whether its service depended on `service` when the container was created.
     pub(super) fn depends_on(&self, service: &str) -> bool {
         self.label(DEPENDENCIES_LABEL).unwrap_or_default().split(',').any(|it| it.split(':').next() == Some(service))
+    }
+
+    pub(super) fn knows_dependencies(&self) -> bool {
+        self.label(DEPENDENCIES_LABEL).is_some()
     }
 
     pub(super) fn awaits_health_of(&self, service: &str) -> bool {

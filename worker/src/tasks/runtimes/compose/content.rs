@@ -5,11 +5,14 @@
 
 use crate::budget::list_dir;
 use crate::data_dir::create_private_dir;
+use crate::tasks::process::launch_spec::LaunchSpec;
+use longshore_wire::settings::FilePermissions;
+use rustix::fs::{Mode, OFlags};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{PermissionsExt as _, fchown, symlink};
 use std::path::{Path, PathBuf};
 
 /// The directory of the copies, inside the task's. Only the worker's user may enter it.
@@ -30,17 +33,49 @@ pub(super) struct Content {
     salt: String,
     /// The source of each copy.
     copies: BTreeMap<PathBuf, (PathBuf, Method)>,
+    /// The flow's `permissions`, by the path of the source.
+    permissions: BTreeMap<PathBuf, FilePermissions>,
 }
 
 impl Content {
     pub(super) fn new(task_dir: &Path, salt: &str) -> Self {
-        Self { dir: task_dir.join(DIR_NAME), salt: salt.to_owned(), copies: BTreeMap::new() }
+        Self {
+            dir: task_dir.join(DIR_NAME),
+            salt: salt.to_owned(),
+            copies: BTreeMap::new(),
+            permissions: BTreeMap::new(),
+        }
+    }
+
+    /// A name in `permissions` is that of a rendered file, or a path in the app.
+    pub(super) fn with_permissions(
+        mut self,
+        launch: &LaunchSpec,
+        permissions: &BTreeMap<String, FilePermissions>,
+    ) -> Self {
+        for dir in launch.path_in("LONGSHORE_CONFIG").into_iter().chain([launch.dir.as_path()]) {
+            let existing = permissions.iter().filter_map(|(name, it)| Some((dir.join(name).canonicalize().ok()?, *it)));
+            self.permissions.extend(existing);
+        }
+        self
+    }
+
+    /// Iterates over the `permissions` at or below a canonical path, each with its path relative to that.
+    pub(super) fn permissions_in(&self, dir: &Path) -> impl Iterator<Item = (&Path, FilePermissions)> {
+        self.permissions.iter().filter_map(move |(file, it)| Some((file.strip_prefix(dir).ok()?, *it)))
+    }
+
+    pub(super) fn source_of(&self, copy: &Path) -> Option<&(PathBuf, Method)> {
+        self.copies.get(copy)
     }
 
     /// Returns the path at which [`Content::create`] will provide a file or directory.
     pub(super) fn add(&mut self, source: &Path, method: Method) -> io::Result<PathBuf> {
         let mut hasher = Sha256::new_with_prefix(&self.salt).chain_update([method as u8]);
         hash_tree(source, &mut hasher)?;
+        for (file, FilePermissions { mode, uid, gid }) in self.permissions_in(source) {
+            hasher.update(format!("{file:?} {mode:?} {uid:?} {gid:?}"));
+        }
         let copy = self.dir.join(to_name(hasher));
         self.copies.insert(copy.clone(), (source.to_owned(), method));
         Ok(copy)
@@ -61,7 +96,7 @@ impl Content {
         for (copy, (source, method)) in self.copies.iter().filter(|(copy, _)| !copy.exists()) {
             create_private_dir(&self.dir)?;
             longshore_archive::remove(&temp)?;
-            copy_tree(source, &temp, *method)?;
+            copy_tree(source, &temp, *method, &self.permissions)?;
             fs::rename(&temp, copy)?;
             File::open(&self.dir)?.sync_all()?;
         }
@@ -73,6 +108,17 @@ impl Content {
         let is_used = |copy: &PathBuf| self.copies.contains_key(copy) || mounted.contains(&copy.as_path());
         list_dir(&self.dir).filter(|copy| !is_used(copy)).try_for_each(|copy| longshore_archive::remove(&copy))
     }
+}
+
+/// Follows no link, because a container may have put one in the file's place.
+pub(super) fn set_permissions(path: &Path, FilePermissions { mode, uid, gid }: FilePermissions) -> io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    if let Some(mode) = mode {
+        file.set_permissions(Permissions::from_mode(mode & 0o777))?;
+    }
+    fchown(&file, uid, gid)?;
+    file.sync_all()
 }
 
 fn to_name(hasher: Sha256) -> String {
@@ -98,7 +144,12 @@ fn hash_tree(path: &Path, hasher: &mut Sha256) -> io::Result<()> {
     Ok(())
 }
 
-fn copy_tree(source: &Path, target: &Path, method: Method) -> io::Result<()> {
+fn copy_tree(
+    source: &Path,
+    target: &Path,
+    method: Method,
+    permissions: &BTreeMap<PathBuf, FilePermissions>,
+) -> io::Result<()> {
     let metadata = source.symlink_metadata()?;
     if metadata.is_symlink() {
         return symlink(fs::read_link(source)?, target);
@@ -108,8 +159,11 @@ fn copy_tree(source: &Path, target: &Path, method: Method) -> io::Result<()> {
         fs::set_permissions(target, Permissions::from_mode(0o755))?;
         for entry in fs::read_dir(source)? {
             let name = entry?.file_name();
-            copy_tree(&source.join(&name), &target.join(&name), method)?;
+            copy_tree(&source.join(&name), &target.join(&name), method, permissions)?;
         }
+    } else if let Some(permissions) = permissions.get(source) {
+        fs::copy(source, target)?;
+        return set_permissions(target, *permissions);
     } else if method == Method::Link && fs::hard_link(source, target).is_ok() {
         return Ok(());
     } else {

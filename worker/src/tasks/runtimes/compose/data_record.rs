@@ -1,5 +1,8 @@
 //! What a project's data directory says about itself. It is in that directory, and so in every `data save`.
 
+use super::error::ProjectError;
+use super::origin::Origin;
+use crate::tasks::process::launch_spec::LaunchSpec;
 use longshore_util::atomic_file;
 use longshore_wire::Digest;
 use longshore_wire::data::is_default;
@@ -24,12 +27,14 @@ pub(crate) struct DataRecord {
     pub(super) files: BTreeMap<PathBuf, Digest>,
     #[serde(skip_serializing_if = "is_default")]
     pub(super) executables: BTreeSet<PathBuf>,
-    /// Those of the files that an adopted project has brought. No version deletes them.
+    /// Those of the files that an adopted project has brought with other content. No version deletes them.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) adopted: BTreeSet<PathBuf>,
     /// The directory in `volumes` for each volume's own name, and for `/KEY`.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) volumes: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) origin: Option<Origin>,
     /// What the project writes outside the data directory.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) omitted: Vec<String>,
@@ -43,7 +48,7 @@ impl DataRecord {
         is_own.then(|| Self::read(data).ok().flatten().unwrap_or_default())
     }
 
-    pub(super) fn read(data: &Path) -> Result<Option<Self>, String> {
+    pub(super) fn read(data: &Path) -> Result<Option<Self>, ProjectError> {
         let path = data.join(FILE_NAME);
         let read = || -> io::Result<Option<Self>> {
             match path.symlink_metadata() {
@@ -52,16 +57,16 @@ impl DataRecord {
                 _ => Ok(None),
             }
         };
-        read().map_err(|error| format!("cannot read {}: {error}", path.display()))
+        read().map_err(|error| ProjectError::io(format!("read {}", path.display()), error))
     }
 
     /// Writes the record, unless it is stored already, so that a project starts on a full disk.
-    pub(super) fn store(&self, data: &Path) -> Result<(), String> {
+    pub(super) fn store(&self, data: &Path) -> Result<(), ProjectError> {
         if Self::read(data)?.as_ref() == Some(self) {
             return Ok(());
         }
         let write = || atomic_file::replace(&data.join(FILE_NAME), &temp_file(data), 0o644, &serde_json::to_vec(self)?);
-        write().map_err(|error: io::Error| format!("cannot write to {}: {error}", data.display()))
+        write().map_err(|error: io::Error| ProjectError::io(format!("write to {}", data.display()), error))
     }
 }
 
@@ -70,4 +75,8 @@ pub(super) fn temp_file(data: &Path) -> PathBuf {
     let path = data.join(TEMP_NAME);
     let _ = fs::remove_file(&path);
     path
+}
+
+pub(super) fn data_dir(launch: &LaunchSpec) -> &Path {
+    launch.path_in("LONGSHORE_DATA").expect("every task has a data directory")
 }

@@ -36,6 +36,22 @@ impl Project {
         deadline: Deadline<'_>,
         model: Option<(&RunPlan, &Model)>,
     ) -> Result<(), Error> {
+        let depends = |container: &Container, name: &str| match model
+            .and_then(|(_, model)| model.services.get(container.service()))
+        {
+            Some(service) => service.depends_on.contains_key(name),
+            None => container.depends_on(name),
+        };
+        self.stop_in_order(deadline, &depends, model).await
+    }
+
+    /// Like [`Self::stop_containers`]. `depends` says whether a container depends on a service.
+    pub(super) async fn stop_in_order(
+        &self,
+        deadline: Deadline<'_>,
+        depends: &(dyn Fn(&Container, &str) -> bool + Sync),
+        model: Option<(&RunPlan, &Model)>,
+    ) -> Result<(), Error> {
         let mut groups: BTreeMap<String, Group> = BTreeMap::new();
         for container in self.containers().await? {
             if container.state.status == Status::Paused {
@@ -46,14 +62,12 @@ impl Project {
             }
         }
         let definition = |name: &str| model.and_then(|(_, model)| model.services.get(name));
-        let waits_for = |name: &str, (other, group): (&String, &Group)| match definition(other) {
-            _ if group.is_stopped.load(Ordering::Relaxed) => false,
-            Some(service) => service.depends_on.contains_key(name),
-            None => group.containers.iter().any(|container| container.depends_on(name)),
+        let waits_for = |name: &str, other: &Group| {
+            !other.is_stopped.load(Ordering::Relaxed) && other.containers.iter().any(|it| depends(it, name))
         };
         let stops = groups.iter().map(|(name, group)| async {
             let grace_ms = group.containers.iter().map(|it| millis(it.grace())).max().unwrap_or_default();
-            while groups.iter().any(|other| waits_for(name, other)) && boot_ms() + grace_ms < deadline() {
+            while groups.values().any(|other| waits_for(name, other)) && boot_ms() + grace_ms < deadline() {
                 sleep(TURN_POLL_INTERVAL).await;
             }
             if let Some((plan, model)) = model
@@ -72,8 +86,11 @@ impl Project {
     /// Has Compose stop a service. It sends no signal if a hook fails or hangs, so the caller stops the service too.
     async fn stop_with_hooks(&self, plan: &RunPlan, model: &Model, service: &str, limit_ms: u64) {
         let stopped = timeout(Duration::from_millis(limit_ms), self.call(plan, model, &["stop", service])).await;
-        if let Err(reason) = stopped.unwrap_or_else(|_| Err("it takes too long".to_owned())) {
-            logs::note(&format!("Compose has not stopped service '{service}': {}", self.redact(&plan.launch, reason)));
+        if let Err(reason) = stopped.unwrap_or_else(|_| Err(Error::other("it takes too long").into())) {
+            logs::note(&format!(
+                "Compose has not stopped service '{service}': {}",
+                self.redact(&plan.launch, reason.to_string())
+            ));
         }
     }
 

@@ -1,8 +1,9 @@
 //! What a run does between loading its model and its first `up`: it adopts, or makes sure that it starts beside a
-//! hand-run project neither in silence nor in conflict. Errors are messages for users.
+//! hand-run project neither in silence nor in conflict.
 
 use super::adapt::Adapted;
 use super::adoption::{Reporter, has_no_data};
+use super::error::ProjectError;
 use super::hand_run::was_adopted;
 use super::{Predecessor, Project, checks};
 use crate::tasks::runtimes::plan::RunPlan;
@@ -15,7 +16,7 @@ impl Project {
         plan: &RunPlan,
         new: &mut Adapted,
         report: Reporter<'_>,
-    ) -> Result<Option<DataNote>, String> {
+    ) -> Result<Option<DataNote>, ProjectError> {
         if self.adopt(plan, new, report).await? {
             return Ok(None);
         }
@@ -27,23 +28,23 @@ impl Project {
             return self.start_empty(plan, new).await;
         }
         if let Some(name) = &self.adopt
+            && !self.has_adopted()
             && self.find_hand_run(name).await?.is_some_and(|old| !old.containers.is_empty())
         {
-            new.warnings.push(if was_adopted(self.tasks_dir(), name) {
-                format!("the adopted project '{name}' has containers again; remove them, and whatever starts them")
-            } else {
-                format!("project '{name}' is not adopted, because the instance has data here; to adopt it, stop the instance, and use `data save` and `data remove`")
-            });
+            let advice = "to adopt it, stop the instance, and use `data save` and `data remove`";
+            new.warnings.push(format!("project '{name}' is not adopted, because the instance has data here; {advice}"));
         }
         let is_loss = new.mounts.volumes.may_be_renamed;
         Ok(new.mounts.describe_left_behind().map(|text| DataNote { text: text.into(), is_loss }))
     }
 
-    async fn start_empty(&self, plan: &RunPlan, new: &Adapted) -> Result<Option<DataNote>, String> {
+    async fn start_empty(&self, plan: &RunPlan, new: &Adapted) -> Result<Option<DataNote>, ProjectError> {
         // The other services would create data, and the next version could then not adopt.
         let obstacles = checks::find_obstacles(&new.model, self, Predecessor::Project, None).await?;
-        if let Some((service, obstacle)) = obstacles.iter().find(|(_, obstacle)| obstacle.is_adoptable) {
-            return Err(format!("service '{service}': {}", obstacle.reason));
+        if let Some((service, obstacle)) =
+            obstacles.into_iter().find(|(_, it)| matches!(it, ProjectError::InUseByHand { .. }))
+        {
+            return Err(obstacle.in_service(&service));
         }
         if let Some(name) = self.adopt.as_ref().filter(|name| was_adopted(self.tasks_dir(), name)) {
             let advice = "to adopt them again, run `docker compose create` there first";

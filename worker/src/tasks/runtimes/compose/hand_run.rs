@@ -1,9 +1,10 @@
 //! A project that someone has started with plain Compose, and where its data belongs in a task's project. Nothing here
-//! changes it. Errors are messages for users.
+//! changes it.
 
 use super::Project;
 use super::adapt::Adapted;
 use super::container::{Container, MountPoint};
+use super::error::ProjectError;
 use super::model::{Labels, Mount};
 use crate::budget::list_dir;
 use crate::data_dir::{create_private_dir, replace_file};
@@ -16,6 +17,9 @@ use std::path::{Path, PathBuf};
 
 const VOLUME_KEY_LABEL: &str = "com.docker.compose.volume";
 const WORKING_DIR_LABEL: &str = "com.docker.compose.project.working_dir";
+
+/// Follows the name of an old container while a new one has that.
+pub(super) const RENAMED_SUFFIX: &str = "-before-longshore";
 
 /// The source of each copy, by its path in the data directory.
 pub(super) type Copies = BTreeMap<PathBuf, PathBuf>;
@@ -92,6 +96,11 @@ impl Project {
         self.dir.parent().unwrap_or(&self.dir)
     }
 
+    /// Whether this worker has adopted the project that `adopt` names. Blocks.
+    pub(crate) fn has_adopted(&self) -> bool {
+        self.adopt.as_ref().is_some_and(|name| was_adopted(self.tasks_dir(), name))
+    }
+
     /// Returns a value through which the containers of another project are listed and stopped.
     pub(super) fn other(&self, name: &str) -> Self {
         Self { name: name.to_owned(), ..self.clone() }
@@ -109,10 +118,10 @@ impl Project {
 impl HandRun {
     /// Decides what to copy, so that each service finds at each path what it has there now. `project_dir` is that of the
     /// new project, relative to its app. Fails if data would be left behind. Blocks.
-    pub(super) fn plan_copies(&self, new: &Adapted, project_dir: &Path) -> Result<Copies, String> {
+    pub(super) fn plan_copies(&self, new: &Adapted, project_dir: &Path) -> Result<Copies, ProjectError> {
         // As when the worker runs in a container.
         if let Some(dir) = self.own_volumes().filter_map(Volume::dir).find(|dir| !dir.exists()) {
-            return Err(format!("this worker cannot see {}", dir.display()));
+            return Err(ProjectError::InvisibleData(dir.to_owned()));
         }
         let mut copies = Copies::new();
         let in_data = new.model.mounts().filter_map(|(service, mount)| {
@@ -120,7 +129,8 @@ impl HandRun {
         });
         for (service, mount, path) in in_data.clone() {
             if let Some(old) = self.mount_at(service, mount) {
-                copies.entry(path.to_owned()).or_insert(self.source_of(old)?.to_owned());
+                let uncopyable = || ProjectError::VolumeWithDriver(old.name.clone());
+                copies.entry(path.to_owned()).or_insert(self.dir_of(old).ok_or_else(uncopyable)?.to_owned());
             }
         }
         for (_, mount, path) in in_data {
@@ -158,12 +168,24 @@ impl HandRun {
         self.volumes.iter().find(|volume| volume.name == name)
     }
 
-    fn source_of<'a>(&'a self, mount: &'a MountPoint) -> Result<&'a Path, String> {
-        match self.volume(&mount.name) {
-            Some(volume) => volume.dir().ok_or_else(|| {
-                format!("volume {} has a driver, so it cannot be copied; keep its definition", volume.name)
-            }),
-            None => Ok(&mount.source),
+    pub(super) fn is_running(&self) -> bool {
+        self.containers.iter().any(Container::may_run)
+    }
+
+    /// Returns where the files of a mount are, unless its volume has a driver.
+    pub(super) fn dir_of<'a>(&'a self, mount: &'a MountPoint) -> Option<&'a Path> {
+        self.volume(&mount.name).map_or(Some(&mount.source), Volume::dir)
+    }
+
+    pub(super) fn is_engine_volume(&self, dir: &Path) -> bool {
+        self.volumes.iter().any(|volume| volume.mountpoint == dir)
+    }
+
+    /// Writes a path as the project's file would, so that one `adopt_accept` fits all machines.
+    pub(super) fn name_path(&self, path: &Path) -> String {
+        match self.working_dir().and_then(|dir| path.strip_prefix(dir).ok()) {
+            Some(relative) => format!("./{}", relative.display()),
+            None => path.display().to_string(),
         }
     }
 
@@ -181,13 +203,10 @@ impl HandRun {
         new: &Adapted,
         (mount, path): (&Mount, &Path),
         project_dir: &Path,
-    ) -> Result<Option<PathBuf>, String> {
+    ) -> Result<Option<PathBuf>, ProjectError> {
         if let Some(relative) = new.mounts.in_app(path) {
             let Some(dir) = self.working_dir() else {
-                return Err(format!(
-                    "it has no container that says where './{}' is; run `docker compose create` in its directory",
-                    relative.display()
-                ));
+                return Err(ProjectError::UnknownDirectory(relative.to_owned()));
             };
             return Ok(relative.strip_prefix(project_dir).ok().map(|rest| dir.join(rest)));
         }
@@ -198,7 +217,7 @@ impl HandRun {
     }
 
     /// Fails if the project has written a volume, or a path in its directory, that is neither copied nor mounted as it is.
-    fn check_nothing_is_left(&self, new: &Adapted, copies: &Copies) -> Result<(), String> {
+    fn check_nothing_is_left(&self, new: &Adapted, copies: &Copies) -> Result<(), ProjectError> {
         let is_lost = |volume: &str, dir: &Path| {
             let mut sources = new
                 .model
@@ -210,13 +229,11 @@ impl HandRun {
             let has_data = dir.is_file() || list_dir(dir).next().is_some();
             has_data && !is_mounted && !sources.any(|source| dir.starts_with(source))
         };
-        let left = |what: String| {
-            Err(format!("the new Compose file lacks {what}; mount it there, or remove it from the old project"))
-        };
+        let left = |what: String| Err(ProjectError::DataLeftBehind(what));
         for container in self.containers.iter().filter(|container| container.is_replica()) {
             let service = container.service();
             for old in container.mounts.iter().filter(|old| old.is_writable) {
-                let Ok(dir) = self.source_of(old) else { continue };
+                let Some(dir) = self.dir_of(old) else { continue };
                 // The app now brings that configuration.
                 let is_replaced = new.model.mounts().any(|(name, mount)| {
                     name == service
@@ -227,11 +244,7 @@ impl HandRun {
                 let is_in_project = self.working_dir().is_some_and(|it| dir.starts_with(it));
                 let is_own = !old.name.is_empty() || is_orphaned || (is_in_project && !is_replaced);
                 if is_own && is_lost(&old.name, dir) {
-                    let source = if old.name.is_empty() {
-                        dir.display().to_string()
-                    } else {
-                        format!("volume {:.40}", old.name)
-                    };
+                    let source = old.describe();
                     return left(format!("{source}, which service '{service}' has at {}", old.destination.display()));
                 }
             }

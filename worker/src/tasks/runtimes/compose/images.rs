@@ -1,6 +1,7 @@
 //! Provides a project's images, and makes the model refer to them by their ids, whatever has become of their tags.
 
 use super::Project;
+use super::error::ProjectError;
 use super::model::{Model, Service, Text};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{Pull, PullPolicy, RegistryLogin, load_image};
@@ -19,7 +20,7 @@ pub(super) async fn provide(
     project: &Project,
     launch: &LaunchSpec,
     progress: &AtomicU64,
-) -> Result<(Images, Vec<String>), String> {
+) -> Result<(Images, Vec<String>), ProjectError> {
     let (engine, archive) = (&project.engine, &launch.dir);
     let only_login =
         RegistryLogin::find(&launch.variables.0, None).map(|login| assign_login(login, model)).transpose()?;
@@ -40,9 +41,7 @@ pub(super) async fn provide(
                 Some(builder) => {
                     let file = built_image_path(&project.flow, builder);
                     if !archive.join(&file).is_file() {
-                        return Err(format!(
-                            "service '{builder}' was not built when the app was packed; check its `profiles`"
-                        ));
+                        return Err(ProjectError::NotBuilt(builder.clone()));
                     }
                     async { engine.image(&load_image(engine, archive, &file, progress).await?).await }.await
                 }
@@ -62,15 +61,15 @@ pub(super) async fn provide(
                     pinned.map(|it| it.image)
                 }
             };
-            let image =
-                image.map_err(|error| format!("service '{name}': cannot get the image '{}': {error}", wanted.0))?;
+            let image = image
+                .map_err(|error| ProjectError::Image { name: wanted.0.clone(), source: error }.in_service(name))?;
             *wanted = Text(image["Id"].as_str().unwrap_or_default().to_owned());
             provided.push(image);
         }
         let mut image = provided.swap_remove(0);
         let config = engine.image_config(&image).await;
         image["Config"] =
-            config.map_err(|error| format!("service '{name}': cannot read its image's settings: {error}"))?;
+            config.map_err(|error| ProjectError::Image { name: readable.clone(), source: error }.in_service(name))?;
         check_image(name, service, &image)?;
         service.image = Text(engine.add_display_name(&image, &readable).await?);
         service.pull_policy = "never".to_owned();
@@ -98,33 +97,28 @@ fn builders(model: &Model) -> BTreeMap<String, String> {
 }
 
 /// Finds the registry for a login that names none: the only one that the images name, or else Docker Hub.
-fn assign_login(mut login: RegistryLogin, model: &Model) -> Result<(String, RegistryLogin), String> {
+fn assign_login(mut login: RegistryLogin, model: &Model) -> Result<(String, RegistryLogin), ProjectError> {
     let builders = builders(model);
     let pulled = model.services.values().filter(|it| it.build.is_none() && !builders.contains_key(&it.image.0));
     let mut hosts: BTreeSet<String> = pulled.map(|service| registry::host_of(&service.image.0)).collect();
     login.may_be_for_other = hosts.remove(DOCKER_HUB) && !hosts.is_empty();
     if hosts.len() > 1 {
-        let hosts = Vec::from_iter(hosts).join(", ");
-        return Err(format!(
-            "the images are from {hosts}; name the login's registry, as in registry_login = {{ \"HOST\" = \"SECRET\" }}"
-        ));
+        return Err(ProjectError::AmbiguousLogin(Vec::from_iter(hosts)));
     }
     Ok((hosts.pop_first().unwrap_or_else(|| DOCKER_HUB.to_owned()), login))
 }
 
 /// Checks that a service can run its image.
-fn check_image(name: &str, service: &Service, image: &Value) -> Result<(), String> {
+fn check_image(name: &str, service: &Service, image: &Value) -> Result<(), ProjectError> {
     let commands =
         [service.get("command"), service.get("entrypoint"), &image["Config"]["Cmd"], &image["Config"]["Entrypoint"]];
     if commands.iter().all(|command| command.is_null()) {
-        return Err(format!("service '{name}' has no command, and neither has its image"));
+        return Err(ProjectError::NoCommand(name.to_owned()));
     }
     // A laptop builds for its own CPU by default.
     let (own, other) = if cfg!(target_arch = "aarch64") { ("arm64", "amd64") } else { ("amd64", "arm64") };
     if image["Architecture"] == other && service.platform.is_none() {
-        return Err(format!(
-            "service '{name}': its image is for {other}, but this worker is {own}; set `platform: linux/{own}`"
-        ));
+        return Err(ProjectError::Platform { own, other }.in_service(name));
     }
     Ok(())
 }
@@ -139,7 +133,7 @@ mod tests {
         let registry = |images: [&str; 2]| {
             let model = json!({"services": {"a": {"image": images[0]}, "b": {"image": images[1]}}});
             let assigned = assign_login(RegistryLogin::parse("a:b").unwrap(), &Model::parse(model).unwrap());
-            assigned.map(|(host, login)| (host, login.may_be_for_other))
+            assigned.map(|(host, login)| (host, login.may_be_for_other)).map_err(|error| error.to_string())
         };
         assert_eq!(registry(["postgres:16", "r.example:5000/web"]), Ok(("r.example:5000".to_owned(), true)));
         assert_eq!(registry(["docker.io/library/postgres", "team/web"]), Ok(("docker.io".to_owned(), false)));

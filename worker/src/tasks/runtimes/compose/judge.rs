@@ -13,12 +13,12 @@ pub(super) use replica::Replica;
 
 use super::container::{Container, Policy, Status};
 use super::model::Model;
-use super::report::{ProjectReport, ServiceState, Standing};
+use super::report::{ProjectReport, ServiceCondition, ServiceState};
 use crate::tasks::process::lifecycle::backoff_ms;
 use longshore_archive::compose::items;
 use longshore_wire::task::RestartPolicy;
 use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, STABLE_RUN_MS};
-use replica::Finding;
+use replica::ContainerCondition;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// While a project starts, a service with a restart policy may crash for this long, as until its database is up.
@@ -36,7 +36,7 @@ pub(super) struct Rules {
     is_server: bool,
     has_policy: bool,
     /// The image's name in the file.
-    image: String,
+    pub(super) image: String,
 }
 
 impl Rules {
@@ -59,7 +59,7 @@ impl Rules {
 
 /// One way to heal a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Remedy {
+pub(super) enum Repair {
     /// Restart or start the container with this id.
     Restart(String),
     /// Create the service's missing containers.
@@ -69,7 +69,7 @@ pub(super) enum Remedy {
 /// The failures of one service in this run.
 #[derive(Debug, Default)]
 struct History {
-    standing: Standing,
+    condition: ServiceCondition,
     /// The failures since the service was last stable.
     streak: u32,
     /// Since when it has been failing.
@@ -81,7 +81,7 @@ struct History {
     is_gone: bool,
     /// Whether it was last seen completed. Its container may then be pruned.
     has_completed: bool,
-    /// The earliest time of the next remedy.
+    /// The earliest time of the next repair.
     heal_at: u64,
 }
 
@@ -139,7 +139,7 @@ impl Judge {
         let name = replica.container.service();
         let rules = self.rules.get(name).cloned().unwrap_or_default();
         if let Some(history) = self.services.get_mut(name) {
-            history.has_completed |= replica.finding(&rules, self.options, u64::MAX) == Finding::Completed;
+            history.has_completed |= replica.condition(&rules, self.options, u64::MAX) == ContainerCondition::Completed;
         }
     }
 
@@ -161,7 +161,7 @@ impl Judge {
     }
 
     /// Records that the first `up` has ended, so that every container is now judged.
-    pub(super) fn finish_opening(&mut self, now: u64) {
+    pub(super) fn finish_startup(&mut self, now: u64) {
         if !std::mem::replace(&mut self.has_opened, true) {
             self.starting_since = Some(now);
         }
@@ -177,7 +177,7 @@ impl Judge {
             self.advance_service(&name, &mut history, is_complete, now);
             self.services.insert(name, history);
         }
-        if self.has_opened && self.services.values().all(|history| history.standing.is_ready) {
+        if self.has_opened && self.services.values().all(|history| history.condition.is_ready) {
             self.starting_since = None;
         }
     }
@@ -186,16 +186,16 @@ impl Judge {
         let rules = self.rules.get(name).cloned().unwrap_or_default();
         let (mut state, mut faults, mut count, mut has_recovered) = (ServiceState::Completed, Vec::new(), 0, true);
         for (id, replica) in self.replicas.iter_mut().filter(|(_, replica)| replica.container.service() == name) {
-            let finding = replica.finding(&rules, self.options, now);
+            let condition = replica.condition(&rules, self.options, now);
             count += 1;
-            has_recovered &= finding.state().works() && replica.has_proved_itself(now);
+            has_recovered &= condition.state().works() && replica.has_proved_itself(now);
             let is_inherited = self.inherited.as_ref().is_some_and(|inherited| inherited.contains(id));
-            history.standing.is_replaced |= !is_inherited;
+            history.condition.is_replaced |= !is_inherited;
             if !self.has_opened && is_inherited {
                 state = state.max(ServiceState::Starting);
             } else {
-                state = state.max(finding.state());
-                faults.extend(replica.take_faults(&finding, &rules));
+                state = state.max(condition.state());
+                faults.extend(replica.take_faults(&condition, &rules));
             }
         }
         if count > 0 {
@@ -222,10 +222,10 @@ impl Judge {
             history.add(name, fault, now);
         }
         if !state.works() && !self.is_starting_up(name, now) {
-            history.standing.failures += std::mem::take(&mut history.tolerated);
+            history.condition.failures += std::mem::take(&mut history.tolerated);
         }
-        let has_remedy = !self.remedies_for(name, history, now).is_empty();
-        history.settle(state, has_recovered, has_remedy, now);
+        let has_repair = !self.repairs_for(name, history, now).is_empty();
+        history.settle(state, has_recovered, has_repair, now);
     }
 
     /// Whether the service `name` may still be crashing only because the others are not up yet.
@@ -236,15 +236,15 @@ impl Judge {
         })
     }
 
-    fn remedies_for(&self, name: &str, history: &History, now: u64) -> Vec<Remedy> {
+    fn repairs_for(&self, name: &str, history: &History, now: u64) -> Vec<Repair> {
         let rules = self.rules.get(name).cloned().unwrap_or_default();
-        let mut remedies = Vec::new();
+        let mut repairs = Vec::new();
         for (id, replica) in self.replicas.iter().filter(|(_, replica)| replica.container.service() == name) {
-            let is_due = match replica.finding(&rules, self.options, now) {
-                Finding::Unhealthy(_) => replica.has_been_healthy,
+            let is_due = match replica.condition(&rules, self.options, now) {
+                ContainerCondition::Unhealthy(_) => replica.has_been_healthy,
                 // The next `up` repeats a job that others wait for.
-                Finding::Down(_) if rules.is_awaited => false,
-                Finding::Down(_) => match replica.container.host_config.restart_policy.name {
+                ContainerCondition::Down(_) if rules.is_awaited => false,
+                ContainerCondition::Down(_) => match replica.container.host_config.restart_policy.name {
                     Policy::No => self.may_restart(),
                     // Docker gives up on a container that it cannot start, as while a device is missing.
                     Policy::Always | Policy::UnlessStopped => true,
@@ -253,24 +253,24 @@ impl Judge {
                 },
                 _ => false,
             };
-            remedies.extend(is_due.then(|| Remedy::Restart(id.clone())));
+            repairs.extend(is_due.then(|| Repair::Restart(id.clone())));
         }
         if history.is_gone && (self.may_restart() || rules.has_policy) {
-            remedies.push(Remedy::Create);
+            repairs.push(Repair::Create);
         }
-        remedies
+        repairs
     }
 
-    /// Returns the remedies whose backoff has expired, each with its service.
-    pub(super) fn due_remedies(&self, now: u64) -> Vec<(String, Remedy)> {
+    /// Returns the repairs whose backoff has expired, each with its service.
+    pub(super) fn due_repairs(&self, now: u64) -> Vec<(String, Repair)> {
         let due = self.services.iter().filter(|(_, history)| history.heal_at <= now);
         let of_service = |(name, history): (&String, _)| {
-            Vec::from_iter(self.remedies_for(name, history, now).into_iter().map(|remedy| (name.clone(), remedy)))
+            Vec::from_iter(self.repairs_for(name, history, now).into_iter().map(|repair| (name.clone(), repair)))
         };
         due.flat_map(of_service).collect()
     }
 
-    /// Records that a remedy has failed.
+    /// Records that a repair has failed.
     pub(super) fn fail(&mut self, name: &str, text: String, now: u64) {
         self.notes.push((name.to_owned(), text.clone()));
         if let Some(history) = self.services.get_mut(name) {
@@ -280,7 +280,7 @@ impl Judge {
 
     /// Replaces the engine's words for why a service cannot start.
     pub(super) fn explain(&mut self, name: &str, obstacle: &str) {
-        if let Some((_, message)) = self.services.get_mut(name).and_then(|history| history.standing.fault.as_mut()) {
+        if let Some((_, message)) = self.services.get_mut(name).and_then(|history| history.condition.fault.as_mut()) {
             *message = format!("service '{name}': {obstacle}");
         }
     }
@@ -299,7 +299,7 @@ impl Judge {
         let is_down = |replica: &Replica| matches!(replica.container.state.status, Status::Created | Status::Exited);
         self.replicas.values().all(is_down)
             && !self.states().any(ServiceState::is_stopped)
-            && self.services.iter().all(|(name, history)| self.remedies_for(name, history, now).is_empty())
+            && self.services.iter().all(|(name, history)| self.repairs_for(name, history, now).is_empty())
     }
 
     /// Returns the exit code that stands for a failed project.
@@ -327,7 +327,7 @@ impl Judge {
     }
 
     pub(super) fn states(&self) -> impl Iterator<Item = ServiceState> {
-        self.services.values().map(|history| history.standing.state)
+        self.services.values().map(|history| history.condition.state)
     }
 
     /// Whether a service has failed and not recovered, even if that is tolerated so far.
@@ -336,7 +336,7 @@ impl Judge {
             let rules = self.rules.get(replica.container.service()).cloned().unwrap_or_default();
             replica.is_troubled(&rules, self.options, now)
         };
-        let is_recovering = |history: &History| history.failing_since.is_some() && !history.standing.is_ready;
+        let is_recovering = |history: &History| history.failing_since.is_some() && !history.condition.is_ready;
         self.replicas.values().any(is_troubled) || self.services.values().any(is_recovering)
     }
 
@@ -344,13 +344,13 @@ impl Judge {
     pub(super) fn report(&self, ports: &[u16], now: u64) -> ProjectReport {
         let mut report = ProjectReport::default();
         for (name, history) in &self.services {
-            report.services.insert(name.clone(), history.standing.clone());
+            report.services.insert(name.clone(), history.condition.clone());
             let rules = self.rules.get(name).cloned().unwrap_or_default();
             let mut replicas = Vec::from_iter(self.replicas.values().filter(|it| it.container.service() == name));
             replicas.sort_by_key(|replica| replica.container.name());
             for replica in &replicas {
                 report.containers.push(replica.describe(&rules));
-                if replica.finding(&rules, self.options, now) == Finding::Ready {
+                if replica.condition(&rules, self.options, now) == ContainerCondition::Ready {
                     report.served.extend(ports.iter().filter(|port| replica.container.may_serve(**port)));
                 }
             }
@@ -381,13 +381,13 @@ impl History {
         self.streak += 1;
         self.last_failure = now;
         self.failing_since.get_or_insert(now);
-        *(if fault.may_pass { &mut self.tolerated } else { &mut self.standing.failures }) += 1;
-        self.standing.exit_code = fault.exit_code;
-        self.standing.fault = Some((fault.cause, format!("service '{name}' {}", fault.text)));
+        *(if fault.may_pass { &mut self.tolerated } else { &mut self.condition.failures }) += 1;
+        self.condition.exit_code = fault.exit_code;
+        self.condition.fault = Some((fault.cause, format!("service '{name}' {}", fault.text)));
     }
 
     /// Sets the service's state from that of its containers.
-    fn settle(&mut self, state: ServiceState, has_recovered: bool, has_remedy: bool, now: u64) {
+    fn settle(&mut self, state: ServiceState, has_recovered: bool, has_repair: bool, now: u64) {
         // A crash loop ends only with a stable run, so that its verdict does not flap.
         let is_looping = self.streak >= CRASH_LOOP_FAILURES && now < self.last_failure + STABLE_RUN_MS;
         if state.is_stopped()
@@ -396,9 +396,9 @@ impl History {
             self.failing_since = None;
             self.streak = self.streak.saturating_sub(std::mem::take(&mut self.tolerated));
         }
-        self.standing.is_ready = state.works() && (has_recovered || self.failing_since.is_none());
-        let is_abandoned = (state == ServiceState::Failed || self.is_gone) && !has_remedy;
-        self.standing.state = match self.failing_since {
+        self.condition.is_ready = state.works() && (has_recovered || self.failing_since.is_none());
+        let is_abandoned = (state == ServiceState::Failed || self.is_gone) && !has_repair;
+        self.condition.state = match self.failing_since {
             None => state,
             Some(_) if self.tolerated > 0 && !state.is_failing() => ServiceState::Starting,
             Some(since) if is_looping || is_abandoned || now >= since + STABLE_RUN_MS => ServiceState::Failed,

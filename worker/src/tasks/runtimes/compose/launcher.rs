@@ -7,11 +7,12 @@ mod adopt;
 mod observe;
 
 use super::adapt::Adapted;
-use super::judge::{Judge, Options, Remedy};
+use super::error::ProjectError;
+use super::judge::{Judge, Options, Repair};
 use super::logs::{self, Logs};
-use super::report::{AdoptionReport, ProjectReport, ServiceState, Standing};
+use super::report::{AdoptionReport, ProjectReport, ServiceCondition, ServiceState};
 use super::up::{Scope, UpError};
-use super::{Opening, Project};
+use super::{Project, Startup};
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::{RunOutcome, backoff_ms};
 use crate::tasks::runtimes::engine::{Error, block_on};
@@ -39,10 +40,10 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// What the guard asks of its launcher. Each order replaces the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct DesiredProject {
     pub(crate) paused: bool,
     pub(crate) ending: Option<Ending>,
-    /// During an adoption: the worker's verdict on the task, once it has one.
+    /// Set to true once an adoption has passed its trial.
     #[serde(default)]
     pub(crate) is_healthy: Option<bool>,
 }
@@ -57,10 +58,10 @@ pub(crate) enum Ending {
 
 /// The result of something that the launcher has started.
 enum Finished {
-    Load(Result<(Box<Adapted>, Option<DataNote>), String>),
-    Trial(adopt::TrialEnd),
+    Load(Result<(Box<Adapted>, Option<DataNote>), ProjectError>),
+    Adoption(Option<DataNote>),
     Up(Result<(), UpError>),
-    Remedy { service: String, result: Result<(), String> },
+    Repair { service: String, result: Result<(), ProjectError> },
 }
 
 /// How far the containers are from the model.
@@ -71,26 +72,26 @@ enum Progress {
     Applying,
     /// The containers are up to date, but some wait for a service that fails. They are tried again at this time.
     Blocked(u64),
-    /// Nothing more is started, except by a remedy.
+    /// Nothing more is started, except by a repair.
     Done,
 }
 
 struct Launcher<'a> {
     project: &'a Project,
     plan: &'a RunPlan,
-    orders: watch::Receiver<Order>,
+    orders: watch::Receiver<DesiredProject>,
     send_report: &'a dyn Fn(&ProjectReport),
     last_report: Option<ProjectReport>,
     judge: Judge,
     logs: Logs,
     adapted: Option<Rc<Adapted>>,
-    opening: Opening,
+    startup: Startup,
     progress: Progress,
     /// The number of times that the model could not be applied in full.
     attempts: u32,
-    up: Standing,
+    up: ServiceCondition,
     actions: FuturesUnordered<LocalBoxFuture<'a, Finished>>,
-    /// The services for which a remedy is in progress.
+    /// The services for which a repair is in progress.
     healing: BTreeSet<String>,
     is_paused: bool,
     /// Whether any container has been seen running.
@@ -104,8 +105,11 @@ struct Launcher<'a> {
     unconfirmed_stops: BTreeSet<String>,
     /// The action that loads the model sets this as it proceeds.
     adoption: Rc<RefCell<Option<AdoptionReport>>>,
-    /// During an adoption's trial: since when a service has not been ready.
-    unready_since: Option<u64>,
+    /// The name of the project that is adopted.
+    original: Option<String>,
+    is_original_running: bool,
+    /// Whether its containers were removed during the trial.
+    has_lost_way_back: bool,
     data_note: Option<DataNote>,
 }
 
@@ -115,18 +119,16 @@ impl Project {
         let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run = async {
             let mut background = JoinSet::new();
-            let (sender, orders) = watch::channel(Order { paused: plan.desired.paused, ..Order::default() });
+            let (sender, orders) =
+                watch::channel(DesiredProject { paused: plan.desired.paused, ..DesiredProject::default() });
             background.spawn(read_orders(sender));
-            match self.start_relays(plan, &mut background).await {
-                Ok(()) => Launcher::new(self, plan, orders, send_report).run().await,
-                Err(reason) => not_started(reason),
-            }
+            Launcher::new(self, plan, orders, send_report).run().await
         };
         block_on(Box::pin(run)).unwrap_or_else(|error| not_started(error.to_string()))
     }
 }
 
-async fn read_orders(orders: watch::Sender<Order>) {
+async fn read_orders(orders: watch::Sender<DesiredProject>) {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         if let Ok(order) = serde_json::from_str(&line) {
@@ -143,7 +145,7 @@ impl<'a> Launcher<'a> {
     fn new(
         project: &'a Project,
         plan: &'a RunPlan,
-        orders: watch::Receiver<Order>,
+        orders: watch::Receiver<DesiredProject>,
         send_report: &'a dyn Fn(&ProjectReport),
     ) -> Self {
         let restart = if project.is_scheduled { RestartPolicy::Never } else { project.restart };
@@ -156,10 +158,10 @@ impl<'a> Launcher<'a> {
             judge: Judge::new(Options { restart, hides_check_output: project.has_secrets }),
             logs: Logs::new(&project.engine, &project.dir),
             adapted: None,
-            opening: project.opening,
+            startup: project.startup,
             progress: Progress::Due(0),
             attempts: 0,
-            up: Standing::default(),
+            up: ServiceCondition::default(),
             actions: FuturesUnordered::new(),
             healing: BTreeSet::new(),
             is_paused: false,
@@ -169,7 +171,9 @@ impl<'a> Launcher<'a> {
             recheck_at: 0,
             unconfirmed_stops: BTreeSet::new(),
             adoption: Rc::default(),
-            unready_since: None,
+            original: project.original(&plan.launch),
+            is_original_running: false,
+            has_lost_way_back: false,
             data_note: None,
         }
     }
@@ -219,6 +223,11 @@ impl<'a> Launcher<'a> {
 
     async fn follow_engine(&mut self) -> Result<RunOutcome, Error> {
         let mut events = self.connect().await?;
+        if self.adapted.is_none() && self.actions.is_empty() && self.project.must_await_wave(&self.plan.launch).await {
+            self.report(ProjectReport { has_found_hand_run: true, ..ProjectReport::default() });
+            return std::future::pending().await;
+        }
+        let mut original_events = self.watch_original().await?;
         loop {
             self.apply_pause().await?;
             if let Some(outcome) = self.advance(boot_ms()) {
@@ -235,7 +244,9 @@ impl<'a> Launcher<'a> {
                         return Ok(outcome);
                     }
                     refreshed?;
+                    self.check_original().await?;
                 }
+                Some(_) = original_events.next() => self.check_original().await?,
                 Ok(()) = self.orders.changed() => {}
                 () = sleep(TICK), if !is_at_rest => {
                     self.unconfirmed_stops.clear();
@@ -260,22 +271,22 @@ impl<'a> Launcher<'a> {
         self.report(ProjectReport {
             up: self.up.clone(),
             adoption,
+            is_original_running: self.is_original_running,
             data_note,
             warnings,
             ..self.judge.report(&ports, now)
         });
         if self.is_paused {
-            self.unready_since = None;
             return None;
         }
-        self.judge_adoption(now);
+        self.advance_adoption();
         if self.actions.is_empty() { self.outcome() } else { None }
     }
 
     fn report(&mut self, mut report: ProjectReport) {
         if self.last_report.as_ref() != Some(&report) {
             self.last_report = Some(report.clone());
-            for (_, message) in report.services.values_mut().filter_map(|standing| standing.fault.as_mut()) {
+            for (_, message) in report.services.values_mut().filter_map(|condition| condition.fault.as_mut()) {
                 *message = self.redact(std::mem::take(message));
             }
             (self.send_report)(&report);
@@ -288,7 +299,7 @@ impl<'a> Launcher<'a> {
 
     fn start_actions(&mut self, now: u64) {
         let Self { project, plan, .. } = *self;
-        // `up` could collide with a remedy, would undo what someone has stopped, and fails at an unhealthy dependency.
+        // `up` could collide with a repair, would undo what someone has stopped, and fails at an unhealthy dependency.
         let may_apply = self.actions.is_empty()
             && !self.judge.states().any(ServiceState::is_stopped)
             && self.judge.unchecked_since_pause().is_empty();
@@ -315,8 +326,8 @@ impl<'a> Launcher<'a> {
             _ => {}
         }
         let healing = self.healing.clone();
-        for (service, remedy) in self.judge.due_remedies(now).into_iter().filter(|(name, _)| !healing.contains(name)) {
-            self.start_remedy(service, remedy);
+        for (service, repair) in self.judge.due_repairs(now).into_iter().filter(|(name, _)| !healing.contains(name)) {
+            self.start_repair(service, repair);
         }
     }
 
@@ -335,34 +346,37 @@ impl<'a> Launcher<'a> {
         self.actions.push(up.boxed_local());
     }
 
-    fn start_remedy(&mut self, service: String, remedy: Remedy) {
+    fn start_repair(&mut self, service: String, repair: Repair) {
         let Self { project, plan, .. } = *self;
-        let action = match (remedy, self.adapted.clone()) {
-            (Remedy::Restart(id), _) => {
+        let action = match (repair, self.adapted.clone()) {
+            (Repair::Restart(id), _) => {
                 let Some(replica) = self.judge.replicas.get_mut(&id) else { return };
                 replica.record_interruption();
                 let container = replica.container.clone();
                 async move { Ok(project.restart_container(&container).await?) }.boxed_local()
             }
-            (Remedy::Create, Some(adapted)) => {
+            (Repair::Create, Some(adapted)) => {
                 let service = service.clone();
                 async move { project.create_again(plan, &adapted, &service).await }.boxed_local()
             }
-            (Remedy::Create, None) => return,
+            (Repair::Create, None) => return,
         };
         logs::note(&format!("restarting service '{service}'"));
         self.healing.insert(service.clone());
-        self.actions.push(action.map(|result| Finished::Remedy { service, result }).boxed_local());
+        self.actions.push(action.map(|result| Finished::Repair { service, result }).boxed_local());
     }
 
     /// Records the result of an action. Returns an outcome if the project cannot start, and has no containers.
     fn finish(&mut self, finished: Finished, now: u64) -> Option<RunOutcome> {
         match finished {
             Finished::Load(Err(reason)) if self.judge.replicas.is_empty() => {
-                return Some(RunOutcome::NotStarted { reason: self.redact(reason), permanent: false });
+                return Some(RunOutcome::NotStarted { reason: self.redact(reason.to_string()), permanent: false });
             }
             Finished::Load(Err(reason)) => self.finish_up(Err(reason.into()), now),
-            Finished::Trial(end) => return self.finish_trial(end),
+            Finished::Adoption(note) => {
+                self.adoption.take();
+                self.set_data_note(note);
+            }
             Finished::Load(Ok((adapted, note))) => {
                 if self.data_note.is_none() {
                     self.set_data_note(note);
@@ -371,19 +385,19 @@ impl<'a> Launcher<'a> {
                 self.adapted = Some(adapted.into());
                 // An earlier run may have failed before it created a container.
                 if !self.judge.has_inherited_replica() {
-                    self.opening = Opening::Up;
+                    self.startup = Startup::Up;
                 }
-                match self.opening {
-                    Opening::Up => self.start_up(Scope::All),
-                    Opening::Restart => self.start_up(Scope::Anew),
-                    Opening::Watch => {
+                match self.startup {
+                    Startup::Up => self.start_up(Scope::All),
+                    Startup::Restart => self.start_up(Scope::Anew),
+                    Startup::Watch => {
                         self.judge.accept_exits();
                         self.finish_up(Ok(()), now);
                     }
                 }
             }
             Finished::Up(result) => self.finish_up(result, now),
-            Finished::Remedy { service, result } => {
+            Finished::Repair { service, result } => {
                 self.healing.remove(&service);
                 if let Err(reason) = result {
                     self.judge.fail(&service, format!("cannot start: {reason}"), now);
@@ -395,7 +409,7 @@ impl<'a> Launcher<'a> {
 
     fn finish_up(&mut self, result: Result<(), UpError>, now: u64) {
         self.applied_at = SystemTime::now();
-        self.judge.finish_opening(now);
+        self.judge.finish_startup(now);
         self.progress = Progress::Done;
         (self.up.state, self.up.is_ready) = (ServiceState::Ready, true);
         let Err(UpError { message, is_up_to_date, obstacles }) = result else { return };
@@ -412,7 +426,12 @@ impl<'a> Launcher<'a> {
         if !is_blocked {
             let failures = self.up.failures + 1;
             let state = if failures >= CRASH_LOOP_FAILURES { ServiceState::Failed } else { ServiceState::Failing };
-            self.up = Standing { state, failures, fault: Some((Cause::Crashed, message)), ..Standing::default() };
+            self.up = ServiceCondition {
+                state,
+                failures,
+                fault: Some((Cause::Crashed, message)),
+                ..ServiceCondition::default()
+            };
         }
         // `up` starts every container that has exited.
         if self.judge.may_restart() || !self.judge.has_exited_replica() {
@@ -423,7 +442,7 @@ impl<'a> Launcher<'a> {
     /// Returns the outcome if every service has completed, or one has failed and the flow does not restart it.
     fn outcome(&self) -> Option<RunOutcome> {
         if self.up.is_ready && self.judge.states().all(|state| state == ServiceState::Completed) {
-            let was_cut_short = self.opening == Opening::Watch && !self.has_run;
+            let was_cut_short = self.startup == Startup::Watch && !self.has_run;
             return Some(if was_cut_short { exited(1, "stopped with its machine") } else { exited(0, "completed") });
         }
         let failed_service =

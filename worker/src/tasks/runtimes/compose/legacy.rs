@@ -7,6 +7,7 @@ use super::Project;
 use super::adapt::Adapted;
 use super::adoption::copy;
 use super::container::{Container, MountPoint};
+use super::error::ProjectError;
 use super::hand_run::Copies;
 use super::mounts::{ANONYMOUS_DIR, create_dirs};
 use super::seeds::Writer;
@@ -19,10 +20,10 @@ const PARTIAL_DIR: &str = "anonymous.partial";
 const ANONYMOUS_NAME_LEN: usize = 64;
 
 impl Project {
-    /// Stops each container that has such a volume, and copies that. Errors are messages for users.
+    /// Stops each container that has such a volume, and copies that.
     ///
     /// While a container mounts the volume, it has the current data. The copy therefore replaces an earlier one.
-    pub(super) async fn migrate_engine_volumes(&self, new: &Adapted) -> Result<(), String> {
+    pub(super) async fn migrate_engine_volumes(&self, new: &Adapted) -> Result<(), ProjectError> {
         let (data, containers) = (&new.mounts.data, self.containers().await?);
         let mut volumes = Vec::new();
         for container in containers.iter().filter(|container| container.is_replica()) {
@@ -36,8 +37,9 @@ impl Project {
         copy::check_room(&all.collect(), data).await?;
         for (container, mount, target) in volumes {
             let partial = data.join(PARTIAL_DIR);
-            let failed =
-                |error: io::Error| format!("cannot move volume {} to {}: {error}", mount.name, target.display());
+            let failed = |error: io::Error| {
+                ProjectError::io(format!("move volume {} to {}", mount.name, target.display()), error)
+            };
             if partial.exists() {
                 fs::remove_dir_all(&partial).map_err(failed)?;
             }

@@ -3,6 +3,8 @@
 //!
 //! Nothing here implements `Debug`, because a model holds secrets.
 
+use super::error::ProjectError;
+use longshore_archive::compose::items;
 use longshore_wire::data::is_default;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -130,9 +132,8 @@ pub(super) struct Resource {
 pub(super) struct Text(pub(super) String);
 
 impl Model {
-    pub(super) fn parse(json: Value) -> Result<Self, String> {
-        let mut model: Self = serde_json::from_value(json)
-            .map_err(|error| format!("cannot read the model of this release of Docker Compose: {error}"))?;
+    pub(super) fn parse(json: Value) -> Result<Self, ProjectError> {
+        let mut model: Self = serde_json::from_value(json).map_err(ProjectError::Model)?;
         let names = Vec::from_iter(model.services.keys().cloned());
         for service in model.services.values_mut() {
             service.repair();
@@ -160,6 +161,23 @@ impl Model {
         }
     }
 
+    /// Returns the path on the machine that a service has at `target`, as a mount, a secret or a config.
+    pub(super) fn source_at(&self, service: &str, target: &Path) -> Option<&Path> {
+        let service = self.services.get(service)?;
+        if let Some(mount) = service.volumes.iter().find(|mount| mount.target.as_path() == target) {
+            return self.path_of(mount);
+        }
+        for (key, definitions, dir) in [("secrets", &self.secrets, "/run/secrets"), ("configs", &self.configs, "/")] {
+            for item in items(service.get(key)) {
+                let source = item["source"].as_str()?;
+                if Path::new(dir).join(item["target"].as_str().unwrap_or(source)) == target {
+                    return definitions.get(source)?.file.as_ref().map(Text::as_path);
+                }
+            }
+        }
+        None
+    }
+
     /// Whether another service waits for this one to complete.
     pub(super) fn is_awaited(&self, name: &str) -> bool {
         let mut dependencies = self.services.values().filter_map(|service| service.depends_on.get(name));
@@ -171,6 +189,14 @@ impl Service {
     /// Returns a key that has no type.
     pub(super) fn get(&self, key: &str) -> &Value {
         self.other.get(key).unwrap_or(&Value::Null)
+    }
+
+    /// Gives the service further names on each of its networks.
+    pub(super) fn add_aliases(&mut self, aliases: &[String]) {
+        for (_, network) in self.other.get_mut("networks").and_then(Value::as_object_mut).into_iter().flatten() {
+            let added = aliases.iter().map(|alias| json!(alias)).filter(|it| !items(&network["aliases"]).contains(it));
+            network["aliases"] = items(&network["aliases"]).iter().cloned().chain(added).collect();
+        }
     }
 
     pub(super) fn replicas(&self) -> u64 {
@@ -209,6 +235,11 @@ impl Mount {
 }
 
 impl Resource {
+    /// Returns a key that has no type.
+    pub(super) fn get(&self, key: &str) -> &Value {
+        self.other.get(key).unwrap_or(&Value::Null)
+    }
+
     /// Whether a volume's definition says where its data is.
     pub(super) fn has_own_storage(&self) -> bool {
         self.driver.as_ref().is_some_and(|driver| driver != "local") || !self.driver_opts.is_empty()

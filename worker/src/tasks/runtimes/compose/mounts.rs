@@ -8,11 +8,12 @@
 //!
 //! The engine follows links as root, and containers can create them, so no source may lead through one.
 
-use super::content::{Content, Method};
-use super::data_record::DataRecord;
+use super::content::{Content, Method, set_permissions};
+use super::data_record::{DataRecord, data_dir};
+use super::error::ProjectError;
 use super::images::Images;
 use super::model::{Model, Mount, Resource, Text};
-use super::seeds::{Seeds, Writer, is_vacant, name_paths};
+use super::seeds::{BindFiles, Writer, is_vacant, name_paths};
 use super::volumes::{VOLUMES_DIR, Volumes};
 use crate::budget::list_dir;
 use crate::tasks::process::launch_spec::LaunchSpec;
@@ -37,7 +38,7 @@ pub(super) struct Mounts {
     rendered: Option<PathBuf>,
     /// The sources in the data directory, relative to it.
     sources: Vec<PathBuf>,
-    pub(super) seeds: Seeds,
+    pub(super) seeds: BindFiles,
     pub(super) volumes: Volumes,
     /// What the project writes outside the data directory.
     omitted: Vec<String>,
@@ -54,8 +55,8 @@ impl Mounts {
         (project, earlier_keys): (&str, &BTreeMap<String, String>),
         launch: &LaunchSpec,
         content: Content,
-    ) -> Result<Self, String> {
-        let data = launch.path_in("LONGSHORE_DATA").ok_or("the task has no data directory")?;
+    ) -> Result<Self, ProjectError> {
+        let data = data_dir(launch);
         let record = DataRecord::read(data)?.unwrap_or_default();
         let mut mounts = Self {
             project: project.to_owned(),
@@ -63,7 +64,7 @@ impl Mounts {
             data: data.to_owned(),
             rendered: launch.path_in("LONGSHORE_CONFIG").map(Path::to_owned),
             sources: Vec::new(),
-            seeds: Seeds::read(&launch.dir, data, find_writable(model, images, &launch.dir))?,
+            seeds: BindFiles::read(&launch.dir, data, find_writable(model, images, &launch.dir))?,
             volumes: Volumes::assign(model, project, (data, &record), earlier_keys),
             omitted: Vec::new(),
             conflicts: None,
@@ -78,14 +79,10 @@ impl Mounts {
             let has_replicas = service.replicas() > 1;
             for mount in &mut service.volumes {
                 match (mount.kind.as_str(), &mount.source) {
-                    ("bind", _) => {
-                        mounts.redirect_bind(mount).map_err(|reason| format!("service '{name}': {reason}"))?
-                    }
+                    ("bind", _) => mounts.redirect_bind(mount).map_err(|reason| reason.in_service(name))?,
                     ("volume", None) if has_replicas => {
                         let target = &mount.target.0;
-                        return Err(format!(
-                            "service '{name}': its replicas would share the volume at {target}; mount a named volume or a tmpfs there"
-                        ));
+                        return Err(ProjectError::SharedAnonymousVolume(target.clone()).in_service(name));
                     }
                     ("volume", None) => model.volumes.extend([mounts.name_volume(mount, name)]),
                     _ => {}
@@ -104,19 +101,33 @@ impl Mounts {
     }
 
     /// Brings the writable binds up to date, and creates the sources that do not exist yet. Blocks.
-    pub(super) fn create(&self) -> Result<(), String> {
-        self.content.create().map_err(|error| format!("cannot copy the mounted files: {error}"))?;
+    pub(super) fn create(&self) -> Result<(), ProjectError> {
+        self.content.create().map_err(|error| ProjectError::io("copy the mounted files", error))?;
         let mut record = DataRecord::read(&self.data)?.unwrap_or_default();
         self.seeds.apply(&mut record)?;
+        self.apply_permissions()?;
         self.volumes.note(&mut record);
         record.omitted.clone_from(&self.omitted);
         record.store(&self.data)?;
         self.sources.iter().try_for_each(|source| create_dirs(&self.data, source, &Writer::ROOT))
     }
 
+    /// Gives the site's copies in the writable binds their `permissions`.
+    fn apply_permissions(&self) -> Result<(), ProjectError> {
+        let app = self.app.canonicalize().unwrap_or_default();
+        for (file, permissions) in self.content.permissions_in(&app) {
+            let copy = Path::new(BINDS_DIR).join(file);
+            if reject_links(&self.data, &copy).is_ok() && self.data.join(&copy).is_file() {
+                set_permissions(&self.data.join(copy), permissions)
+                    .map_err(|error| ProjectError::io(format!("set the permissions of '{}'", file.display()), error))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Records the volumes' names for data of release 0.6.0. Its containers are gone when the next run starts, and with
     /// them the only sign of a changed key. Blocks.
-    pub(super) fn record_names(&self) -> Result<(), String> {
+    pub(super) fn record_names(&self) -> Result<(), ProjectError> {
         match DataRecord::read(&self.data)? {
             Some(mut record) if record.volumes.is_empty() && !self.volumes.may_be_renamed => {
                 self.volumes.note(&mut record);
@@ -143,7 +154,7 @@ impl Mounts {
                 }
                 if self.sources.iter().any(|source| source.starts_with(&relative)) {
                     unchecked.push(relative);
-                } else if path.is_file() || list_dir(&path).next().is_some() {
+                } else if has_files(&path) {
                     left.insert(relative);
                 }
             }
@@ -169,7 +180,7 @@ impl Mounts {
     }
 
     /// Redirects a named volume, unless it is external or has storage of its own.
-    fn redirect_volume(&mut self, volume: &mut Resource, key: &str) -> Result<(), String> {
+    fn redirect_volume(&mut self, volume: &mut Resource, key: &str) -> Result<(), ProjectError> {
         match volume.bound_device().filter(|device| device.starts_with(&self.app)) {
             Some(device) => {
                 let device = self.locate(device)?;
@@ -209,14 +220,14 @@ impl Mounts {
         [("type", "none"), ("o", "bind"), ("device", &device)].map(|(key, it)| (key.into(), Text(it.into()))).into()
     }
 
-    fn redirect_bind(&mut self, mount: &mut Mount) -> Result<(), String> {
+    fn redirect_bind(&mut self, mount: &mut Mount) -> Result<(), ProjectError> {
         let Some(source) = &mut mount.source else { return Ok(()) };
         *source = self.locate(source.as_path())?.as_path().into();
         Ok(())
     }
 
     /// Returns the path to mount for a source of the model.
-    fn locate(&mut self, source: &Path) -> Result<PathBuf, String> {
+    fn locate(&mut self, source: &Path) -> Result<PathBuf, ProjectError> {
         if let Ok(relative) = source.strip_prefix(&self.app) {
             reject_links(&self.app, relative)?;
             // A reader of a writable directory must see what was written.
@@ -228,13 +239,13 @@ impl Mounts {
         } else if let Ok(relative) = source.strip_prefix(&self.data) {
             self.sources.push(relative.to_owned());
         } else if self.app.parent().is_some_and(|archives| source.starts_with(archives)) {
-            return Err("a mount's source is outside the app's directory; use a path without '..'".to_owned());
+            return Err(ProjectError::SourceOutsideApp);
         }
         Ok(self.copy_of(source)?.unwrap_or_else(|| source.to_owned()))
     }
 
     /// Returns the path that is named after the content of `source`, if that is part of the app or rendered.
-    fn copy_of(&mut self, source: &Path) -> Result<Option<PathBuf>, String> {
+    fn copy_of(&mut self, source: &Path) -> Result<Option<PathBuf>, ProjectError> {
         let method = match &self.rendered {
             _ if !source.exists() => return Ok(None),
             _ if source.starts_with(&self.app) => Method::Link,
@@ -242,8 +253,13 @@ impl Mounts {
             _ => return Ok(None),
         };
         let copy = source.canonicalize().and_then(|source| self.content.add(&source, method));
-        copy.map(Some).map_err(|error| format!("cannot read {}: {error}", source.display()))
+        copy.map(Some).map_err(|error| ProjectError::io(format!("read {}", source.display()), error))
     }
+}
+
+/// Whether a path is anything but a tree of empty directories.
+fn has_files(path: &Path) -> bool {
+    path.is_symlink() || !path.is_dir() || list_dir(path).any(|child| has_files(&child))
 }
 
 /// Returns the app's files and directories that are bound writable, relative to the app.
@@ -278,17 +294,15 @@ fn undeclared_volumes(model: &Model, images: &Images, name: &str) -> Vec<Mount> 
 }
 
 /// Fails if a part of `relative` below `root` is a symbolic link.
-pub(super) fn reject_links(root: &Path, relative: &Path) -> Result<(), String> {
+pub(super) fn reject_links(root: &Path, relative: &Path) -> Result<(), ProjectError> {
     match relative.ancestors().find(|part| !part.as_os_str().is_empty() && root.join(part).is_symlink()) {
-        Some(link) => {
-            Err(format!("the mount source '{}' is a symbolic link; mount its target instead", link.display()))
-        }
+        Some(link) => Err(ProjectError::SourceIsLink(link.to_owned())),
         None => Ok(()),
     }
 }
 
 /// Creates the missing parts of `relative` below `root` as directories.
-pub(super) fn create_dirs(root: &Path, relative: &Path, writer: &Writer) -> Result<(), String> {
+pub(super) fn create_dirs(root: &Path, relative: &Path, writer: &Writer) -> Result<(), ProjectError> {
     reject_links(root, relative)?;
     let mut dir = root.to_owned();
     let create = |dir: &Path| -> io::Result<()> {
@@ -301,7 +315,7 @@ pub(super) fn create_dirs(root: &Path, relative: &Path, writer: &Writer) -> Resu
     };
     for part in relative {
         dir.push(part);
-        create(&dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+        create(&dir).map_err(|error| ProjectError::io(format!("create {}", dir.display()), error))?;
     }
     Ok(())
 }

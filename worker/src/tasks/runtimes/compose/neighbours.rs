@@ -1,7 +1,8 @@
-//! Finds other projects on the machine that use the same volumes. Errors are messages for users.
+//! Finds other projects on the machine that use the same volumes.
 
 use super::Project;
 use super::container::{MountPoint, Policy, SERVICE_LABEL};
+use super::error::ProjectError;
 use super::model::{Labels, Model, Mount};
 use crate::tasks::runtimes::engine::{Engine, Error, PROJECT_LABEL, WORKER_LABEL};
 use longshore_archive::compose::is_system_path;
@@ -62,7 +63,7 @@ impl Engine {
 impl Project {
     /// Fails if a service would write the storage of another project's service of the same name, as a second database
     /// would. `adopted` is the project that will have stopped by then.
-    pub(super) async fn check_writers(&self, model: &Model, adopted: Option<&str>) -> Result<(), String> {
+    pub(super) async fn check_writers(&self, model: &Model, adopted: Option<&str>) -> Result<(), ProjectError> {
         let mut others = self.engine.list_projects().await?;
         others.retain(|other| other.project() != Some(&self.name) && other.project() != adopted);
         for (service, mount) in model.mounts().filter(|(_, mount)| !mount.read_only) {
@@ -76,10 +77,8 @@ impl Project {
                         }
                         None => "if both may, rename one of the services".to_owned(),
                     };
-                    return Err(format!(
-                        "service '{service}': container '{}' writes {storage} too; {advice}",
-                        other.name()
-                    ));
+                    return Err(ProjectError::SecondWriter { container: other.name().to_owned(), storage, advice }
+                        .in_service(service));
                 }
             }
         }

@@ -4,16 +4,19 @@
 //! server would cut the worker off.
 
 use super::Project;
+use super::error::ProjectError;
 use super::model::Model;
 use crate::tasks::runtimes::engine::{Error, WORKER_LABEL, elements, short_hash};
 use crate::tasks::runtimes::plan::RunPlan;
 use ipnet::IpNet;
-use serde_json::Value;
+use serde_json::{Value, json};
+use std::net::IpAddr;
 
 /// The label with a hash of a network's definition. Compose before 2.31 ignores a change.
 const DEFINITION_LABEL: &str = "longshore.definition";
 const BRIDGE: &str = "bridge";
-/// Docker before 27 gives a network the next subnet each time that it is created.
+/// The label of a network that only keeps the engine from handing out its subnet again.
+const PLACEHOLDER_LABEL: &str = "longshore.placeholder";
 const MAX_SUBNET_ATTEMPTS: usize = 4;
 
 /// Labels the networks that belong to the project alone. Other projects may share one that has a name of its own.
@@ -29,17 +32,22 @@ pub(super) fn add_labels(model: &mut Model, project: &str, worker: &str) {
 
 impl Project {
     /// Fails if a subnet that the file names hides an address that the worker needs.
-    pub(super) fn check_subnets(&self, model: &Model) -> Result<(), String> {
+    pub(super) fn check_subnets(&self, model: &Model) -> Result<(), ProjectError> {
         for (key, network) in model.networks.iter().filter(|(_, it)| it.driver.as_ref().is_none_or(|it| it == BRIDGE)) {
-            if let Some(conflict) = network.subnets().find_map(|subnet| self.describe_conflict(subnet)) {
-                return Err(format!("networks.{key}: {conflict}; choose another subnet"));
+            if let Some((subnet, address)) = network.subnets().find_map(|subnet| self.find_hidden(subnet)) {
+                return Err(ProjectError::HiddenAddress {
+                    network: format!("networks.{key}"),
+                    subnet,
+                    address,
+                    advice: "choose another subnet",
+                });
             }
         }
         Ok(())
     }
 
     /// Fails if the file fixes a subnet that a network of the project `other` has. That network is never removed.
-    pub(super) async fn check_subnets_beside(&self, model: &Model, other: &str) -> Result<(), String> {
+    pub(super) async fn check_subnets_beside(&self, model: &Model, other: &str) -> Result<(), ProjectError> {
         let overlaps = |first: &str, second: &str| match (first.parse::<IpNet>(), second.parse::<IpNet>()) {
             (Ok(first), Ok(second)) => first.contains(&second) || second.contains(&first),
             _ => false,
@@ -49,19 +57,21 @@ impl Project {
             for (key, network) in model.networks.iter().filter(|(_, it)| old["Name"] != it.name.0) {
                 if let Some(subnet) = network.subnets().find(|subnet| taken().any(|other| overlaps(subnet, other))) {
                     let name = &old["Name"];
-                    return Err(format!(
-                        "networks.{key}: its network {name} has the subnet {subnet}; set `name: {name}` to keep using that"
-                    ));
+                    return Err(ProjectError::SubnetTaken {
+                        key: key.clone(),
+                        name: name.to_string(),
+                        subnet: subnet.to_owned(),
+                    });
                 }
             }
         }
         Ok(())
     }
 
-    fn describe_conflict(&self, subnet: &str) -> Option<String> {
+    fn find_hidden(&self, subnet: &str) -> Option<(IpNet, IpAddr)> {
         let range: IpNet = subnet.parse().ok()?;
         let address = self.uplink.iter().find(|address| range.contains(*address))?;
-        Some(format!("the subnet {subnet} would hide {address}, which this worker needs to reach its control nodes"))
+        Some((range, *address))
     }
 
     /// Creates the missing networks before any container starts, so that a bad subnet can still be refused.
@@ -71,7 +81,17 @@ impl Project {
         plan: &RunPlan,
         model: &Model,
         arguments: &[&str],
-    ) -> Result<(), String> {
+    ) -> Result<(), ProjectError> {
+        let result = self.create_networks(plan, model, arguments).await;
+        for placeholder in
+            elements(&self.engine.list("/networks", &[format!("{PLACEHOLDER_LABEL}={}", self.name)]).await?)
+        {
+            self.engine.delete(&path_of(placeholder)).await?;
+        }
+        result
+    }
+
+    async fn create_networks(&self, plan: &RunPlan, model: &Model, arguments: &[&str]) -> Result<(), ProjectError> {
         let mut result = self.refuse_bad_subnets().await?;
         for _ in 0..MAX_SUBNET_ATTEMPTS {
             let existing = self.engine.get("/networks").call().await?;
@@ -98,19 +118,37 @@ impl Project {
     }
 
     /// Removes the project's networks that hide an address, and describes one of them. The engine keeps one in use.
-    async fn refuse_bad_subnets(&self) -> Result<Result<(), String>, Error> {
+    async fn refuse_bad_subnets(&self) -> Result<Result<(), ProjectError>, Error> {
         let mut result = Ok(());
         let networks = self.engine.list("/networks", &[self.label()]).await?;
         for network in elements(&networks).iter().filter(|network| network["Driver"] == BRIDGE) {
             let mut subnets = elements(&network["IPAM"]["Config"]).iter().filter_map(|range| range["Subnet"].as_str());
-            if let Some(conflict) = subnets.find_map(|subnet| self.describe_conflict(subnet))
+            if let Some((subnet, address)) = subnets.find_map(|subnet| self.find_hidden(subnet))
                 && self.engine.delete(&path_of(network)).await.is_ok()
             {
+                self.occupy(&subnet.to_string()).await;
                 let advice = "give the network a subnet in the Compose file, or set Docker's `default-address-pools`";
-                result = Err(format!("network {}: {conflict}; {advice}", network["Name"]));
+                result = Err(ProjectError::HiddenAddress {
+                    network: format!("network {}", network["Name"]),
+                    subnet,
+                    address,
+                    advice,
+                });
             }
         }
         Ok(result)
+    }
+
+    /// Makes the engine choose another subnet. The placeholder's bridge has no address, and so adds no route.
+    async fn occupy(&self, subnet: &str) {
+        let placeholder = json!({
+            "Name": format!("{}-{}", self.name, short_hash(subnet.as_ref())),
+            "IPAM": {"Config": [{"Subnet": subnet}]},
+            "Options": {"com.docker.network.bridge.inhibit_ipv4": "true", "com.docker.network.bridge.enable_ip_masquerade": "false"},
+            "Labels": {PLACEHOLDER_LABEL: self.name},
+        });
+        // An engine that refuses may still choose another.
+        let _ = self.engine.post("/networks/create").json(placeholder).call().await;
     }
 
     /// Returns the names of the project's own networks whose definition has changed.

@@ -56,16 +56,17 @@ impl ProjectRecord {
             && (&self.app, self.app_removed, &self.group) == (&spec.app, spec.data.app_removed, &spec.data.group)
     }
 
-    /// Stops and removes the containers, and undoes an unfinished adoption. Returns the record of what is left.
-    pub(crate) async fn take_down(&self) -> io::Result<Self> {
+    /// Stops and removes the containers, and undoes an unfinished adoption. Returns the record of what is left, and
+    /// says how that adoption has ended.
+    pub(crate) async fn take_down(&self) -> io::Result<(Self, Option<String>)> {
         let record = Self { has_containers: false, ..self.clone() };
         if !self.has_containers {
-            return Ok(record);
+            return Ok((record, None));
         }
         let deadline = boot_ms() + self.project.stop_timeout_ms;
         self.project.take_down(&|| deadline).await?;
-        self.project.end_adoption().await?;
-        blocking(move || record.write().map(|()| record)).await
+        let ending = self.project.end_adoption().await?;
+        blocking(move || record.write().map(|()| (record, ending))).await
     }
 
     /// Removes everything that the engine has of the project, and then the record.

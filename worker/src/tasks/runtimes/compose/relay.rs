@@ -1,15 +1,15 @@
 //! Lets a project's containers reach the services that its flow uses.
 //!
 //! ```text
-//! container ─▶ GATEWAY:PORT (launcher) ─▶ 127.0.0.1:PORT (worker) ─▶ provider
+//! container ─▶ GATEWAY:PORT ─▶ 127.0.0.1:PORT ─▶ provider
 //! ```
 //!
 //! Every local user and every other container can connect to the gateway's address, so a client must have the address
-//! of one of the project's containers. The worker accepts the launcher by its uid.
+//! of one of the project's containers. Both listeners are the worker's, so connections outlast a run.
 
-use super::{Project, logs};
-use crate::tasks::runtimes::engine::{Engine, elements, query_blocking};
-use crate::tasks::runtimes::plan::RunPlan;
+use super::Project;
+use crate::services::TaskLog;
+use crate::tasks::runtimes::engine::{Engine, Error, elements, query_blocking};
 use longshore_archive::compose::entries;
 use longshore_spawn::JoinSet;
 use rustix::net::sockopt::set_socket_linger;
@@ -25,6 +25,7 @@ const MAX_CONNECTIONS: usize = 4096;
 const ADDRESS_TTL: Duration = Duration::from_millis(200);
 /// The delay after `accept` has failed, as it does without a free descriptor.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const LISTEN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Engine {
     /// Returns the address at which containers reach this machine. An error is a message for users. Blocks.
@@ -51,18 +52,31 @@ impl Engine {
 }
 
 impl Project {
-    /// Relays each service that the flow uses, until `relays` is dropped.
-    pub(super) async fn start_relays(&self, plan: &RunPlan, relays: &mut JoinSet<()>) -> Result<(), String> {
-        for (name, &port) in &plan.endpoints.uses {
-            let listener = TcpListener::bind((self.engine.gateway().await?, port)).await;
-            let listener = listener.map_err(|error| format!("uses.{name}: cannot listen on port {port}: {error}"))?;
-            relays.spawn(serve(listener, port, self.clone()));
+    /// Relays a port of the flow's `uses`, until the returned set is dropped.
+    pub(crate) fn start_relay(&self, port: u16, log: TaskLog) -> JoinSet<()> {
+        let (mut relay, project) = (JoinSet::new(), self.clone());
+        relay.spawn(async move { serve(project.listen(port, &log).await, port, project, log).await });
+        relay
+    }
+
+    /// After a boot, the engine's bridge may not exist yet.
+    async fn listen(&self, port: u16, log: &TaskLog) -> TcpListener {
+        let mut has_warned = false;
+        loop {
+            let bind =
+                async { TcpListener::bind((self.engine.gateway().await.map_err(io::Error::other)?, port)).await };
+            match bind.await {
+                Ok(listener) => return listener,
+                Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                    log.write(format!("cannot listen on port {port} for `uses` yet: {error}"));
+                }
+                Err(_) => sleep(LISTEN_RETRY_DELAY).await,
+            }
         }
-        Ok(())
     }
 }
 
-async fn serve(listener: TcpListener, port: u16, project: Project) {
+async fn serve(listener: TcpListener, port: u16, project: Project, log: TaskLog) {
     let mut connections = JoinSet::new();
     let mut known = (Vec::new(), Instant::now());
     let mut has_warned = false;
@@ -81,13 +95,13 @@ async fn serve(listener: TcpListener, port: u16, project: Project) {
             connections.spawn(async move { drop(relay(client, port).await) });
         } else if !std::mem::replace(&mut has_warned, true) {
             let rule = format!("only the project's containers may open up to {MAX_CONNECTIONS}");
-            logs::note(&format!("refused a connection from {address} to port {port}: {rule}"));
+            log.write(format!("refused a connection from {address} to port {port}: {rule}"));
         }
     }
 }
 
 /// Returns the addresses of the project's containers, as far as needed to judge `client`.
-async fn container_addresses(project: &Project, client: IpAddr) -> Result<Vec<IpAddr>, String> {
+async fn container_addresses(project: &Project, client: IpAddr) -> Result<Vec<IpAddr>, Error> {
     let listed = project.engine.list("/containers/json", &[project.label()]).await?;
     let networks = elements(&listed).iter().flat_map(|container| entries(&container["NetworkSettings"]["Networks"]));
     let addresses: Vec<IpAddr> = networks.filter_map(|(_, it)| it["IPAddress"].as_str()?.parse().ok()).collect();

@@ -12,8 +12,8 @@ use std::fmt;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProjectReport {
     /// Of `compose up` itself. It is ready once the containers are up to date, even if some of them fail.
-    pub(crate) up: Standing,
-    pub(crate) services: BTreeMap<String, Standing>,
+    pub(crate) up: ServiceCondition,
+    pub(crate) services: BTreeMap<String, ServiceCondition>,
     /// The ports in the flow's `serves` at which a service is ready.
     pub(crate) served: BTreeSet<u16>,
     pub(crate) containers: Vec<ContainerStatus>,
@@ -22,6 +22,12 @@ pub(crate) struct ProjectReport {
     /// Set until an adoption has ended.
     #[serde(default)]
     pub(crate) adoption: Option<AdoptionReport>,
+    /// Whether the run does nothing, because it has found a running project whose adoption must wait.
+    #[serde(default)]
+    pub(crate) has_found_hand_run: bool,
+    /// Whether the adopted project runs again.
+    #[serde(default)]
+    pub(crate) is_original_running: bool,
     #[serde(default)]
     pub(crate) data_note: Option<DataNote>,
     /// How the project differs from what its files say.
@@ -65,7 +71,7 @@ impl fmt::Display for AdoptionReport {
 
 /// How one service has fared in a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Standing {
+pub(crate) struct ServiceCondition {
     pub(crate) state: ServiceState,
     /// Whether it works now. After a crash loop, its state remains a failure for a while longer.
     pub(crate) is_ready: bool,

@@ -1,7 +1,8 @@
 //! Keeps the site's copies of the app's writable files as `git pull` keeps a working tree: a version's change to a file
-//! arrives unless the site has changed that file too. Errors are messages for users, and all functions block.
+//! arrives unless the site has changed that file too. All functions block.
 
 use super::data_record::{DataRecord, temp_file};
+use super::error::ProjectError;
 use super::mounts::{BINDS_DIR, create_dirs};
 use crate::budget::list_dir;
 use longshore_archive::layout::is_empty_marker;
@@ -59,7 +60,7 @@ impl Writer {
 
 /// One version's files in its writable binds. Paths are relative to the app.
 #[derive(Default)]
-pub(super) struct Seeds {
+pub(super) struct BindFiles {
     app: PathBuf,
     data: PathBuf,
     pub(super) binds: BTreeMap<PathBuf, Writer>,
@@ -78,14 +79,17 @@ enum Change {
     Conflict,
 }
 
-impl Seeds {
-    pub(super) fn read(app: &Path, data: &Path, binds: BTreeMap<PathBuf, Writer>) -> Result<Self, String> {
+impl BindFiles {
+    pub(super) fn read(app: &Path, data: &Path, binds: BTreeMap<PathBuf, Writer>) -> Result<Self, ProjectError> {
         let mut seeds = Self { app: app.to_owned(), data: data.to_owned(), binds, ..Self::default() };
         if seeds.binds.is_empty() {
             return Ok(seeds);
         }
-        let json = fs::read(app.join(MANIFEST_NAME)).map_err(|error| format!("cannot read the app: {error}"))?;
-        for file in parse_manifest(&json, &Limits::default()).map_err(|error| error.to_string())?.files {
+        let json = fs::read(app.join(MANIFEST_NAME)).map_err(|error| ProjectError::io("read the app", error))?;
+        for file in parse_manifest(&json, &Limits::default())
+            .map_err(|error| ProjectError::io("read the app", io::Error::other(error)))?
+            .files
+        {
             let path = PathBuf::from(&file.path);
             if file.path.starts_with(compose::BUILT_IMAGES_DIR) || seeds.bind_of(&path).is_none() {
                 continue;
@@ -105,7 +109,7 @@ impl Seeds {
     }
 
     /// Describes the files that both this version and the site have changed, if there are any.
-    pub(super) fn describe_conflicts(&self, record: &DataRecord) -> Result<Option<String>, String> {
+    pub(super) fn describe_conflicts(&self, record: &DataRecord) -> Result<Option<String>, ProjectError> {
         let changes = self.changes(record)?;
         let conflicts = changes.iter().filter(|(change, _)| *change == Change::Conflict).map(|(_, path)| &**path);
         Ok(name_paths(conflicts).map(|paths| format!("both the app and this worker have changed {paths}")))
@@ -113,7 +117,7 @@ impl Seeds {
 
     /// Applies this version's changes, and notes them in `record`, which the caller stores. In a conflict, the site's
     /// file stays. An interrupted attempt can be repeated.
-    pub(super) fn apply(&self, record: &mut DataRecord) -> Result<(), String> {
+    pub(super) fn apply(&self, record: &mut DataRecord) -> Result<(), ProjectError> {
         let dirs = self.binds.keys().filter(|bind| !self.files.contains_key(*bind));
         for dir in dirs.chain(self.empty_dirs.iter().filter(|dir| !is_seeded(record, dir))) {
             create_dirs(&self.data, &Path::new(BINDS_DIR).join(dir), &self.writer_of(dir))?;
@@ -124,12 +128,13 @@ impl Seeds {
                 let parent = Path::new(BINDS_DIR).join(path.parent().unwrap_or(path));
                 create_dirs(&self.data, &parent, &self.writer_of(path))?;
             }
-            self.change_file(*change, path)
-                .map_err(|error| format!("cannot update '{}' in the data directory: {error}", path.display()))?;
+            self.change_file(*change, path).map_err(|error| {
+                ProjectError::io(format!("update '{}' in the data directory", path.display()), error)
+            })?;
         }
         if !changes.is_empty() {
             let sync = || Ok(rustix::fs::syncfs(File::open(&self.data)?)?);
-            sync().map_err(|error: io::Error| format!("cannot write to {}: {error}", self.data.display()))?;
+            sync().map_err(|error: io::Error| ProjectError::io(format!("write to {}", self.data.display()), error))?;
         }
         self.note(record, Path::new(""));
         Ok(())
@@ -138,10 +143,11 @@ impl Seeds {
     /// Notes that the site has brought its own files at `dir`. Names those that are not this version's.
     pub(super) fn accept(&self, record: &mut DataRecord, dir: &Path) -> Vec<PathBuf> {
         self.note(record, dir);
-        record.adopted.extend(self.files_in(dir).map(|(path, _)| path.clone()));
         let differs =
             |(path, file): &(&PathBuf, &FileEntry)| self.site_digest(path).ok().flatten() != Some(file.sha256);
-        self.files_in(dir).filter(differs).map(|(path, _)| path.clone()).collect()
+        let own = Vec::from_iter(self.files_in(dir).filter(differs).map(|(path, _)| path.clone()));
+        record.adopted.extend(own.iter().cloned());
+        own
     }
 
     /// Makes this version's files in `dir` those to which the next version is compared.
@@ -154,14 +160,14 @@ impl Seeds {
         record.dirs.extend(self.binds.keys().filter(|bind| bind.starts_with(dir)).cloned());
     }
 
-    fn changes(&self, record: &DataRecord) -> Result<BTreeSet<(Change, PathBuf)>, String> {
+    fn changes(&self, record: &DataRecord) -> Result<BTreeSet<(Change, PathBuf)>, ProjectError> {
         let removed = record.files.keys().filter(|path| !self.files.contains_key(*path) && self.is_tracked(path));
         let removed = removed.filter(|path| !record.adopted.contains(*path));
         let mut changes = BTreeSet::new();
         for path in self.files.keys().chain(removed) {
             let change = self
                 .compare(record, path)
-                .map_err(|error| format!("cannot read this worker's '{}': {error}", path.display()))?;
+                .map_err(|error| ProjectError::io(format!("read this worker's '{}'", path.display()), error))?;
             changes.extend(change.map(|change| (change, path.clone())));
         }
         Ok(changes)

@@ -1,6 +1,7 @@
 //! Brings a project's containers up to date with its model. A start, a change, a rollback and a boot all do this.
 
 use super::adapt::Adapted;
+use super::error::ProjectError;
 use super::model::Model;
 use super::{Predecessor, Project, checks, logs};
 use crate::tasks::process::clock::boot_ms;
@@ -31,9 +32,9 @@ pub(super) struct UpError {
     pub(super) obstacles: BTreeMap<String, String>,
 }
 
-impl From<String> for UpError {
-    fn from(message: String) -> Self {
-        Self { message, is_up_to_date: false, obstacles: BTreeMap::new() }
+impl From<ProjectError> for UpError {
+    fn from(error: ProjectError) -> Self {
+        Self { message: error.to_string(), is_up_to_date: false, obstacles: BTreeMap::new() }
     }
 }
 
@@ -53,15 +54,15 @@ impl Project {
         self.provide_networks(plan, model, &arguments).await?;
         let started = self.call(plan, model, &[&["up", "--detach"], &arguments[..]].concat()).await;
         self.tidy(adapted).await;
-        let Err(message) = started else { return Ok(()) };
+        let Err(error) = started else { return Ok(()) };
         let is_up_to_date = self.call(plan, model, &[&["up", "--no-start"], &arguments[..]].concat()).await.is_ok();
         let obstacles = checks::find_obstacles(model, self, Predecessor::Project, None).await.unwrap_or_default();
-        let obstacles = obstacles.into_iter().map(|(service, obstacle)| (service, obstacle.reason)).collect();
-        Err(UpError { message, is_up_to_date, obstacles })
+        let obstacles = obstacles.into_iter().map(|(service, obstacle)| (service, obstacle.to_string())).collect();
+        Err(UpError { message: error.to_string(), is_up_to_date, obstacles })
     }
 
     /// Creates a service's missing containers, and replaces those that were in their namespaces.
-    pub(super) async fn create_again(&self, plan: &RunPlan, adapted: &Adapted, name: &str) -> Result<(), String> {
+    pub(super) async fn create_again(&self, plan: &RunPlan, adapted: &Adapted, name: &str) -> Result<(), ProjectError> {
         let create = async |model: &Model| {
             let followers = model.services.iter().filter(|(_, service)| service.shares_namespace_of(name));
             let arguments = Vec::from_iter(["--no-deps", name].into_iter().chain(followers.map(|(it, _)| it.as_str())));
@@ -76,7 +77,7 @@ impl Project {
     }
 
     /// Removes what Compose would stumble over or ignore.
-    async fn clear_outdated(&self, plan: &RunPlan, model: &Model, scope: &Scope) -> Result<(), String> {
+    async fn clear_outdated(&self, plan: &RunPlan, model: &Model, scope: &Scope) -> Result<(), ProjectError> {
         self.engine.remove_project(&self.name).await;
         let outdated = self.outdated_resources(model).await?;
         for container in self.containers().await? {
@@ -99,7 +100,7 @@ impl Project {
     }
 
     /// Returns the paths of the volumes and networks that must be created anew. Fails if the engine would keep one.
-    pub(super) async fn outdated_resources(&self, model: &Model) -> Result<Vec<String>, String> {
+    pub(super) async fn outdated_resources(&self, model: &Model) -> Result<Vec<String>, ProjectError> {
         let mut paths = Vec::new();
         for (kind, names) in
             [("volume", self.outdated_volumes(model).await?), ("network", self.outdated_networks(model).await?)]
@@ -109,7 +110,7 @@ impl Project {
                 let users = request.query("filters", &json!({kind: [name]}).to_string()).call().await?;
                 if let Some(other) = elements(&users).iter().find(|user| user["Labels"][PROJECT_LABEL] != self.name) {
                     let other = checks::container_name(other);
-                    return Err(format!("the {kind} {name} has changed, but container '{other}' still uses it"));
+                    return Err(ProjectError::OutdatedInUse { kind, name, user: other.to_owned() });
                 }
                 paths.push(format!("/{kind}s/{name}"));
             }

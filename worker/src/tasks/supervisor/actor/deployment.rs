@@ -6,6 +6,7 @@ use crate::tasks::setup::Context;
 use crate::tasks::setup::prepare::{PrepareError, prepare};
 use longshore_archive::LocalZone;
 use longshore_spawn::JoinSet;
+use longshore_wire::data::DataNote;
 use longshore_wire::{Digest, Labels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,11 +26,13 @@ pub(super) struct DeploymentDriver {
     restore: Option<(Digest, JoinSet<()>)>,
     /// Signals label changes, after which the preparations are repeated.
     labels: watch::Receiver<Labels>,
+    /// What the prepared adoption will change.
+    pub(super) note: Option<DataNote>,
 }
 
 /// A preparation in progress.
 struct RunningPreparation {
-    result: oneshot::Receiver<Result<(), PrepareError>>,
+    result: oneshot::Receiver<Result<Option<String>, PrepareError>>,
     /// Counts the progress messages of an image pull.
     pull_progress: Arc<AtomicU64>,
     /// The background task, which is aborted on drop.
@@ -39,7 +42,7 @@ struct RunningPreparation {
 impl DeploymentDriver {
     pub(super) fn new(context: &Arc<Context>) -> Self {
         let labels = context.sockets.labels().changes();
-        Self { context: Arc::clone(context), preparations: BTreeMap::new(), restore: None, labels }
+        Self { context: Arc::clone(context), preparations: BTreeMap::new(), restore: None, labels, note: None }
     }
 
     /// Passes the worker's state and the results of finished jobs to the state machine. `offline_since` is when the
@@ -74,6 +77,9 @@ impl DeploymentDriver {
         for job in machine.prepare_jobs() {
             self.preparations.entry(job.id).or_insert_with(|| RunningPreparation::start(job, &self.context));
         }
+        if !machine.is_hand_run() || !self.preparations.is_empty() {
+            self.note = None;
+        }
         let lost_archive = machine.archive_to_restore();
         if self.restore.as_ref().map(|(digest, _)| *digest) != lost_archive {
             self.restore = lost_archive.map(|digest| (digest, restore_archive(digest, &self.context)));
@@ -89,7 +95,10 @@ impl DeploymentDriver {
             machine.record_pull(*id, preparation.pull_progress.load(Ordering::Relaxed), now);
             match preparation.result.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => return true,
-                Ok(Ok(())) => machine.finish_preparation(*id, Ok(()), now),
+                Ok(Ok(note)) => {
+                    self.note = note.map(|text| DataNote { text: text.into(), is_loss: false });
+                    machine.finish_preparation(*id, Ok(()), now);
+                }
                 Ok(Err(PrepareError::Failed(reason))) => {
                     tracing::warn!(%task, reason, "cannot prepare the task's new specification");
                     machine.finish_preparation(*id, Err(reason), now);
@@ -111,7 +120,7 @@ impl RunningPreparation {
         let (sender, result) = oneshot::channel();
         let wakeup = context.sockets.supervisor_wakeup();
         let pull_progress = Arc::default();
-        let preparation = prepare(job.spec.clone(), Arc::clone(context), Arc::clone(&pull_progress));
+        let preparation = prepare((job.spec.clone(), job.is_hand_run), Arc::clone(context), Arc::clone(&pull_progress));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let _ = sender.send(preparation.await);

@@ -1,6 +1,7 @@
 //! Knows what the engine has of a task's Compose project, and takes that down when no run is there to do it.
 
-use crate::tasks::machine::{Remains, TaskMachine};
+use crate::services::TaskLog;
+use crate::tasks::machine::{Leftovers, TaskMachine};
 use crate::tasks::process::blocking;
 use crate::tasks::runtimes::compose::ProjectRecord;
 use crate::tasks::runtimes::plan::RunPlan;
@@ -8,7 +9,7 @@ use crate::tasks::setup::Context;
 use longshore_spawn::JoinSet;
 use longshore_wire::TaskId;
 use longshore_wire::data::DataNote;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,22 @@ pub(super) struct ProjectDriver {
     take_down: Option<(watch::Receiver<Progress>, JoinSet<()>)>,
     /// What an undone adoption has left, until the next run.
     note: watch::Sender<Option<DataNote>>,
+    /// Whether the project had adopted another one when its latest run began.
+    has_adopted: bool,
+    /// They outlast a run, as the containers' connections do. By port and service.
+    relays: BTreeMap<(u16, String), JoinSet<()>>,
+    log: TaskLog,
     context: Arc<Context>,
+}
+
+/// Why a project is taken down.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// A later run uses its networks.
+    Rest,
+    /// The hand-run project returns.
+    Undo,
+    Leave,
 }
 
 /// How far taking a project down has got.
@@ -34,14 +50,20 @@ enum Progress {
     Running,
     /// The latest attempt has failed for this reason.
     Retrying(String),
-    /// This is left.
-    Done(Option<Box<ProjectRecord>>),
+    Done {
+        left: Option<Box<ProjectRecord>>,
+        /// Says how an adoption has ended.
+        ending: Option<String>,
+    },
 }
 
 impl ProjectDriver {
-    pub(super) fn new(context: &Arc<Context>, task: &TaskId) -> Self {
+    pub(super) fn new(context: &Arc<Context>, task: &TaskId, log: TaskLog) -> Self {
         let record = ProjectRecord::read(&context.data_dir.task_dir(task));
         Self {
+            has_adopted: record.as_ref().is_some_and(|record| record.project.has_adopted()),
+            relays: BTreeMap::new(),
+            log,
             record,
             served: None,
             is_abandoned: false,
@@ -61,18 +83,32 @@ impl ProjectDriver {
 
     /// Tells the state machine what the engine has.
     pub(super) fn feed(&mut self, machine: &mut TaskMachine) {
-        if let Some(Progress::Done(left)) = self.progress() {
+        if let Some(Progress::Done { left, ending }) = self.progress() {
+            ending.iter().for_each(|ending| machine.record_undo(ending));
             self.record = left.map(|record| *record);
             self.take_down = None;
         }
-        machine.set_remains(match &self.record {
-            None => Remains::Nothing,
+        if self.has_adopted {
+            machine.mark_adopted();
+        }
+        self.update_relays();
+        machine.set_leftovers(match &self.record {
+            None => Leftovers::Nothing,
             // A newer command must not start a run beside it.
-            Some(_) if self.take_down.is_some() => Remains::Unwanted,
-            Some(_) if !self.is_wanted_by(machine) => Remains::Unwanted,
-            Some(record) if record.has_containers => Remains::Containers,
-            Some(_) => Remains::Networks,
+            Some(_) if self.take_down.is_some() => Leftovers::Unwanted,
+            Some(_) if !self.is_wanted_by(machine) => Leftovers::Unwanted,
+            Some(record) if record.has_containers => Leftovers::Containers,
+            Some(_) => Leftovers::Networks,
         });
+    }
+
+    fn update_relays(&mut self) {
+        let project = self.record.as_ref().filter(|record| record.has_containers).map(|record| &record.project);
+        let Some(project) = project else { return self.relays.clear() };
+        self.relays.retain(|(port, service), _| project.relays.get(port) == Some(service));
+        for (port, service) in &project.relays {
+            self.relays.entry((*port, service.clone())).or_insert_with(|| project.start_relay(*port, self.log.clone()));
+        }
     }
 
     fn is_wanted_by(&self, machine: &TaskMachine) -> bool {
@@ -96,27 +132,37 @@ impl ProjectDriver {
     /// Completes the plan of a project's run, and records that the project may now have containers.
     pub(super) async fn begin_run(&mut self, machine: &TaskMachine, plan: &mut RunPlan) -> io::Result<()> {
         let Some(mut project) = plan.project.clone() else { return Ok(()) };
-        project.opening = machine.opening();
+        project.startup = machine.startup();
         self.note.send_replace(None);
         let spec = machine.spec().clone();
+        project.holds_adoption = machine.holds_adoption();
+        let relay = |(name, port): (&String, &u16)| Some((*port, spec.settings.uses.get(name)?.service.clone()));
+        project.relays = plan.endpoints.uses.iter().filter_map(relay).collect();
+        self.has_adopted = project.has_adopted();
         let record = blocking(move || ProjectRecord::create(&mut project, &spec)).await?;
         plan.project = Some(record.project.clone());
         self.record = Some(record);
+        self.update_relays();
         Ok(())
     }
 
     /// Takes the project down in the background, however long its engine is away.
     pub(super) fn take_down(&mut self, machine: &TaskMachine) {
         let (None, Some(record)) = (&self.take_down, self.record.clone()) else { return };
-        let keeps_networks = self.is_wanted_by(machine) && !machine.is_leaving();
+        let purpose = match machine.is_leaving() {
+            false if machine.is_hand_run() => Purpose::Undo,
+            false if self.is_wanted_by(machine) => Purpose::Rest,
+            _ => Purpose::Leave,
+        };
+        let has_passed = machine.has_passed_adoption();
         let ((sender, progress), context) = (watch::channel(Progress::Running), Arc::clone(&self.context));
         let (note, mut attempts) = (self.note.clone(), JoinSet::new());
         attempts.spawn(async move {
             loop {
-                let result = take_down(&record, keeps_networks, &note, &context).await;
+                let result = take_down(&record, (purpose, has_passed), &note, &context).await;
                 let is_done = result.is_ok();
                 let retrying = |error| Progress::Retrying(format!("cannot take the project down yet: {error}"));
-                sender.send_replace(result.map_or_else(retrying, Progress::Done));
+                sender.send_replace(result.unwrap_or_else(retrying));
                 context.sockets.supervisor_wakeup().notify_one();
                 if is_done {
                     return;
@@ -129,24 +175,30 @@ impl ProjectDriver {
     }
 }
 
-/// Returns the record of what is left.
+/// An adoption that `has_passed` is completed, and any other is undone.
 async fn take_down(
     record: &ProjectRecord,
-    keeps_networks: bool,
+    (purpose, has_passed): (Purpose, bool),
     note: &watch::Sender<Option<DataNote>>,
     context: &Arc<Context>,
-) -> io::Result<Option<Box<ProjectRecord>>> {
-    let left = record.take_down().await?;
+) -> io::Result<Progress> {
+    if has_passed {
+        record.project.complete_adoption().await.map_err(io::Error::other)?;
+    }
+    let (left, ending) = record.take_down().await?;
     let (context, dir, app) = (Arc::clone(context), left.project.dir.clone(), left.app.clone());
     let wakeup = context.sockets.supervisor_wakeup();
     if let Some(text) = blocking(move || context.data.set_aside_undone(&dir, &app)).await? {
         tracing::warn!(dir = %left.project.dir.display(), "the task {text}");
         // A task that leaves takes its note along, so the cluster must record an incident, and needs a moment to see it.
-        note.send_replace(Some(DataNote { text: text.into(), is_loss: !keeps_networks }));
+        note.send_replace(Some(DataNote { text: text.into(), is_loss: purpose == Purpose::Leave }));
         wakeup.notify_one();
-        if !keeps_networks {
+        if purpose == Purpose::Leave {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
-    if keeps_networks { Ok(Some(Box::new(left))) } else { left.remove().await.map(|()| None) }
+    if purpose == Purpose::Rest {
+        return Ok(Progress::Done { left: Some(Box::new(left)), ending });
+    }
+    left.remove().await.map(|()| Progress::Done { left: None, ending })
 }

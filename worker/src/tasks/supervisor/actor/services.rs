@@ -75,7 +75,11 @@ impl Task {
         let mut status = self.machine.status(now);
         if let Some(deployment) = &mut status.deployment {
             deployment.data = self.data.contents(&self.machine);
-            deployment.data_note = deployment.data_note.take().or_else(|| self.project.data_note());
+            deployment.data_note = deployment
+                .data_note
+                .take()
+                .or_else(|| self.project.data_note())
+                .or_else(|| self.deployment.note.clone());
         }
         if let Some(problem) = self.project.obstacle().or_else(|| self.services.warning()) {
             let rest = status.message.map(|message| format!("; {message}")).unwrap_or_default();

@@ -66,7 +66,7 @@ pub(super) struct Task {
     labels: watch::Receiver<Labels>,
     /// The versions of the secrets that the rendered files on disk may contain.
     rendered_secrets: BTreeMap<String, u64>,
-    deployment: DeploymentDriver,
+    pub(super) deployment: DeploymentDriver,
     pub(super) project: ProjectDriver,
     pub(super) services: TaskServices,
     /// Carries lines to the guard of the current run, which writes them to the task's log.
@@ -78,6 +78,7 @@ impl Task {
         let id = machine.spec().task.clone();
         let requests = context.sockets.mailbox().register(&id);
         let rendered_secrets = machine.run().map_or(machine.spec(), Run::spec).secrets.clone();
+        let services = TaskServices::new(&context.services, id.clone(), context.data_dir.task_dir(&id));
         Self {
             previous_spec: machine.spec().clone(),
             machine,
@@ -96,8 +97,8 @@ impl Task {
             labels: context.sockets.labels().changes(),
             rendered_secrets,
             deployment: DeploymentDriver::new(context),
-            project: ProjectDriver::new(context, &id),
-            services: TaskServices::new(&context.services, id.clone(), context.data_dir.task_dir(&id)),
+            project: ProjectDriver::new(context, &id, services.log()),
+            services,
             log_lines: None,
         }
     }

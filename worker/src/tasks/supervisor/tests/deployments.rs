@@ -28,6 +28,7 @@ impl Fixture {
             attempt: 1,
             restart_revision: 0,
             keeps_containers: false,
+            holds_adoption: false,
             secrets,
             wave_wait: WaveWait::Never,
             window: None,

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::tasks::guard::ServiceCrashes;
-use crate::tasks::machine::{HealthVerdict, Remains};
-use crate::tasks::runtimes::compose::{Opening, ProjectReport, ServiceState, Standing};
+use crate::tasks::machine::{HealthVerdict, Leftovers};
+use crate::tasks::runtimes::compose::{ProjectReport, ServiceCondition, ServiceState, Startup};
 use ServiceState::{Failed, Failing, LeftStopped, Ready as Up};
 use longshore_wire::deployment::Trial;
 use longshore_wire::health::{HealthCheck, Probe};
@@ -22,16 +22,16 @@ impl Site {
     }
 
     fn report_replaced(&mut self, db: (ServiceState, u32), printer: (ServiceState, u32), is_replaced: bool) {
-        let standing = |name: &str, (state, failures): (ServiceState, u32)| {
+        let condition = |name: &str, (state, failures): (ServiceState, u32)| {
             let fault = (failures > 0).then(|| (Cause::Crashed, format!("service '{name}' exited with code 3")));
             (
                 name.to_owned(),
-                Standing { state, is_ready: state.works(), failures, fault, exit_code: Some(3), is_replaced },
+                ServiceCondition { state, is_ready: state.works(), failures, fault, exit_code: Some(3), is_replaced },
             )
         };
-        let services = [standing("db", db), standing("printer", printer)].into();
-        let report = ProjectReport { up: standing("", (Up, 0)).1, services, ..ProjectReport::default() };
-        self.machine.set_remains(Remains::Containers);
+        let services = [condition("db", db), condition("printer", printer)].into();
+        let report = ProjectReport { up: condition("", (Up, 0)).1, services, ..ProjectReport::default() };
+        self.machine.set_leftovers(Leftovers::Containers);
         self.machine.record_report(report, true, self.now);
         self.settle();
     }
@@ -131,10 +131,10 @@ fn only_a_stop_and_task_restart_remove_the_containers() {
     let mut site = Site::running(project(1, 1));
     site.report((Up, 0), (Up, 0));
     site.is_slow_to_stop = true;
-    for (revision, keeps_containers, opening) in [(3, true, Opening::Up), (4, false, Opening::Restart)] {
+    for (revision, keeps_containers, startup) in [(3, true, Startup::Up), (4, false, Startup::Restart)] {
         site.deploy(Deployment { restart_revision: revision, keeps_containers, ..project(1, revision) });
         assert!(site.machine.run().unwrap().desired_state().keeps_containers);
-        assert_eq!(reload(&site.machine).opening(), opening);
+        assert_eq!(reload(&site.machine).startup(), startup);
         site.exit(0);
     }
     site.machine.stop(1000, site.now);
@@ -143,8 +143,8 @@ fn only_a_stop_and_task_restart_remove_the_containers() {
     // The power fails before the launcher has finished.
     site.machine = reload(&site.machine);
     site.machine.finish_run(exited(None), 0);
-    for (remains, action) in [(Remains::Containers, Action::TakeDown), (Remains::Nothing, Action::Remove)] {
-        site.machine.set_remains(remains);
+    for (remains, action) in [(Leftovers::Containers, Action::TakeDown), (Leftovers::Nothing, Action::Remove)] {
+        site.machine.set_leftovers(remains);
         assert_eq!(tick(&mut site.machine, 0), Some(action));
     }
 }
@@ -157,7 +157,7 @@ fn project_that_must_not_run_twice_is_only_watched_after_a_boot() {
     site.report((Up, 0), (Up, 0));
     site.machine.finish_run(exited(None), site.now);
     site.wait(1000);
-    assert_eq!((site.machine.opening(), site.starts.len()), (Opening::Watch, 2));
+    assert_eq!((site.machine.startup(), site.starts.len()), (Startup::Watch, 2));
 }
 
 #[test]

@@ -1,7 +1,8 @@
-//! Copies a hand-run project's data with `cp -a`. Errors are messages for users.
+//! Copies a hand-run project's data with `cp -a`.
 
 use crate::budget::disk_usage;
 use crate::tasks::process::blocking;
+use crate::tasks::runtimes::compose::error::ProjectError;
 use crate::tasks::runtimes::compose::hand_run::Copies;
 use crate::tasks::runtimes::compose::mounts::create_dirs;
 use crate::tasks::runtimes::compose::seeds::Writer;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 /// Checks that the copies fit into `data`, which need not exist yet. Returns their size in bytes.
-pub(in crate::tasks::runtimes::compose) async fn check_room(copies: &Copies, data: &Path) -> Result<u64, String> {
+pub(in crate::tasks::runtimes::compose) async fn check_room(copies: &Copies, data: &Path) -> Result<u64, ProjectError> {
     let (copies, data) = (copies.clone(), data.to_owned());
     let measure = move || {
         let disk = data.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
@@ -29,7 +30,7 @@ pub(in crate::tasks::runtimes::compose) async fn check_room(copies: &Copies, dat
         }
         Space::of(&File::open(disk)?)?.check(needed).map(|()| needed.bytes)
     };
-    blocking(measure).await.map_err(|error| error.to_string())
+    blocking(measure).await.map_err(|error| ProjectError::io("copy the data", error))
 }
 
 /// Makes the copies durable. Reports the bytes so far, as the disk's free space shows them.
@@ -37,8 +38,8 @@ pub(in crate::tasks::runtimes::compose) async fn copy(
     copies: &Copies,
     data: &Path,
     report: &dyn Fn(u64),
-) -> Result<(), String> {
-    let failed = |error: io::Error| format!("cannot write to {}: {error}", data.display());
+) -> Result<(), ProjectError> {
+    let failed = |error: io::Error| ProjectError::io(format!("write to {}", data.display()), error);
     // `syncfs` reports the write errors since this open.
     let disk = File::open(data).map_err(failed)?;
     let synced = disk.try_clone().map_err(failed)?;
@@ -46,7 +47,9 @@ pub(in crate::tasks::runtimes::compose) async fn copy(
         for (path, source) in copies {
             let parent = path.strip_prefix(data).ok().and_then(Path::parent).unwrap_or(Path::new(""));
             create_dirs(data, parent, &Writer::ROOT)?;
-            copy_one(source, path).await.map_err(|error| format!("cannot copy {}: {error}", source.display()))?;
+            copy_one(source, path)
+                .await
+                .map_err(|error| ProjectError::io(format!("copy {}", source.display()), error))?;
         }
         blocking(move || Ok(rustix::fs::syncfs(synced)?)).await.map_err(failed)
     };

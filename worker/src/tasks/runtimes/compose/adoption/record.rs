@@ -1,7 +1,7 @@
 //! `adoption.json`, in the task's directory. Each stage is recorded before its first effect. All functions block.
 
 use crate::data_dir::replace_file;
-use crate::tasks::runtimes::compose::container::RestartPolicy;
+use crate::tasks::runtimes::compose::container::{Container, RestartPolicy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
@@ -35,7 +35,8 @@ pub(crate) struct Adoption {
     /// Whether the trial has begun.
     pub(super) has_run: bool,
     /// What of the old project has no equal in the new one.
-    pub(super) omitted: Option<String>,
+    #[serde(rename = "omitted")]
+    pub(super) changes: Option<String>,
     /// Why the old project does not run again.
     pub(super) problem: Option<String>,
 }
@@ -45,6 +46,9 @@ pub(super) struct Original {
     pub(super) name: String,
     pub(super) policy: RestartPolicy,
     pub(super) was_running: bool,
+    /// As the new file says.
+    #[serde(default)]
+    pub(super) depends_on: Vec<String>,
 }
 
 impl Adoption {
@@ -52,6 +56,14 @@ impl Adoption {
         match fs::read(task_dir.join(FILE_NAME)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             json => Ok(Some(serde_json::from_slice(&json?)?)),
+        }
+    }
+
+    /// Whether an old container depends on a service. Compose 1 does not label that, so the new file stands in.
+    pub(super) fn depends(&self, container: &Container, service: &str) -> bool {
+        match self.containers.get(&container.id) {
+            Some(original) if !container.knows_dependencies() => original.depends_on.iter().any(|it| it == service),
+            _ => container.depends_on(service),
         }
     }
 

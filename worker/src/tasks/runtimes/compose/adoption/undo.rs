@@ -26,7 +26,9 @@ impl Project {
     pub(in crate::tasks::runtimes::compose) async fn end_adoption(&self) -> Result<Option<String>, Error> {
         let Some(mut adoption) = Adoption::read(&self.dir)? else { return Ok(None) };
         match adoption.stage {
-            Stage::Adopted => return self.complete_adoption().await.map(|()| None).map_err(|it| Error::other(&it)),
+            Stage::Adopted => {
+                return self.complete_adoption().await.map(|()| None).map_err(|it| Error::other(&it.to_string()));
+            }
             Stage::Copying => {
                 // A partial copy may have filled the disk. What cannot be removed is set aside.
                 let _ = clear(&adoption.data);
@@ -41,7 +43,7 @@ impl Project {
         let mut problem = adoption.find_missing(&waiting).map(|name| format!("container '{name}' is gone"));
         let mut restored: Vec<Container> = Vec::new();
         while !waiting.is_empty() {
-            let is_free = |it: &Container| !waiting.iter().any(|other| it.depends_on(other.service()));
+            let is_free = |it: &Container| !waiting.iter().any(|other| adoption.depends(it, other.service()));
             let container = waiting.remove(waiting.iter().position(is_free).unwrap_or(0));
             let Some(original) = adoption.containers.get(&container.id) else { continue };
             match self.restore(&container, original, &restored).await {
@@ -59,7 +61,7 @@ impl Project {
         };
         adoption.problem = problem;
         adoption.enter(Stage::Undone, &self.dir)?;
-        Ok(Some(format!("project '{}' {ending}", adoption.project)))
+        Ok(Some(format!("the adoption has failed, and project '{}' {ending}", adoption.project)))
     }
 
     /// Whether a prune has removed containers that the way back needs.

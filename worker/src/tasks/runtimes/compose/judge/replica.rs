@@ -20,7 +20,7 @@ const DEFAULT_HEALTH_RETRIES: u64 = 3;
 
 /// What a container's description means now. A text continues a sentence that starts with the service.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum ContainerCondition {
     Completed,
     Ready,
     Starting,
@@ -33,7 +33,7 @@ pub(super) enum Finding {
     Down(String),
 }
 
-impl Finding {
+impl ContainerCondition {
     pub(super) const fn state(&self) -> ServiceState {
         match self {
             Self::Completed => ServiceState::Completed,
@@ -176,37 +176,38 @@ impl Replica {
 
     /// Whether it has failed, even if that has not been judged yet.
     pub(super) fn is_troubled(&self, rules: &Rules, options: Options, now: u64) -> bool {
-        let is_unhealthy = matches!(self.finding(rules, options, now), Finding::Unhealthy(_));
-        let is_down = !self.container.is_up() && matches!(self.finding(rules, options, u64::MAX), Finding::Down(_));
+        let is_unhealthy = matches!(self.condition(rules, options, now), ContainerCondition::Unhealthy(_));
+        let is_down =
+            !self.container.is_up() && matches!(self.condition(rules, options, u64::MAX), ContainerCondition::Down(_));
         self.restart.is_some() || is_unhealthy || is_down
     }
 
-    pub(super) fn finding(&self, rules: &Rules, options: Options, now: u64) -> Finding {
+    pub(super) fn condition(&self, rules: &Rules, options: Options, now: u64) -> ContainerCondition {
         let (state, age_ms) = (&self.container.state, now.saturating_sub(self.since));
-        let stopped = Finding::Stopped { is_overdue: age_ms >= STOPPED_TOLERANCE_MS };
+        let stopped = ContainerCondition::Stopped { is_overdue: age_ms >= STOPPED_TOLERANCE_MS };
         let settle_ms = if self.interference == Interference::Signalled { SIGNALLED_SETTLE_MS } else { SETTLE_MS };
         match state.status {
-            Status::Running if rules.is_awaited => Finding::Starting,
+            Status::Running if rules.is_awaited => ContainerCondition::Starting,
             Status::Running => self.judge_health(age_ms, options),
-            Status::Restarting | Status::Changing => Finding::Starting,
+            Status::Restarting | Status::Changing => ContainerCondition::Starting,
             Status::Paused => stopped,
             Status::Exited if self.interference == Interference::Stopped => stopped,
             Status::Created | Status::Exited if !state.error.is_empty() => {
-                Finding::Down(format!("cannot start: {}", state.error))
+                ContainerCondition::Down(format!("cannot start: {}", state.error))
             }
-            Status::Created => Finding::Waiting,
-            Status::Exited if self.is_left_over => Finding::Waiting,
-            Status::Exited if age_ms < settle_ms => Finding::Starting,
-            Status::Exited if state.exit_code == 0 && rules.is_awaited => Finding::Completed,
-            Status::Exited if self.was_interrupted() => Finding::Down("was interrupted".to_owned()),
+            Status::Created => ContainerCondition::Waiting,
+            Status::Exited if self.is_left_over => ContainerCondition::Waiting,
+            Status::Exited if age_ms < settle_ms => ContainerCondition::Starting,
+            Status::Exited if state.exit_code == 0 && rules.is_awaited => ContainerCondition::Completed,
+            Status::Exited if self.was_interrupted() => ContainerCondition::Down("was interrupted".to_owned()),
             Status::Exited
                 if state.exit_code == 0
                     && !rules.is_server
                     && matches!(self.policy(), Policy::No | Policy::OnFailure) =>
             {
-                Finding::Completed
+                ContainerCondition::Completed
             }
-            Status::Exited => Finding::Down(self.describe_exit(state.exit_code)),
+            Status::Exited => ContainerCondition::Down(self.describe_exit(state.exit_code)),
         }
     }
 
@@ -214,7 +215,7 @@ impl Replica {
         self.container.host_config.restart_policy.name
     }
 
-    fn judge_health(&self, uptime_ms: u64, options: Options) -> Finding {
+    fn judge_health(&self, uptime_ms: u64, options: Options) -> ContainerCondition {
         let (health, check) = (&self.container.state.health, &self.container.config.healthcheck);
         let or_default = |nanos: u64| if nanos == 0 { DEFAULT_HEALTH_TIME_MS } else { nanos / 1_000_000 };
         let first_check_ms = or_default(check.interval) + or_default(check.timeout) + or_default(check.start_interval);
@@ -222,16 +223,20 @@ impl Replica {
             HealthStatus::Unhealthy if !self.is_unchecked_since_pause() => {
                 let last_line = health.log.last().and_then(|check| check.output.trim().lines().next_back());
                 match last_line {
-                    Some(line) if !options.hides_check_output => Finding::Unhealthy(format!("is unhealthy: {line}")),
-                    _ => Finding::Unhealthy("is unhealthy".to_owned()),
+                    Some(line) if !options.hides_check_output => {
+                        ContainerCondition::Unhealthy(format!("is unhealthy: {line}"))
+                    }
+                    _ => ContainerCondition::Unhealthy("is unhealthy".to_owned()),
                 }
             }
-            HealthStatus::Starting if health.log.is_empty() && uptime_ms > first_check_ms => Finding::Unhealthy(
-                "has a health check that the engine has never run; Podman needs systemd for that".to_owned(),
-            ),
-            _ if self.has_been_healthy => Finding::Ready,
-            HealthStatus::Unchecked if uptime_ms >= SETTLE_MS => Finding::Ready,
-            _ => Finding::Starting,
+            HealthStatus::Starting if health.log.is_empty() && uptime_ms > first_check_ms => {
+                ContainerCondition::Unhealthy(
+                    "has a health check that the engine has never run; Podman needs systemd for that".to_owned(),
+                )
+            }
+            _ if self.has_been_healthy => ContainerCondition::Ready,
+            HealthStatus::Unchecked if uptime_ms >= SETTLE_MS => ContainerCondition::Ready,
+            _ => ContainerCondition::Starting,
         }
     }
 
@@ -241,7 +246,7 @@ impl Replica {
     }
 
     /// Returns the failures that have not been counted yet.
-    pub(super) fn take_faults(&mut self, finding: &Finding, rules: &Rules) -> Vec<Fault> {
+    pub(super) fn take_faults(&mut self, condition: &ContainerCondition, rules: &Rules) -> Vec<Fault> {
         let mut faults = Vec::new();
         if let Some(Restart { code, uptime_ms }) = self.restart.take() {
             // Under the policy `always`, a service may end itself once it has done its work.
@@ -255,9 +260,9 @@ impl Replica {
                 });
             }
         }
-        let lasting = match finding {
-            Finding::Unhealthy(text) => Some((Cause::Unhealthy, text)),
-            Finding::Down(text) => Some((Cause::Crashed, text)),
+        let lasting = match condition {
+            ContainerCondition::Unhealthy(text) => Some((Cause::Unhealthy, text)),
+            ContainerCondition::Down(text) => Some((Cause::Crashed, text)),
             _ => None,
         };
         if !std::mem::replace(&mut self.is_counted, lasting.is_some())

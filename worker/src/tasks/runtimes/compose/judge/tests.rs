@@ -16,7 +16,7 @@ impl Project {
         let mut judge = Judge::new(Options { restart, hides_check_output: false });
         judge.rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
         judge.inherit();
-        judge.finish_opening(0);
+        judge.finish_startup(0);
         let mut project = Self { judge, model: services, now: 0 };
         for name in model.services.keys() {
             project.describe(name, 0, json!({"Status": "running"}));
@@ -61,13 +61,13 @@ impl Project {
         }
     }
 
-    fn standing(&self, name: &str) -> (ServiceState, u32) {
-        let standing = &self.judge.services[name].standing;
-        (standing.state, standing.failures)
+    fn condition(&self, name: &str) -> (ServiceState, u32) {
+        let condition = &self.judge.services[name].condition;
+        (condition.state, condition.failures)
     }
 
     fn healed(&self) -> Vec<String> {
-        self.judge.due_remedies(self.now).into_iter().map(|(name, _)| name).collect()
+        self.judge.due_repairs(self.now).into_iter().map(|(name, _)| name).collect()
     }
 }
 
@@ -79,7 +79,7 @@ fn container_from_before_a_boot_waits_for_up_whatever_its_exit_code() {
     project.judge.inherit();
     project.wait(2000);
     assert_eq!(
-        (project.standing("mailer").0, project.judge.waiting_services()),
+        (project.condition("mailer").0, project.judge.waiting_services()),
         (ServiceState::Waiting, vec!["mailer".into()])
     );
     project.describe("mailer", 1, exited(0));
@@ -92,7 +92,7 @@ fn container_that_was_paused_is_ready_until_its_checks_have_failed() {
     let mut project = Project::ready(json!({"db": {"healthcheck": {}}}));
     project.set("db", checked("healthy"));
     project.set("db", json!({"Status": "running", "Health": {"Status": "unhealthy", "FailingStreak": 2}}));
-    assert_eq!((project.standing("db").0, project.judge.unchecked_since_pause().len()), (ServiceState::Ready, 1));
+    assert_eq!((project.condition("db").0, project.judge.unchecked_since_pause().len()), (ServiceState::Ready, 1));
     project.set("db", checked("unhealthy"));
     assert_eq!((project.healed(), project.judge.unchecked_since_pause().len()), (vec!["db".into()], 0));
 }
@@ -111,11 +111,11 @@ fn a_crash_loop_is_dockers_to_restart_and_concerns_no_other_service() {
     let mut project = Project::ready(json!({"db": {}, "printer": {"restart": "always"}}));
     for (count, state) in [(1, ServiceState::Failing), (2, ServiceState::Failing), (3, ServiceState::Failed)] {
         project.crash("printer", count, 1);
-        assert_eq!((project.standing("printer"), project.healed()), ((state, count), Vec::new()));
+        assert_eq!((project.condition("printer"), project.healed()), ((state, count), Vec::new()));
     }
-    assert_eq!(project.standing("db"), (ServiceState::Ready, 0));
+    assert_eq!(project.condition("db"), (ServiceState::Ready, 0));
     project.wait(STABLE_RUN_MS);
-    assert_eq!(project.standing("printer"), (ServiceState::Ready, 3));
+    assert_eq!(project.condition("printer"), (ServiceState::Ready, 3));
 }
 
 #[test]
@@ -126,32 +126,32 @@ fn crashes_count_only_once_the_other_services_have_had_time_to_start() {
         project.crash("web", count, 1);
         project.wait(5000);
     }
-    assert_eq!(project.standing("web"), (ServiceState::Starting, 0));
+    assert_eq!(project.condition("web"), (ServiceState::Starting, 0));
     project.set("db", checked("healthy"));
     project.wait(RECOVERY_MS);
-    assert_eq!(project.standing("web"), (ServiceState::Ready, 0));
+    assert_eq!(project.condition("web"), (ServiceState::Ready, 0));
 
     let mut project = Project::start(json!({"web": {"restart": "always"}}), RestartPolicy::OnFailure);
     for count in 1..=5 {
         project.crash("web", count, 1);
         project.wait(5000);
     }
-    assert_eq!(project.standing("web"), (ServiceState::Failed, 5));
+    assert_eq!(project.condition("web"), (ServiceState::Failed, 5));
 }
 
 #[test]
 fn only_a_container_that_has_been_healthy_is_restarted_for_its_health() {
     let mut project = Project::start(json!({"db": {}}), RestartPolicy::OnFailure);
     project.set("db", checked("unhealthy"));
-    assert_eq!((project.standing("db"), project.healed()), ((ServiceState::Failing, 1), Vec::new()));
+    assert_eq!((project.condition("db"), project.healed()), ((ServiceState::Failing, 1), Vec::new()));
     project.set("db", checked("healthy"));
     // Docker says this from a pause until the next check.
     project.set("db", json!({"Status": "running", "Health": {"Status": "unhealthy"}}));
-    assert_eq!(project.standing("db"), (ServiceState::Ready, 1));
+    assert_eq!(project.condition("db"), (ServiceState::Ready, 1));
     project.set("db", checked("unhealthy"));
     project.wait(1000);
     assert_eq!(project.healed(), ["db"]);
-    assert_eq!(project.judge.services["db"].standing.fault.as_ref().unwrap().1, "service 'db' is unhealthy: refused");
+    assert_eq!(project.judge.services["db"].condition.fault.as_ref().unwrap().1, "service 'db' is unhealthy: refused");
 }
 
 #[test]
@@ -162,8 +162,8 @@ fn the_flows_policy_decides_on_a_crash_without_a_policy() {
         let mut project = Project::start(json!({"a": {}, "b": {"restart": "on-failure"}}), restart);
         project.set("a", exited(3));
         project.set("b", exited(3));
-        assert_eq!((project.standing("a"), project.healed().len()), ((state, 1), healed));
-        assert_eq!(project.standing("b"), (ServiceState::Failed, 1), "Docker has used up its attempts");
+        assert_eq!((project.condition("a"), project.healed().len()), ((state, 1), healed));
+        assert_eq!(project.condition("b"), (ServiceState::Failed, 1), "Docker has used up its attempts");
     }
 }
 
@@ -172,15 +172,15 @@ fn a_job_may_complete_and_be_pruned_but_a_server_may_do_neither() {
     let waits = json!({"expose": ["80"], "depends_on": {"job": {"condition": "service_completed_successfully"}}});
     let mut project = Project::ready(json!({"job": {}, "once": {}, "web": waits}));
     project.set("job", checked("unhealthy"));
-    assert_eq!(project.standing("job"), (ServiceState::Starting, 0), "an awaited job has no health");
+    assert_eq!(project.condition("job"), (ServiceState::Starting, 0), "an awaited job has no health");
     for name in ["job", "once", "web"] {
         project.set(name, exited(0));
     }
     assert_eq!(project.healed(), ["web"]);
     ["job", "once", "web"].iter().for_each(|name| project.judge.forget(name));
     project.wait(3000);
-    assert_eq!(project.judge.due_remedies(project.now), [("web".to_owned(), Remedy::Create)]);
-    assert_eq!([project.standing("job"), project.standing("once")], [(ServiceState::Completed, 0); 2]);
+    assert_eq!(project.judge.due_repairs(project.now), [("web".to_owned(), Repair::Create)]);
+    assert_eq!([project.condition("job"), project.condition("once")], [(ServiceState::Completed, 0); 2]);
 }
 
 #[test]
@@ -190,9 +190,9 @@ fn a_stopped_container_stays_stopped_unless_its_engine_has_stopped_it() {
     project.judge.replicas.get_mut("b").unwrap().record_interruption();
     project.set("a", exited(0));
     project.set("b", exited(0));
-    assert_eq!((project.standing("a"), project.healed()), ((ServiceState::Stopped, 0), vec!["b".to_owned()]));
+    assert_eq!((project.condition("a"), project.healed()), ((ServiceState::Stopped, 0), vec!["b".to_owned()]));
     project.wait(60_000);
-    assert_eq!(project.standing("a"), (ServiceState::LeftStopped, 0));
+    assert_eq!(project.condition("a"), (ServiceState::LeftStopped, 0));
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn an_exit_with_code_0_is_a_crash_unless_the_service_has_done_its_work() {
         let mut project = Project::ready(json!({"a": service}));
         project.wait(uptime_seconds * 1000);
         project.crash("a", 1, 0);
-        project.standing("a").1 > 0
+        project.condition("a").1 > 0
     };
     assert_eq!([1, 12, 60].map(|uptime| is_crash(json!({"restart": "always"}), uptime)), [true, false, false]);
     let server = json!({"restart": "always", "expose": ["80"]});
@@ -212,7 +212,7 @@ fn an_exit_with_code_0_is_a_crash_unless_the_service_has_done_its_work() {
 fn a_health_check_that_never_runs_is_a_failure() {
     let mut project = Project::start(json!({"a": {}}), RestartPolicy::OnFailure);
     project.set("a", json!({"Status": "running", "Health": {"Status": "starting"}}));
-    assert_eq!(project.standing("a"), (ServiceState::Starting, 0));
+    assert_eq!(project.condition("a"), (ServiceState::Starting, 0));
     project.wait(90_000);
-    assert_eq!((project.standing("a"), project.healed()), ((ServiceState::Failing, 1), Vec::new()));
+    assert_eq!((project.condition("a"), project.healed()), ((ServiceState::Failing, 1), Vec::new()));
 }

@@ -1,67 +1,48 @@
-//! Decides the trial of an adoption.
+//! Completes an adoption once the worker has judged it, and watches the adopted project.
 
-use super::{Finished, Launcher, Progress, RECONNECT_DELAY};
+use super::{Finished, Launcher, RECONNECT_DELAY};
 use crate::tasks::process::lifecycle::RunOutcome;
+use crate::tasks::runtimes::compose::events::Event;
+use crate::tasks::runtimes::compose::hand_run::was_adopted;
 use crate::tasks::runtimes::compose::report::{AdoptionStep, ServiceState};
 use crate::tasks::runtimes::compose::{Project, logs};
-use futures_util::FutureExt as _;
+use crate::tasks::runtimes::engine::Error;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt as _, StreamExt as _};
 use longshore_wire::data::DataNote;
-
-/// How long the services may take to become ready, while the old project is down.
-const TRIAL_TIMEOUT_MS: u64 = 15 * 60_000;
-
-/// How a trial has ended. Texts are for users.
-pub(super) enum TrialEnd {
-    Adopted(Option<String>),
-    Failed(String),
-    /// The end could not be recorded, so the trial continues.
-    Postponed(String),
-}
+use std::time::SystemTime;
 
 impl Launcher<'_> {
-    /// Ends the trial once the new project is healthy, or has failed for good. One that recovers has not: a database may
-    /// be unhealthy for a while after a power cut, and its rows are not in the original.
-    pub(super) fn judge_adoption(&mut self, now: u64) {
-        let mut adoption = self.adoption.borrow_mut();
-        let Some(adoption) = adoption.as_mut().filter(|adoption| adoption.step == AdoptionStep::Trial) else { return };
-        let is_healthy = self.orders.borrow().is_healthy;
-        let is_ready =
-            self.progress == Progress::Done && self.up.is_ready && self.judge.states().all(ServiceState::works);
-        let unready_since = self.unready_since.take().unwrap_or(now);
-        self.unready_since = (!is_ready).then_some(unready_since);
-        let mut standings = self.last_report.iter().flat_map(|report| report.services.values().chain([&report.up]));
-        let failure = match standings.find(|it| it.state == ServiceState::Failed).and_then(|it| it.fault.clone()) {
-            Some((_, message)) => Some(self.redact(message)),
-            None if is_healthy == Some(false) => Some("the flow's health check fails".to_owned()),
-            None if now >= unready_since + TRIAL_TIMEOUT_MS => {
-                Some(format!("not ready after {} minutes", TRIAL_TIMEOUT_MS / 60_000))
-            }
-            None if is_ready
-                && (is_healthy == Some(true) || self.judge.states().all(|it| it == ServiceState::Completed)) =>
-            {
-                None
-            }
-            None => return,
-        };
-        adoption.step = AdoptionStep::Completing;
-        self.actions.push(end_trial(self.project, failure).map(Finished::Trial).boxed_local());
+    /// Subscribes to the events of the project that is adopted, if there is one.
+    pub(super) async fn watch_original(&mut self) -> Result<BoxStream<'static, Result<Event, Error>>, Error> {
+        let Some(name) = &self.original else { return Ok(stream::pending().boxed()) };
+        let events = self.project.other(name).events(SystemTime::now()).await?;
+        self.check_original().await?;
+        Ok(events.fuse().boxed())
     }
 
-    /// Returns an outcome if the adoption must be undone.
-    pub(super) fn finish_trial(&mut self, end: TrialEnd) -> Option<RunOutcome> {
-        let mut adoption = self.adoption.take()?;
-        match end {
-            TrialEnd::Adopted(note) => {
-                self.set_data_note(note.map(|text| DataNote { text: text.into(), is_loss: false }));
-            }
-            TrialEnd::Failed(reason) => return Some(RunOutcome::NotStarted { reason, permanent: true }),
-            TrialEnd::Postponed(reason) => {
-                logs::note(&reason);
-                adoption.step = AdoptionStep::Trial;
-                self.adoption.replace(Some(adoption));
-            }
+    pub(super) async fn check_original(&mut self) -> Result<(), Error> {
+        let (Some(name), Some(adapted)) = (&self.original, &self.adapted) else { return Ok(()) };
+        let is_on_trial = self.adoption.borrow().is_some();
+        if is_on_trial {
+            // Whatever starts them now would split the writes between two databases on one network.
+            self.project.other(name).stop_containers(&|| u64::MAX, None).await?;
+            self.has_lost_way_back = self.project.has_lost_way_back().await?;
+        } else if was_adopted(self.project.tasks_dir(), name) {
+            self.is_original_running = self.project.isolate_original(name, adapted.origin.as_ref()).await?;
         }
-        None
+        Ok(())
+    }
+
+    /// Ends a trial that has passed. A project also stays if the old one cannot run again, as that is better than none.
+    pub(super) fn advance_adoption(&mut self) {
+        let mut adoption = self.adoption.borrow_mut();
+        let Some(adoption) = adoption.as_mut().filter(|adoption| adoption.step == AdoptionStep::Trial) else { return };
+        let has_completed = self.up.is_ready && self.judge.states().all(|state| state == ServiceState::Completed);
+        if self.orders.borrow().is_healthy == Some(true) || has_completed || self.has_lost_way_back {
+            adoption.step = AdoptionStep::Completing;
+            self.actions.push(complete(self.project).map(Finished::Adoption).boxed_local());
+        }
     }
 
     pub(super) fn set_data_note(&mut self, note: Option<DataNote>) {
@@ -69,15 +50,11 @@ impl Launcher<'_> {
         self.data_note = note;
     }
 
-    /// Undoes an unfinished adoption after the project has been taken down. The task then waits for an operator, because
-    /// each attempt stops the old project.
+    /// Undoes an unfinished adoption after the project has been taken down.
     pub(super) async fn end_adoption(&self, outcome: RunOutcome) -> RunOutcome {
         let (RunOutcome::NotStarted { reason: cause, .. } | RunOutcome::Exited { description: cause, .. }) = &outcome;
         match self.project.end_adoption().await {
-            Ok(Some(old)) => {
-                let reason = format!("the adoption has failed, and {old}: {cause}; `task restart` tries again");
-                RunOutcome::NotStarted { reason, permanent: true }
-            }
+            Ok(Some(ending)) => RunOutcome::NotStarted { reason: format!("{ending}: {cause}"), permanent: true },
             Ok(None) => outcome,
             // The worker repeats this.
             Err(error) => {
@@ -88,15 +65,12 @@ impl Launcher<'_> {
     }
 }
 
-/// A failing project stays if the old one cannot run again, because that is better than none.
-async fn end_trial(project: &Project, failure: Option<String>) -> TrialEnd {
-    if let Some(reason) = failure
-        && !project.has_lost_way_back().await.unwrap_or(false)
-    {
-        return TrialEnd::Failed(reason);
-    }
+/// Returns the task's note on the adoption.
+async fn complete(project: &Project) -> Option<DataNote> {
     let note = project.describe_adoption();
-    let Err(reason) = project.complete_adoption().await else { return TrialEnd::Adopted(note) };
-    tokio::time::sleep(RECONNECT_DELAY).await;
-    TrialEnd::Postponed(reason)
+    while let Err(error) = project.complete_adoption().await {
+        logs::note(&error.to_string());
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+    note.map(|text| DataNote { text: text.into(), is_loss: false })
 }

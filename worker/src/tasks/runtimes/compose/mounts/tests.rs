@@ -38,7 +38,7 @@ impl Fixture {
     fn start(&self, app: &Path, mounts: Value) -> Result<Value, String> {
         let model =
             json!({"services": {"db": {"volumes": mounts}}, "volumes": {"rows": {}, "nas": {"external": true}}});
-        let mut model = Model::parse(model)?;
+        let mut model = Model::parse(model).unwrap();
         let images = [("db".to_owned(), json!({"Config": {"Volumes": {"/var/lib": {}}}}))].into();
         let env = vec![("LONGSHORE_DATA".to_owned(), self.data().into())];
         let launch = LaunchSpec { dir: app.to_owned(), env, ..LaunchSpec::default() };
@@ -48,8 +48,9 @@ impl Fixture {
             ("p", &BTreeMap::new()),
             &launch,
             Content::new(self.0.path(), "salt"),
-        )?;
-        mounts.conflicts.clone().map_or_else(|| mounts.create(), Err)?;
+        )
+        .map_err(|error| error.to_string())?;
+        mounts.conflicts.clone().map_or_else(|| mounts.create().map_err(|error| error.to_string()), Err)?;
         Ok(serde_json::to_value(model).unwrap())
     }
 }

@@ -1,0 +1,78 @@
+//! Checks the files that a project reads from its app.
+
+use super::Project;
+use crate::compose::{entries, items};
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+impl Project<'_> {
+    /// Iterates over the sources of the binds, secrets and configs, as the Compose file spells them.
+    pub(super) fn mounted_sources(&self) -> impl Iterator<Item = &str> {
+        let mounts = entries(&self.model["services"]).flat_map(|(_, service)| items(&service["volumes"]));
+        let binds = mounts.filter(|mount| mount["type"] == "bind").map(|mount| &mount["source"]);
+        let files = entries(&self.model["secrets"]).chain(entries(&self.model["configs"]));
+        binds.chain(files.map(|(_, definition)| &definition["file"])).filter_map(|source| source.as_str())
+    }
+
+    /// Fails if a service that always starts needs an `env_file` which no worker can have.
+    pub(super) fn check_env_files(&self) -> Result<(), String> {
+        for (name, service) in entries(&self.model["services"]).filter(|(_, it)| items(&it["profiles"]).is_empty()) {
+            let required =
+                items(&service["env_file"]).iter().filter(|it| it["required"].is_null() || it["required"] == true);
+            let mut paths = required.filter_map(|file| self.app_path(file["path"].as_str().or(file.as_str())?));
+            if let Some(path) = paths.find(|path| !self.selection.root.join(path).exists()) {
+                return Err(format!(
+                    "service '{name}' needs the env_file '{path}', which the app lacks; add it, or set its variables in app.toml and list them under `environment`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_permissions(&self) -> Result<(), String> {
+        let mounts = || entries(&self.model["services"]).flat_map(|(_, service)| items(&service["volumes"]));
+        let has_variable_mount = mounts().any(|mount| mount.to_string().contains('$'));
+        let is_mounted = |path: &Path| has_variable_mount || self.mounted_paths().any(|dir| path.starts_with(dir));
+        for name in self.settings.permissions.keys().filter(|name| !self.settings.files.contains_key(*name)) {
+            if !self.selection.root.join(name).is_file() || !is_mounted(name.as_ref()) {
+                return Err(format!(
+                    "`permissions` names '{name}', which is neither a file that the project mounts, nor in `files`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// An archive keeps no modes, as git keeps none, and programs refuse a key that others can read.
+    pub(super) fn private_file_warning(&self) -> Option<String> {
+        let mut unchecked = Vec::from_iter(self.mounted_paths());
+        let mut private = BTreeSet::new();
+        while let Some(path) = unchecked.pop() {
+            let (file, name) = (self.selection.root.join(&path), path.display().to_string());
+            let Ok(metadata) = file.symlink_metadata() else { continue };
+            if !self.selection.includes(&path)
+                || path.ends_with(".git")
+                || self.settings.permissions.contains_key(&name)
+            {
+                continue;
+            }
+            if metadata.is_dir() {
+                unchecked
+                    .extend(fs::read_dir(file).into_iter().flatten().flatten().map(|it| path.join(it.file_name())));
+            } else if metadata.permissions().mode() & 0o044 == 0 && metadata.len() > 0 {
+                private.insert(name);
+            }
+        }
+        let first = private.first()?;
+        let others = if private.len() > 1 { format!(" and {} more", private.len() - 1) } else { String::new() };
+        Some(format!(
+            "only the owner can read '{first}'{others}, but every user in a container will; to keep a file private, add permissions.\"{first}\" = {{ mode = \"600\", owner = \"UID\" }} to app.toml"
+        ))
+    }
+
+    fn mounted_paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.mounted_sources().filter_map(|source| self.app_path(source)).map(PathBuf::from)
+    }
+}

@@ -1,0 +1,68 @@
+//! An adoption is a switch: it waits for the window, and only a command repeats it or ends its task.
+
+use super::{ADOPT, PROJECT};
+use crate::harness::compose::{Fleet, assert_applied};
+use crate::harness::process::stderr;
+use crate::harness::secrets;
+
+const FILES: [(&str, &str); 4] = [ADOPT, ("compose.yaml", PROJECT), ("acme.json", ""), ("conf/a", "")];
+
+/// Applies the app `stack` with further keys of the apply file.
+fn apply(fleet: &Fleet, keys: &str, options: &[&str]) -> (bool, String) {
+    let text = format!("[flows.stack]\napp = './stack'\nrollout = {{ min_ready = '1s' }}\n{keys}\n");
+    let file = fleet.write(".", &[("fleet.toml", &text)]).join("fleet.toml");
+    let output = fleet.cli.run(&[&["apply", "-f", file.to_str().unwrap()], options].concat());
+    (output.status.success(), stderr(&output))
+}
+
+#[test]
+fn a_shop_that_joins_waits_for_the_window_and_no_rollback_ends_it() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.start_by_hand(PROJECT);
+    fleet.write("stack", &FILES);
+    let hour = fleet.engine.shell("date -u -d '12 hours' +%-H");
+    let (process, window) = (fleet.process("db"), format!("window = {{ cron = '0 {hour} * * *', length = '1h' }}"));
+    assert_applied(apply(&fleet, &format!("where = 'pilot'\n{window}"), &[]), true, &[]);
+    assert_applied(apply(&fleet, &window, &[]), true, &["window"]);
+    fleet.wait_task(|task| task["hand_run"] == true && task["change"]["phase"] == "staged");
+    assert_eq!(fleet.process("db"), process);
+
+    assert_applied(apply(&fleet, &window, &["--now"]), true, &["has adopted project 'stack'"]);
+    let refused = fleet.cli.run(&["flow", "rollback", "stack"]);
+    assert!(!refused.status.success() && stderr(&refused).contains("the project that it has adopted"), "{refused:?}");
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn a_new_secret_does_not_repeat_a_failed_adoption_but_a_restart_does() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.start_by_hand(PROJECT);
+    fleet.write("stack", &FILES);
+    let app = format!("{}secrets = ['key']\nenv.KEY = '{{{{ secrets.key }}}}'\n", ADOPT.1);
+    let project = PROJECT.replace("test ! -e /conf/bad", "test ${KEY} = right");
+    secrets::put(&fleet.cli, &["stack/key"], "wrong");
+    assert_applied(fleet.apply(&[("app.toml", &app), ("compose.yaml", &project)], &[]), false, &["runs again"]);
+    let process = fleet.process("db");
+
+    secrets::put(&fleet.cli, &["stack/key", "--wait"], "right");
+    assert_eq!((fleet.wait_task(|_| true)["state"].as_str(), fleet.process("db")), (Some("failed"), process));
+    fleet.cli.text(&["task", "restart", "stack-2"]);
+    fleet.wait_task(|task| task["state"] == "running");
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn a_project_of_compose_1_stops_in_the_order_of_the_new_file() {
+    let Some(fleet) = Fleet::start() else { return };
+    for (service, delay) in [("db", 0), ("web", 1)] {
+        let labels = ["project=stack", "oneoff=False", &format!("service={service}")];
+        let labels = labels.map(|label| format!("--label com.docker.compose.{label}")).join(" ");
+        let script = format!("trap \"sleep {delay}; echo {service} >> /log/order; exit\" TERM; sleep 900 & wait");
+        fleet.engine.shell(&format!("docker run -d {labels} -v $PWD/notes:/log box:1 sh -c '{script}'"));
+    }
+    let service = "{image: 'box:1', init: true, command: sleep 900";
+    let project = format!("services:\n  db: {service}}}\n  web: {service}, depends_on: [db]}}\n");
+    assert_applied(fleet.apply(&[ADOPT, ("compose.yaml", &project)], &[]), true, &["has adopted"]);
+    assert_eq!(fleet.engine.shell("cat notes/order"), "web\ndb");
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
