@@ -38,6 +38,8 @@ fn a_returning_site_keeps_the_version_that_works_there() {
     fleet.expect_starts("printer-w2", &["1"]);
     assert!(fleet.is_running("till-w2") && fleet.is_running("printer-w2"));
 
+    // A task leaves its wave once the cluster has noticed the outage.
+    fleet.disconnect(1);
     fleet.reboot(1);
     fleet.expect_starts("till-w2", &["1", "2", "1", "1"]);
     fleet.expect_starts("printer-w2", &["1", "1"]);

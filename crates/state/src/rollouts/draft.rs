@@ -16,7 +16,7 @@ use crate::machine::State;
 use crate::outcome::ApplyContext;
 use crate::placement::UnplacedCause;
 use crate::timers::{Timer, Timers};
-use longshore_wire::deployment::WaveWait;
+use longshore_wire::deployment::{Phase, WaveWait};
 use longshore_wire::level::GATE;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Verdict;
@@ -144,6 +144,7 @@ impl Draft {
         }
         let recovered = TaskStep::Record(Track::Spec, TurnResult::Passed);
         self.push_where(recovered, &|state, task| has_recovered(state, &instance, task))?;
+        self.push_where(TaskStep::Reopen, &|state, task| is_prepared_after_failure(state, &instance, task))?;
         let instance = self.instance();
         let rollout = instance.active_rollout(track);
         let must_wait = match rollout {
@@ -364,16 +365,35 @@ pub(super) fn has_work(state: &State, instance: &Instance, track: Track) -> bool
     instance.active_rollout(track).is_some() || state.flows.tasks_of_instance(&instance.name).any(is_behind)
 }
 
+/// The result with which a task counts in the current catch-up.
+fn catch_up_result(state: &State, instance: &Instance, task: &Task) -> Option<TurnResult> {
+    let (turn, missed) = task.turn.zip(state.flows.missed_rollout(instance, Track::Spec))?;
+    let counts = task.should_run() && instance.active_rollout(Track::Spec).is_none() && missed.revision == turn.rollout;
+    turn.result.filter(|_| counts)
+}
+
 /// Whether a task works again after it has failed during a catch-up.
 fn has_recovered(state: &State, instance: &Instance, task: &Task) -> bool {
-    let Some(turn) = task.turn.filter(|turn| turn.result == Some(TurnResult::Relapsed)) else { return false };
-    let verdict = state.flows.verdict(task);
-    task.should_run()
-        && instance.active_rollout(Track::Spec).is_none()
-        && state.flows.missed_rollout(instance, Track::Spec).is_some_and(|missed| missed.revision == turn.rollout)
+    let works = |verdict: Verdict| !verdict.is_failing() && verdict != Verdict::Pending;
+    catch_up_result(state, instance, task) == Some(TurnResult::Relapsed)
         && is_up(task)
-        && !verdict.is_failing()
-        && verdict != Verdict::Pending
+        && works(state.flows.verdict(task))
+}
+
+/// Whether a task waits for a wave with a change that it could not prepare before. Its own failure must not halt it.
+/// A failed retry and a refused adoption wait for the operator.
+fn is_prepared_after_failure(state: &State, instance: &Instance, task: &Task) -> bool {
+    // `task restart` also stages a change again that has run and failed.
+    let was_restarted =
+        task.turn.zip(task.deployment.as_ref()).is_some_and(|(turn, it)| it.restart_revision > turn.rollout);
+    state.level() >= GATE
+        && catch_up_result(state, instance, task) == Some(TurnResult::Failed)
+        && task.spec() == instance.spec()
+        && instance.unfinished_rollout().is_none_or(|rollout| !rollout.is_retry)
+        && task.is_staged()
+        && !task.is_hand_run()
+        && matches!(task.phase(), Some(Phase::Staged | Phase::Due))
+        && !was_restarted
 }
 
 /// Whether the tasks of a stopped instance are still starting again. Until then a wave would take them for broken ones.

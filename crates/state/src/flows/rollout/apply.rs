@@ -175,6 +175,14 @@ impl Flows {
                 rollout.has_had_tasks = true;
                 *task.turn_mut(track) = Some(Turn { rollout: rollout.revision, baseline, result: None });
             }
+            TaskStep::Reopen => {
+                ensure(task.turn.take().is_some_and(|turn| turn.result == Some(TurnResult::Failed)))?;
+                let rollout = self.with_waves(instance, Track::Spec)?;
+                rollout.failures = rollout.failures.saturating_sub(1);
+                if rollout.failures == 0 {
+                    (rollout.reason, rollout.failed_task) = (None, None);
+                }
+            }
             TaskStep::Record(track, result) => {
                 let turn = task.turn_mut(track).as_mut().ok_or_else(misfit)?;
                 // A promotion accepts a canary of a rollout that has no waves at that moment.

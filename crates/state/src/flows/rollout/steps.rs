@@ -57,6 +57,8 @@ pub(crate) enum Step {
 pub(crate) enum TaskStep {
     /// Gives the task a turn in the rollout.
     Enroll(Track, Baseline),
+    /// Takes back the task's failure in a catch-up, so that it gets another turn.
+    Reopen,
     /// Ends its turn, and counts the result.
     Record(Track, TurnResult),
     /// Gives it a specification with the same version and arguments.
