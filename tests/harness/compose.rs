@@ -39,18 +39,23 @@ pub(crate) struct Fleet {
     pub(crate) cli: Cli,
 }
 
+pub(crate) fn start_worker(name: &str, single: &SingleNode, engine: &Engine) -> Process {
+    let secret = single.dir.path().join("made/worker.secret");
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = engine
+        .attach(single.peer(name, identity, &single.wss_uri()))
+        .with_env("LONGSHORE_WORKER__RUNTIMES", "exec,docker,compose")
+        .with_env("LONGSHORE_WORKER__USERS", "root")
+        .with_env("LONGSHORE_WORKER__SHELL", "true");
+    worker.start(&[]);
+    worker
+}
+
 impl Fleet {
     pub(crate) fn start() -> Option<Self> {
         let engine = Engine::for_compose("unshare --net")?;
         let single = SingleNode::start();
-        let secret = single.dir.path().join("made/worker.secret");
-        let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-        let mut worker = engine
-            .attach(single.peer("worker-1", identity, &single.wss_uri()))
-            .with_env("LONGSHORE_WORKER__RUNTIMES", "exec,docker,compose")
-            .with_env("LONGSHORE_WORKER__USERS", "root")
-            .with_env("LONGSHORE_WORKER__SHELL", "true");
-        worker.start(&[]);
+        let worker = start_worker("worker-1", &single, &engine);
         let cli = single.cli();
         crate::harness::process::wait_feature_level(&cli);
         Some(Self { worker, single, engine, cli })

@@ -23,7 +23,7 @@ use longshore_wire::NodeId;
 use longshore_wire::deployment::Phase;
 use longshore_wire::service::SITE_LABEL;
 use longshore_wire::task::{DesiredNodeState, TaskState};
-use longshore_wire::verdict::{Lifetime, Verdict};
+use longshore_wire::verdict::{Cause, Lifetime, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a task is doing. The earlier a variant stands, the more operations wait for it.
@@ -141,7 +141,9 @@ impl<'a> Gate<'a> {
         let is_drained = node.desired_state == DesiredNodeState::Drained;
         let is_wanted = instance.desired_state == DesiredInstanceState::Running && !is_drained;
         let is_stopping = state == Some(TaskState::Stopping) || (is_drained && state == Some(TaskState::Running));
-        let is_broken = is_connected && verdict.is_failing() && !task.is_hand_run();
+        // While the task cannot start, a hand-run project serves in its place.
+        let is_covered = task.is_hand_run() && verdict.fault().is_some_and(|fault| fault.cause == Cause::Unprepared);
+        let is_broken = is_connected && verdict.is_failing() && !is_covered;
         let condition = match self.reboots.get(&node.id).map(|target| target.state()) {
             None if is_connected && is_stopping => Condition::Changing,
             _ if !is_wanted || !task.should_run() || task.is_done() => Condition::Idle,

@@ -1,8 +1,8 @@
 //! An adoption is a switch: it waits for the window, and only a command repeats it or ends its task.
 
 use super::{ADOPT, PROJECT};
-use crate::harness::compose::{Fleet, assert_applied};
-use crate::harness::process::stderr;
+use crate::harness::compose::{Fleet, assert_applied, start_worker};
+use crate::harness::process::{stderr, wait_for};
 use crate::harness::secrets;
 
 const FILES: [(&str, &str); 4] = [ADOPT, ("compose.yaml", PROJECT), ("acme.json", ""), ("conf/a", "")];
@@ -48,6 +48,38 @@ fn a_new_secret_does_not_repeat_a_failed_adoption_but_a_restart_does() {
     assert_eq!((fleet.wait_task(|_| true)["state"].as_str(), fleet.process("db")), (Some("failed"), process));
     fleet.cli.text(&["task", "restart", "stack-2"]);
     fleet.wait_task(|task| task["state"] == "running");
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn a_project_that_does_not_return_leaves_its_neighbour_as_the_last_of_the_site() {
+    let Some(fleet) = Fleet::start() else { return };
+    let project =
+        "services:\n  db: {image: 'box:1', init: true, command: sleep 900, volumes: ['./acme.json:/etc/a:ro']}\n";
+    let _neighbour = start_worker("worker-2", &fleet.single, &fleet.engine);
+    for (worker, label) in [("worker-1", "project=stack"), ("worker-2", "project=none")] {
+        wait_for("the worker", || fleet.cli.get(&format!("/v1/nodes/{worker}")));
+        fleet.cli.text(&["node", "label", worker, "site=ulm", label]);
+    }
+    fleet.start_by_hand(project);
+    let app = "runtime = 'compose'\n[flows.main]\nadopt = '{{ labels.project }}'\n";
+    let fragile = project.replace("sleep 900", "sh -c 'until test -e /crash; do sleep 0.1; done; exit 1'");
+    assert!(
+        fleet.deploy(&[("app.toml", app), ("compose.yaml", &fragile), ("acme.json", "keys\n")], &[]).status.success()
+    );
+    fleet.cli.text(&["flow", "start", "stack", "--min-ready", "1h"]);
+    let task = fleet.wait_task(|task| task["reason"].to_string().contains("waiting for min_ready"));
+    // Docker cannot mount a directory on the old container's file.
+    fleet.engine.shell("rm by-hand/stack/acme.json; mkdir by-hand/stack/acme.json");
+    fleet.cli.run(&["task", "exec", task["task"].as_str().unwrap(), "--", "touch", "/crash"]);
+    fleet.wait_task(|task| task["data_note"].to_string().contains("has left project 'stack' down"));
+
+    assert!(fleet.deploy(&[("compose.yaml", project)], &[]).status.success());
+    fleet.cli.text(&["flow", "upgrade", "stack", "--freeze", "name=worker-1", "--detach"]);
+    wait_for("the gate to hold the neighbour", || {
+        let shown = fleet.cli.text(&["flow", "show", "stack"]);
+        if shown.contains("until stack on worker-1 is ready") { Ok(()) } else { Err(shown) }
+    });
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
 

@@ -24,6 +24,8 @@ pub(super) enum Progress {
     Copying,
     Trial,
     Passed,
+    /// It has been undone, but the hand-run project has not started again.
+    LeftDown,
 }
 
 pub(super) fn is_hand_run(spec: &TaskSpec) -> bool {
@@ -78,6 +80,15 @@ impl TaskMachine {
         if let Some(reason) = self.deployment.staged.as_mut().and_then(|staged| staged.trial_failure.as_mut()) {
             *reason = format!("{ending}: {reason}");
         }
+    }
+
+    pub(crate) const fn mark_left_down(&mut self) {
+        self.deployment.adoption = Some(Progress::LeftDown);
+    }
+
+    /// Whether nothing serves in the task's place, as far as the worker knows.
+    pub(super) fn is_left_down(&self) -> bool {
+        self.is_hand_run() && self.deployment.adoption == Some(Progress::LeftDown)
     }
 
     /// Follows what the launcher reports of an adoption.

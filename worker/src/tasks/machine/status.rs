@@ -90,6 +90,7 @@ impl TaskMachine {
             Waiting::Paused => return (TaskState::Paused, None),
             Waiting::Schedule => return (TaskState::Scheduled, None),
             Waiting::Archive => return (TaskState::Fetching, self.input_failure(reason)),
+            Waiting::Preparation if self.is_left_down() => None,
             Waiting::Preparation if self.is_hand_run() && self.input_failure(reason).is_some() => None,
             Waiting::Preparation if self.is_hand_run() => Some("the hand-run project still serves".to_owned()),
             Waiting::NewerData | Waiting::Secret | Waiting::Preparation => self.input_failure(reason),

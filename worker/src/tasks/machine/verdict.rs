@@ -38,6 +38,9 @@ impl TaskMachine {
         let history = &self.history;
         let failed =
             |cause, course, message: Option<&String>| Verdict::failed(cause, course, message.cloned().map(Into::into));
+        if self.is_left_down() {
+            return failed(Cause::Crashed, Course::Persistent, self.input_failure(Waiting::Preparation).as_ref());
+        }
         if let (None, None, Some(missing)) = (&self.run, history.result, self.missing_input())
             && missing != Waiting::Resend
         {

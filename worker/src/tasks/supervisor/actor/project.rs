@@ -3,7 +3,7 @@
 use crate::services::TaskLog;
 use crate::tasks::machine::{Leftovers, TaskMachine};
 use crate::tasks::process::blocking;
-use crate::tasks::runtimes::compose::ProjectRecord;
+use crate::tasks::runtimes::compose::{Adoption, ProjectRecord};
 use crate::tasks::runtimes::plan::RunPlan;
 use crate::tasks::setup::Context;
 use longshore_spawn::JoinSet;
@@ -54,6 +54,8 @@ enum Progress {
         left: Option<Box<ProjectRecord>>,
         /// Says how an adoption has ended.
         ending: Option<String>,
+        /// Whether the hand-run project has failed to start again.
+        is_left_down: bool,
     },
 }
 
@@ -83,7 +85,10 @@ impl ProjectDriver {
 
     /// Tells the state machine what the engine has.
     pub(super) fn feed(&mut self, machine: &mut TaskMachine) {
-        if let Some(Progress::Done { left, ending }) = self.progress() {
+        if let Some(Progress::Done { left, ending, is_left_down }) = self.progress() {
+            if is_left_down {
+                machine.mark_left_down();
+            }
             ending.iter().for_each(|ending| machine.record_undo(ending));
             self.record = left.map(|record| *record);
             self.take_down = None;
@@ -186,6 +191,7 @@ async fn take_down(
         record.project.complete_adoption().await.map_err(io::Error::other)?;
     }
     let (left, ending) = record.take_down().await?;
+    let is_left_down = Adoption::read_undone(&left.project.dir)?.is_some_and(|undone| undone.has_left_project_down());
     let (context, dir, app) = (Arc::clone(context), left.project.dir.clone(), left.app.clone());
     let wakeup = context.sockets.supervisor_wakeup();
     if let Some(text) = blocking(move || context.data.set_aside_undone(&dir, &app)).await? {
@@ -198,7 +204,7 @@ async fn take_down(
         }
     }
     if purpose == Purpose::Rest {
-        return Ok(Progress::Done { left: Some(Box::new(left)), ending });
+        return Ok(Progress::Done { left: Some(Box::new(left)), ending, is_left_down });
     }
-    left.remove().await.map(|()| Progress::Done { left: None, ending })
+    left.remove().await.map(|()| Progress::Done { left: None, ending, is_left_down })
 }

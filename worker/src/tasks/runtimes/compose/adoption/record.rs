@@ -77,6 +77,10 @@ impl Adoption {
         Ok(Self::read(task_dir)?.filter(|adoption| adoption.stage == Stage::Undone))
     }
 
+    pub(crate) const fn has_left_project_down(&self) -> bool {
+        self.problem.is_some()
+    }
+
     /// Says what an operator must know after an adoption has been undone, if anything.
     pub(crate) fn describe_aftermath(&self) -> Option<String> {
         let project = &self.project;
