@@ -59,7 +59,7 @@ impl Adoption {
         }
     }
 
-    /// Whether an old container depends on a service. Compose 1 does not label that, so the new file stands in.
+    /// Whether an old container depends on a service. Compose 1 does not label that, so the new file is used.
     pub(super) fn depends(&self, container: &Container, service: &str) -> bool {
         match self.containers.get(&container.id) {
             Some(original) if !container.knows_dependencies() => original.depends_on.iter().any(|it| it == service),
