@@ -78,8 +78,13 @@ async fn full_node_redirects_workers_that_it_does_not_own() {
     .await;
     let only_session = async {
         loop {
-            if let Some(session) = connect_client(100, &full.uri, "client").await {
-                return session;
+            let Some(session) = connect_client(100, &full.uri, "client").await else { continue };
+            // The handshake ends before the node counts the session, so a worker could still take its place.
+            while !session.is_closed() {
+                let metrics = full.request("GET /metrics", "", b"").await.body;
+                if String::from_utf8_lossy(&metrics).contains("\nlongshore_sessions 1\n") {
+                    return session;
+                }
             }
         }
     };
