@@ -234,7 +234,11 @@ fn the_same_holds_for_other_seeds() {
 #[test]
 #[ignore = "takes a minute for each seed; run `just nightly compose`"]
 fn the_same_holds_for_a_range_of_seeds() {
+    seeds().for_each(|seed| compare(seed, usize::MAX));
+}
+
+pub(crate) fn seeds() -> std::ops::Range<u64> {
     let seeds = std::env::var("LONGSHORE_ORACLE_SEEDS").unwrap();
     let (first, end) = seeds.split_once("..").unwrap();
-    (first.parse().unwrap()..end.parse().unwrap()).for_each(|seed| compare(seed, usize::MAX));
+    first.parse().unwrap()..end.parse().unwrap()
 }

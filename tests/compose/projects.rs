@@ -158,3 +158,20 @@ fn packing_advises_on_a_file_that_compose_reads_only_when_it_interpolates() {
     let error = stderr(&output.unwrap());
     assert!(error.contains("too many colons; this release of Compose"), "{error}");
 }
+
+#[test]
+fn a_project_gets_another_subnet_if_the_first_would_hide_a_name_server() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    let gateway = "docker network inspect -f '{{(index .IPAM.Config 0).Gateway}}'";
+    let first =
+        fleet.engine.shell(&format!("{gateway} $(docker network create probe); docker network rm probe >/dev/null"));
+    fleet.engine.restart();
+    fleet.worker.kill();
+    // The worker dials an address, so it never asks this server.
+    fleet.worker = fleet.worker.with_env("LONGSHORE_DNS__NAMESERVERS", &format!("{first}:53"));
+    fleet.worker.start(&[]);
+    fleet.run(&[("compose.yaml", "services:\n  web: {image: 'box:1', init: true, command: sleep 900}\n")]);
+    let chosen = fleet.engine.shell(&format!("{gateway} $(docker network ls -q --filter type=custom)"));
+    assert!(chosen != first && chosen.lines().count() == 1, "{chosen}");
+    fleet.stop();
+}

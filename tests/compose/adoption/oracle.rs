@@ -73,9 +73,7 @@ fn what_a_shop_has_of_its_own_is_kept_or_refused_by_name() {
 #[test]
 #[ignore = "takes 20 s for each seed; run `just nightly compose`"]
 fn the_same_holds_for_a_range_of_seeds() {
-    let seeds = std::env::var("LONGSHORE_ORACLE_SEEDS").unwrap();
-    let (first, end) = seeds.split_once("..").unwrap();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
+    for seed in crate::oracle::seeds() {
         let mut rng = SeededRng(seed);
         adopt_with(&Vec::from_iter(PECULIARITIES.into_iter().filter(|_| rng.below(3) == 0)));
     }

@@ -4,6 +4,7 @@ use super::{ADOPT, PROJECT};
 use crate::harness::compose::{Fleet, assert_applied, start_worker};
 use crate::harness::process::{stderr, wait_for};
 use crate::harness::secrets;
+use crate::harness::workers::wait_responsive;
 
 const FILES: [(&str, &str); 4] = [ADOPT, ("compose.yaml", PROJECT), ("acme.json", ""), ("conf/a", "")];
 
@@ -26,10 +27,32 @@ fn a_shop_that_joins_waits_for_the_window_and_no_rollback_ends_it() {
     assert_applied(apply(&fleet, &window, &[]), true, &["window"]);
     fleet.wait_task(|task| task["hand_run"] == true && task["change"]["phase"] == "staged");
     assert_eq!(fleet.process("db"), process);
+    let events = fleet.cli.text(&["events"]);
+    assert!(!events.contains("task.started") && !events.contains("task.ended"), "{events}");
 
     assert_applied(apply(&fleet, &window, &["--now"]), true, &["has adopted project 'stack'"]);
     let refused = fleet.cli.run(&["flow", "rollback", "stack"]);
     assert!(!refused.status.success() && stderr(&refused).contains("the project that it has adopted"), "{refused:?}");
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn neither_a_restore_nor_the_next_apply_restarts_an_adopted_shop() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    let [snapshot, restored] = ["before.snap", "restored"].map(|name| fleet.single.dir.path().join(name));
+    fleet.start_by_hand(PROJECT);
+    fleet.cli.text(&["snapshot", "save", snapshot.to_str().unwrap()]);
+    assert_applied(fleet.apply(&FILES, &[]), true, &["has adopted"]);
+    let process = fleet.process("db");
+
+    fleet.cli.text(&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", restored.to_str().unwrap()]);
+    fleet.single.restart_on(&restored);
+    fleet.cli = fleet.single.cli();
+    wait_responsive(&fleet.single, "worker-1");
+    assert_eq!(fleet.process("db"), process);
+    assert_applied(fleet.apply(&[], &[]), true, &[]);
+    fleet.wait_task(|task| task["state"] == "running");
+    assert_eq!(fleet.process("db"), process);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
 

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! [`TaskMachine::state`] alone decides in which [`State`] a task is, and [`TaskMachine::waiting`] why it does not
-//! start. The action, the status and the verdict all follow from them.
+//! start. The action, the status and the verdict all follow from them, and from the task's [`Kind`].
 //!
 //! That concerns the *active* specification. A new one is *staged* beside it, and keeps nothing from running:
 //! [`deployment`] receives it, [`preparation`] checks it, [`switch`] activates it, and [`trial`] may go back.
@@ -26,12 +26,13 @@ mod deployment;
 mod environment;
 mod health;
 mod history;
+mod kind;
 mod labels;
 mod legacy;
 mod losses;
 mod orphan;
-mod outcome;
 mod preparation;
+mod process;
 mod project;
 mod run;
 mod scheduled;
@@ -56,6 +57,7 @@ use calendar::Calendar;
 use deployment::{DeploymentState, missing_secret};
 use environment::Observations;
 use history::RunHistory;
+use kind::Kind;
 use longshore_wire::deployment::Deployment;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{TaskSpec, TaskState};
@@ -309,9 +311,10 @@ impl TaskMachine {
         if let Some(calendar) = &mut self.calendar {
             calendar.start_run(&self.spec);
         }
+        let is_probing = self.is_new() && self.spec.settings.adopt.is_some() && self.holds_adoption();
         self.deployment.is_new = false;
         let lease = if self.spec.exclusive { self.lease } else { None };
-        self.run.insert(Run::new(self.spec.clone(), lease, now))
+        self.run.insert(Run { is_probing, ..Run::new(self.spec.clone(), lease, now) })
     }
 
     /// Whether the task starts anew after this run, so that the run's outcome is not part of the history.

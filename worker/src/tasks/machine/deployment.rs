@@ -9,7 +9,7 @@ use super::trial::RunTimers;
 use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
 use longshore_wire::data::{DataSpec, is_default};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE, Trial, WaveWait, Window};
-use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
+use longshore_wire::task::{TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -282,9 +282,8 @@ impl TaskMachine {
             return;
         }
         // The values also change with the worker's labels, so only the cluster can tell whether a job may run again.
-        let is_job = self.spec.settings.restart == RestartPolicy::Never && self.spec.settings.schedule.is_none();
         let has_failed = match self.history.result {
-            Some(result) => result != TaskState::Stopped && self.verdict().is_failing() && !is_job,
+            Some(result) => result != TaskState::Stopped && self.verdict().is_failing() && !self.kind().runs_once(),
             None => self.history.failures > 0,
         };
         if has_failed {

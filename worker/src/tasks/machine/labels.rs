@@ -19,7 +19,7 @@ impl TaskMachine {
     /// Restarts the run because its templates now render differently, unless it must finish with the old values.
     pub(crate) fn restart_for_labels(&mut self, now: u64) {
         if let Some(run) = &mut self.run
-            && !run.must_finish()
+            && run.kind().may_repeat()
         {
             run.replace(StopReason::Labels, now);
         }

@@ -4,7 +4,7 @@
 //! is reworded for an owner that knows no staged specifications.
 
 use super::deployment::{DeploymentState, RestartReason};
-use super::{Run, TaskMachine, Waiting};
+use super::{Kind, Run, TaskMachine, Waiting};
 use longshore_wire::deployment::{Deployment, WaveWait};
 use longshore_wire::task::{TaskSpec, TaskStatus};
 
@@ -68,7 +68,7 @@ impl TaskMachine {
 
     /// Such an owner resends a task that is missing from the report. A scheduled one stays, to keep its history.
     pub(super) fn must_be_forgotten(&self) -> bool {
-        self.needs_new_start() && self.spec.settings.schedule.is_none()
+        self.needs_new_start() && self.kind() != Kind::Scheduled
     }
 
     /// Whether the task has lost a file that comes only with a start command.

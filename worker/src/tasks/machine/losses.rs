@@ -2,7 +2,7 @@
 //! such losses.
 
 use super::delivery::Throughput;
-use super::{Run, RunHistory, TaskMachine};
+use super::{Kind, Run, RunHistory, TaskMachine};
 use crate::tasks::process::lifecycle::TROY_RUNTIME;
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::{DeliveryStatus, EventLosses};
@@ -91,7 +91,7 @@ impl TaskMachine {
         if let Some(code) = exit_code
             && restarts == 0
             && !is_restart
-            && self.spec.settings.schedule.is_none()
+            && self.kind() != Kind::Scheduled
         {
             parts.push(format!("the previous process did not drain (code {code})"));
         }

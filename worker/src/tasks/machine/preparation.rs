@@ -134,14 +134,9 @@ impl TaskMachine {
     /// scheduled task, whose errors would otherwise show only at its first tick.
     pub(super) fn must_prepare_active(&self) -> bool {
         match &self.run {
-            Some(run) => self.is_run_outdated() && (run.is_orphan() || !run.must_finish()),
+            Some(run) => self.is_run_outdated() && (run.is_orphan() || run.kind().may_repeat()),
             None => self.is_unprepared_schedule(),
         }
-    }
-
-    /// Whether the task is scheduled, and has never been prepared on this worker.
-    pub(super) fn is_unprepared_schedule(&self) -> bool {
-        self.is_new() && self.spec.settings.schedule.is_some() && !self.is_finished()
     }
 
     /// Starts the jobs that are due, and cancels those whose archive or secrets are missing.

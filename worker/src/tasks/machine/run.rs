@@ -3,13 +3,13 @@
 
 use super::delivery::Damper;
 use super::health::HealthVerdict;
-use super::project::ProjectState;
 use crate::socket::Partitions;
 use crate::tasks::process::lifecycle::{Deadlines, DesiredState, Lease, StopCause, stop_timeout_ms};
+use crate::tasks::runtimes::compose::ProjectVerdict;
 use longshore_wire::StatusMessage;
 use longshore_wire::data::is_default;
 use longshore_wire::delivery::EventLosses;
-use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
+use longshore_wire::task::{Ready, TaskSpec, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,12 +111,15 @@ pub(crate) struct Run {
     /// Names the limits that the guard cannot enforce.
     #[serde(skip)]
     pub(crate) limits_warning: Option<String>,
+    /// Whether it has only looked for a hand-run project so far. That is no start of the task.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) is_probing: bool,
     /// Whether the launcher may remove the containers of the project that it has adopted.
     #[serde(skip)]
     pub(super) has_passed_adoption: bool,
     /// Set once the launcher of a Compose project has reported to this worker process.
     #[serde(skip)]
-    pub(super) project: Option<ProjectState>,
+    pub(super) project: Option<ProjectVerdict>,
 }
 
 impl Run {
@@ -141,6 +144,7 @@ impl Run {
             throughput: Damper::default(),
             render_error: None,
             limits_warning: None,
+            is_probing: false,
             has_passed_adoption: false,
             project: None,
         }
@@ -163,12 +167,6 @@ impl Run {
     /// Returns from when the run ends a series of failures, provided that it is healthy.
     pub(super) fn stable_at(&self) -> u64 {
         self.launched_at.saturating_add(longshore_wire::verdict::STABLE_RUN_MS)
-    }
-
-    /// Whether the run must not execute twice, because it is scheduled or never restarts. It is not restarted for new
-    /// labels or secret values.
-    pub(super) fn must_finish(&self) -> bool {
-        self.spec.settings.schedule.is_some() || self.spec.settings.restart == RestartPolicy::Never
     }
 
     pub(super) fn stop_reason(&self) -> Option<StopReason> {
@@ -338,7 +336,7 @@ impl Run {
 
     /// Explains [`Run::state`] to users.
     pub(super) fn reason(&self) -> Option<String> {
-        let of_service = self.project.as_ref().and_then(ProjectState::failure);
+        let of_service = self.service_trouble();
         let reason = match (self.cause, self.stop_reason()) {
             (Some(StopCause::Lease), _) => "the task's lease has expired",
             (_, Some(StopReason::Revision)) => "stopping to start a new revision",

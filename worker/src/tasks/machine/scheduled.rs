@@ -2,21 +2,31 @@
 
 use super::calendar::Phase;
 use super::run::StopReason;
-use super::{Calendar, Run, State, TaskMachine, Waiting};
+use super::{Calendar, Kind, Run, State, TaskMachine, Waiting};
 use crate::tasks::process::lifecycle::RunOutcome;
 use longshore_wire::schedule::{RunResult, TickClaim};
 use longshore_wire::task::TaskState;
+use longshore_wire::verdict::{Cause, Course, Verdict};
 use longshore_wire::{Code, Failure};
 
 /// How many times a failed start is retried, which takes about a minute. Docker may be restarting.
 const MAX_START_RETRIES: u32 = 6;
 
 impl TaskMachine {
+    pub(super) fn is_in_scheduled_run(&self) -> bool {
+        self.run.as_ref().is_some_and(|run| run.kind() == Kind::Scheduled)
+    }
+
+    /// Whether the task is scheduled, and has never been prepared on this worker.
+    pub(super) fn is_unprepared_schedule(&self) -> bool {
+        self.is_new() && self.kind() == Kind::Scheduled && !self.is_finished()
+    }
+
     /// Returns whether a scheduled run is in progress, as input for the schedule.
     pub(super) fn phase(&self) -> Phase {
         match &self.run {
             None => Phase::Idle,
-            Some(run) if run.is_confirmed && run.spec.settings.schedule.is_some() => Phase::Running,
+            Some(run) if run.is_confirmed && self.is_in_scheduled_run() => Phase::Running,
             Some(_) => Phase::Unconfirmed,
         }
     }
@@ -61,6 +71,25 @@ impl TaskMachine {
     pub(super) fn clock_warning(&self) -> Option<String> {
         let reason = "the worker's clock is not set, so no scheduled run starts; check its time synchronization";
         self.calendar.as_ref()?.awaits_clock().then(|| reason.to_owned())
+    }
+
+    /// Without a timeout, a run that hangs holds back all later runs and every change.
+    pub(super) fn hung_run_warning(&self) -> Option<String> {
+        let schedule = self.run.as_ref()?.spec.settings.schedule.as_ref()?;
+        let reason =
+            "its run keeps skipping ticks, and may hang; end it with `task restart`, and set `schedule.timeout`";
+        (schedule.timeout_ms.is_none() && self.calendar.as_ref()?.seems_hung()).then(|| reason.to_owned())
+    }
+
+    /// A scheduled task has no readiness to test, so it is healthy unless its last run has failed.
+    pub(super) fn schedule_verdict(&self) -> Verdict {
+        let started = self.deployment.started_revision;
+        let last_run = self.calendar.as_ref().and_then(|calendar| calendar.last_result());
+        match last_run.filter(|run| run.revision >= started && run.failure.is_some()) {
+            Some(run) => Verdict::failed(Cause::RunFailed, Course::Retrying, run.failure.clone()),
+            None if self.history.failures > 0 => Verdict::Pending,
+            None => Verdict::Healthy,
+        }
     }
 
     /// Applies the cluster's response to the pending claim, or the error of sending it.

@@ -53,6 +53,10 @@ impl TaskMachine {
     /// Returns the state to report, with a message that explains it to users.
     fn describe(&self, now: u64) -> (TaskState, Option<String>) {
         match self.state(now) {
+            State::Running(run) if run.is_probing => (TaskState::Pending, None),
+            State::CleaningUp if self.is_hand_run() && self.deployment.adoption.is_none() && !self.stop_requested => {
+                (TaskState::Pending, None)
+            }
             State::Running(run) => self.describe_run(run),
             State::Waiting(reason) if self.spec.paused => (TaskState::Paused, self.describe_waiting(reason).1),
             State::Due if self.spec.paused => (TaskState::Paused, None),
@@ -203,7 +207,7 @@ impl TaskMachine {
             None
         } else if self.deployment.restart.is_some() {
             Some(Phase::Switching.into())
-        } else if run.must_finish() {
+        } else if !run.kind().may_repeat() {
             Some(Phase::AfterRun.into())
         } else {
             Some(preparation_change(&self.observed, &self.spec, &self.deployment.preparation))

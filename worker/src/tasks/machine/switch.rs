@@ -4,7 +4,7 @@ use super::adoption::Progress;
 use super::deployment::{RestartReason, missing_secret};
 use super::preparation::Preparation;
 use super::trial::can_return_to;
-use super::{Run, TaskMachine};
+use super::{Kind, Run, TaskMachine};
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::deployment::WaveWait;
 use longshore_wire::task::TaskSpec;
@@ -32,7 +32,7 @@ impl TaskMachine {
         // This comes first, because it discards a preparation whose archive has been lost since.
         self.update_preparations(now);
         if !self.stop_requested {
-            self.judge_project(now);
+            self.review_excused_services(now);
             self.advance_trial(now);
             let has_passed = self.has_passed_adoption();
             self.run.iter_mut().for_each(|run| run.has_passed_adoption = has_passed);
@@ -68,7 +68,7 @@ impl TaskMachine {
             Some(Gate::Window)
         } else if waits_for_wave || (self.spec.paused && self.has_process()) {
             Some(Gate::Wave)
-        } else if self.run.as_ref().is_some_and(|run| run.spec.settings.schedule.is_some()) {
+        } else if self.is_in_scheduled_run() {
             Some(Gate::ScheduledRun)
         } else {
             None
@@ -135,7 +135,7 @@ impl TaskMachine {
         // a rollback or a restore is not returned to later: the one that replaces it takes its place.
         let is_withdrawn =
             state.trial.is_none() && state.last_good.as_ref().is_some_and(|good| good.version > staged.spec.version);
-        if staged.spec.settings.schedule.is_some() || is_withdrawn {
+        if Kind::of(&staged.spec) == Kind::Scheduled || is_withdrawn {
             state.last_good = can_return_to(&staged.spec).then(|| staged.spec.clone());
         }
         self.activate(staged.spec, now);

@@ -2,9 +2,9 @@
 
 use super::deployment::{Staged, copy_assignment};
 use super::preparation::Preparation;
-use super::{TaskMachine, adoption};
+use super::{Kind, TaskMachine, adoption};
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
-use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
+use longshore_wire::task::{TaskSpec, TaskState};
 use std::time::Duration;
 
 /// The timers of the current run. They start again after a pause or a restart of the worker.
@@ -125,5 +125,5 @@ impl TaskMachine {
 
 /// A job or a leased task is never returned to, because that could repeat its work.
 pub(super) fn can_return_to(spec: &TaskSpec) -> bool {
-    spec.settings.schedule.is_none() && spec.settings.restart != RestartPolicy::Never && !spec.exclusive
+    Kind::of(spec).may_repeat() && !spec.exclusive
 }

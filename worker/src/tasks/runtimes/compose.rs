@@ -41,9 +41,15 @@ mod volumes;
 
 pub(crate) use adoption::Adoption;
 pub(crate) use data_record::DataRecord;
+pub(crate) use judge::{Baseline, ProjectVerdict};
 pub(crate) use launcher::{DesiredProject, Ending};
 pub(crate) use record::{ProjectRecord, take_down_project};
-pub(crate) use report::{AdoptionReport, AdoptionStep, ProjectReport, ServiceCondition, ServiceState};
+pub(crate) use report::{AdoptionReport, AdoptionStep, ProjectReport};
+#[cfg(test)]
+pub(crate) use {
+    judge::simulated,
+    report::{ServiceCondition, ServiceState},
+};
 
 use super::engine::{ContainerExec, Engine, PROJECT_LABEL, query_blocking, short_hash};
 use super::error::SpawnError;

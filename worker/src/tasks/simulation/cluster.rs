@@ -157,7 +157,7 @@ pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
         maker: None,
         login: None,
     };
-    let runtimes = vec!["exec".to_owned()];
+    let runtimes = vec!["exec".to_owned(), "compose".to_owned()];
     [
         Command::CreateToken(token),
         Command::Join { token: credential.clone(), name: name.clone(), verifier },

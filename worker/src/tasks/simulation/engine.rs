@@ -1,8 +1,8 @@
-//! A small model of a site's container engine and of the launcher, for a till that adopts a hand-run project.
+//! A small model of a site's container engine, for a till that adopts a hand-run project.
 
 use crate::tasks::machine::{Leftovers, TaskMachine};
 use crate::tasks::process::lifecycle::RunOutcome;
-use crate::tasks::runtimes::compose::{AdoptionReport, AdoptionStep, ProjectReport, ServiceCondition, ServiceState};
+use crate::tasks::runtimes::compose::{AdoptionReport, AdoptionStep, ProjectReport};
 
 /// The time from the stop of the old project until the new one starts.
 const COPY_MS: u64 = 4000;
@@ -33,7 +33,7 @@ impl Engine {
 
     /// Begins a run. Returns the delay until its process starts, or `None` if the run has ended already.
     pub(super) fn launch(&mut self, machine: &mut TaskMachine, now: u64, unix_ms: u64) -> Option<u64> {
-        self.has_containers = self.original != Original::Absent;
+        self.has_containers = machine.spec().settings.adopt.is_some();
         self.feed(machine);
         if self.original == Original::Running {
             if machine.holds_adoption() {
@@ -47,19 +47,21 @@ impl Engine {
         Some(if self.original == Original::Copying { COPY_MS } else { 0 })
     }
 
-    /// Advances the adoption of a run whose process starts at `started_at`, and reports on it.
-    pub(super) fn report(&mut self, machine: &mut TaskMachine, started_at: u64, now: u64) {
-        let Some(run) = machine.run().filter(|_| self.is_adopting()) else { return };
-        let step;
-        (self.original, step) = match run.desired_state().is_healthy {
-            _ if now < started_at => (Original::Copying, Some(AdoptionStep::Stopping)),
-            Some(true) => (Original::Removed, None),
-            _ => (Original::OnTrial, Some(AdoptionStep::Trial)),
-        };
-        let up =
-            ServiceCondition { state: ServiceState::Ready, is_ready: now >= started_at, ..ServiceCondition::default() };
-        let adoption = step.map(|step| AdoptionReport { project: "shop".to_owned(), step });
-        machine.record_report(ProjectReport { up, adoption, ..ProjectReport::default() }, true, now);
+    /// Advances the adoption, and adds it to the judge's report.
+    pub(super) fn report(&mut self, machine: &mut TaskMachine, mut report: ProjectReport, now: u64) {
+        let Some(run) = machine.run_mut() else { return };
+        if self.is_adopting() {
+            let step;
+            (self.original, step) = match run.desired_state().is_healthy {
+                _ if !report.up.is_ready => (Original::Copying, Some(AdoptionStep::Stopping)),
+                Some(true) => (Original::Removed, None),
+                _ => (Original::OnTrial, Some(AdoptionStep::Trial)),
+            };
+            report.adoption = step.map(|step| AdoptionReport { project: "shop".to_owned(), step });
+        }
+        let has_started = run.has_started();
+        run.record_guard_status(None, now);
+        machine.record_report(report, has_started, now);
     }
 
     pub(super) fn take_down(&mut self, machine: &mut TaskMachine) {

@@ -244,7 +244,7 @@ impl Site {
     pub(super) fn offer(&self) -> Offer {
         let in_use = RuntimeUse::new(self.tasks.values().map(|task| task.machine.own_spec()));
         let uptime = Duration::from_millis(self.host.now - self.host.started_at);
-        Offer::new([("exec", self.host.has_runtime)].into_iter(), &in_use, uptime)
+        Offer::new(["exec", "compose"].map(|name| (name, self.host.has_runtime)).into_iter(), &in_use, uptime)
     }
 
     pub(super) fn report(&self) -> Report {

@@ -6,6 +6,7 @@ use super::site::Host;
 use crate::tasks::data::lineage::Lineage;
 use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
 use crate::tasks::process::lifecycle::{DesiredState, RunOutcome, StopCause};
+use crate::tasks::runtimes::compose::simulated::Launcher;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::{Deployment, MIN_READY_TIME_MS, Waiting};
 use longshore_wire::task::TaskSpec;
@@ -21,6 +22,9 @@ const HANG_AFTER_MS: u64 = 2 * MIN_READY_TIME_MS;
 const RUN_MS: u64 = 8000;
 /// The interval at which a download's progress is read. The supervisor reads it more often, but reports no more.
 const DOWNLOAD_POLL_INTERVAL_MS: u64 = longshore_wire::deployment::PROGRESS_INTERVAL_MS;
+
+/// How often a project is judged while one of its services does not work.
+const JUDGE_INTERVAL_MS: u64 = 5000;
 
 const NO_RUNTIME: &str = "the runtime is missing";
 
@@ -80,6 +84,8 @@ pub(super) struct Process {
     exits_at: Option<u64>,
     /// Set if the guard has signaled the process on its own initiative.
     cause: Option<StopCause>,
+    /// Set if the process is a service of a project.
+    launcher: Option<Launcher>,
 }
 
 /// A change of a task's process that an invariant must examine.
@@ -102,8 +108,10 @@ impl Process {
 
     /// Whether it has worked for long enough to be of use, as a process between two crashes has not.
     pub(super) fn is_serving(&self, now: u64) -> bool {
-        let has_hung = self.behavior == Behavior::Hangs && now >= self.started_at + HANG_AFTER_MS;
-        self.is_ready(now) && now >= self.started_at + MIN_READY_TIME_MS && !has_hung && self.exits_at.is_none()
+        self.is_ready(now)
+            && now >= self.started_at + MIN_READY_TIME_MS
+            && !self.has_hung(now)
+            && self.exits_at.is_none()
     }
 
     /// Whether the process responds, even if not for long.
@@ -113,6 +121,10 @@ impl Process {
 
     pub(super) const fn age(&self, now: u64) -> u64 {
         now.saturating_sub(self.started_at)
+    }
+
+    fn has_hung(&self, now: u64) -> bool {
+        self.behavior == Behavior::Hangs && now >= self.started_at + HANG_AFTER_MS
     }
 
     fn is_ready(&self, now: u64) -> bool {
@@ -183,6 +195,7 @@ impl Task {
         self.has_label_change = self.process.is_some();
         let Some(run) = self.machine.run_mut() else { return };
         match &self.process {
+            Some(process) if process.launcher.is_some() => {}
             Some(process) => run.record_guard_status(process.cause, now),
             None => {
                 run.mark_guard_lost();
@@ -197,9 +210,10 @@ impl Task {
         let now = host.now;
         self.process.iter_mut().for_each(|process| process.skip_pause(now));
         self.observe(host);
-        self.report_adoption(data, now);
+        self.report_project(data, now);
         self.check_health(host);
         self.reap_process(host, data);
+        self.report_project(data, now);
         self.machine.advance_schedule(host.unix_ms);
         for (id, (_, result)) in self.jobs.extract_if(.., |_, (ends_at, _)| *ends_at <= now) {
             self.machine.finish_preparation(id, result, now);
@@ -225,7 +239,7 @@ impl Task {
         if self.machine.run().is_some_and(|run| run.desired_state().stop.is_some()) {
             self.machine.tick(activity, now);
         }
-        self.report_adoption(data, now);
+        self.report_project(data, now);
         self.machine.data_use(None).record(&mut data.policy, &mut data.lineage);
         if self.machine.is_hand_run() {
             // The copy has been set aside.
@@ -256,7 +270,8 @@ impl Task {
                 Behavior::CrashesMachine => Some(process.started_at + CRASH_AFTER_MS),
                 _ => None,
             };
-            let pending = [ready_at, signal_at, fails_at].into_iter().flatten().filter(|time| *time > now);
+            let judged_at = process.launcher.as_ref().filter(|it| !it.is_at_rest()).map(|_| now + JUDGE_INTERVAL_MS);
+            let pending = [ready_at, signal_at, fails_at, judged_at].into_iter().flatten().filter(|time| *time > now);
             pending.chain(process.exit().map(|(time, _)| time)).min()
         });
         [machine, job, process].into_iter().flatten().min()
@@ -275,16 +290,20 @@ impl Task {
         self.machine.set_obstacle((!host.has_runtime).then(|| (Waiting::Runtime, NO_RUNTIME.to_owned())));
     }
 
-    fn report_adoption(&mut self, data: &mut Data, now: u64) {
+    fn report_project(&mut self, data: &mut Data, now: u64) {
         data.engine.feed(&mut self.machine);
-        if let Some(process) = &self.process {
-            data.engine.report(&mut self.machine, process.started_at, now);
+        let Some(process) = &mut self.process else { return };
+        let is_healthy = process.is_ready(now).then(|| !process.has_hung(now));
+        let Some(launcher) = &mut process.launcher else { return };
+        if launcher.observe(process.started_at, is_healthy, now) {
+            process.started_at = now;
         }
+        data.engine.report(&mut self.machine, launcher.report(now), now);
     }
 
     fn check_health(&mut self, host: &Host) {
         let (Some(process), Some(_)) = (&self.process, self.machine.spec_to_check()) else { return };
-        if process.behavior == Behavior::Hangs && host.now >= process.started_at + HANG_AFTER_MS {
+        if process.has_hung(host.now) {
             self.failures.push((process.spec.revision, host.unix_ms));
             self.machine.apply_verdict(HealthVerdict::Unhealthy("no response".to_owned()), host.now);
         } else if process.is_ready(host.now) {
@@ -295,7 +314,7 @@ impl Task {
     /// Finishes the run if its process has exited.
     fn reap_process(&mut self, host: &Host, data: &mut Data) {
         let now = host.now;
-        let Some(process) = &self.process else { return };
+        let Some(process) = &mut self.process else { return };
         let has_passed = process.is_working(now) && now > process.started_at + 2 * MIN_READY_TIME_MS;
         if has_passed || (process.behavior == Behavior::Hangs && now >= process.started_at + MIN_READY_TIME_MS) {
             data.proven_version = Some(process.spec.version);
@@ -304,6 +323,10 @@ impl Task {
             data.has_exited_at_start |= process.behavior == Behavior::ExitsAtStart;
             if code != 0 {
                 self.failures.push((process.spec.revision, host.unix_ms));
+            }
+            if let (Some(launcher), None) = (&mut process.launcher, process.exits_at) {
+                (process.started_at, process.crashes_at) = (now + launcher.crash(code), None);
+                return;
             }
             let description = format!("exited with code {code}");
             self.machine.finish_run(RunOutcome::Exited { code: Some(code), cause: process.cause, description }, now);
@@ -358,7 +381,9 @@ impl Task {
             defect => defect,
         };
         self.machine.data_use(None).record(&mut data.policy, &mut data.lineage);
-        self.machine.run_mut().unwrap().record_guard_status(None, now);
+        if !app.adopts {
+            self.machine.run_mut().unwrap().record_guard_status(None, now);
+        }
         self.transitions
             .push_back(Transition::Started(Box::new(spec.clone()), data.last_version.replace(spec.version)));
         self.process = Some(Process {
@@ -372,6 +397,7 @@ impl Task {
             desired,
             exits_at: None,
             cause: None,
+            launcher: app.adopts.then(|| Launcher::new(now)),
         });
     }
 

@@ -1,4 +1,12 @@
-//! Judges a project's services by their containers, and decides what to heal. Does no IO.
+//! The one judge of a project. It does no IO, and nothing else interprets a container or a service's state.
+//!
+//! ```text
+//! containers ─▶ each service's condition ─┬─▶ steps for the launcher
+//!                                         └─▶ report ─▶ the task's verdict
+//! ```
+//!
+//! The report is the protocol between a launcher and a worker, which may be of different releases. So the launcher's
+//! process runs [`Judge`], and the worker's runs [`ProjectVerdict`].
 //!
 //! Docker applies the restart policies. Three things are left, and each concerns one service alone: a container that
 //! was healthy and turns unhealthy, one that has crashed and that Docker does not start again, and one that is gone.
@@ -7,10 +15,16 @@
 
 mod replica;
 #[cfg(test)]
+pub(crate) mod simulated;
+mod steps;
+#[cfg(test)]
 mod tests;
+mod verdict;
 
-pub(super) use replica::Replica;
+pub(super) use steps::{Scope, Step, UpError};
+pub(crate) use verdict::{Baseline, ProjectVerdict};
 
+use super::Startup;
 use super::container::{Container, Policy, Status};
 use super::model::Model;
 use super::report::{ProjectReport, ServiceCondition, ServiceState};
@@ -18,8 +32,9 @@ use crate::tasks::process::lifecycle::backoff_ms;
 use longshore_archive::compose::items;
 use longshore_wire::task::RestartPolicy;
 use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, STABLE_RUN_MS};
-use replica::ContainerCondition;
+use replica::{ContainerCondition, Replica};
 use std::collections::{BTreeMap, BTreeSet};
+use steps::Progress;
 
 /// While a project starts, a service with a restart policy may crash for this long, as until its database is up.
 const STARTUP_TOLERANCE_MS: u64 = 20_000;
@@ -59,7 +74,7 @@ impl Rules {
 
 /// One way to heal a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Repair {
+pub(crate) enum Repair {
     /// Restart or start the container with this id.
     Restart(String),
     /// Create the service's missing containers.
@@ -86,8 +101,10 @@ struct History {
 }
 
 /// What the flow says about judging its project.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Options {
+    pub(super) startup: Startup,
+    pub(super) is_scheduled: bool,
     pub(super) restart: RestartPolicy,
     /// Whether the output of a health check must stay out of the task's status, because it may contain a secret.
     pub(super) hides_check_output: bool,
@@ -97,14 +114,22 @@ pub(super) struct Options {
 pub(super) struct Judge {
     options: Options,
     /// Empty until the model has been loaded.
-    pub(super) rules: BTreeMap<String, Rules>,
+    rules: BTreeMap<String, Rules>,
     /// By container id.
     pub(super) replicas: BTreeMap<String, Replica>,
     services: BTreeMap<String, History>,
     /// The containers that this run has found. Until the first `up` has ended, it may still replace them, and so their
     /// faults are not this run's.
     inherited: Option<BTreeSet<String>>,
-    has_opened: bool,
+    has_applied: bool,
+    progress: Progress,
+    /// The condition of `compose up` itself.
+    up: ServiceCondition,
+    failed_ups: u32,
+    /// The services for which a repair is in progress.
+    healing: BTreeSet<String>,
+    /// Whether any container has been seen running.
+    has_run: bool,
     /// When the first `up` ended, until the project has been ready.
     starting_since: Option<u64>,
     /// Lines for the task's log, each with its service.
@@ -119,7 +144,12 @@ impl Judge {
             replicas: BTreeMap::new(),
             services: BTreeMap::new(),
             inherited: None,
-            has_opened: false,
+            has_applied: false,
+            progress: Progress::Due(0),
+            up: ServiceCondition::default(),
+            failed_ups: 0,
+            healing: BTreeSet::new(),
+            has_run: false,
             starting_since: Some(u64::MAX),
             notes: Vec::new(),
         }
@@ -127,6 +157,7 @@ impl Judge {
 
     /// Records the engine's description of a container, which has been running for `uptime_ms` if it runs.
     pub(super) fn observe(&mut self, container: Container, uptime_ms: u64, now: u64) {
+        self.has_run |= container.is_up();
         match self.replicas.get_mut(&container.id) {
             Some(replica) => replica.update(container, now),
             None => drop(self.replicas.insert(container.id.clone(), Replica::new(container, uptime_ms, now))),
@@ -151,24 +182,8 @@ impl Judge {
         }
     }
 
-    /// Records that no `up` will start the containers that had exited before this run.
-    pub(super) fn accept_exits(&mut self) {
-        self.replicas.values_mut().for_each(|replica| replica.is_left_over = false);
-    }
-
-    pub(super) fn has_inherited_replica(&self) -> bool {
-        self.inherited.iter().flatten().any(|id| self.replicas.contains_key(id))
-    }
-
-    /// Records that the first `up` has ended, so that every container is now judged.
-    pub(super) fn finish_startup(&mut self, now: u64) {
-        if !std::mem::replace(&mut self.has_opened, true) {
-            self.starting_since = Some(now);
-        }
-    }
-
     /// Judges every service. `is_complete` says whether each should have all its containers now.
-    pub(super) fn advance(&mut self, is_complete: bool, now: u64) {
+    fn advance(&mut self, is_complete: bool, now: u64) {
         let with_containers = self.replicas.values().map(|replica| replica.container.service().to_owned());
         let names: BTreeSet<String> = with_containers.chain(self.rules.keys().cloned()).collect();
         self.services.retain(|name, _| names.contains(name));
@@ -177,7 +192,7 @@ impl Judge {
             self.advance_service(&name, &mut history, is_complete, now);
             self.services.insert(name, history);
         }
-        if self.has_opened && self.services.values().all(|history| history.condition.is_ready) {
+        if self.has_applied && self.services.values().all(|history| history.condition.is_ready) {
             self.starting_since = None;
         }
     }
@@ -191,7 +206,7 @@ impl Judge {
             has_recovered &= condition.state().works() && replica.has_proved_itself(now);
             let is_inherited = self.inherited.as_ref().is_some_and(|inherited| inherited.contains(id));
             history.condition.is_replaced |= !is_inherited;
-            if !self.has_opened && is_inherited {
+            if !self.has_applied && is_inherited {
                 state = state.max(ServiceState::Starting);
             } else {
                 state = state.max(condition.state());
@@ -262,7 +277,7 @@ impl Judge {
     }
 
     /// Returns the repairs whose backoff has expired, each with its service.
-    pub(super) fn due_repairs(&self, now: u64) -> Vec<(String, Repair)> {
+    fn due_repairs(&self, now: u64) -> Vec<(String, Repair)> {
         let due = self.services.iter().filter(|(_, history)| history.heal_at <= now);
         let of_service = |(name, history): (&String, _)| {
             Vec::from_iter(self.repairs_for(name, history, now).into_iter().map(|repair| (name.clone(), repair)))
@@ -270,45 +285,21 @@ impl Judge {
         due.flat_map(of_service).collect()
     }
 
-    /// Records that a repair has failed.
-    pub(super) fn fail(&mut self, name: &str, text: String, now: u64) {
-        self.notes.push((name.to_owned(), text.clone()));
-        if let Some(history) = self.services.get_mut(name) {
-            history.add(name, Fault { cause: Cause::Crashed, text, may_pass: false, exit_code: None }, now);
-        }
-    }
-
-    /// Replaces the engine's words for why a service cannot start.
-    pub(super) fn explain(&mut self, name: &str, obstacle: &str) {
-        if let Some((_, message)) = self.services.get_mut(name).and_then(|history| history.condition.fault.as_mut()) {
-            *message = format!("service '{name}': {obstacle}");
-        }
-    }
-
     /// Whether the flow's `restart` lets a container run again that has no policy of its own.
-    pub(super) fn may_restart(&self) -> bool {
-        self.options.restart != RestartPolicy::Never
-    }
-
-    pub(super) fn has_exited_replica(&self) -> bool {
-        self.replicas.values().any(|replica| replica.container.state.status == Status::Exited && !replica.is_left_over)
+    fn may_restart(&self) -> bool {
+        self.options.restart != RestartPolicy::Never && !self.options.is_scheduled
     }
 
     /// Whether no container runs, and none will be started again.
-    pub(super) fn is_idle(&self, now: u64) -> bool {
+    fn is_idle(&self, now: u64) -> bool {
         let is_down = |replica: &Replica| matches!(replica.container.state.status, Status::Created | Status::Exited);
         self.replicas.values().all(is_down)
             && !self.states().any(ServiceState::is_stopped)
             && self.services.iter().all(|(name, history)| self.repairs_for(name, history, now).is_empty())
     }
 
-    /// Returns the exit code that stands for a failed project.
-    pub(super) fn exit_code(&self) -> i32 {
-        self.replicas.values().map(|replica| replica.container.state.exit_code).find(|code| *code != 0).unwrap_or(1)
-    }
-
     /// Returns the services that only another `up` can start.
-    pub(super) fn waiting_services(&self) -> Vec<String> {
+    fn waiting_services(&self) -> Vec<String> {
         let is_waiting = |(name, rules): &(&String, &Rules)| {
             let mut replicas = self.replicas.values().filter(|replica| replica.container.service() == *name);
             let has_completed = self.services.get(*name).is_some_and(|history| history.has_completed);
@@ -326,12 +317,12 @@ impl Judge {
             .collect()
     }
 
-    pub(super) fn states(&self) -> impl Iterator<Item = ServiceState> {
+    fn states(&self) -> impl Iterator<Item = ServiceState> {
         self.services.values().map(|history| history.condition.state)
     }
 
     /// Whether a service has failed and not recovered, even if that is tolerated so far.
-    pub(super) fn has_troubled_service(&self, now: u64) -> bool {
+    fn has_troubled_service(&self, now: u64) -> bool {
         let is_troubled = |replica: &Replica| {
             let rules = self.rules.get(replica.container.service()).cloned().unwrap_or_default();
             replica.is_troubled(&rules, self.options, now)
@@ -342,7 +333,7 @@ impl Judge {
 
     /// Describes the services and their containers. `ports` are those that the flow serves.
     pub(super) fn report(&self, ports: &[u16], now: u64) -> ProjectReport {
-        let mut report = ProjectReport::default();
+        let mut report = ProjectReport { up: self.up.clone(), ..ProjectReport::default() };
         for (name, history) in &self.services {
             report.services.insert(name.clone(), history.condition.clone());
             let rules = self.rules.get(name).cloned().unwrap_or_default();

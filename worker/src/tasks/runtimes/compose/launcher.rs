@@ -1,4 +1,4 @@
-//! One run of a project: brings its containers up to date, follows them, heals them, and reports.
+//! One run of a project: tells the judge what the engine reports, carries out its steps, and sends its report.
 //!
 //! The launcher may exit at any moment without harm to a container. Compose itself runs only briefly: attached, it
 //! would take 35 MiB for each project.
@@ -6,15 +6,14 @@
 mod adopt;
 mod observe;
 
+use super::Project;
 use super::adapt::Adapted;
 use super::error::ProjectError;
-use super::judge::{Judge, Options, Repair};
+use super::judge::{Judge, Options, Repair, Scope, Step, UpError};
 use super::logs::{self, Logs};
-use super::report::{AdoptionReport, ProjectReport, ServiceCondition, ServiceState};
-use super::up::{Scope, UpError};
-use super::{Project, Startup};
+use super::report::{AdoptionReport, ProjectReport};
 use crate::tasks::process::clock::boot_ms;
-use crate::tasks::process::lifecycle::{RunOutcome, backoff_ms};
+use crate::tasks::process::lifecycle::RunOutcome;
 use crate::tasks::runtimes::engine::{Error, block_on};
 use crate::tasks::runtimes::plan::RunPlan;
 use futures_util::future::{LocalBoxFuture, join_all};
@@ -22,8 +21,6 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use longshore_spawn::JoinSet;
 use longshore_wire::data::DataNote;
-use longshore_wire::task::RestartPolicy;
-use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -64,18 +61,6 @@ enum Finished {
     Repair { service: String, result: Result<(), ProjectError> },
 }
 
-/// How far the containers are from the model.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
-    /// The model is loaded again at this time, and then applied.
-    Due(u64),
-    Applying,
-    /// The containers are up to date, but some wait for a service that fails. They are tried again at this time.
-    Blocked(u64),
-    /// Nothing more is started, except by a repair.
-    Done,
-}
-
 struct Launcher<'a> {
     project: &'a Project,
     plan: &'a RunPlan,
@@ -85,17 +70,8 @@ struct Launcher<'a> {
     judge: Judge,
     logs: Logs,
     adapted: Option<Rc<Adapted>>,
-    startup: Startup,
-    progress: Progress,
-    /// The number of times that the model could not be applied in full.
-    attempts: u32,
-    up: ServiceCondition,
     actions: FuturesUnordered<LocalBoxFuture<'a, Finished>>,
-    /// The services for which a repair is in progress.
-    healing: BTreeSet<String>,
     is_paused: bool,
-    /// Whether any container has been seen running.
-    has_run: bool,
     /// A container that was signalled before this time was signalled by Compose, for this run or the previous one.
     applied_at: SystemTime,
     /// When the latest reading of all containers began.
@@ -148,24 +124,18 @@ impl<'a> Launcher<'a> {
         orders: watch::Receiver<DesiredProject>,
         send_report: &'a dyn Fn(&ProjectReport),
     ) -> Self {
-        let restart = if project.is_scheduled { RestartPolicy::Never } else { project.restart };
+        let Project { restart, startup, is_scheduled, has_secrets, .. } = *project;
         Self {
             project,
             plan,
             orders,
             send_report,
             last_report: None,
-            judge: Judge::new(Options { restart, hides_check_output: project.has_secrets }),
+            judge: Judge::new(Options { restart, startup, is_scheduled, hides_check_output: has_secrets }),
             logs: Logs::new(&project.engine, &project.dir),
             adapted: None,
-            startup: project.startup,
-            progress: Progress::Due(0),
-            attempts: 0,
-            up: ServiceCondition::default(),
             actions: FuturesUnordered::new(),
-            healing: BTreeSet::new(),
             is_paused: false,
-            has_run: false,
             applied_at: SystemTime::now(),
             refreshed_at: SystemTime::UNIX_EPOCH,
             recheck_at: 0,
@@ -233,8 +203,7 @@ impl<'a> Launcher<'a> {
             if let Some(outcome) = self.advance(boot_ms()) {
                 return Ok(outcome);
             }
-            let works = self.judge.states().all(ServiceState::works) && self.judge.unchecked_since_pause().is_empty();
-            let is_at_rest = self.is_paused || (self.progress == Progress::Done && works);
+            let is_at_rest = self.is_paused || self.judge.is_at_rest();
             tokio::select! {
                 biased;
                 event = events.next() => self.handle(event.ok_or_else(|| Error::no_response("it has stopped"))??).await?,
@@ -259,8 +228,13 @@ impl<'a> Launcher<'a> {
     /// Judges the services, starts what is due, and reports. Returns the outcome if the project has finished.
     fn advance(&mut self, now: u64) -> Option<RunOutcome> {
         if !self.is_paused {
-            self.judge.advance(self.up.is_ready && self.progress != Progress::Applying, now);
-            self.start_actions(now);
+            for step in self.judge.next_steps(self.actions.len(), now) {
+                match step {
+                    Step::Load => self.start_load(),
+                    Step::Up(scope) => self.start_up(scope),
+                    Step::Repair { service, repair } => self.start_repair(service, repair),
+                }
+            }
         }
         for (service, text) in std::mem::take(&mut self.judge.notes) {
             logs::note(&self.redact(format!("service '{service}' {text}")));
@@ -269,7 +243,6 @@ impl<'a> Launcher<'a> {
         let (adoption, data_note) = (self.adoption.borrow().clone(), self.data_note.clone());
         let warnings = self.adapted.as_ref().map(|adapted| adapted.warnings.clone()).unwrap_or_default();
         self.report(ProjectReport {
-            up: self.up.clone(),
             adoption,
             is_original_running: self.is_original_running,
             data_note,
@@ -280,7 +253,8 @@ impl<'a> Launcher<'a> {
             return None;
         }
         self.advance_adoption();
-        if self.actions.is_empty() { self.outcome() } else { None }
+        let (code, description) = self.judge.outcome(now)?;
+        self.actions.is_empty().then(|| exited(code, self.redact(description.to_owned())))
     }
 
     fn report(&mut self, mut report: ProjectReport) {
@@ -297,38 +271,15 @@ impl<'a> Launcher<'a> {
         self.project.redact(&self.plan.launch, message)
     }
 
-    fn start_actions(&mut self, now: u64) {
+    fn start_load(&mut self) {
         let Self { project, plan, .. } = *self;
-        // `up` could collide with a repair, would undo what someone has stopped, and fails at an unhealthy dependency.
-        let may_apply = self.actions.is_empty()
-            && !self.judge.states().any(ServiceState::is_stopped)
-            && self.judge.unchecked_since_pause().is_empty();
-        match self.progress {
-            Progress::Applying => return,
-            Progress::Due(time) if may_apply && time <= now => {
-                self.progress = Progress::Applying;
-                let adoption = Rc::clone(&self.adoption);
-                let load = async move {
-                    let mut adapted = Box::new(project.load(plan, &AtomicU64::default()).await?);
-                    let note =
-                        project.open_data(plan, &mut adapted, &|report| drop(adoption.replace(Some(report)))).await?;
-                    Ok((adapted, note))
-                };
-                return self.actions.push(load.map(Finished::Load).boxed_local());
-            }
-            Progress::Blocked(time) if may_apply && (time <= now || !self.judge.has_troubled_service(now)) => {
-                let waiting = self.judge.waiting_services();
-                if !waiting.is_empty() {
-                    return self.start_up(Scope::WithDependencies(waiting));
-                }
-                self.progress = Progress::Done;
-            }
-            _ => {}
-        }
-        let healing = self.healing.clone();
-        for (service, repair) in self.judge.due_repairs(now).into_iter().filter(|(name, _)| !healing.contains(name)) {
-            self.start_repair(service, repair);
-        }
+        let adoption = Rc::clone(&self.adoption);
+        let load = async move {
+            let mut adapted = Box::new(project.load(plan, &AtomicU64::default()).await?);
+            let note = project.open_data(plan, &mut adapted, &|report| drop(adoption.replace(Some(report)))).await?;
+            Ok((adapted, note))
+        };
+        self.actions.push(load.map(Finished::Load).boxed_local());
     }
 
     fn start_up(&mut self, scope: Scope) {
@@ -342,7 +293,6 @@ impl<'a> Launcher<'a> {
             join_all(stopping.iter().map(|it| project.engine.stop_for("stop", &it.id, it.grace()))).await;
             Finished::Up(project.up(plan, &adapted, scope).await)
         };
-        self.progress = Progress::Applying;
         self.actions.push(up.boxed_local());
     }
 
@@ -362,7 +312,6 @@ impl<'a> Launcher<'a> {
             (Repair::Create, None) => return,
         };
         logs::note(&format!("restarting service '{service}'"));
-        self.healing.insert(service.clone());
         self.actions.push(action.map(|result| Finished::Repair { service, result }).boxed_local());
     }
 
@@ -381,74 +330,27 @@ impl<'a> Launcher<'a> {
                 if self.data_note.is_none() {
                     self.set_data_note(note);
                 }
-                self.judge.rules.clone_from(&adapted.rules);
+                let scope = self.judge.finish_load(adapted.rules.clone(), now);
                 self.adapted = Some(adapted.into());
-                // An earlier run may have failed before it created a container.
-                if !self.judge.has_inherited_replica() {
-                    self.startup = Startup::Up;
-                }
-                match self.startup {
-                    Startup::Up => self.start_up(Scope::All),
-                    Startup::Restart => self.start_up(Scope::Anew),
-                    Startup::Watch => {
-                        self.judge.accept_exits();
-                        self.finish_up(Ok(()), now);
-                    }
+                self.applied_at = SystemTime::now();
+                if let Some(scope) = scope {
+                    self.start_up(scope);
                 }
             }
             Finished::Up(result) => self.finish_up(result, now),
             Finished::Repair { service, result } => {
-                self.healing.remove(&service);
-                if let Err(reason) = result {
-                    self.judge.fail(&service, format!("cannot start: {reason}"), now);
-                }
+                self.judge.finish_repair(&service, result.err().map(|error| error.to_string()), now);
             }
         }
         None
     }
 
-    fn finish_up(&mut self, result: Result<(), UpError>, now: u64) {
+    fn finish_up(&mut self, mut result: Result<(), UpError>, now: u64) {
         self.applied_at = SystemTime::now();
-        self.judge.finish_startup(now);
-        self.progress = Progress::Done;
-        (self.up.state, self.up.is_ready) = (ServiceState::Ready, true);
-        let Err(UpError { message, is_up_to_date, obstacles }) = result else { return };
-        let message = self.redact(message);
-        logs::note(&message);
-        let retry_at = now + backoff_ms(self.attempts);
-        self.attempts += 1;
-        // The services' own states then say what is wrong, and the others are not affected.
-        let is_blocked = is_up_to_date && self.judge.has_troubled_service(now);
-        self.judge.advance(false, now);
-        for (service, obstacle) in obstacles {
-            self.judge.explain(&service, &obstacle);
+        if let Err(UpError { message, .. }) = &mut result {
+            *message = self.redact(std::mem::take(message));
+            logs::note(message);
         }
-        if !is_blocked {
-            let failures = self.up.failures + 1;
-            let state = if failures >= CRASH_LOOP_FAILURES { ServiceState::Failed } else { ServiceState::Failing };
-            self.up = ServiceCondition {
-                state,
-                failures,
-                fault: Some((Cause::Crashed, message)),
-                ..ServiceCondition::default()
-            };
-        }
-        // `up` starts every container that has exited.
-        if self.judge.may_restart() || !self.judge.has_exited_replica() {
-            self.progress = if is_blocked { Progress::Blocked(retry_at) } else { Progress::Due(retry_at) };
-        }
-    }
-
-    /// Returns the outcome if every service has completed, or one has failed and the flow does not restart it.
-    fn outcome(&self) -> Option<RunOutcome> {
-        if self.up.is_ready && self.judge.states().all(|state| state == ServiceState::Completed) {
-            let was_cut_short = self.startup == Startup::Watch && !self.has_run;
-            return Some(if was_cut_short { exited(1, "stopped with its machine") } else { exited(0, "completed") });
-        }
-        let failed_service =
-            || self.last_report.as_ref()?.services.values().find(|it| it.state == ServiceState::Failed);
-        let (_, message) = if self.up.state.is_failing() { &self.up } else { failed_service()? }.fault.as_ref()?;
-        let is_over = !self.judge.may_restart() && self.progress == Progress::Done && self.judge.is_idle(boot_ms());
-        (self.project.is_scheduled || is_over).then(|| exited(self.judge.exit_code(), self.redact(message.clone())))
+        self.judge.finish_up(result, now);
     }
 }

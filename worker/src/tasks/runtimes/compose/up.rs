@@ -2,6 +2,7 @@
 
 use super::adapt::Adapted;
 use super::error::ProjectError;
+use super::judge::{Scope, UpError};
 use super::model::Model;
 use super::{Predecessor, Project, checks, logs};
 use crate::tasks::process::clock::boot_ms;
@@ -14,23 +15,6 @@ use std::sync::atomic::AtomicU64;
 
 /// The options of a volume that say where its data is.
 const STORAGE_OPTIONS: [&str; 3] = ["type", "o", "device"];
-
-/// The services that `up` concerns.
-pub(super) enum Scope {
-    All,
-    /// All, after the project has been taken down.
-    Anew,
-    WithDependencies(Vec<String>),
-}
-
-/// Why `up` has failed. Texts are for users.
-pub(super) struct UpError {
-    pub(super) message: String,
-    /// Whether every container matches the model, so that only a start has failed.
-    pub(super) is_up_to_date: bool,
-    /// What the machine lacks, by service.
-    pub(super) obstacles: BTreeMap<String, String>,
-}
 
 impl From<ProjectError> for UpError {
     fn from(error: ProjectError) -> Self {

@@ -13,10 +13,10 @@ struct Project {
 impl Project {
     fn start(services: Value, restart: RestartPolicy) -> Self {
         let model = Model::parse(json!({"services": services})).unwrap();
-        let mut judge = Judge::new(Options { restart, hides_check_output: false });
+        let mut judge = Judge::new(Options { restart, ..Options::default() });
         judge.rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
         judge.inherit();
-        judge.finish_startup(0);
+        judge.finish_up(Ok(()), 0);
         let mut project = Self { judge, model: services, now: 0 };
         for name in model.services.keys() {
             project.describe(name, 0, json!({"Status": "running"}));
@@ -215,4 +215,14 @@ fn a_health_check_that_never_runs_is_a_failure() {
     assert_eq!(project.condition("a"), (ServiceState::Starting, 0));
     project.wait(90_000);
     assert_eq!((project.condition("a"), project.healed()), ((ServiceState::Failing, 1), Vec::new()));
+}
+
+#[test]
+fn a_project_that_gets_no_container_cannot_start_and_has_not_crashed() {
+    let mut judge = Judge::new(Options::default());
+    let error = UpError { message: "bad subnet".to_owned(), is_up_to_date: false, obstacles: BTreeMap::new() };
+    judge.finish_up(Err(error), 0);
+    assert_eq!(judge.report(&[], 0).up.fault, Some((Cause::Unprepared, "bad subnet".to_owned())));
+    assert!(judge.next_steps(0, 0).is_empty());
+    assert!(matches!(judge.next_steps(0, backoff_ms(0))[..], [Step::Load]));
 }

@@ -4,7 +4,7 @@ use super::{Finished, Launcher, RECONNECT_DELAY};
 use crate::tasks::process::lifecycle::RunOutcome;
 use crate::tasks::runtimes::compose::events::Event;
 use crate::tasks::runtimes::compose::hand_run::was_adopted;
-use crate::tasks::runtimes::compose::report::{AdoptionStep, ServiceState};
+use crate::tasks::runtimes::compose::report::AdoptionStep;
 use crate::tasks::runtimes::compose::{Project, logs};
 use crate::tasks::runtimes::engine::Error;
 use futures_util::stream::{self, BoxStream};
@@ -38,8 +38,7 @@ impl Launcher<'_> {
     pub(super) fn advance_adoption(&mut self) {
         let mut adoption = self.adoption.borrow_mut();
         let Some(adoption) = adoption.as_mut().filter(|adoption| adoption.step == AdoptionStep::Trial) else { return };
-        let has_completed = self.up.is_ready && self.judge.states().all(|state| state == ServiceState::Completed);
-        if self.orders.borrow().is_healthy == Some(true) || has_completed || self.has_lost_way_back {
+        if self.orders.borrow().is_healthy == Some(true) || self.judge.has_completed() || self.has_lost_way_back {
             adoption.step = AdoptionStep::Completing;
             self.actions.push(complete(self.project).map(Finished::Adoption).boxed_local());
         }

@@ -1,6 +1,6 @@
 //! Keeps the launcher's picture of the containers current, from the engine's events.
 
-use super::{Launcher, Progress};
+use super::Launcher;
 use crate::tasks::process::clock::{boot_ms, millis};
 use crate::tasks::runtimes::compose::container::{Container, Status};
 use crate::tasks::runtimes::compose::events::{Action, Event};
@@ -63,7 +63,6 @@ impl Launcher<'_> {
     fn observe(&mut self, container: Container) {
         if container.is_replica() {
             let uptime = container.started_at().and_then(|time| time.elapsed().ok()).unwrap_or_default();
-            self.has_run |= container.is_up();
             self.logs.follow(&container);
             self.judge.observe(container, millis(uptime), boot_ms());
         }
@@ -76,10 +75,10 @@ impl Launcher<'_> {
 
     pub(super) async fn handle(&mut self, event: Event) -> Result<(), Error> {
         let id = &event.actor.id;
+        let is_own = event.time() < self.applied_at || self.judge.is_applying();
         if let Some(replica) = self.judge.replicas.get_mut(id) {
             let is_of_this_start = replica.container.started_at().is_none_or(|start| start <= event.time());
             let is_recent = event.time().elapsed().unwrap_or_default() <= replica.container.grace() + super::TICK;
-            let is_own = event.time() < self.applied_at || self.progress == Progress::Applying;
             match event.action {
                 Action::Die => replica.record_exit(event.number("exitCode").unwrap_or(1)),
                 _ if !is_of_this_start => {}
@@ -130,9 +129,9 @@ impl Launcher<'_> {
             return Ok(());
         }
         // `compose up` fails on paused containers.
-        if self.progress == Progress::Applying {
+        if self.judge.is_applying() {
             self.actions.clear();
-            self.progress = Progress::Due(0);
+            self.judge.cancel_up();
         }
         let action = if is_wanted { "pause" } else { "unpause" };
         for id in self.judge.replicas.keys() {
