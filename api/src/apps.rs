@@ -211,6 +211,9 @@ responses! {
         /// What an adoption may lose. `*` stands for everything.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub adopt_accept: Vec<String>,
+        /// The name and the digest of each image that `pack_images` has packed, by service.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub packed_images: BTreeMap<String, String>,
         /// The mode and the owner of mounted files, by path.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub permissions: BTreeMap<String, FilePermissions>,
@@ -324,6 +327,9 @@ responses! {
         /// The version's commit and note, if it has either.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub source: Option<VersionSource>,
+        /// For each Compose flow, the SHA-256 of the file of each built or packed image, by service.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub images: BTreeMap<String, BTreeMap<String, String>>,
         /// For each Compose flow, where its project keeps data, each place with its `name` if it is a volume that has one.
         /// Absent for a version that was deployed as an archive.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,7 +1,11 @@
 //! Tags are resolved once for each version, and pulled images are removed again.
 
+mod benchmark;
+mod packing;
+
 use crate::docker::registry as private;
 use crate::harness::compose::{Fleet, assert_applied};
+use crate::harness::engine::Engine;
 use crate::harness::middleboxes::Middlebox;
 use crate::harness::process::wait_for;
 use crate::harness::secrets::{assert_nowhere, put};
@@ -11,28 +15,26 @@ use std::fs;
 const IMAGE: &str = "127.0.0.1:5000/web:latest";
 
 /// Starts a registry on loopback in the engine's network namespace.
-fn start_registry(fleet: &Fleet) -> Middlebox {
-    let dir = fleet.engine.dir.path();
+fn start_registry(engine: &Engine) -> Middlebox {
+    let dir = engine.dir.path();
     let config = dir.join("registry.yml");
     let storage = format!("storage: {{filesystem: {{rootdirectory: {}/registry}}}}", dir.display());
     fs::write(&config, format!("version: 0.1\n{storage}\nhttp: {{addr: '127.0.0.1:5000'}}\n")).unwrap();
-    let namespace = format!("--net=/proc/{}/ns/net", fleet.engine.process.id());
+    let namespace = format!("--net=/proc/{}/ns/net", engine.process.id());
     let arguments = [&namespace, "docker-registry", "serve", config.to_str().unwrap()];
     Middlebox::start("nsenter".into(), &arguments, dir.join("registry.log"), &[])
 }
 
 /// Moves the registry's tag to a new image, which the engine does not keep.
-fn push(fleet: &Fleet, build: &str) {
+fn push(engine: &Engine, build: &str) {
     let commit = format!("docker commit -c 'ENV BUILD={build}' -c 'VOLUME /state' $id 127.0.0.1:5000/web:new");
     let line = format!(
         "old=$(docker images -q {IMAGE}); id=$(docker create box:1 sh); {commit}; docker rm $id
         docker tag 127.0.0.1:5000/web:new {IMAGE}"
     );
-    let old = fleet.engine.shell(&format!("({line}; echo $old >old) >/dev/null; cat old"));
-    wait_for("the registry", || fleet.engine.try_shell(&format!("docker push {IMAGE}")));
-    fleet
-        .engine
-        .shell(&format!("docker rmi {IMAGE} 127.0.0.1:5000/web:new; [ -z '{old}' ] || docker tag {old} {IMAGE}"));
+    let old = engine.shell(&format!("({line}; echo $old >old) >/dev/null; cat old"));
+    wait_for("the registry", || engine.try_shell(&format!("docker push {IMAGE}")));
+    engine.shell(&format!("docker rmi {IMAGE} 127.0.0.1:5000/web:new; [ -z '{old}' ] || docker tag {old} {IMAGE}"));
 }
 
 #[test]
@@ -41,7 +43,7 @@ fn each_version_keeps_its_image_and_only_pulled_images_are_removed() {
         return;
     }
     let Some(fleet) = Fleet::start() else { return };
-    let registry = start_registry(&fleet);
+    let registry = start_registry(&fleet.engine);
     let project = |version: u8| {
         let command =
             format!("sh -c 'echo x >> /state/n; echo v{version} $$BUILD $$(wc -l < /state/n); exec sleep 900'");
@@ -49,13 +51,17 @@ fn each_version_keeps_its_image_and_only_pulled_images_are_removed() {
             "services:\n  web:\n    image: {IMAGE}\n    init: true\n    command: {command}\n  job:\n    image: box:1\n    command: 'true'\n"
         )
     };
-    push(&fleet, "first");
+    push(&fleet.engine, "first");
     let task = fleet.run(&[("compose.yaml", &project(1))]);
     fleet.wait_log("v1 first 1");
-    push(&fleet, "second");
+    push(&fleet.engine, "second");
     fleet.cli.text(&["task", "restart", &task]);
     fleet.wait_log("v1 first 2");
-    fleet.upgrade(&[("compose.yaml", &project(2))]);
+    assert_applied(
+        fleet.apply(&[("compose.yaml", &project(2))], &[]),
+        true,
+        &[&format!("restarted web ({IMAGE}) for a moved tag")],
+    );
     fleet.wait_log("v2 second 3");
     fleet.cli.text(&["flow", "rollback", "stack", "--detach"]);
     fleet.wait_log("v1 first 4");
@@ -80,12 +86,12 @@ fn a_version_that_restarts_nothing_keeps_the_image() {
         return;
     }
     let Some(fleet) = Fleet::start() else { return };
-    let _registry = start_registry(&fleet);
+    let _registry = start_registry(&fleet.engine);
     let command = "sh -c 'echo x >> /state/n; echo $$BUILD $$(wc -l < /state/n); exec sleep 900'";
     let project = format!("services:\n  web:\n    image: {IMAGE}\n    init: true\n    command: {command}\n");
-    push(&fleet, "first");
+    push(&fleet.engine, "first");
     fleet.run(&[("compose.yaml", &project), ("app.toml", "runtime = 'compose'\n[flows.main]\nwatch = []\n")]);
-    push(&fleet, "second");
+    push(&fleet.engine, "second");
     fleet.upgrade(&[("notes", "unwatched")]);
     fleet.stop();
     fleet.cli.text(&["flow", "start", "stack", "--wait"]);
@@ -132,17 +138,18 @@ fn a_pull_that_would_fill_the_disk_is_cancelled_and_not_repeated_until_there_is_
         return;
     }
     let Some(mut fleet) = Fleet::start() else { return };
-    let registry = start_registry(&fleet);
-    fleet.engine.shell(&format!("head -c 90M /dev/zero > root/large; tar -c -C root . | docker import - {IMAGE}"));
+    let registry = start_registry(&fleet.engine);
+    fleet.engine.shell(&format!("head -c 90M /dev/urandom > root/large; tar -c -C root . | docker import - {IMAGE}"));
     wait_for("the registry", || fleet.engine.try_shell(&format!("docker push {IMAGE}")));
     drop(registry);
     fleet.engine.move_to_small_disk("64m");
-    let _registry = start_registry(&fleet);
+    let _registry = start_registry(&fleet.engine);
     wait_for("the registry", || fleet.engine.try_shell("grep -q listening registry.log"));
 
     let project = format!("services:\n  web: {{image: '{IMAGE}', init: true, command: sleep 900}}\n");
     assert_applied(fleet.apply(&[("compose.yaml", &project)], &[]), false, &["no space"]);
     assert_eq!(fleet.engine.shell("grep -c '\"GET /v2/web/manifests' registry.log"), "1");
+    fleet.engine.wait_output("test $(df -m --output=used data | tail -1) -lt 5 && echo free", "free");
     fleet.engine.shell("mount -o remount,size=400m data");
     fleet.wait_task(|task| task["state"] == "running");
     fleet.stop();
@@ -155,7 +162,7 @@ fn an_image_keeps_its_command_and_volumes_if_the_engine_has_its_layer_in_another
         return;
     }
     let Some(fleet) = Fleet::start() else { return };
-    let _registry = start_registry(&fleet);
+    let _registry = start_registry(&fleet.engine);
     fleet.engine.shell(&format!(
         r#"echo 'echo x >> /state/n; echo start $(wc -l < /state/n); exec sleep 900' > root/run.sh
         tar -cf layer.tar -C root .
@@ -197,8 +204,8 @@ fn removing_a_pulled_image_spares_another_tag_in_its_repository() {
         return;
     }
     let Some(fleet) = Fleet::start() else { return };
-    let _registry = start_registry(&fleet);
-    push(&fleet, "first");
+    let _registry = start_registry(&fleet.engine);
+    push(&fleet.engine, "first");
     fleet
         .run(&[("compose.yaml", &format!("services:\n  web: {{image: '{IMAGE}', init: true, command: sleep 900}}\n"))]);
     fleet.engine.shell(&format!("docker tag {IMAGE} 127.0.0.1:5000/web:mine"));

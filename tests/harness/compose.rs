@@ -73,10 +73,17 @@ impl Fleet {
 
     /// Writes files of the app `stack`, and applies it. Returns whether that has succeeded, and all its output.
     pub(crate) fn apply(&self, files: &[(&str, &str)], options: &[&str]) -> (bool, String) {
+        self.apply_with(&self.engine, files, options)
+    }
+
+    /// The same on a machine with the engine `packer`.
+    pub(crate) fn apply_with(&self, packer: &Engine, files: &[(&str, &str)], options: &[&str]) -> (bool, String) {
         self.write("stack", files);
         let fleet = "[flows.stack]\napp = './stack'\nrollout = { min_ready = '1s', deadline = '90s' }\n";
         let file = self.write(".", &[("fleet.toml", fleet)]).join("fleet.toml");
-        let output = self.cli.run(&[&["apply", "-f", file.to_str().unwrap()], options].concat());
+        let mut command = Command::new(BINARY);
+        command.args(["--api", &self.cli.api, "apply", "-f"]).arg(file).args(options);
+        let output = command.envs(packer.variables()).output().unwrap();
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output))
     }
 

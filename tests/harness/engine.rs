@@ -87,23 +87,32 @@ pub(crate) struct Engine {
     pub(crate) dir: TempDir,
     /// The shell command that runs the engine.
     line: String,
-    _slot: Slot,
+    _slot: Option<Slot>,
 }
 
 impl Engine {
     /// Starts a private Docker engine. Returns `None`, so that the test is skipped, if none can run on this machine.
     pub(crate) fn start() -> Option<Self> {
         // Use a separate network namespace: an engine started with `--bridge=none` deletes the host engine's bridge.
-        Self::spawn("unshare --net", "--iptables=false --bridge=none")
+        Self::spawn("unshare --net", "--iptables=false --bridge=none", Some(Slot::acquire()))
     }
 
     /// Starts an engine with a bridge and the image `box:1`, which is BusyBox. `enter` is a command that provides a
     /// network namespace of the test's own, and runs its arguments there.
     pub(crate) fn for_compose(enter: &str) -> Option<Self> {
+        Self::with_bridge(enter, Some(Slot::acquire()))
+    }
+
+    /// Starts a test's second engine. Tests that waited for a second slot could block each other.
+    pub(crate) fn second() -> Self {
+        Self::with_bridge("unshare --net", None).unwrap()
+    }
+
+    fn with_bridge(enter: &str, slot: Option<Slot>) -> Option<Self> {
         if !has_executables(&["busybox", "iptables", "ip"]) {
             return None;
         }
-        let engine = Self::spawn(&format!(r#"{enter} sh -c 'ip link set lo up && exec "$@"' sh"#), "")?;
+        let engine = Self::spawn(&format!(r#"{enter} sh -c 'ip link set lo up && exec "$@"' sh"#), "", slot)?;
         engine.import("box:1", &[]);
         Some(engine)
     }
@@ -127,12 +136,11 @@ impl Engine {
         self.shell(include_str!("postgres-image.sh"));
     }
 
-    fn spawn(enter: &str, options: &str) -> Option<Self> {
+    fn spawn(enter: &str, options: &str, slot: Option<Slot>) -> Option<Self> {
         let kind = Kind::selected();
         if !has_root() || !has_executables(&["unshare"]) || !kind.is_available() {
             return None;
         }
-        let slot = Slot::acquire();
         let dir = tempfile::tempdir().unwrap();
         let dir_path = dir.path().display();
         fs::create_dir_all(dir.path().join(".docker/cli-plugins")).unwrap();

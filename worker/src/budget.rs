@@ -94,8 +94,11 @@ impl Budget {
             Purpose::Transfer => Scope::Standby,
             Purpose::Backlog => Scope::Idle,
         };
-        let victims = self.plan(&sources, disk, (needed, purpose), scope).map_err(to_failure)?;
-        evict(victims);
+        let plan = || self.plan(&sources, disk, (needed, purpose), scope).map_err(to_failure);
+        // A shared file is freed only with its last archive, so the first plan may fall short.
+        if evict(plan()?) {
+            evict(plan()?);
+        }
         Ok(())
     }
 
@@ -205,7 +208,9 @@ pub(crate) fn disk_usage(path: &Path) -> Usage {
     let mut paths = vec![path.to_owned()];
     while let Some(path) = paths.pop() {
         let Ok(metadata) = path.symlink_metadata() else { continue };
-        usage = usage.saturating_add(Usage::file(metadata.blocks() * 512));
+        // Archives share files.
+        let owners = if metadata.is_file() { metadata.nlink().max(1) } else { 1 };
+        usage = usage.saturating_add(Usage::file(metadata.blocks() * 512 / owners));
         if metadata.is_dir() {
             paths.extend(list_dir(&path));
         }

@@ -5,6 +5,7 @@ use super::{Client, RequestId, Response};
 use crate::route::Spec;
 use crate::{Error, Json, Raw, Upload, header};
 use bytes::{Bytes, BytesMut};
+use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -18,11 +19,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::time::Instant;
 
-/// The lowest upload rate that the timeout allows for.
+/// The lowest rate at which buffers are expected to drain, and the cluster to replicate an upload.
 const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 32 * 1024;
+/// What the buffers of a connection may hold.
+const MAX_BUFFERED_BYTES: u64 = 4 << 20;
 const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
 /// The characters that are percent-encoded in a path segment (RFC 3986 §2.3).
 const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -117,12 +122,11 @@ impl<Q, R> Call<Q, Raw, R> {
 }
 
 impl<Q, R> Call<Q, Upload, R> {
-    /// Streams a body of exactly `size` bytes. The timeout is extended by one second per 32 KiB.
+    /// Streams a body of exactly `size` bytes. The timeout counts only time without progress. After the last byte, it
+    /// is extended by one second per 32 KiB.
     pub fn upload(mut self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
-        self.untyped.client.timeout =
-            self.untyped.client.timeout.saturating_add(Duration::from_secs(size / MIN_UPLOAD_BYTES_PER_SECOND));
         self.untyped.edit(|request| {
-            request.upload = Some(upload_body(Box::pin(reader), size));
+            request.upload = Some(upload_body(Box::pin(reader), size, Arc::clone(&request.busy_until)));
             request.set_header("content-length", &size.to_string())
         });
         self
@@ -216,6 +220,8 @@ pub(super) struct Request {
     bytes: Bytes,
     /// A streaming body that replaces `bytes`; it can be sent only once.
     upload: Option<Body>,
+    /// Until when what has been uploaded may still be on its way. The timeout counts from then.
+    pub(super) busy_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Request {
@@ -282,7 +288,7 @@ fn without_nulls(json: String) -> serde_json::Result<String> {
 }
 
 /// Builds a streaming request body from `reader`. The body fails unless the reader yields exactly `size` bytes.
-fn upload_body(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64) -> Body {
+fn upload_body(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64, busy_until: Arc<Mutex<Option<Instant>>>) -> Body {
     let frames = futures_util::stream::try_unfold((reader, size), |(mut reader, remaining)| async move {
         let mut chunk = BytesMut::with_capacity(UPLOAD_CHUNK_BYTES);
         match reader.read_buf(&mut chunk).await? as u64 {
@@ -292,6 +298,12 @@ fn upload_body(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64) -> Body {
             }
             read => Ok(Some((Frame::data(chunk.freeze()), (reader, remaining - read)))),
         }
+    });
+    let mut sent = 0;
+    let frames = frames.inspect_ok(move |frame| {
+        sent += frame.data_ref().map_or(0, Bytes::len) as u64;
+        let pending = if sent == size { size } else { sent.min(MAX_BUFFERED_BYTES) };
+        *super::lock(&busy_until) = Some(Instant::now() + Duration::from_secs(pending / MIN_UPLOAD_BYTES_PER_SECOND));
     });
     StreamBody::new(frames).boxed_unsync()
 }

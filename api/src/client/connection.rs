@@ -102,6 +102,7 @@ impl Pool {
 
 /// Sends a request once and reads the response headers. The client's timeout is measured from `start`.
 pub(super) async fn send_once(client: &Client, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
+    let busy_until = request.busy_until.clone();
     let mut request = request.build()?;
     let headers = request.headers_mut();
     headers.insert(USER_AGENT, HeaderValue::from_static(concat!("longshore/", env!("CARGO_PKG_VERSION"))));
@@ -109,14 +110,22 @@ pub(super) async fn send_once(client: &Client, request: &mut Request, start: Ins
         headers.append(AUTHORIZATION, token.clone());
     }
     let outcome_if_lost = if request.method().is_safe() { Outcome::NotDone } else { Outcome::Unknown };
-    let time_left = || client.timeout.saturating_sub(start.elapsed());
+    let time_left = || client.timeout.saturating_sub(lock(&busy_until).unwrap_or(start).elapsed());
 
     let (index, response) = loop {
         let mut connection =
             timeout(time_left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
         let index = connection.index;
         request.headers_mut().insert(HOST, connection.host.clone());
-        let response = match timeout(time_left(), connection.sender.try_send_request(request)).await {
+        let mut sending = Box::pin(connection.sender.try_send_request(request));
+        let sent = loop {
+            let sent = timeout(time_left(), &mut sending).await;
+            if sent.is_ok() || time_left().is_zero() {
+                break sent;
+            }
+        };
+        drop(sending);
+        let response = match sent {
             Ok(Ok(response)) => {
                 Incoming::new(response, connection, client.clone(), outcome_if_lost).error_for_status().await
             }
@@ -156,6 +165,27 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn a_slow_upload_times_out_only_once_it_stalls() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let mut connection = client.pool.open(0).await.unwrap();
+        connection.sender.ready().await.unwrap();
+        client.pool.put(connection);
+        tokio::time::pause();
+        let ((mut writer, reader), start) = (tokio::io::duplex(64), Instant::now());
+        let trickle = async {
+            for _ in 0..10 {
+                tokio::time::sleep(client.timeout / 2).await;
+                writer.write_all(b"x").await.unwrap();
+            }
+        };
+        let upload =
+            async { client.call(crate::files::UPLOAD, []).upload(reader, 11).await.map_err(|_| start.elapsed()) };
+        let waited = tokio::join!(upload, trickle).0.unwrap_err();
+        assert_eq!(waited.as_secs(), 6 * client.timeout.as_secs());
+    }
 
     #[tokio::test]
     async fn an_unsent_write_moves_from_a_closed_pooled_connection_to_a_new_one() {

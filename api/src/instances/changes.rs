@@ -26,6 +26,9 @@ responses! {
         pub frozen: Vec<String>,
         /// The number of tasks that keep running without a restart.
         pub unchanged: usize,
+        /// The services whose built or packed image changes.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub images: Vec<String>,
         /// The secrets whose value changes for some tasks.
         pub secrets: Vec<SecretPlan>,
         /// For each service, the workers whose task no longer shares a site with any of its current providers, sorted.

@@ -96,12 +96,12 @@ fn describe_data_retention(removed: &AppRemoved) -> String {
 fn pack(args: Pack) -> anyhow::Result<()> {
     let (report, out) = if let Some(name) = &args.file {
         let mut out = OutputFile::create(name.as_ref())?;
-        (pack_into(&args.dir, args.name, out.file())?, out)
+        (pack_into(&args.dir, args.name, None, out.file())?, out)
     } else {
         // The file is named after the app, and the app's name is known only after packing.
         let mut packed =
             tempfile::tempfile_in(".").context("cannot create a temporary file in the current directory")?;
-        let report = pack_into(&args.dir, args.name, &mut packed)?;
+        let report = pack_into(&args.dir, args.name, None, &mut packed)?;
         let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
         packed
             .rewind()
@@ -170,6 +170,16 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
         requests.print()?;
         output::line("")?;
     }
+    if manifest.flows.values().any(|flow| !flow.settings.packed_images.is_empty()) {
+        let mut images = Table::new(&["FLOW", "SERVICE", "PACKED IMAGE"], false);
+        for (name, flow) in &manifest.flows {
+            for (service, image) in &flow.settings.packed_images {
+                images.add_row(vec![name.clone(), service.clone(), image.clone()]);
+            }
+        }
+        images.print()?;
+        output::line("")?;
+    }
     let mut files = Table::new(&["FILE", "SIZE", "SHA256"], false);
     for file in &manifest.files {
         let name = match &file.link {
@@ -185,7 +195,7 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 /// Uploads an archive, or a directory after packing it.
 pub fn deploy<'a>(client: &'a Client, args: &'a Deploy) -> LocalBoxFuture<'a, anyhow::Result<Deployed>> {
     Box::pin(async move {
-        let (mut archive, details) = open_archive(args).await?;
+        let (mut archive, details) = open_archive(client, args).await?;
         // The upload reports an invalid archive.
         if let Ok(manifest) = longshore_archive::peek(&archive, &Limits::default()) {
             services::print_for_deploy(client, &manifest).await;
@@ -201,16 +211,16 @@ pub fn deploy<'a>(client: &'a Client, args: &'a Deploy) -> LocalBoxFuture<'a, an
 }
 
 /// Opens an archive, or packs a directory into a temporary file.
-async fn open_archive(args: &Deploy) -> anyhow::Result<(File, VersionDetails)> {
+async fn open_archive(client: &Client, args: &Deploy) -> anyhow::Result<(File, VersionDetails)> {
     let display_path = args.path.display();
     let is_dir = std::fs::metadata(&args.path).with_context(|| format!("cannot read {display_path}"))?.is_dir();
     let (archive, details) = if is_dir {
         let dir = args.path.clone();
-        let name = args.name.clone();
+        let (name, client) = (args.name.clone(), client.clone());
         let packing = longshore_spawn::spawn_blocking(move || {
             let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
             let details = source::read_commit(&dir);
-            let mounts = pack_into(&dir, name, &mut file)?.mounts;
+            let mounts = pack_into(&dir, name, Some(&client), &mut file)?.mounts;
             file.rewind()?;
             Ok::<_, anyhow::Error>((file, VersionDetails { mounts, ..details }))
         });

@@ -71,15 +71,17 @@ pub async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
     if args.waves.storable.deadline.is_some_and(|deadline| deadline < file::MIN_DEADLINE) {
         return Err(CliError::usage("--deadline must be at least 1 s").into());
     }
-    let (file, apps) = load(args.file.clone()).await?;
-    apply(&Remote::new(globals).await?, &file, apps, &args).await
+    // An error in the file is reported even without a cluster.
+    let remote = Remote::new(globals).await;
+    let (file, apps) = load(args.file.clone(), remote.as_ref().ok().map(|remote| remote.api.clone())).await?;
+    apply(&remote?, &file, apps, &args).await
 }
 
 /// Reads an apply file, packs its apps, and validates its flows against their manifests.
-pub async fn load(path: PathBuf) -> anyhow::Result<(ApplyFile, Apps)> {
+pub async fn load(path: PathBuf, client: Option<Client>) -> anyhow::Result<(ApplyFile, Apps)> {
     let load = move || {
         let file = ApplyFile::read(&path)?;
-        let apps = Apps::pack(&file)?;
+        let apps = Apps::pack(&file, client.as_ref())?;
         Ok((file, apps))
     };
     longshore_spawn::spawn_blocking(load).await?

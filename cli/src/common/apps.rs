@@ -7,21 +7,37 @@ use crate::output::warn;
 use crate::output::{self, Progress, format_size};
 use anyhow::Context as _;
 use longshore_api::apps::{self, AppDetails, Deployed};
-use longshore_api::{Client, Code, Error};
+use longshore_api::{Client, Code, Error, cluster, nodes};
+use longshore_archive::image::architecture_of;
 use longshore_archive::template::outdated_archive_warnings;
-use longshore_archive::{Limits, PackOptions, PackPhase, PackProgress, PackReport};
-use longshore_wire::app::{LARGE_FORMAT, LINKS_FORMAT};
+use longshore_archive::{Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport};
+use longshore_wire::app::{COMPOSE_RUNTIME, LARGE_FORMAT, LINKS_FORMAT, MAX_SMALL_ARCHIVE_BYTES};
+use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
 use std::fs::File;
 use std::io::{BufWriter, Seek as _, Write as _};
 use std::path::Path;
 
-/// Packs an app directory into `out`, and prints any warnings. `name` overrides the app name in the manifest.
-pub(crate) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
-    let mut out = BufWriter::new(out);
+const WRITE_BUFFER_BYTES: usize = 256 * 1024;
+
+/// Packs an app directory into `out`, and prints any warnings. `name` overrides the app name in the manifest. With
+/// the `client` of the cluster that will get the archive, this must run on a blocking thread.
+pub(crate) fn pack_into(
+    dir: &Path,
+    name: Option<String>,
+    client: Option<&Client>,
+    out: &mut File,
+) -> anyhow::Result<PackReport> {
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
+    let destination = || {
+        let Some(client) = client else { return Ok(Destination::default()) };
+        let found = tokio::runtime::Handle::current().block_on(find_destination(client));
+        found.map_err(|error| format!("cannot ask the cluster for the platform of its workers: {error}"))
+    };
     let mut progress = Progress::new(format!("packing {}", dir.display()), 0);
     let mut on_progress = |step| progress.show(|| describe_packing(step));
-    let report = longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &mut on_progress)?;
+    let report =
+        longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &destination, &mut on_progress)?;
     drop(progress);
     out.flush().context("cannot write the app archive")?;
     for note in &report.notes {
@@ -33,10 +49,27 @@ pub(crate) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> any
     Ok(report)
 }
 
+/// Returns a worker's CPU as it has reported it, such as `x86_64`.
+pub(crate) fn reported_arch(node: &nodes::Node) -> Option<&str> {
+    node.platform.split(',').find_map(|label| label.trim().strip_prefix("arch="))
+}
+
+async fn find_destination(client: &Client) -> Result<Destination, Error> {
+    let level = client.call(cluster::STATUS, []).await?.feature_level;
+    let nodes = client.call(nodes::LIST, []).await?;
+    let workers = || nodes.iter().filter(|node| node.runtimes.iter().any(|runtime| runtime == COMPOSE_RUNTIME));
+    Ok(Destination {
+        architectures: workers().filter_map(|node| architecture_of(reported_arch(node)?)).map(str::to_owned).collect(),
+        accepts_huge: level >= IMAGES && workers().all(|node| node.feature_level >= Some(IMAGES)),
+    })
+}
+
 /// Describes the progress of packing, for a terminal.
 fn describe_packing(PackProgress { phase, done, total }: PackProgress) -> String {
     let verb = match phase {
         PackPhase::Listing => return format!("({done} files found)"),
+        PackPhase::Saving => return format!("(saving an image: {})", format_size(done)),
+        PackPhase::Checking => "checking an image:",
         PackPhase::Hashing => "reading",
         PackPhase::Writing => "writing",
     };
@@ -59,6 +92,7 @@ pub(crate) async fn upload(
     }
 
     let bytes = archive.metadata()?.len();
+    check_size(client, bytes).await.with_context(|| format!("cannot deploy {display_path}"))?;
     let query = source::to_query(client, details).await?;
     let progress = Progress::new(format!("deploying {display_path}"), bytes);
     let call =
@@ -71,6 +105,16 @@ pub(crate) async fn upload(
         explain_format(&archive);
     }
     Ok(result?)
+}
+
+/// Fails for an archive that the cluster would refuse only after most of its upload.
+async fn check_size(client: &Client, bytes: u64) -> anyhow::Result<()> {
+    let (size, limit) = (format_size(bytes), Limits::default().max_bytes);
+    anyhow::ensure!(bytes <= limit, "its archive has {size}, but the limit is {}", format_size(limit));
+    if bytes > MAX_SMALL_ARCHIVE_BYTES && client.call(cluster::STATUS, []).await?.feature_level < IMAGES {
+        anyhow::bail!("its archive has {size}, and more than 1 GiB needs feature level {IMAGES}; upgrade the cluster");
+    }
+    Ok(())
 }
 
 /// Says which property of an archive older releases do not support, if any.

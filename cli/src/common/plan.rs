@@ -15,7 +15,7 @@ use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specificatio
 use longshore_api::nodes::{self, NodeQuery, NodeState};
 use longshore_state::Selector;
 use longshore_wire::app::Manifest;
-use longshore_wire::version::{VersionDetails, left_behind_warning};
+use longshore_wire::version::{VersionDetails, changed_images, left_behind_warning};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,6 +62,9 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
         let tasks = format_count(plan.may_restart.len(), "task");
         let workers = format_names(&plan.may_restart);
         effects.push(format!("renders the templates of {tasks} again, and restarts those that change: {workers}"));
+    }
+    if !plan.images.is_empty() {
+        effects.push(format!("changes the image of {}", output::sanitize(&plan.images.join(", "))));
     }
     effects.extend(describe_separations(plan));
     if plan.unchanged > 0 {
@@ -187,6 +190,8 @@ pub(crate) async fn add_new_archive(
     };
     plan.to_version = app.version + 1;
     let current = app.versions.iter().find(|entry| entry.version == instance.version);
+    let images = longshore_archive::compose::image_digests(&manifest.files);
+    plan.images = changed_images(current.and_then(|it| it.images.get(&instance.flow)), images.get(&instance.flow));
     if let Some((before, after)) =
         current.and_then(|it| it.mounts.get(&instance.flow)).zip(details.mounts.get(&instance.flow))
     {

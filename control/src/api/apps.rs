@@ -15,7 +15,7 @@ use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::{Command, Reply};
 use longshore_wire::app::LARGE_FORMAT;
 use longshore_wire::data::RETENTION_DAYS;
-use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::level::{IMAGES, SAFE_CHANGES};
 use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails};
 use longshore_wire::{Code, Failure};
 use std::io;
@@ -33,7 +33,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 /// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
 async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed, Problem> {
     let connection = input.extension::<ClientConnection>();
-    let details = parse_details(input.query).map_err(Problem::invalid)?;
+    let mut details = parse_details(input.query).map_err(Problem::invalid)?;
     let body = input.body;
     connection.reserve(UPLOAD_MEMORY_BYTES)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
@@ -41,8 +41,11 @@ async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed
     let digest = inspection.digest;
     let size = inspection.size;
     let mut manifest = inspection.manifest;
+    if api.group.state().level() >= IMAGES {
+        details.images = longshore_archive::compose::image_digests(&manifest.files);
+    }
     // Below the level, a large app is rejected, so its list is not needed either.
-    if api.group.state().level() >= SAFE_CHANGES || manifest.format == LARGE_FORMAT {
+    if api.group.state().level() >= SAFE_CHANGES || manifest.format >= LARGE_FORMAT {
         manifest.omit_files();
     }
     let install = Command::InstallApp { manifest, digest, size, details };
@@ -73,7 +76,7 @@ fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Re
         Some(json) => serde_json::from_str(&json).map_err(|error| format!("mounts: {error}"))?,
         None => Default::default(),
     };
-    let details = VersionDetails { commit, dirty, note, mounts };
+    let details = VersionDetails { commit, dirty, note, mounts, ..VersionDetails::default() };
     details.check().map(|()| details)
 }
 

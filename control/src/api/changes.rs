@@ -7,6 +7,7 @@ use longshore_api::instances as api;
 use longshore_http::Problem;
 use longshore_state::gate::{Wait, WaitReason};
 use longshore_state::{Command, InstancePlan, Reply, RolloutState, State, Task};
+use longshore_wire::version::changed_images;
 use longshore_wire::{Code, Failure, NodeId};
 
 /// How often a command is planned. Each attempt fails only if another change of the same instance overtakes it.
@@ -74,7 +75,12 @@ pub(super) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId
 fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
     let secrets = plan.secrets.into_iter();
     let separated = plan.separated.into_iter();
+    let images = |version| {
+        let instance = state.flows().instance(&plan.instance)?;
+        state.flows().version_details(&instance.app, version)?.images.get(&instance.flow)
+    };
     api::InstancePlan {
+        images: changed_images(images(plan.from_version), images(plan.to_version)),
         instance: plan.instance,
         from_version: plan.from_version,
         to_version: plan.to_version,

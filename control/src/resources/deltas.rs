@@ -32,6 +32,8 @@ const PAIR_TTL: Duration = Duration::from_secs(300);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Bytes read from the cache and sent at a time.
 const BLOCK_BYTES: u64 = 64 * 1024;
+/// An unchanged piece is smaller than the headers of its packet, so pieces are collected for this long.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// The cached pairs by the digests of base and target, each with the time of its last use.
 type Pairs = HashMap<(Digest, Digest), (Arc<Pair>, Instant)>;
@@ -96,8 +98,8 @@ impl Deltas {
         let pair = self.pair(key, &files)?;
         with_write_timeout(stream.write_all(&files.base_digest.0)).await?;
         let mut reader = PieceReader::new(self, Arc::clone(&pair));
-        let mut throttle =
-            Throttle { rate: request.content.rate.map(|rate| rate.max(1)), next_send_at: Instant::now() };
+        let (rate, now) = (request.content.rate.map(|rate| rate.max(1)), Instant::now());
+        let mut sender = BlockSender { stream, rate, block: Vec::new(), next_send_at: now };
         let mut offset = request.offset;
         while offset < pair.target_size() {
             let piece = if request.base_damaged && offset == request.offset {
@@ -106,27 +108,25 @@ impl Deltas {
                 reader.piece(offset).await
             };
             let piece = piece.map_err(|error| disk_failure(&self.dir, &error))?;
-            self.send_piece(&piece, &mut throttle, stream).await?;
+            self.send_piece(&piece, &mut sender).await?;
             let end = pair.piece_end(offset);
             self.saved_bytes.inc_by((end - offset).saturating_sub(piece.size));
             offset = end;
         }
+        sender.flush().await?;
         with_write_timeout(stream.shutdown()).await
     }
 
-    async fn send_piece(
-        &self,
-        piece: &StoredPiece,
-        throttle: &mut Throttle,
-        stream: &mut Stream,
-    ) -> Result<(), Failure> {
+    async fn send_piece(&self, piece: &StoredPiece, sender: &mut BlockSender<'_>) -> Result<(), Failure> {
         // With a low rate, smaller blocks ensure that the worker gets some data every second.
-        let block_bytes = throttle.rate.map_or(BLOCK_BYTES, |rate| rate.min(BLOCK_BYTES));
+        let block_bytes = sender.rate.map_or(BLOCK_BYTES, |rate| rate.min(BLOCK_BYTES));
         for start in (0..piece.size).step_by(block_bytes as usize) {
             let size = block_bytes.min(piece.size - start);
             let block = piece.read(start, size).await.map_err(|error| disk_failure(&self.dir, &error))?;
-            throttle.wait(size).await;
-            with_write_timeout(stream.send(block.into())).await?;
+            sender.block.extend(block);
+            if sender.block.len() as u64 >= block_bytes || sender.next_send_at.elapsed() >= MAX_BATCH_DELAY {
+                sender.flush().await?;
+            }
             self.sent_bytes.inc_by(size);
         }
         Ok(())
@@ -190,17 +190,24 @@ fn evict_oldest(pairs: &mut Pairs) -> bool {
     oldest.is_some_and(|key| pairs.remove(&key).is_some())
 }
 
-/// Limits the bytes per second that one download sends.
-struct Throttle {
+/// Sends the blocks of one download, within its limit of bytes per second.
+struct BlockSender<'a> {
+    stream: &'a mut Stream,
     rate: Option<u64>,
+    block: Vec<u8>,
     next_send_at: Instant,
 }
 
-impl Throttle {
-    async fn wait(&mut self, bytes: u64) {
-        if let Some(rate) = self.rate {
-            sleep_until(self.next_send_at).await;
-            self.next_send_at = Instant::now() + Duration::from_secs_f64(bytes as f64 / rate as f64);
+impl BlockSender<'_> {
+    async fn flush(&mut self) -> Result<(), Failure> {
+        if self.block.is_empty() {
+            return Ok(());
         }
+        if self.rate.is_some() {
+            sleep_until(self.next_send_at).await;
+        }
+        let seconds = self.rate.map_or(0.0, |rate| self.block.len() as f64 / rate as f64);
+        self.next_send_at = Instant::now() + Duration::from_secs_f64(seconds);
+        with_write_timeout(self.stream.send(std::mem::take(&mut self.block).into())).await
     }
 }

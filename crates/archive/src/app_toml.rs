@@ -12,6 +12,8 @@ mod templates;
 mod topics;
 mod watch;
 
+pub(crate) use compose::PackImages;
+
 pub(crate) use diagnostics::{line_of, suggestion};
 
 use crate::ArchiveError;
@@ -48,6 +50,8 @@ pub(crate) struct AppToml {
     pub(crate) requests: BTreeMap<String, RequestEntry>,
     /// The watched archive paths of each flow that declares `watch`.
     pub(crate) watch: BTreeMap<String, Vec<String>>,
+    /// By flow. Packing resolves it to the flow's `packed_images`.
+    pub(crate) pack_images: BTreeMap<String, PackImages>,
     pub(crate) file: SourceFile,
 }
 
@@ -115,6 +119,7 @@ struct RawFlow {
     registry_login: Option<Spanned<toml::Value>>,
     /// The template of the name of the hand-run Compose project to take over.
     adopt: Option<Spanned<String>>,
+    pack_images: Option<Spanned<toml::Value>>,
     adopt_accept: Option<Spanned<toml::Value>>,
     #[serde(default)]
     permissions: BTreeMap<Spanned<String>, compose::RawPermissions>,
@@ -212,6 +217,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         Some(runtime) => source.runtime(runtime)?,
         None => EXEC.to_owned(),
     };
+    let pack_images = source.pack_images(&runtime, &raw.flows)?;
     let watch = source.watched_paths(&raw.flows)?;
     let flows = raw.flows.into_iter().map(|(name, flow)| {
         let offset = flow.span().start;
@@ -240,6 +246,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         flows,
         requests,
         watch,
+        pack_images,
         file: SourceFile { path: path.to_owned(), text: text.to_owned() },
     };
     app.check_data_from()?;
@@ -391,6 +398,7 @@ impl Source<'_> {
             registry_logins: logins.by_registry,
             adopt,
             adopt_accept,
+            packed_images: BTreeMap::new(),
             permissions,
             entry: self.entry(raw.entry)?,
             health: raw.health.map(|health| self.health(offset, health)).transpose()?,

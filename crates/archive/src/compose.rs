@@ -1,14 +1,17 @@
 //! Runs Docker Compose, for packing and for workers. Longshore parses no YAML: it reads the model that
 //! `compose config` prints as JSON.
 
+use longshore_wire::app::FileEntry;
+use longshore_wire::version::ImageDigests;
 use serde_json::{Map, Value};
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-/// Where an archive has the images that packing has built.
-pub const BUILT_IMAGES_DIR: &str = ".longshore-images/";
+/// Where an archive has the images that packing has built or pulled.
+pub const IMAGES_DIR: &str = ".longshore-images/";
 /// Continues a sentence about a service that has the key `provider`.
 pub const PROVIDER_REFUSAL: &str = "has a `provider`, which a worker cannot supervise; run it as a container";
 /// The files of which Compose reads the first, unless it is given any.
@@ -154,9 +157,24 @@ pub(crate) fn default_files() -> impl Iterator<Item = String> {
     DEFAULT_FILES.into_iter().flat_map(|name| [name.to_owned(), name.replace('.', ".override.")])
 }
 
-/// Returns the archive path of the image that packing has built for a service.
-pub fn built_image_path(flow: &str, service: &str) -> String {
-    format!("{BUILT_IMAGES_DIR}{flow}/{service}.tar")
+/// Returns the archive path of a service's image.
+pub fn image_path(flow: &str, service: &str) -> String {
+    format!("{IMAGES_DIR}{flow}/{service}.tar")
+}
+
+/// Returns the digests of an archive's image files, by flow.
+pub fn image_digests(files: &[FileEntry]) -> BTreeMap<String, ImageDigests> {
+    let images = files.iter().filter(|file| file.path.starts_with(IMAGES_DIR));
+    let by_path: HashMap<&str, &FileEntry> = images.map(|file| (file.path.as_str(), file)).collect();
+    let mut digests = BTreeMap::<String, ImageDigests>::new();
+    for path in by_path.keys() {
+        if let Some((flow, service)) = path[IMAGES_DIR.len()..].strip_suffix(".tar").and_then(|it| it.split_once('/'))
+            && let Some(file) = crate::link::resolve(&by_path, path).and_then(|path| by_path.get(&*path).copied())
+        {
+            digests.entry(flow.to_owned()).or_default().insert(service.to_owned(), file.sha256.to_string());
+        }
+    }
+    digests
 }
 
 /// Whether a path of the machine is the system's, such as Docker's socket, and so holds no data of a project.

@@ -2,8 +2,8 @@
 //!
 //! An archive is a plain tar file: `app.json` (the manifest), then every file in manifest order, then the
 //! end-of-archive marker, and nothing else. Packing is reproducible: the same directory yields the same bytes on every
-//! machine. Format 2 adds symbolic links and GNU long names, and format 3 a manifest of more than 1 MiB. An
-//! archive has the lowest format that it needs.
+//! machine. Format 2 adds symbolic links and GNU long names, format 3 a manifest of more than 1 MiB, and format 4 a
+//! size of more than 1 GiB. An archive has the lowest format that it needs.
 //!
 //! This crate defines the format and its limits, and treats every archive as untrusted: the manifest, headers and sizes
 //! are verified against the content, [`Limits`] bound memory use, and nothing is written outside the target directory.
@@ -16,6 +16,7 @@ pub mod compose;
 pub mod data_tar;
 mod digest;
 mod error;
+pub mod image;
 mod input;
 pub mod layout;
 mod link;
@@ -42,7 +43,8 @@ pub use digest::Hashing;
 pub use error::ArchiveError;
 pub use manifest::parse as parse_manifest;
 pub use pack::{
-    PackOptions, PackPhase, PackProgress, PackReport, TEMP_FILE_PREFIX, is_metadata, pack, pack_with_progress,
+    Destination, PackOptions, PackPhase, PackProgress, PackReport, TEMP_FILE_PREFIX, is_metadata, pack,
+    pack_with_progress,
 };
 pub use probe::{check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};

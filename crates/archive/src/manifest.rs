@@ -3,8 +3,8 @@
 use crate::{ArchiveError, Limits, link, path, service, template};
 use longshore_wire::Digest;
 use longshore_wire::app::{
-    FileEntry, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, MAX_SMALL_MANIFEST_BYTES, Manifest,
-    check_name, is_installed, is_template,
+    FileEntry, HUGE_FORMAT, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, MAX_SMALL_MANIFEST_BYTES,
+    Manifest, check_name, is_installed, is_template,
 };
 use longshore_wire::health::Probe;
 use longshore_wire::secret;
@@ -58,9 +58,9 @@ pub(crate) fn index_digest<'a>(files: impl IntoIterator<Item = &'a FileEntry>) -
 pub fn parse(json: &[u8], limits: &Limits) -> Result<Manifest, ArchiveError> {
     let invalid = ArchiveError::ManifestInvalid;
     let manifest: Manifest = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
-    if !(MANIFEST_FORMAT..=LARGE_FORMAT).contains(&manifest.format) {
+    if !(MANIFEST_FORMAT..=HUGE_FORMAT).contains(&manifest.format) {
         return Err(invalid(format!(
-            "format {} is unknown; this release supports formats up to {LARGE_FORMAT}",
+            "format {} is unknown; this release supports formats up to {HUGE_FORMAT}",
             manifest.format
         )));
     }

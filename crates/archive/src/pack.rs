@@ -2,7 +2,10 @@
 
 mod collect;
 mod compose;
+mod docker;
+mod images;
 mod largest;
+mod size;
 mod warnings;
 
 pub use collect::is_metadata;
@@ -11,14 +14,17 @@ use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
 use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};
 use collect::Selection;
-use compose::{BuiltImages, Projects};
+use compose::Projects;
+use images::Images;
 use longshore_wire::Digest;
 use longshore_wire::app::{
-    FileEntry, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MAX_SMALL_MANIFEST_BYTES, Manifest, check_name,
+    FileEntry, HUGE_FORMAT, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MAX_SMALL_ARCHIVE_BYTES,
+    MAX_SMALL_MANIFEST_BYTES, Manifest, check_name,
 };
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::version::DataMounts;
-use std::collections::BTreeMap;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
@@ -35,6 +41,28 @@ const PROGRESS_STEP_BYTES: u64 = 1 << 20;
 pub struct PackOptions {
     /// Overrides the app name in `app.toml`.
     pub name: Option<String>,
+}
+
+/// What is known of the cluster that will get an archive.
+#[derive(Debug, Default)]
+pub struct Destination {
+    /// The CPUs of the workers that can run projects, as images name them.
+    pub architectures: BTreeSet<String>,
+    /// Whether its nodes read [`HUGE_FORMAT`].
+    pub accepts_huge: bool,
+}
+
+/// The caller's side of one packing.
+struct Session<'a> {
+    on_progress: &'a mut dyn FnMut(PackProgress),
+    find_destination: &'a dyn Fn() -> Result<Destination, String>,
+    destination: OnceCell<Result<Destination, String>>,
+}
+
+impl Session<'_> {
+    fn destination(&self) -> Result<&Destination, &String> {
+        self.destination.get_or_init(self.find_destination).as_ref()
+    }
 }
 
 /// The result of a successful [`pack`].
@@ -57,6 +85,10 @@ pub struct PackReport {
 /// A step of packing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PackPhase {
+    /// Docker is saving an image. Progress is counted in bytes, and the total is not known.
+    Saving,
+    /// That image's layers are being decompressed and checked. Progress is counted in bytes.
+    Checking,
     /// The directory is being listed. Progress is counted in files, and the total is not known yet.
     Listing,
     /// The files are being hashed for the manifest. Progress is counted in bytes.
@@ -107,17 +139,18 @@ impl<'a> Meter<'a> {
 ///
 /// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes
 /// `.git` at any depth, and packing's own output at the top level: `app.json`, `NAME.tar`, and names that start with
-/// [`TEMP_FILE_PREFIX`]. A Troy app also gets the libraries that it uses, and a Compose project the images that it builds. The output depends only on file names,
-/// contents and executable bits.
+/// [`TEMP_FILE_PREFIX`]. A Troy app also gets the libraries that it uses, and a Compose project its images. The output
+/// depends only on file names, contents and executable bits.
 ///
 /// # Errors
 /// Fails if the directory is not an app, contains a special file or a link that points outside it, exceeds the default
 /// [`Limits`], or cannot be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
-    pack_with_progress(dir, options, out, &mut |_| {})
+    pack_with_progress(dir, options, out, &|| Ok(Destination::default()), &mut |_| {})
 }
 
 /// Like [`pack`], and calls `on_progress` at least once for each file. The first call follows the build command.
+/// `find_destination` is called only if the app's images depend on it. Its error is a message for users.
 ///
 /// # Errors
 /// As [`pack`].
@@ -125,6 +158,7 @@ pub fn pack_with_progress(
     dir: &Path,
     options: &PackOptions,
     out: &mut impl Write,
+    find_destination: &dyn Fn() -> Result<Destination, String>,
     on_progress: &mut dyn FnMut(PackProgress),
 ) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;
@@ -140,9 +174,16 @@ pub fn pack_with_progress(
     let limits = Limits::default();
 
     let selection = Selection::new(dir, &name, &app.include)?;
-    let Projects { images, mounts, env_files } = compose::add_projects(&selection, &name, &mut app, &mut warnings)?;
-    let mut files = selection.collect(&limits, on_progress)?;
-    files.extend(images.entries()?);
+    let mut session = Session { on_progress, find_destination, destination: OnceCell::new() };
+    let Projects { mut images, mounts, env_files, warnings: of_projects } =
+        compose::add_projects(&selection, &name, &mut app, &mut session)?;
+    warnings.extend(of_projects);
+    let mut files = selection.collect(&limits, session.on_progress)?;
+    // `pack_images` needs the same feature level as a huge archive.
+    let has_packed_images = app.flows.values().any(|flow| !flow.settings.packed_images.is_empty());
+    let accepts_huge = || has_packed_images || session.destination().is_ok_and(|it| it.accepts_huge);
+    warnings.extend(size::fit(&files, &mut images, &accepts_huge)?);
+    files.extend(images.entries());
     // A module under a symlinked directory replaces the file that its path resolves to.
     let by_path = files.iter().map(|file| (file.path.as_str(), file)).collect();
     let libraries: Libraries =
@@ -158,15 +199,20 @@ pub fn pack_with_progress(
     let mut manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
     manifest::check_templated_executables(&manifest)?;
-    let json = encode_manifest(&mut manifest, &limits)?;
-    let meter = Meter::new(PackPhase::Writing, manifest.files.iter().map(layout::content_len).sum(), on_progress);
-    let (digest, size) = write_archive(dir, (&libraries, &images), (&json, &manifest.files), meter, out)?;
+    let mut json = encode_manifest(&mut manifest, &limits)?;
+    let size = size::of_archive(json.len(), &manifest.files);
     if size > limits.max_bytes {
         return Err(collect::too_many_bytes(
             manifest.files.iter().map(|file| (file.path.as_str(), file.size)),
             &limits,
         ));
     }
+    if size > MAX_SMALL_ARCHIVE_BYTES {
+        manifest.format = HUGE_FORMAT;
+        json = encode_manifest(&mut manifest, &limits)?;
+    }
+    let meter = Meter::new(PackPhase::Writing, manifest.files.iter().map(layout::content_len).sum(), on_progress);
+    let (digest, size) = write_archive(dir, (&libraries, &images), (&json, &manifest.files), meter, out)?;
     warnings.extend(warnings::find(&selection, &manifest, &env_files));
     Ok(PackReport { manifest, digest, size, warnings, notes, mounts })
 }
@@ -273,7 +319,7 @@ fn encode_manifest(manifest: &mut Manifest, limits: &Limits) -> Result<Vec<u8>, 
             }
         }
     }
-    manifest.format = LARGE_FORMAT;
+    manifest.format = manifest.format.max(LARGE_FORMAT);
     let json = encode(manifest, serde_json::to_vec::<Manifest>);
     if json.len() as u64 > limits.max_manifest_bytes {
         return Err(ArchiveError::AppTooLarge {
@@ -287,7 +333,7 @@ fn encode_manifest(manifest: &mut Manifest, limits: &Limits) -> Result<Vec<u8>, 
 /// Writes the manifest `json` and its `files` to `out`. Returns the digest and the size of the archive.
 fn write_archive(
     dir: &Path,
-    (libraries, images): (&Libraries, &BuiltImages),
+    (libraries, images): (&Libraries, &Images),
     (json, files): (&[u8], &[FileEntry]),
     mut meter: Meter<'_>,
     out: impl Write,
@@ -303,10 +349,11 @@ fn write_archive(
         if let Some(text) = libraries.get(&file.path) {
             meter.copy(text.as_bytes(), &mut out).map_err(write_error)?;
         } else if file.link.is_none() && !manifest::is_empty_marker(file) {
-            let path = images.file(&file.path).unwrap_or_else(|| dir.join(&file.path));
+            let path = dir.join(&file.path);
             let file_error = |source| ArchiveError::io(path.display(), source);
             // Reading one extra byte is enough to detect that the file has grown.
-            let content = File::open(&path).map_err(file_error)?.take(file.size + 1);
+            let content =
+                images.open(&file.path).unwrap_or_else(|| File::open(&path)).map_err(file_error)?.take(file.size + 1);
             if meter.copy(content, &mut out).map_err(file_error)?.0 != file.sha256 {
                 return Err(ArchiveError::Changed(file.path.clone()));
             }

@@ -3,7 +3,7 @@
 use crate::input::CheckedReader;
 use crate::{ArchiveError, Hashing, manifest, path, sniff};
 use longshore_wire::Digest;
-use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_NAME, Manifest};
+use longshore_wire::app::{FileEntry, HUGE_FORMAT, LINKS_FORMAT, MANIFEST_NAME, MAX_SMALL_ARCHIVE_BYTES, Manifest};
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use tar::{Archive, Entry, EntryType, Header};
@@ -23,7 +23,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { max_bytes: 1 << 30, max_files: 200_000, max_file_bytes: 1 << 30, max_manifest_bytes: 64 << 20 }
+        Self { max_bytes: 8 << 30, max_files: 200_000, max_file_bytes: 8 << 30, max_manifest_bytes: 64 << 20 }
     }
 }
 
@@ -68,6 +68,10 @@ pub(crate) fn read<W: Write>(
     let mut input = archive.into_inner();
     let manifest = input.with_root_cause(manifest)?;
     let (digest, size) = input.finish()?;
+    // The format decides which nodes get the archive, and older ones cannot read a larger one.
+    if manifest.format < HUGE_FORMAT && size > MAX_SMALL_ARCHIVE_BYTES {
+        return Err(ArchiveError::TooLarge { what: "the archive".to_owned(), limit: MAX_SMALL_ARCHIVE_BYTES });
+    }
     Ok(Inspection { manifest, digest, size })
 }
 

@@ -16,6 +16,23 @@ pub(crate) fn parse_host(text: &str) -> Option<String> {
     if DOCKER_HUB_ALIASES.contains(&host.as_str()) { Some(DOCKER_HUB.to_owned()) } else { is_host.then_some(host) }
 }
 
+/// Adds the tag `latest` to a name that has neither a tag nor a digest.
+pub fn with_tag(name: &str) -> String {
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    if has_tag { name.to_owned() } else { format!("{name}:latest") }
+}
+
+pub fn repository_of(name: &str) -> &str {
+    let tagged = name.split('@').next().unwrap_or(name);
+    tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(repository, _)| repository)
+}
+
+/// The engine may abbreviate either name.
+pub fn is_same_repository(one: &str, other: &str) -> bool {
+    let (one, other) = (repository_of(one), repository_of(other));
+    one.ends_with(other) || other.ends_with(one)
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

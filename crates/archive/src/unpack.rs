@@ -1,5 +1,6 @@
 //! Unpacks an archive into a directory atomically.
 
+mod share;
 mod verify;
 
 pub use verify::{Fingerprint, repair, verify};
@@ -28,6 +29,7 @@ const DISK_BLOCK_BYTES: u64 = 4096;
 ///
 /// The files are written to a hidden sibling directory, verified and synced, and only then is that directory renamed.
 /// So the target directory is complete if it exists, even after a power failure. Nothing is left behind on error.
+/// A large file that another directory in `parent` has too becomes a hard link.
 ///
 /// # Errors
 /// Returns the first validation error, [`ArchiveError::DigestMismatch`], [`ArchiveError::Exists`], or an I/O error.
@@ -90,6 +92,10 @@ pub fn remove(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }
+}
+
+const fn mode_of(file: &FileEntry) -> u32 {
+    if file.executable { 0o555 } else { 0o444 }
 }
 
 fn make_writable(dir: &Path) -> io::Result<()> {
@@ -161,12 +167,17 @@ impl StagingDir {
             self.create_parents(file)?;
             return Ok(Box::new(io::sink()));
         }
+        if file.size >= share::MIN_SHARED_BYTES {
+            self.create_parents(file)?;
+            if share::link(&self.0, file) {
+                return Ok(Box::new(io::sink()));
+            }
+        }
         let path = self.0.join(&file.path);
         let create = || -> io::Result<Box<dyn Write>> {
             // `create_new` neither overwrites a file nor follows a link.
             let created = File::create_new(&path)?;
-            let mode = if file.executable { 0o555 } else { 0o444 };
-            created.set_permissions(Permissions::from_mode(mode))?;
+            created.set_permissions(Permissions::from_mode(mode_of(file)))?;
             Ok(Box::new(created))
         };
         // Most files are not the first in their directory.

@@ -411,7 +411,7 @@ fn rejects_invalid_manifest() {
         TarBuilder::default().file("app.json", value.to_string().as_bytes()).finish()
     };
     assert_rejected!(TarBuilder::default().file("app.json", b"{not json").finish(), ArchiveError::ManifestInvalid(_));
-    assert_rejected!(with(|value| value["format"] = json!(4)), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(with(|value| value["format"] = json!(5)), ArchiveError::ManifestInvalid(_));
     assert_rejected!(with(|value| value["name"] = json!("../app")), ArchiveError::ManifestInvalid(_));
     assert_rejected!(with(|value| value["sha256"] = json!(Digest([0; 32]))), ArchiveError::ManifestInvalid(_));
     assert_rejected!(with(|value| value["colour"] = json!("red")), ArchiveError::ManifestInvalid(_));

@@ -212,3 +212,22 @@ fn python_bytecode_produces_one_warning_unless_it_is_validated_by_hash() {
         assert!(warnings.iter().all(|warning| warning.contains("checked-hash")));
     }
 }
+
+#[test]
+fn a_large_file_is_kept_once_unless_its_earlier_copy_is_damaged() {
+    let (project, cache) = (Project::new(), tempfile::tempdir().unwrap());
+    project.write("large", vec![1; 1 << 20], 0o644);
+    let install = |version: &str| {
+        project.write("version", version, 0o644);
+        let (report, bytes) = project.pack().unwrap();
+        unpack(&bytes[..], report.digest, &Limits::default(), cache.path(), version).unwrap();
+        cache.path().join(version).join("large")
+    };
+    let (first, second) = (install("1"), install("2"));
+    assert_eq!(first.metadata().unwrap().ino(), second.metadata().unwrap().ino());
+    chmod(&first, 0o644);
+    fs::write(&first, vec![2; 1 << 20]).unwrap();
+    chmod(&first, 0o444);
+    assert!(fs::read(install("3")).unwrap() == vec![1; 1 << 20]);
+    remove(cache.path()).unwrap();
+}

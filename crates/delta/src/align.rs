@@ -9,7 +9,7 @@ use crate::piece::MAX_RANGES;
 use std::ops::Range;
 
 /// Returns ranges of the base whose concatenation resembles `content`, and is as long. `None` if there are none.
-pub(crate) fn align(base: &dyn Base, base_size: usize, matches: &[Match], content: &[u8]) -> Option<Vec<Range<u32>>> {
+pub(crate) fn align(base: &dyn Base, base_size: usize, matches: &[Match], content: &[u8]) -> Option<Vec<Range<usize>>> {
     let mut ranges = Vec::new();
     let mut previous = matches.first()?;
     let mut start = 0;
@@ -28,10 +28,10 @@ pub(crate) fn align(base: &dyn Base, base_size: usize, matches: &[Match], conten
 }
 
 /// Returns the range of the base that corresponds to `in_piece` around a match, moved to lie inside the base.
-fn in_base(found: &Match, in_piece: Range<usize>, base_size: usize) -> Option<Range<u32>> {
+fn in_base(found: &Match, in_piece: Range<usize>, base_size: usize) -> Option<Range<usize>> {
     let start = (found.in_base + in_piece.start).saturating_sub(found.in_piece);
     let start = start.min(base_size.checked_sub(in_piece.len())?);
-    Some(start as u32..(start + in_piece.len()) as u32)
+    Some(start..start + in_piece.len())
 }
 
 /// Returns how many bytes of the gap between two matches should follow the first, so that the most bytes are equal.

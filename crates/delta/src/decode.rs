@@ -47,7 +47,7 @@ pub fn decode(
     let mut dictionary = Vec::with_capacity(MAX_DICTIONARY_BYTES);
     while !input.fill_buf().map_err(DecodeError::Io)?.is_empty() {
         let header = Header::read(&mut input)?;
-        let skipped = match offset.checked_sub(header.start.into()) {
+        let skipped = match offset.checked_sub(header.start as u64) {
             Some(skipped) if skipped < header.size as u64 => skipped,
             _ => return Err(DecodeError::Invalid("a piece is out of order")),
         };

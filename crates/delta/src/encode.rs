@@ -1,4 +1,4 @@
-//! Encodes single pieces. Offsets have 32 bits, so a target and its base must be smaller than 4 GiB.
+//! Encodes single pieces.
 
 use crate::align::align;
 use crate::index::Match;
@@ -25,7 +25,7 @@ const MARGIN_BYTES: usize = 512;
 ///
 /// # Errors
 /// If the base cannot be read.
-pub fn encode_piece(base: &dyn Base, index: &Index, start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+pub fn encode_piece(base: &dyn Base, index: &Index, start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
     let matches = index.matches(start, content);
     if let Some(range) = find_copy(base, &matches, content) {
         let dictionary_crc = crc32fast::hash(content);
@@ -51,7 +51,7 @@ pub fn encode_piece(base: &dyn Base, index: &Index, start: u32, content: &[u8]) 
 ///
 /// # Errors
 /// If compression fails.
-pub fn encode_plain_piece(start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+pub fn encode_plain_piece(start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
     compress(&Vec::new(), Vec::new(), start, content)
 }
 
@@ -59,7 +59,7 @@ pub fn encode_plain_piece(start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// If the piece is malformed, or the base cannot be read.
-pub fn trim_piece(base: &dyn Base, mut piece: &[u8], start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+pub fn trim_piece(base: &dyn Base, mut piece: &[u8], start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
     let Header { size, is_subtracted, mut ranges, .. } = Header::read(&mut piece).map_err(io::Error::other)?;
     if !is_subtracted {
         return compress(base, ranges, start, content);
@@ -68,31 +68,31 @@ pub fn trim_piece(base: &dyn Base, mut piece: &[u8], start: u32, content: &[u8])
     ranges.retain_mut(|range| {
         let length = range.len().min(skipped);
         skipped -= length;
-        range.start += length as u32;
+        range.start += length;
         range.start < range.end
     });
     subtract(base, ranges, start, content)
 }
 
 /// Returns the range of the base that equals `content`, if the first or last match is in one.
-fn find_copy(base: &dyn Base, matches: &[Match], content: &[u8]) -> Option<Range<u32>> {
+fn find_copy(base: &dyn Base, matches: &[Match], content: &[u8]) -> Option<Range<usize>> {
     let mut candidate = vec![0; content.len()];
     [matches.first()?, matches.last()?].into_iter().find_map(|found| {
         let start = found.in_base.checked_sub(found.in_piece)?;
         base.read_into(&mut candidate, start as u64).ok()?;
-        (candidate == content).then(|| start as u32..(start + content.len()) as u32)
+        (candidate == content).then(|| start..start + content.len())
     })
 }
 
 /// Selects the parts of the base that probably resemble the piece: each match, extended as far as its neighbours are.
-fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<Range<u32>> {
+fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<Range<usize>> {
     let mut ranges = Vec::with_capacity(matches.len());
     let mut previous = 0;
     for (number, found) in matches.iter().enumerate() {
         let next = matches.get(number + 1).map_or(piece_size, |next| next.in_piece);
         let before = (found.in_piece - previous).min(MAX_REACH_BYTES) + MARGIN_BYTES;
         let after = (next - found.in_piece).min(MAX_REACH_BYTES) + MARGIN_BYTES;
-        ranges.push(found.in_base.saturating_sub(before) as u32..(found.in_base + after).min(base_size) as u32);
+        ranges.push(found.in_base.saturating_sub(before)..(found.in_base + after).min(base_size));
         previous = found.in_piece;
     }
     ranges.sort_unstable_by_key(|range| range.start);
@@ -110,7 +110,7 @@ fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<
     ranges.retain_mut(|range| {
         let length = range.len().min(budget);
         budget -= length;
-        range.end = range.start + length as u32;
+        range.end = range.start + length;
         length > 0
     });
     ranges.sort_unstable_by_key(|range| range.start);
@@ -118,7 +118,7 @@ fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<
 }
 
 /// Encodes a piece with the ranges as its dictionary.
-fn compress(base: &dyn Base, ranges: Vec<Range<u32>>, start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+fn compress(base: &dyn Base, ranges: Vec<Range<usize>>, start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
     let mut dictionary = Vec::new();
     read_dictionary(base, &ranges, &mut dictionary)?;
     let payload = frame(content, &dictionary)?;
@@ -135,7 +135,7 @@ fn compress(base: &dyn Base, ranges: Vec<Range<u32>>, start: u32, content: &[u8]
 }
 
 /// Encodes what remains of a piece after subtracting the ranges, which are as long as it is.
-fn subtract(base: &dyn Base, ranges: Vec<Range<u32>>, start: u32, content: &[u8]) -> io::Result<Vec<u8>> {
+fn subtract(base: &dyn Base, ranges: Vec<Range<usize>>, start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
     let mut aligned = Vec::new();
     read_dictionary(base, &ranges, &mut aligned)?;
     let remainder: Vec<u8> = content.iter().zip(&aligned).map(|(new, old)| new.wrapping_sub(*old)).collect();

@@ -3,7 +3,7 @@
 //! A position is an *anchor* if the rolling hash of the 32 bytes before it is small. Equal content has the same anchors
 //! wherever it is. The index is only a hint: a wrong match costs compression, never correctness.
 
-use crate::{Base, PIECE_BYTES};
+use crate::{Base, MAX_FILE_BYTES, PIECE_BYTES};
 use std::collections::BTreeSet;
 use std::io;
 
@@ -34,10 +34,10 @@ const GEAR: [u64; 256] = {
 /// The anchors of a base.
 #[derive(Debug)]
 pub struct Index {
-    /// The key and offset of each anchor, sorted.
-    anchors: Vec<(u32, u32)>,
+    /// Sorted. Each has its key in the high bits, and its offset in the low ones.
+    anchors: Vec<usize>,
     spacing: u64,
-    base_size: u32,
+    base_size: usize,
 }
 
 /// An anchor that a piece shares with the base, as its offset in each.
@@ -51,38 +51,42 @@ impl Index {
     ///
     /// # Errors
     /// If it cannot be read.
-    pub fn build(base: &dyn Base, base_size: u32) -> io::Result<Self> {
-        let spacing = (u64::from(base_size) / MAX_ANCHORS).max(MIN_ANCHOR_SPACING);
+    pub fn build(base: &dyn Base, base_size: usize) -> io::Result<Self> {
+        if base_size > MAX_FILE_BYTES {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        let spacing = (base_size as u64 / MAX_ANCHORS).max(MIN_ANCHOR_SPACING);
         let mut anchors = Vec::new();
-        scan(base, base_size, spacing, |key, offset| anchors.push((key, offset)))?;
+        scan(base, base_size, spacing, |key, offset| anchors.push(key_bits(key) | offset))?;
         anchors.sort_unstable();
         anchors.shrink_to_fit();
         Ok(Self { anchors, spacing, base_size })
     }
 
     pub(crate) fn base_size(&self) -> usize {
-        self.base_size as usize
+        self.base_size
     }
 
     /// Returns the matches of the piece at `start`, in its order. Of several places in the base, the one that best
     /// continues the previous match wins.
-    pub(crate) fn matches(&self, start: u32, content: &[u8]) -> Vec<Match> {
+    pub(crate) fn matches(&self, start: usize, content: &[u8]) -> Vec<Match> {
         let mut shared = Vec::new();
         find_anchors(content, self.spacing, |key, in_piece| {
-            let from_key = &self.anchors[self.anchors.partition_point(|(other, _)| *other < key)..];
-            let places = &from_key[..from_key.partition_point(|(other, _)| *other == key)];
+            let from_key = &self.anchors[self.anchors.partition_point(|anchor| *anchor < key_bits(key))..];
+            let places = &from_key[..from_key.partition_point(|anchor| anchor - key_bits(key) < MAX_FILE_BYTES)];
             if !places.is_empty() {
                 shared.push((in_piece, places));
             }
         });
+        let offset_of = |anchor: &usize| (anchor % MAX_FILE_BYTES) as i64;
         let first_unique = shared.iter().find(|(_, places)| places.len() == 1);
         let mut shift =
-            first_unique.map_or(start.into(), |(in_piece, places)| i64::from(places[0].1) - *in_piece as i64);
+            first_unique.map_or(start as i64, |(in_piece, places)| offset_of(&places[0]) - *in_piece as i64);
         let mut matches = Vec::with_capacity(shared.len());
         for (in_piece, places) in shared {
             let expected = in_piece as i64 + shift;
-            let after = places.partition_point(|(_, offset)| i64::from(*offset) < expected);
-            let neighbours = places.iter().skip(after.saturating_sub(1)).take(2).map(|(_, offset)| i64::from(*offset));
+            let after = places.partition_point(|anchor| offset_of(anchor) < expected);
+            let neighbours = places.iter().skip(after.saturating_sub(1)).take(2).map(offset_of);
             if let Some(in_base) = neighbours.min_by_key(|offset| offset.abs_diff(expected)) {
                 shift = in_base - in_piece as i64;
                 matches.push(Match { in_piece, in_base: in_base as usize });
@@ -90,6 +94,10 @@ impl Index {
         }
         matches
     }
+}
+
+const fn key_bits(key: u32) -> usize {
+    (key as usize >> 1) * MAX_FILE_BYTES
 }
 
 /// A small sample of a file's content (a MinHash), for choosing among several bases.
@@ -101,7 +109,7 @@ impl Sketch {
     ///
     /// # Errors
     /// If it cannot be read.
-    pub fn build(file: &dyn Base, size: u32) -> io::Result<Self> {
+    pub fn build(file: &dyn Base, size: usize) -> io::Result<Self> {
         let mut keys = BTreeSet::new();
         scan(file, size, MIN_ANCHOR_SPACING, |key, _| {
             keys.insert(key);
@@ -119,12 +127,12 @@ impl Sketch {
 }
 
 /// Calls `found` with the key and offset of each anchor of a file.
-fn scan(file: &dyn Base, size: u32, spacing: u64, mut found: impl FnMut(u32, u32)) -> io::Result<()> {
+fn scan(file: &dyn Base, size: usize, spacing: u64, mut found: impl FnMut(u32, usize)) -> io::Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     for start in (0..size).step_by(PIECE_BYTES) {
-        let chunk = &mut buffer[..PIECE_BYTES.min((size - start) as usize)];
-        file.read_into(chunk, start.into())?;
-        find_anchors(chunk, spacing, |key, offset| found(key, start + offset as u32));
+        let chunk = &mut buffer[..PIECE_BYTES.min(size - start)];
+        file.read_into(chunk, start as u64)?;
+        find_anchors(chunk, spacing, |key, offset| found(key, start + offset));
     }
     Ok(())
 }

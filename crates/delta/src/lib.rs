@@ -23,6 +23,8 @@ use std::os::unix::fs::FileExt;
 
 /// The most bytes of the target in one piece.
 pub const PIECE_BYTES: usize = 1 << 20;
+/// The largest base. An anchor of its index has 33 bits for the offset.
+const MAX_FILE_BYTES: usize = 1 << 33;
 /// The most bytes of the base that one piece refers to. This bounds the decoder's memory.
 const MAX_DICTIONARY_BYTES: usize = 3 << 20;
 /// Base-2 logarithm of Zstandard's window, which covers a dictionary and a piece.

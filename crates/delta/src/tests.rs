@@ -12,7 +12,7 @@ fn random(seed: u64, size: usize) -> Vec<u8> {
 }
 
 fn encode(base: &Vec<u8>, target: &[u8]) -> Vec<Vec<u8>> {
-    let index = Index::build(base, base.len() as u32).unwrap();
+    let index = Index::build(base, base.len()).unwrap();
     let pieces = target.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES));
     pieces.map(|(content, start)| encode_piece(base, &index, start, content).unwrap()).collect()
 }
@@ -66,9 +66,9 @@ fn interrupted_piece_resumes_where_the_output_ends() {
     let (first, result) = rebuild(&piece[..300_000], &base, 0);
     assert!(result.is_err() && first.len() > 250_000 && target.starts_with(&first));
     let rest = &target[first.len()..];
-    let trimmed = trim_piece(&base, &piece, first.len() as u32, rest).unwrap();
+    let trimmed = trim_piece(&base, &piece, first.len(), rest).unwrap();
     assert!(trimmed.len() < 160_000, "{} bytes", trimmed.len());
-    for difference in [trimmed, piece, encode_plain_piece(first.len() as u32, rest).unwrap()] {
+    for difference in [trimmed, piece, encode_plain_piece(first.len(), rest).unwrap()] {
         let (out, result) = rebuild(&difference, &base, first.len());
         assert!(result.is_ok() && out == rest);
     }
@@ -107,8 +107,21 @@ fn headers_beyond_the_limits_are_rejected() {
 
 #[test]
 fn sketch_prefers_the_related_file() {
-    let sketch = |bytes: &Vec<u8>| Sketch::build(bytes, bytes.len() as u32).unwrap();
+    let sketch = |bytes: &Vec<u8>| Sketch::build(bytes, bytes.len()).unwrap();
     let base = random(1, 200_000);
     let target = sketch(&[random(2, 100_000), base.clone()].concat());
     assert!(target.similarity(&sketch(&base)) > target.similarity(&sketch(&random(3, 300_000))));
+}
+
+#[test]
+fn offsets_beyond_4_gib_survive_and_smaller_ones_keep_the_released_header() {
+    for (start, offset, header_bytes) in [(7, 9, 28), (5 << 30, 9, 36), (7, (1 << 32) - 5, 36), (7 << 30, 6 << 30, 36)]
+    {
+        let ranges = Vec::from_iter(Some(offset..offset + 10));
+        let header =
+            piece::Header { start, size: 10, payload_size: 0, dictionary_crc: 0, is_subtracted: false, ranges };
+        let bytes = header.to_bytes();
+        let read = piece::Header::read(&mut &bytes[..]).unwrap();
+        assert_eq!((read.start, read.ranges, bytes.len()), (start, header.ranges, header_bytes));
+    }
 }

@@ -15,6 +15,10 @@ pub const MANIFEST_FORMAT: u32 = 1;
 pub const LINKS_FORMAT: u32 = 2;
 /// The format of an archive whose manifest exceeds [`MAX_SMALL_MANIFEST_BYTES`]. It includes [`LINKS_FORMAT`].
 pub const LARGE_FORMAT: u32 = 3;
+/// The format of an archive that exceeds [`MAX_SMALL_ARCHIVE_BYTES`]. It includes [`LARGE_FORMAT`].
+pub const HUGE_FORMAT: u32 = 4;
+/// The maximum size of an archive below [`HUGE_FORMAT`], which is all that releases before 0.8 can read.
+pub const MAX_SMALL_ARCHIVE_BYTES: u64 = 1 << 30;
 /// The maximum size of the manifest below [`LARGE_FORMAT`], which is all that releases before 0.5 can read.
 pub const MAX_SMALL_MANIFEST_BYTES: u64 = 1 << 20;
 /// Name of the manifest inside an archive; always the first entry.
@@ -26,7 +30,7 @@ pub const COMPOSE_RUNTIME: &str = "compose";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// [`MANIFEST_FORMAT`], [`LINKS_FORMAT`] or [`LARGE_FORMAT`].
+    /// From [`MANIFEST_FORMAT`] to [`HUGE_FORMAT`].
     pub format: u32,
     /// The app's name: see [`check_name`].
     pub name: String,
@@ -79,6 +83,7 @@ impl Manifest {
         let base_level = level::required([
             (*format == LINKS_FORMAT, level::DURABLE_WORKERS),
             (*format == LARGE_FORMAT, level::SAFE_CHANGES),
+            (*format == HUGE_FORMAT, level::IMAGES),
             (has_outside_entry, level::TASK_CONFIG),
         ]);
         flows.values().map(Flow::level).chain(requests).chain(files).fold(base_level, u32::max)

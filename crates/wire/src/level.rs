@@ -59,6 +59,8 @@ pub const PROBLEMS: u32 = 12;
 pub const GATE: u32 = PROBLEMS;
 /// The feature level that adds waves for adoptions, `adopt_accept` and `permissions`.
 pub const ADOPTION_WAVES: u32 = PROBLEMS;
+/// The feature level that adds `pack_images`, archives of more than 1 GiB, and the images among a version's details.
+pub const IMAGES: u32 = PROBLEMS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = PROBLEMS;
 

@@ -65,6 +65,8 @@ pub struct TaskSettings {
     pub adopt_accept: Vec<String>,
     /// For the runtime `compose`: by the archive path of a mounted file, or the name of a rendered one.
     pub permissions: BTreeMap<String, FilePermissions>,
+    /// For the runtime `compose`: the name and the digest of each image that `pack_images` has packed, by service.
+    pub packed_images: BTreeMap<String, String>,
     /// In place of `registry_login`: the name of the secret for each registry, by host.
     pub registry_logins: BTreeMap<String, String>,
 }
@@ -126,6 +128,7 @@ impl TaskSettings {
             adopt,
             adopt_accept,
             permissions,
+            packed_images,
             registry_logins,
         } = self;
         level::required([
@@ -141,6 +144,7 @@ impl TaskSettings {
             (!compose.is_empty(), level::COMPOSE),
             (!topic_rights.is_empty() || !is_default(keys), level::RIGHTS),
             (!adopt_accept.is_empty() || !permissions.is_empty(), level::ADOPTION_WAVES),
+            (!packed_images.is_empty(), level::IMAGES),
             (data_from.is_some(), level::BACKUPS),
             (adopt.is_some() || !registry_logins.is_empty(), level::ADOPTION),
             (schedule.as_ref().is_some_and(|schedule| schedule.overdue_ms.is_some()), level::BACKUPS),
@@ -272,6 +276,8 @@ impl_flat_serde! {
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             permissions: BTreeMap<String, FilePermissions>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            packed_images: BTreeMap<String, String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             registry_logins: BTreeMap<String, String>,
         }
     }
@@ -369,6 +375,8 @@ impl_flat_serde! {
             adopt_accept: Vec<String>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             permissions: BTreeMap<String, FilePermissions>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            packed_images: BTreeMap<String, String>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             registry_logins: BTreeMap<String, String>,
         }

@@ -14,6 +14,9 @@ const SHORT_COMMIT_DIGITS: usize = 7;
 /// Where a Compose project keeps data, such as `./uploads` or `volume pg`. The value is a volume's own `name`.
 pub type DataMounts = BTreeMap<String, Option<String>>;
 
+/// The SHA-256 of the file of each image in an archive, by service.
+pub type ImageDigests = BTreeMap<String, String>;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VersionDetails {
@@ -28,6 +31,9 @@ pub struct VersionDetails {
     /// By Compose flow. It is empty if the version was deployed as an archive.
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: BTreeMap<String, DataMounts>,
+    /// By Compose flow. The replicated manifest has no files from which to tell.
+    #[serde(skip_serializing_if = "is_default")]
+    pub images: BTreeMap<String, ImageDigests>,
 }
 
 impl VersionDetails {
@@ -65,6 +71,13 @@ pub fn left_behind_warning(instance: &str, before: &DataMounts, after: &DataMoun
     let left = before.iter().filter(|(source, name)| !is_kept(source, name));
     let left = Vec::from_iter(left.map(|(source, _)| source.as_str())).join(", ");
     (!left.is_empty()).then(|| format!("this version of '{instance}' leaves data behind: it no longer mounts {left}"))
+}
+
+/// Names the services that have an image in both of two archives, and not the same one.
+pub fn changed_images(before: Option<&ImageDigests>, after: Option<&ImageDigests>) -> Vec<String> {
+    let (Some(before), Some(after)) = (before, after) else { return Vec::new() };
+    let changed = after.iter().filter(|(service, new)| before.get(*service).is_some_and(|old| old != *new));
+    changed.map(|(service, _)| service.clone()).collect()
 }
 
 #[cfg(test)]

@@ -249,6 +249,7 @@ fn worker_message_fields_are_documented() {
         keys: longshore_wire::rights::KeyScope::Site,
         data_from: Some(String::new()),
         adopt: Some(String::new()),
+        packed_images: [Default::default()].into(),
         adopt_accept: vec![String::new()],
         permissions: [(String::new(), Default::default())].into(),
         registry_logins: [(String::new(), String::new())].into(),

@@ -11,7 +11,7 @@ pub(crate) fn run(data: &[u8]) {
     assert!(out.len() <= data.len() / 20 * PIECE_BYTES);
 
     let target = [&base[..base.len() / 2], &data[..data.len().min(PIECE_BYTES / 2)]].concat();
-    let index = Index::build(&base, base.len() as u32).expect("the base is readable");
+    let index = Index::build(&base, base.len()).expect("the base is readable");
     let piece = encode_piece(&base, &index, 0, &target).expect("the base is readable");
     out.clear();
     decode(piece.as_slice(), &base, 0, &mut out).expect("an encoded piece is valid");

@@ -35,7 +35,7 @@ struct DryRun {
 /// Packs the app and prints the plan. `upgrade` has the rollout options if `--upgrade` is set.
 pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&RolloutOptions>) -> anyhow::Result<()> {
     let client = &remote.api;
-    let (file, details) = open_archive(source).await?;
+    let (file, details) = open_archive(client, source).await?;
     let archive = longshore_archive::inspect(BufReader::new(file), &Limits::default())
         .with_context(|| format!("{} is not a valid archive", source.path.display()))?;
     let app = archive.manifest.name.clone();

@@ -22,14 +22,11 @@ use longshore_wire::version::VersionDetails;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::BufReader;
+use std::io::{BufReader, Seek as _};
 use std::path::{Path, PathBuf};
-use tempfile::TempDir;
 
 /// The archives of an apply file, and the resolved flow of each instance.
 pub struct Apps {
-    /// Temporary storage for the archives that were packed from directories.
-    dir: TempDir,
     pub(super) archives: Vec<Archive>,
     /// The resolved flow settings of each instance, keyed by instance name.
     pub(super) resolved: BTreeMap<String, ResolvedFlow>,
@@ -39,8 +36,8 @@ pub struct Apps {
 pub(super) struct Archive {
     /// The directory or archive named in the apply file.
     source: PathBuf,
-    /// The archive file: `source` itself, or the temporary file that it was packed into.
-    path: PathBuf,
+    /// The archive file: `source` itself, or the unnamed temporary file that it was packed into.
+    file: fs::File,
     pub(super) manifest: Manifest,
     pub(super) sha256: String,
     pub(super) details: VersionDetails,
@@ -62,9 +59,8 @@ pub(super) struct ResolvedFlow {
 
 impl Apps {
     /// Packs the file's apps and resolves its flows. Performs blocking IO.
-    pub(super) fn pack(file: &ApplyFile) -> anyhow::Result<Self> {
-        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
-        let mut apps = Self { dir, archives: Vec::new(), resolved: BTreeMap::new() };
+    pub(super) fn pack(file: &ApplyFile, client: Option<&Client>) -> anyhow::Result<Self> {
+        let mut apps = Self { archives: Vec::new(), resolved: BTreeMap::new() };
         let mut index_by_path = BTreeMap::new();
         for (name, flow) in &file.flows {
             let source = flow.app.get_ref();
@@ -73,7 +69,7 @@ impl Apps {
             let canonical_path = source.canonicalize().map_err(read_error)?;
             let archive = *index_by_path.entry(canonical_path).or_insert(apps.archives.len());
             if archive == apps.archives.len() {
-                let packed = Archive::read(source, apps.dir.path().join(archive.to_string()));
+                let packed = Archive::read(source, client);
                 apps.archives.push(packed.map_err(|error| file.error_at(offset, &format!("{error:#}")))?);
             }
             let declared = find_declared_flow(file, flow, &apps.archives[archive].manifest)?.clone();
@@ -139,8 +135,9 @@ impl Apps {
             self.archives.iter().for_each(|archive| warn_of_unstored_note(&archive.manifest.name));
         }
         for index in new {
-            let Archive { source, path, details, .. } = &self.archives[*index];
-            let archive = fs::File::open(path).with_context(|| format!("cannot read {}", source.display()))?;
+            let Archive { source, file, details, .. } = &self.archives[*index];
+            let mut archive = file.try_clone()?;
+            archive.rewind()?;
             let details = VersionDetails { note: note.cloned(), ..details.clone() };
             versions.insert(*index, upload(client, archive, source, details).await?.version);
         }
@@ -149,26 +146,24 @@ impl Apps {
 }
 
 impl Archive {
-    /// Reads the manifest of an archive file, or packs a directory into `temp_path`.
-    fn read(source: &Path, temp_path: PathBuf) -> anyhow::Result<Self> {
+    /// Reads the manifest of an archive file, or packs a directory.
+    fn read(source: &Path, client: Option<&Client>) -> anyhow::Result<Self> {
         let mut details = VersionDetails::default();
-        let (path, manifest, digest) = if source.is_dir() {
+        let (file, manifest, digest) = if source.is_dir() {
             details = read_commit(source);
-            let report = pack_into(
-                source,
-                None,
-                &mut fs::File::create(&temp_path).context("cannot create the temporary app archive")?,
-            )?;
+            let mut file = tempfile::tempfile().context("cannot create the temporary app archive")?;
+            let report = pack_into(source, None, client, &mut file)?;
             details.mounts = report.mounts;
-            (temp_path, report.manifest, report.digest)
+            (file, report.manifest, report.digest)
         } else {
-            let archive = longshore_archive::inspect(BufReader::new(fs::File::open(source)?), &Limits::default())
+            let file = fs::File::open(source)?;
+            let archive = longshore_archive::inspect(BufReader::new(&file), &Limits::default())
                 .with_context(|| format!("{} is not a valid archive", source.display()))?;
-            (source.to_owned(), archive.manifest, archive.digest)
+            (file, archive.manifest, archive.digest)
         };
         Ok(Self {
             source: source.to_owned(),
-            path,
+            file,
             manifest,
             sha256: digest.to_string(),
             details,

@@ -69,6 +69,7 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
         workloads: version.manifest.flows.keys().filter_map(workload).collect(),
         warning: version.warning.map(version_warning),
         source: version_source(&version.details),
+        images: version.details.images.clone(),
         mounts: version.details.mounts.clone(),
     }
 }
@@ -107,6 +108,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         data_from,
         adopt,
         adopt_accept,
+        packed_images,
         permissions,
         registry_logins,
     } = settings;
@@ -122,6 +124,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         data_from,
         adopt,
         adopt_accept,
+        packed_images,
         permissions: permissions.into_iter().map(|(path, it)| (path, describe_permissions(it))).collect(),
         registry_logins,
         entry,

@@ -54,7 +54,7 @@ pub(crate) async fn send_file(path: &Path, stream: &mut Stream) -> Result<(), Fa
 pub(crate) struct SendOptions {
     /// The position in the file of the first byte to send.
     pub(crate) offset: u64,
-    /// The rate limit in bytes per second, before compression.
+    /// The rate limit in bytes per second, after compression.
     pub(crate) rate: Option<u64>,
     /// Whether the data is sent as Zstandard frames.
     pub(crate) zstd: bool,
@@ -84,11 +84,11 @@ pub(crate) async fn send_file_with(path: &Path, options: &SendOptions, stream: &
         if (&mut file).take(block_bytes as u64).read_buf(&mut block).await.map_err(read_failure)? == 0 {
             return with_write_timeout(stream.shutdown()).await;
         }
+        let block = if options.zstd { compress(block).await.map_err(read_failure)? } else { block.freeze() };
         if let Some(rate) = rate {
             sleep_until(next_send_at).await;
             next_send_at = next_send_at.max(Instant::now()) + Duration::from_secs_f64(block.len() as f64 / rate as f64);
         }
-        let block = if options.zstd { compress(block).await.map_err(read_failure)? } else { block.freeze() };
         with_write_timeout(stream.send(block)).await?;
     }
 }

@@ -19,9 +19,9 @@ const MAX_RESENT_BYTES: u64 = 32 * 1024;
 #[derive(Debug)]
 pub(super) struct Pair {
     base: File,
-    base_size: u32,
+    base_size: usize,
     target: File,
-    target_size: u32,
+    target_size: usize,
     /// Only downloads that have had to encode a piece keep the index alive.
     index: Mutex<Weak<Index>>,
     pieces: Vec<OnceCell<StoredPiece>>,
@@ -46,7 +46,7 @@ pub(super) struct PieceReader<'a> {
 
 impl Pair {
     pub(super) fn open(files: &DeltaFiles<'_>, dir: &Path) -> io::Result<Self> {
-        let size = |file: &File| u32::try_from(file.metadata()?.len()).map_err(io::Error::other);
+        let size = |file: &File| usize::try_from(file.metadata()?.len()).map_err(io::Error::other);
         let base = File::open(files.base)?;
         let target = File::open(files.target)?;
         let target_size = size(&target)?;
@@ -56,14 +56,14 @@ impl Pair {
             target,
             target_size,
             index: Mutex::default(),
-            pieces: vec![OnceCell::new(); (target_size as usize).div_ceil(PIECE_BYTES)],
+            pieces: vec![OnceCell::new(); target_size.div_ceil(PIECE_BYTES)],
             cache: unnamed_file(dir)?,
             cached_bytes: AtomicU64::new(0),
         })
     }
 
     pub(super) fn target_size(&self) -> u64 {
-        self.target_size.into()
+        self.target_size as u64
     }
 
     pub(super) fn cached_bytes(&self) -> u64 {
@@ -112,7 +112,7 @@ impl<'a> PieceReader<'a> {
         }
         // Sending a large piece again might never finish on a link that often fails.
         self.encode_uncached(move || {
-            trim_piece(&pair.base, &piece.read_blocking(0, piece.size)?, offset as u32, &pair.content(offset)?)
+            trim_piece(&pair.base, &piece.read_blocking(0, piece.size)?, offset as usize, &pair.content(offset)?)
         })
         .await
     }
@@ -120,13 +120,14 @@ impl<'a> PieceReader<'a> {
     /// Returns a piece that starts at `offset`, and needs no base.
     pub(super) async fn plain_piece(&self, offset: u64) -> io::Result<StoredPiece> {
         let pair = Arc::clone(&self.pair);
-        self.encode_uncached(move || encode_plain_piece(offset as u32, &pair.content(offset)?)).await
+        self.encode_uncached(move || encode_plain_piece(offset as usize, &pair.content(offset)?)).await
     }
 
     async fn encode_and_cache(&mut self, start: u64) -> io::Result<StoredPiece> {
         let index = self.index().await?;
         let pair = Arc::clone(&self.pair);
-        let bytes = self.encode(move || encode_piece(&pair.base, &index, start as u32, &pair.content(start)?)).await?;
+        let bytes =
+            self.encode(move || encode_piece(&pair.base, &index, start as usize, &pair.content(start)?)).await?;
         let offset = self.pair.cached_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         store(Arc::clone(&self.pair.cache), offset, bytes).await
     }

@@ -82,7 +82,7 @@ impl Binaries {
 
 pub(super) fn sketch(path: &Path) -> io::Result<Sketch> {
     let file = File::open(path)?;
-    Sketch::build(&file, u32::try_from(file.metadata()?.len()).map_err(io::Error::other)?)
+    Sketch::build(&file, usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?)
 }
 
 fn hash(path: &Path) -> io::Result<Digest> {

@@ -11,6 +11,23 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use toml::{Spanned, Value};
 
+/// The services whose images travel in the archive.
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(crate) enum PackImages {
+    All(bool),
+    Services(Vec<String>),
+}
+
+impl PackImages {
+    pub(crate) fn contains(&self, service: &str) -> bool {
+        match self {
+            Self::All(is_on) => *is_on,
+            Self::Services(names) => names.iter().any(|name| name == service),
+        }
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table such as { mode = \"600\", owner = \"999\" }")]
 pub(super) struct RawPermissions {
@@ -100,6 +117,25 @@ impl Source<'_> {
             _ => None,
         };
         names.ok_or_else(|| error("`adopt_accept` is true, or a list of names such as [\"VAT\", \"8081\"]"))
+    }
+
+    /// Parses `pack_images` of each flow that has it. Packing checks the names.
+    pub(super) fn pack_images(
+        &self,
+        app_runtime: &str,
+        flows: &BTreeMap<String, Spanned<RawFlow>>,
+    ) -> Result<BTreeMap<String, PackImages>, ArchiveError> {
+        let mut selected = BTreeMap::new();
+        for (name, flow) in flows {
+            let RawFlow { pack_images: Some(raw), runtime, .. } = flow.get_ref() else { continue };
+            let error = |reason: &str| self.error_at(raw.span().start, reason.to_owned());
+            if runtime.as_ref().map_or(app_runtime, |runtime| runtime.get_ref()) != COMPOSE_RUNTIME {
+                return Err(error("`pack_images` needs runtime = \"compose\""));
+            }
+            let invalid = |_| error("`pack_images` is true, or a list of services such as [\"web\"]");
+            selected.insert(name.clone(), raw.get_ref().clone().try_into().map_err(invalid)?);
+        }
+        Ok(selected)
     }
 
     /// Parses a flow's `permissions`. Packing checks that the project mounts each file.

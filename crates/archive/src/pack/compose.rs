@@ -1,24 +1,24 @@
-//! Checks an app's Compose projects, and builds their images. Only a project with `build` needs a Docker engine.
+//! Checks an app's Compose projects, and packs their images. Only `build` and `pack_images` need a Docker engine.
 
 mod data;
 mod files;
+mod images;
 
+use super::Session;
 use super::collect::Selection;
+use super::images::Images;
 use crate::app_toml::AppToml;
 use crate::compose::{self, Compose, Config, entries, items};
-use crate::{ArchiveError, Hashing, registry, watch};
-use longshore_wire::app::{COMPOSE_RUNTIME, FileEntry};
+use crate::{ArchiveError, registry, watch};
+use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::version::DataMounts;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use tempfile::TempPath;
 
 /// For a file such as one with the mount `${CONF:-./conf}:/etc/x:ro`, which Compose 2 splits at the variable's colon.
 const UNINTERPOLATED_ADVICE: &str = "this release of Compose reads the file only with its variables filled in, which workers do; pack with Compose 5, or use the long syntax, such as `source:` and `target:` for a mount";
@@ -26,36 +26,15 @@ const UNINTERPOLATED_ADVICE: &str = "this release of Compose reads the file only
 /// A service stops after those that depend on it, and each has 10 s by default.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The temporary files of the images that were built, by archive path.
-#[derive(Default)]
-pub(super) struct BuiltImages(BTreeMap<String, TempPath>);
-
-impl BuiltImages {
-    pub(super) fn file(&self, archive_path: &str) -> Option<PathBuf> {
-        self.0.get(archive_path).map(|file| file.to_path_buf())
-    }
-
-    /// Hashes the files for the manifest.
-    pub(super) fn entries(&self) -> Result<Vec<FileEntry>, ArchiveError> {
-        let entry = |(path, file): (&String, &TempPath)| {
-            let mut hashing = Hashing::new(io::sink());
-            let copied = File::open(file).and_then(|mut file| io::copy(&mut file, &mut hashing));
-            copied.map_err(|error| ArchiveError::io(file.display(), error))?;
-            let (sha256, size) = hashing.finish();
-            Ok(FileEntry { path: path.clone(), size, sha256, executable: false, link: None })
-        };
-        self.0.iter().map(entry).collect()
-    }
-}
-
 /// What packing has made of an app's Compose projects.
 #[derive(Default)]
 pub(super) struct Projects {
-    pub(super) images: BuiltImages,
+    pub(super) images: Images,
     /// By flow.
     pub(super) mounts: BTreeMap<String, DataMounts>,
     /// The archive paths of the files from which the projects read variables.
     pub(super) env_files: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// Checks and builds the project of each Compose flow. A flow with `watch` also watches what its project refers to.
@@ -63,7 +42,7 @@ pub(super) fn add_projects(
     selection: &Selection,
     app_name: &str,
     app: &mut AppToml,
-    warnings: &mut Vec<String>,
+    session: &mut Session<'_>,
 ) -> Result<Projects, ArchiveError> {
     let mut projects = Projects::default();
     for (name, flow) in app.flows.iter_mut().filter(|(_, flow)| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME)) {
@@ -80,13 +59,22 @@ pub(super) fn add_projects(
         projects
             .env_files
             .extend(project.env_files().chain([".env"]).filter_map(|file| project.archive_path(file).ok()));
-        warnings.extend(found.map(|warning| format!("flow '{name}': {warning}")));
-        for (service, file) in project.build().map_err(failed)? {
-            let path = compose::built_image_path(name, &service);
-            paths.push(path.clone());
-            projects.images.0.insert(path, file);
+        let (mut warnings, mut wanted) = (Vec::from_iter(found), Vec::new());
+        if let Some(selected) = app.pack_images.get(name) {
+            wanted = project.pull(selected, session, &mut warnings).map_err(failed)?;
+            warnings.extend(project.unpacked_image_warnings(selected));
         }
+        wanted.extend(project.build().map_err(failed)?);
+        projects.warnings.extend(warnings.iter().map(|warning| format!("flow '{name}': {warning}")));
         let default_timeout = project.default_stop_timeout();
+        for image in wanted {
+            image.add_to(&mut projects.images, name, session).map_err(failed)?;
+            super::size::check(&[], &projects.images)?;
+            for service in image.services {
+                paths.push(compose::image_path(name, &service));
+                flow.settings.packed_images.extend(Some(service).zip(image.reference.clone()));
+            }
+        }
         flow.settings.stop_timeout_ms.get_or_insert(u64::try_from(default_timeout.as_millis()).unwrap_or(u64::MAX));
         if let Some(watched) = app.watch.get_mut(name) {
             watched.append(&mut paths);
@@ -140,11 +128,14 @@ impl<'a> Project<'a> {
         Config::parse(self.config_command().args(options).output())
     }
 
-    /// Builds a `compose config` without this user's variables, which a worker will not have.
-    fn config_command(&self) -> Command {
+    /// Returns the variables for a `compose config`, without this user's, which a worker will not have.
+    fn fixed_variables(&self) -> Vec<(OsString, OsString)> {
         let basic = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME");
-        let variables: Vec<_> = basic.chain(self.literal_variables()).collect();
-        let mut command = self.compose.project_command(&self.name, &self.selection.root, &variables);
+        basic.chain(self.literal_variables()).collect()
+    }
+
+    fn config_command(&self) -> Command {
+        let mut command = self.compose.project_command(&self.name, &self.selection.root, &self.fixed_variables());
         command.args(Config::args(&self.settings.compose));
         command
     }
@@ -247,66 +238,6 @@ impl<'a> Project<'a> {
             )
         })
     }
-
-    /// Builds the services that have `build`, and saves their images. Returns the file of each service.
-    fn build(&self) -> Result<Vec<(String, TempPath)>, String> {
-        let Some(model) = self.build_model() else { return Ok(Vec::new()) };
-        let config = interpolate(&|| {
-            let mut command = self.command_on(&model)?;
-            command.args(Config::args(&[]));
-            Ok(command)
-        })?;
-        if let Some(unset) = config.describe_unset() {
-            return Err(format!("cannot build: {unset}"));
-        }
-        let mut images = Vec::new();
-        if entries(&config.model["services"]).next().is_none() {
-            return Ok(images);
-        }
-        // stdout is reserved for the caller's output.
-        let built = self.command_on(&model)?.arg("build").stdout(io::stderr()).stderr(io::stderr()).output();
-        compose::check(built).map_err(|cause| format!("cannot build its images: {cause}"))?;
-        for (name, service) in entries(&config.model["services"]) {
-            let image = service["image"].as_str().map_or_else(|| format!("{}-{name}", self.name), str::to_owned);
-            let file = save_image(&image).map_err(|cause| format!("cannot save the image '{image}': {cause}"))?;
-            images.push((name.clone(), file));
-        }
-        Ok(images)
-    }
-
-    /// Returns the part of the model that a build needs, if any. The rest may require variables that only workers have.
-    fn build_model(&self) -> Option<Value> {
-        // If a worker chooses the profiles, it may need any service.
-        let ignores_profiles = self.settings.env.contains_key("COMPOSE_PROFILES");
-        let mut model = json!({});
-        for (name, service) in entries(&self.model["services"]).filter(|(_, service)| !service["build"].is_null()) {
-            for key in ["build", "image", "platform", "profiles"] {
-                let is_ignored = key == "profiles" && ignores_profiles;
-                if !service[key].is_null() && !is_ignored {
-                    model["services"][name][key] = service[key].clone();
-                }
-            }
-            for secret in items(&service["build"]["secrets"]) {
-                let secret = secret["source"].as_str().or(secret.as_str()).unwrap_or_default();
-                model["secrets"][secret] = self.model["secrets"][secret].clone();
-            }
-        }
-        model["services"].is_object().then_some(model)
-    }
-
-    /// Builds a command that reads `model` from stdin. It has this user's variables, as a build by hand would.
-    fn command_on(&self, model: &Value) -> Result<Command, String> {
-        let write = || {
-            let mut file = tempfile::tempfile()?;
-            file.write_all(model.to_string().as_bytes())?;
-            file.rewind().map(|()| file)
-        };
-        let input = write().map_err(|error| format!("cannot write a temporary file: {error}"))?;
-        let variables: Vec<_> = std::env::vars_os().chain(self.literal_variables()).collect();
-        let mut command = self.compose.project_command(&self.name, &self.selection.root.join(&self.dir), &variables);
-        command.args(["--project-directory=.", "--file=-"]).stdin(input);
-        Ok(command)
-    }
 }
 
 /// Runs a `compose config` that interpolates, and again if it reports unset variables, to see which of them matter.
@@ -316,15 +247,4 @@ fn interpolate(command: &dyn Fn() -> Result<Command, String>) -> Result<Config, 
         config.forget_unused(&Config::parse(command()?.envs(config.placeholders()).output()));
     }
     Ok(config)
-}
-
-/// Writes an image to a temporary file.
-fn save_image(image: &str) -> Result<TempPath, String> {
-    let (file, path) = tempfile::NamedTempFile::new().map_err(|error| error.to_string())?.into_parts();
-    // Without a tag the engine would save all tags.
-    let has_tag = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
-    let image = if has_tag { image.to_owned() } else { format!("{image}:latest") };
-    let output = Command::new("docker").args(["save", "--", &image]).stdout(file).output();
-    compose::check(Ok(output.map_err(|error| format!("cannot run `docker`: {error}"))?))?;
-    Ok(path)
 }

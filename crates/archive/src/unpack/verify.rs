@@ -73,7 +73,7 @@ pub fn repair(archive: impl Read, expected: Digest, limits: &Limits, dir: &Path)
 }
 
 /// Checks that the file unpacked in `dir` matches its manifest entry. Fails with `InvalidData` if it differs.
-fn verify_file(dir: &Path, file: &FileEntry) -> io::Result<()> {
+pub(super) fn verify_file(dir: &Path, file: &FileEntry) -> io::Result<()> {
     let path = dir.join(&file.path);
     let is_same = if is_empty_marker(file) {
         path.parent().is_some_and(Path::is_dir)
@@ -81,7 +81,7 @@ fn verify_file(dir: &Path, file: &FileEntry) -> io::Result<()> {
         fs::read_link(path)? == Path::new(target)
     } else {
         let metadata = path.symlink_metadata()?;
-        let required_mode = if file.executable { 0o555 } else { 0o444 };
+        let required_mode = super::mode_of(file);
         metadata.is_file()
             && metadata.len() == file.size
             && metadata.mode() & required_mode == required_mode

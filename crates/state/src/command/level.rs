@@ -101,7 +101,12 @@ impl Command {
                 }
             }
             Self::InstallApp { manifest, digest: _, size: _, details } => {
-                manifest.level().max(if is_default(details) { FIRST } else { longshore_wire::level::ADOPTION })
+                let of_images = if details.images.is_empty() { FIRST } else { longshore_wire::level::IMAGES };
+                manifest.level().max(of_images).max(if is_default(details) {
+                    FIRST
+                } else {
+                    longshore_wire::level::ADOPTION
+                })
             }
             Self::Audited { who: _, command } => command.level().max(TOPICS),
             Self::RecordEvent { who: _, time_ms: _, event: _ } => TOPICS,

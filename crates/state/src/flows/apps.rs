@@ -4,7 +4,7 @@ use crate::flows::Flows;
 use crate::flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::app::{LARGE_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
+use longshore_wire::app::{HUGE_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::job::handler;
 use longshore_wire::level::{FIRST, GATE};
 use longshore_wire::version::{VersionDetails, left_behind_warning};
@@ -228,9 +228,9 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
             format!("'{}' is a built-in request handler on all workers; give the app another name", manifest.name);
         return Err(invalid(message));
     }
-    if !(MANIFEST_FORMAT..=LARGE_FORMAT).contains(&manifest.format) {
+    if !(MANIFEST_FORMAT..=HUGE_FORMAT).contains(&manifest.format) {
         let message = format!(
-            "app '{}': manifest format {} is not supported; this release reads up to {LARGE_FORMAT}",
+            "app '{}': manifest format {} is not supported; this release reads up to {HUGE_FORMAT}",
             manifest.name, manifest.format
         );
         return Err(Failure::new(Code::Unsupported, message));

@@ -118,7 +118,7 @@ impl Fixture {
         let archives = self.start().await;
         let (digest, base) = pack_script("echo older");
         archives.receive(digest, base.len() as u64, &base[..]).await.unwrap();
-        let index = Index::build(&base, base.len() as u32).unwrap();
+        let index = Index::build(&base, base.len()).unwrap();
         let (first, second) = self.owner.bytes.split_at(1000);
         let pieces =
             [(0, first), (1000, second)].map(|(start, bytes)| encode_piece(&base, &index, start, bytes).unwrap());
@@ -316,7 +316,7 @@ async fn corrupt_archive_of_a_stopped_task_is_the_base_of_its_repair() {
     fs::set_permissions(script, fs::Permissions::from_mode(0o444)).unwrap();
     assert!(!archives.check(fixture.digest).await);
 
-    let index = Index::build(&bytes, bytes.len() as u32).unwrap();
+    let index = Index::build(&bytes, bytes.len()).unwrap();
     *fixture.owner.differences.lock().unwrap() = vec![encode_piece(&bytes, &index, 0, &bytes).unwrap()];
     archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
     assert!(archives.check(fixture.digest).await);

@@ -7,17 +7,19 @@ mod display_name;
 mod exec;
 mod image;
 mod info;
+mod load;
 mod login;
-mod oci;
 mod output;
 mod pull;
 mod pull_error;
-mod space;
+mod store;
+mod transfer;
 
 pub(crate) use client::{ENGINE_TIMEOUT, Error, elements};
+pub(crate) use display_name::is_other_image_of_same_name;
 pub(crate) use exec::ContainerExec;
-pub(crate) use image::{ensure_present as ensure_image, load as load_image};
 pub(crate) use info::{EngineInfo, NO_SELINUX_LABEL};
+pub(crate) use load::{ensure_present as ensure_image, load as load_image};
 pub(crate) use login::RegistryLogin;
 pub(crate) use output::OutputDecoder;
 pub(crate) use pull::{Pull, PullPolicy, share_images};
@@ -191,7 +193,8 @@ impl Engine {
         let pulled = pull::remove_unneeded(self, archives, needed).await;
         let images = image::remove_unused(self, archives).await;
         let names = self.remove_display_names(&choice::needed_ids(archives, needed)).await;
-        runs.and(containers).and(pulled).and(images).and(names)
+        let partial = transfer::remove_abandoned(self, archives, needed).await;
+        runs.and(containers).and(partial).and(pulled).and(images).and(names)
     }
 
     /// Removes the containers of releases before 0.6, which name no run, if they have been in one of these states for

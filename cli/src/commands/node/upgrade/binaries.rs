@@ -84,7 +84,7 @@ impl Binary {
 
 /// Returns the architecture that a node has reported. The `arch` label is not used, because operators can override it.
 pub(super) fn reported_arch(node: &Node) -> Option<String> {
-    node.platform.split(',').find_map(|label| label.trim().strip_prefix("arch=")).map(str::to_owned)
+    crate::common::apps::reported_arch(node).map(str::to_owned)
 }
 
 /// Uploads a file that every node rejects. See [`arch_from_rejection`].

@@ -89,6 +89,7 @@ pub(super) struct CheckResult {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Config {
     labels: Labels,
+    pub(super) image: String,
     pub(super) tty: bool,
     /// In seconds.
     stop_timeout: Option<i64>,

@@ -5,12 +5,12 @@ use super::adapt::Adapted;
 use super::adoption::{Reporter, has_no_data};
 use super::error::ProjectError;
 use super::hand_run::was_adopted;
-use super::{Predecessor, Project, checks};
+use super::{Predecessor, Project, checks, images};
 use crate::tasks::runtimes::plan::RunPlan;
 use longshore_wire::data::DataNote;
 
 impl Project {
-    /// Returns what to say about the data that the project is about to start with. May add a warning.
+    /// Returns what to say about the data and the images that the project is about to start with. May add a warning.
     pub(super) async fn open_data(
         &self,
         plan: &RunPlan,
@@ -20,10 +20,19 @@ impl Project {
         if self.adopt(plan, new, report).await? {
             return Ok(None);
         }
+        let containers = self.containers().await?;
         // Containers that exist are Docker's to start, whatever a check would find.
-        if self.containers().await?.is_empty() {
+        if containers.is_empty() {
             self.check_writers(&new.model, None).await?;
         }
+        Ok(match (self.check_data(plan, new).await?, images::describe_moved_tags(&new.model, &containers)) {
+            (note, None) => note,
+            (None, Some(moved)) => Some(DataNote { text: moved.into(), is_loss: false }),
+            (Some(note), Some(moved)) => Some(DataNote { text: format!("{}; it {moved}", note.text).into(), ..note }),
+        })
+    }
+
+    async fn check_data(&self, plan: &RunPlan, new: &mut Adapted) -> Result<Option<DataNote>, ProjectError> {
         if has_no_data(&new.mounts.data) {
             return self.start_empty(plan, new).await;
         }

@@ -1,11 +1,12 @@
 //! Provides a project's images, and makes the model refer to them by their ids, whatever has become of their tags.
 
 use super::Project;
+use super::container::Container;
 use super::error::ProjectError;
 use super::model::{Model, Service, Text};
 use crate::tasks::process::launch_spec::LaunchSpec;
-use crate::tasks::runtimes::engine::{Pull, PullPolicy, RegistryLogin, load_image};
-use longshore_archive::compose::built_image_path;
+use crate::tasks::runtimes::engine::{Pull, PullPolicy, RegistryLogin, is_other_image_of_same_name, load_image};
+use longshore_archive::compose::image_path;
 use longshore_archive::registry::{self, DOCKER_HUB};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +23,11 @@ pub(super) async fn provide(
     progress: &AtomicU64,
 ) -> Result<(Images, Vec<String>), ProjectError> {
     let (engine, archive) = (&project.engine, &launch.dir);
-    let only_login =
-        RegistryLogin::find(&launch.variables.0, None).map(|login| assign_login(login, model)).transpose()?;
-    let builders = builders(model);
+    let has_file = |service: &str| archive.join(image_path(&project.flow, service)).is_file();
+    let carriers = carriers(model, has_file);
+    let only_login = RegistryLogin::find(&launch.variables.0, None)
+        .map(|login| assign_login(login, model, &carriers))
+        .transpose()?;
     let (mut images, mut warnings) = (Images::new(), BTreeSet::new());
     for (name, service) in &mut model.services {
         let policy = match service.pull_policy.as_str() {
@@ -35,14 +38,17 @@ pub(super) async fn provide(
         };
         let platform = service.platform.clone();
         let readable = if service.image.0.is_empty() { format!("{name}:built") } else { service.image.0.clone() };
+        let follows_tag = matches!(policy, PullPolicy::Refresh | PullPolicy::Always) && !readable.contains('@');
+        service.moving_tag =
+            (follows_tag && !carriers.contains_key(&image_key(name, &service.image))).then(|| readable.clone());
         let mut provided = Vec::new();
         for wanted in references(service) {
-            let image = match builders.get(&image_key(name, wanted)) {
-                Some(builder) => {
-                    let file = built_image_path(&project.flow, builder);
-                    if !archive.join(&file).is_file() {
-                        return Err(ProjectError::NotBuilt(builder.clone()));
-                    }
+            let is_own = provided.is_empty();
+            let carrier = if is_own && has_file(name) { Some(name) } else { carriers.get(&image_key(name, wanted)) };
+            let image = match carrier {
+                Some(carrier) if !has_file(carrier) => return Err(ProjectError::NotBuilt(carrier.clone())),
+                Some(carrier) => {
+                    let file = image_path(&project.flow, carrier);
                     async { engine.image(&load_image(engine, archive, &file, progress).await?).await }.await
                 }
                 None => {
@@ -61,8 +67,9 @@ pub(super) async fn provide(
                     pinned.map(|it| it.image)
                 }
             };
-            let image = image
-                .map_err(|error| ProjectError::Image { name: wanted.0.clone(), source: error }.in_service(name))?;
+            let shown = if is_own { &readable } else { &wanted.0 };
+            let image =
+                image.map_err(|error| ProjectError::Image { name: shown.clone(), source: error }.in_service(name))?;
             *wanted = Text(image["Id"].as_str().unwrap_or_default().to_owned());
             provided.push(image);
         }
@@ -78,6 +85,17 @@ pub(super) async fn provide(
     Ok((images, Vec::from_iter(warnings)))
 }
 
+/// Names the services whose containers are about to be replaced because a tag has moved.
+pub(super) fn describe_moved_tags(model: &Model, containers: &[Container]) -> Option<String> {
+    let moved = containers.iter().filter(|container| container.is_replica()).filter_map(|container| {
+        let service = model.services.get(container.service())?;
+        let has_moved = is_other_image_of_same_name(&container.config.image, &service.image.0);
+        has_moved.then_some(format!("{} ({})", container.service(), service.moving_tag.as_ref()?))
+    });
+    let moved = Vec::from_iter(BTreeSet::from_iter(moved)).join(", ");
+    (!moved.is_empty()).then(|| format!("has restarted {moved} for a moved tag; `pull_policy: missing` prevents that"))
+}
+
 /// Returns the name of a service's own image, and then those of its hooks and mounts.
 fn references(service: &mut Service) -> Vec<&mut Text> {
     let of_hooks = service.pre_start.iter_mut().filter_map(|hook| hook.image.as_mut());
@@ -90,16 +108,19 @@ fn image_key(service: &str, image: &Text) -> String {
     if image.0.is_empty() { format!("the image of {service}") } else { image.0.clone() }
 }
 
-/// Returns the service whose `build` produces an image, by [`image_key`].
-fn builders(model: &Model) -> BTreeMap<String, String> {
-    let building = model.services.iter().filter(|(_, service)| service.build.is_some());
-    building.map(|(name, service)| (image_key(name, &service.image), name.clone())).collect()
+/// Returns the service under whose name the archive has an image, by [`image_key`].
+fn carriers(model: &Model, has_file: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
+    let carrying = model.services.iter().filter(|(name, service)| service.build.is_some() || has_file(name));
+    carrying.map(|(name, service)| (image_key(name, &service.image), name.clone())).collect()
 }
 
 /// Finds the registry for a login that names none: the only one that the images name, or else Docker Hub.
-fn assign_login(mut login: RegistryLogin, model: &Model) -> Result<(String, RegistryLogin), ProjectError> {
-    let builders = builders(model);
-    let pulled = model.services.values().filter(|it| it.build.is_none() && !builders.contains_key(&it.image.0));
+fn assign_login(
+    mut login: RegistryLogin,
+    model: &Model,
+    carriers: &BTreeMap<String, String>,
+) -> Result<(String, RegistryLogin), ProjectError> {
+    let pulled = model.services.values().filter(|it| it.build.is_none() && !carriers.contains_key(&it.image.0));
     let mut hosts: BTreeSet<String> = pulled.map(|service| registry::host_of(&service.image.0)).collect();
     login.may_be_for_other = hosts.remove(DOCKER_HUB) && !hosts.is_empty();
     if hosts.len() > 1 {
@@ -132,7 +153,8 @@ mod tests {
     fn a_login_goes_to_one_registry_only() {
         let registry = |images: [&str; 2]| {
             let model = json!({"services": {"a": {"image": images[0]}, "b": {"image": images[1]}}});
-            let assigned = assign_login(RegistryLogin::parse("a:b").unwrap(), &Model::parse(model).unwrap());
+            let assigned =
+                assign_login(RegistryLogin::parse("a:b").unwrap(), &Model::parse(model).unwrap(), &BTreeMap::new());
             assigned.map(|(host, login)| (host, login.may_be_for_other)).map_err(|error| error.to_string())
         };
         assert_eq!(registry(["postgres:16", "r.example:5000/web"]), Ok(("r.example:5000".to_owned(), true)));

@@ -31,6 +31,9 @@ pub(super) struct Model {
 pub(super) struct Service {
     pub(super) image: Text,
     pub(super) pull_policy: String,
+    /// The image's name in the file, if each version resolves it anew at its registry.
+    #[serde(skip)]
+    pub(super) moving_tag: Option<String>,
     /// The image has been built by the time a model is passed to Compose.
     #[serde(skip_serializing)]
     pub(super) build: Option<Value>,

@@ -91,7 +91,7 @@ impl BindFiles {
             .files
         {
             let path = PathBuf::from(&file.path);
-            if file.path.starts_with(compose::BUILT_IMAGES_DIR) || seeds.bind_of(&path).is_none() {
+            if file.path.starts_with(compose::IMAGES_DIR) || seeds.bind_of(&path).is_none() {
                 continue;
             }
             if is_empty_marker(&file) {

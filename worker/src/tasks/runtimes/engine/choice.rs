@@ -82,12 +82,12 @@ pub(super) fn remove_orphans(archives: &Path) -> io::Result<()> {
     })
 }
 
-fn list(archives: &Path, extension: &'static str) -> impl Iterator<Item = PathBuf> {
+pub(super) fn list(archives: &Path, extension: &'static str) -> impl Iterator<Item = PathBuf> {
     let files = Vec::from_iter(list_dir(&records_dir(archives)));
     files.into_iter().filter(move |file| file.extension().is_some_and(|it| it == extension))
 }
 
 /// Splits a file's name into the archive's digest and the rest.
-fn split(path: &Path) -> Option<(&str, &str)> {
+pub(super) fn split(path: &Path) -> Option<(&str, &str)> {
     path.file_name()?.to_str()?.split_once('-')
 }

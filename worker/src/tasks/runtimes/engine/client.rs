@@ -27,6 +27,8 @@ use tokio_util::io::{ReaderStream, StreamReader};
 pub(crate) const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The size limit of a JSON response. It fits a list of tens of thousands of images.
 const MAX_JSON_BYTES: usize = 64 << 20;
+/// The containerd image store reports this failure of a load only as a line of text.
+const UNPACK_FAILURE: &str = "Error unpacking image ";
 const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
 
 /// A failed request. If the engine responded, the text is its own message.
@@ -226,6 +228,10 @@ fn has_news(line: &str, latest: &mut BTreeMap<String, Value>) -> Result<bool, Er
         if let Some(message) = progress["errorDetail"]["message"].as_str().or(progress["error"].as_str()) {
             return Err(Error::other(message));
         }
+        if let Some(failure) = progress["stream"].as_str().and_then(|text| text.strip_prefix(UNPACK_FAILURE)) {
+            let cause = failure.split_once(": ").map_or(failure, |(_, cause)| cause);
+            return Err(Error::other(&format!("cannot unpack it: {}", cause.trim())));
+        }
         // The field `progress` has an estimate of the time left, which changes during a stall.
         let state = json!([progress["status"], progress["stream"], progress["progressDetail"]["current"]]);
         has_news |= latest.insert(progress["id"].to_string(), state.clone()) != Some(state);
@@ -268,6 +274,8 @@ mod tests {
         let check_progress = |line| has_news(line, &mut BTreeMap::new());
         assert!(check_progress(r#"{"status":"Pulling"}"#).is_ok() && check_progress("").is_ok());
         assert_eq!(check_progress(r#"{"status":"Pulling"}{"error":"denied"}"#).unwrap_err().to_string(), "denied");
+        let unpacked = check_progress(r#"{"stream":"Error unpacking image a:1: no space\n"}"#);
+        assert_eq!(unpacked.unwrap_err().to_string(), "cannot unpack it: no space");
         assert!(check_progress(r#"{"status":"Pul"#).is_err() && check_progress("<html>").is_err());
     }
 

@@ -18,7 +18,7 @@ impl Engine {
         let (repository, tag) = display_name(name, id);
         let name = format!("{repository}:{tag}");
         if !tags(image).contains(&name) {
-            self.post(&format!("/images/{id}/tag")).query("repo", &repository).query("tag", &tag).call().await?;
+            self.tag(id, &name).await?;
         }
         Ok(name)
     }
@@ -37,6 +37,11 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+/// Whether two display names differ only in the image's id.
+pub(crate) fn is_other_image_of_same_name(one: &str, other: &str) -> bool {
+    one != other && one.rsplit_once('-').map(|(name, _)| name) == other.rsplit_once('-').map(|(name, _)| name)
 }
 
 /// Returns the repository and the tag.

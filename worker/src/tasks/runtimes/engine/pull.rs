@@ -6,9 +6,12 @@
 use super::choice::{self, Choice, record_path, records_dir};
 use super::image::{ARCHIVE_IMAGE_PREFIX, archive_tag, tags};
 use super::pull_error::{PullError, keep_cause};
+use super::transfer::Transfer;
 use super::{Engine, Error, RegistryLogin, display_name, elements};
 use crate::data_dir::{create_private_dir, replace_file};
 use hyper::Method;
+use longshore_archive::image::architecture_of;
+use longshore_archive::registry::{is_same_repository, repository_of, with_tag};
 use longshore_wire::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -100,8 +103,7 @@ impl Pull<'_> {
         // The pin keeps an image whose tag has moved. But removing it would delete one that has no other name.
         let has_name = !tags(&image).is_empty() || !elements(&image["RepoDigests"]).is_empty();
         if has_name && !tags(&image).contains(&pin) {
-            let (repository, tag) = pin.rsplit_once(':').unwrap_or_default();
-            self.engine.post(&format!("/images/{id}/tag")).query("repo", repository).query("tag", tag).call().await?;
+            self.engine.tag(id, &pin).await?;
         }
         Ok(Provided { image, is_fallback })
     }
@@ -145,7 +147,13 @@ impl Pull<'_> {
 
     async fn provide_as(&self, name: &str, policy: PullPolicy) -> Result<Provided, Error> {
         let records = Record::read_all(self.archives());
-        let existing = self.find(name).await?;
+        // The containerd image store may describe an image as empty.
+        let has_platform = |image: &Value| {
+            self.platform
+                .and_then(architecture_of)
+                .is_none_or(|it| image["Architecture"] == it || image["Architecture"] == "")
+        };
+        let existing = self.find(name).await?.filter(has_platform);
         let is_foreign = existing.as_ref().is_some_and(|image| !is_recorded(&records, image));
         let mut is_fallback = false;
         let (image, is_new) = match (existing, policy) {
@@ -216,7 +224,10 @@ impl Pull<'_> {
             let response = request.send().await.map_err(keep_cause)?;
             response.follow_progress(PULL_STALL_TIMEOUT, stalled, self.progress).await
         };
-        self.engine.within_budget(&choice::no_space_path(self.archives(), &self.pin_name()), Box::pin(pull)).await
+        let Self { engine, progress, .. } = *self;
+        Transfer { engine, archives: self.archives(), pin: &self.pin_name(), progress, size: 0 }
+            .run(Box::pin(pull))
+            .await
     }
 
     async fn find(&self, name: &str) -> Result<Option<Value>, Error> {
@@ -233,8 +244,7 @@ impl Pull<'_> {
             return Err(Error::other("invalid image name"));
         }
         // Without a tag the engine would pull all tags.
-        let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
-        Ok(if has_tag { name.to_owned() } else { format!("{name}:latest") })
+        Ok(with_tag(name))
     }
 
     fn pin_name(&self) -> String {
@@ -264,17 +274,6 @@ fn reference_of(image: &Value, name: &str) -> Option<String> {
     let mut references = elements(&image["RepoDigests"]).iter().filter_map(Value::as_str);
     let (_, digest) = references.find(|reference| is_same_repository(reference, name))?.split_once('@')?;
     Some(format!("{}@{digest}", repository_of(name)))
-}
-
-fn repository_of(name: &str) -> &str {
-    let tagged = name.split('@').next().unwrap_or(name);
-    tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(repository, _)| repository)
-}
-
-/// The engine may abbreviate either name.
-fn is_same_repository(one: &str, other: &str) -> bool {
-    let (one, other) = (repository_of(one), repository_of(other));
-    one.ends_with(other) || other.ends_with(one)
 }
 
 /// Gives the archive `to` the images of `from`, for a version that takes over without being prepared. Blocks.

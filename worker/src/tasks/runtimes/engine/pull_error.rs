@@ -12,7 +12,10 @@ const UNAUTHORIZED_PHRASES: [&str; 6] = [
     "denied",
     "forbidden",
 ];
-const UNREACHABLE_PHRASES: [&str; 14] = [
+const UNREACHABLE_PHRASES: [&str; 17] = [
+    "service unavailable",
+    "bad gateway",
+    "gateway timeout",
     "dial tcp",
     "dial udp",
     "read tcp",
@@ -87,6 +90,7 @@ mod tests {
             ("unexpected status from HEAD request to https://r/v2/a/manifests/1: 502 Bad Gateway", Unreachable),
             (r#"Head "http://r:5000/v2/a/manifests/1": no basic auth credentials"#, Unauthorized),
             ("pull access denied for a, repository does not exist", Unauthorized),
+            ("error from registry: service unavailable", Unreachable),
             ("toomanyrequests: pull rate limit", Refused),
             ("manifest for r:5000/a:50 not found: manifest unknown", Refused),
             ("failed to register layer: write /a: no space left on device", NoSpace),

@@ -1,0 +1,192 @@
+//! Builds a project's images, and pulls those that `pack_images` names.
+
+use super::{Project, interpolate};
+use crate::app_toml::PackImages;
+use crate::compose::{self, Config, entries, items};
+use crate::pack::docker::{DockerError, Image};
+use crate::pack::images::Images;
+use crate::pack::{Destination, Session};
+use crate::registry::with_tag;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, Seek as _, Write as _};
+use std::process::Command;
+
+/// Stands for a value that only a worker knows. The names of a task's own variables start like this too.
+const OF_WORKER: &str = "LONGSHORE_";
+
+/// The image of one or more services, in this machine's engine.
+pub(super) struct Wanted {
+    image: Image,
+    pub(super) services: Vec<String>,
+    /// Set for an image of `pack_images`.
+    pub(super) reference: Option<String>,
+}
+
+impl Wanted {
+    /// Saves the image for its first service, and links the others to it.
+    pub(super) fn add_to(&self, images: &mut Images, flow: &str, session: &mut Session<'_>) -> Result<(), String> {
+        let path = compose::image_path(flow, &self.services[0]);
+        let added =
+            self.image.save(session.on_progress).and_then(|it| Ok(images.add(&path, it, session.on_progress)?));
+        added.map_err(|error| cannot_pack(&self.image, &error))?;
+        for service in &self.services[1..] {
+            images.link(&compose::image_path(flow, service), &path);
+        }
+        Ok(())
+    }
+}
+
+impl Project<'_> {
+    /// Builds the services that have `build`. Those with the same definition share an image, although Compose gives
+    /// each a label of its own.
+    pub(super) fn build(&self) -> Result<Vec<Wanted>, String> {
+        let Some(model) = self.partial_model(|_, service| !service["build"].is_null()) else { return Ok(Vec::new()) };
+        // A build by hand has this user's variables too.
+        let variables = Vec::from_iter(std::env::vars_os().chain(self.literal_variables()));
+        let config = self.interpolate_model(&model, &variables)?;
+        if let Some(unset) = config.describe_unset() {
+            return Err(format!("cannot build: {unset}"));
+        }
+        let mut wanted = BTreeMap::new();
+        for (name, service) in entries(&config.model["services"]) {
+            let image = service["image"].as_str().map_or_else(|| format!("{}-{name}", self.name), str::to_owned);
+            let image = Image { name: with_tag(&image), platform: service["platform"].as_str().map(str::to_owned) };
+            let entry = wanted.entry((service["build"].to_string(), image.platform.clone()));
+            entry.or_insert(Wanted { image, services: Vec::new(), reference: None }).services.push(name.clone());
+        }
+        if !wanted.is_empty() {
+            // stdout is reserved for the caller's output.
+            let built =
+                self.command_on(&model, &variables)?.arg("build").stdout(io::stderr()).stderr(io::stderr()).output();
+            compose::check(built).map_err(|cause| format!("cannot build its images: {cause}"))?;
+        }
+        Ok(wanted.into_values().collect())
+    }
+
+    /// Pulls the images of the selected services.
+    pub(super) fn pull(
+        &self,
+        selected: &PackImages,
+        session: &Session<'_>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<Wanted>, String> {
+        let services = self.services_to_pull(selected)?;
+        let mut wanted = Vec::<Wanted>::new();
+        for (name, service) in entries(&services) {
+            let platform = match service["platform"].as_str() {
+                Some(platform) => Some(platform.to_owned()),
+                None => default_platform(name, session.destination()?)?,
+            };
+            let image = Image { name: with_tag(service["image"].as_str().unwrap_or_default()), platform };
+            if let Some(same) = wanted.iter_mut().find(|other| other.image == image) {
+                same.services.push(name.clone());
+                continue;
+            }
+            let failed = |error| cannot_pack(&image, &error);
+            warnings.extend(image.pull(service["pull_policy"].as_str().unwrap_or_default()).map_err(failed)?);
+            let reference = Some(image.reference().map_err(failed)?);
+            wanted.push(Wanted { image, services: vec![name.clone()], reference });
+        }
+        Ok(wanted)
+    }
+
+    /// Returns the selected services that nobody builds, with the names that a worker would give their images.
+    fn services_to_pull(&self, selected: &PackImages) -> Result<Value, String> {
+        let all = &self.model["services"];
+        if let PackImages::Services(names) = selected
+            && let Some(name) = names.iter().find(|it| all[it].is_null())
+        {
+            let known = Vec::from_iter(entries(all).map(|(name, _)| name.as_str())).join(", ");
+            return Err(format!("`pack_images` names '{name}', which is not a service; the project has {known}"));
+        }
+        let is_built = |image: &Value| entries(all).any(|(_, it)| !it["build"].is_null() && it["image"] == *image);
+        let Some(model) = self.partial_model(|name, it| selected.contains(name) && !is_built(&it["image"])) else {
+            return Ok(Value::Null);
+        };
+        let templates = self.settings.env.keys().map(|name| (name.into(), OF_WORKER.into()));
+        let variables = Vec::from_iter(templates.chain(self.fixed_variables()));
+        let mut config = self.interpolate_model(&model, &variables)?;
+        for (name, service) in entries(&config.model["services"]).chain(entries(&model["services"])) {
+            if service.to_string().contains(OF_WORKER) {
+                return Err(format!(
+                    "the image of service '{name}' depends on the worker, so it cannot be packed; list the other services in `pack_images`"
+                ));
+            }
+        }
+        config.describe_unset().map_or_else(|| Ok(config.model["services"].take()), Err)
+    }
+
+    /// Warns of the images of hooks and mounts that are no service's own, and so have no file in the archive.
+    pub(super) fn unpacked_image_warnings(&self, selected: &PackImages) -> Vec<String> {
+        let services =
+            || entries(&self.model["services"]).filter(|(name, _)| selected.contains(name)).map(|(_, it)| it);
+        let of_hooks = services().flat_map(|it| items(&it["pre_start"])).map(|hook| &hook["image"]);
+        let mounts = services().flat_map(|it| items(&it["volumes"])).filter(|mount| mount["type"] == "image");
+        let others = of_hooks.chain(mounts.map(|mount| &mount["source"])).filter_map(Value::as_str);
+        let unpacked = others.filter(|image| services().all(|service| service["image"] != *image));
+        unpacked
+            .map(|image| format!("workers pull '{image}', because only the images of services are packed"))
+            .collect()
+    }
+
+    /// Returns what the model says about the images of some services, if there are any. The rest may require variables
+    /// that only workers have.
+    fn partial_model(&self, is_wanted: impl Fn(&str, &Value) -> bool) -> Option<Value> {
+        // If a worker chooses the profiles, it may need any service.
+        let ignores_profiles = self.settings.env.contains_key("COMPOSE_PROFILES");
+        let mut model = json!({});
+        for (name, service) in entries(&self.model["services"]).filter(|(name, service)| is_wanted(name, service)) {
+            for key in ["build", "image", "platform", "profiles", "pull_policy"] {
+                let is_ignored =
+                    (key == "profiles" && ignores_profiles) || (key == "pull_policy" && !service["build"].is_null());
+                if !service[key].is_null() && !is_ignored {
+                    model["services"][name][key] = service[key].clone();
+                }
+            }
+            for secret in items(&service["build"]["secrets"]) {
+                let secret = secret["source"].as_str().or(secret.as_str()).unwrap_or_default();
+                model["secrets"][secret] = self.model["secrets"][secret].clone();
+            }
+        }
+        model["services"].is_object().then_some(model)
+    }
+
+    fn interpolate_model(&self, model: &Value, variables: &[(OsString, OsString)]) -> Result<Config, String> {
+        interpolate(&|| {
+            let mut command = self.command_on(model, variables)?;
+            command.args(Config::args(&[]));
+            Ok(command)
+        })
+    }
+
+    /// Builds a command that reads `model` from stdin.
+    fn command_on(&self, model: &Value, variables: &[(OsString, OsString)]) -> Result<Command, String> {
+        let write = || {
+            let mut file = tempfile::tempfile()?;
+            file.write_all(model.to_string().as_bytes())?;
+            file.rewind().map(|()| file)
+        };
+        let input = write().map_err(|error| format!("cannot write a temporary file: {error}"))?;
+        let mut command = self.compose.project_command(&self.name, &self.selection.root.join(&self.dir), variables);
+        command.args(["--project-directory=.", "--file=-"]).stdin(input);
+        Ok(command)
+    }
+}
+
+/// Returns the platform for a service that names none. `None` leaves the choice to Docker.
+fn default_platform(service: &str, destination: &Destination) -> Result<Option<String>, String> {
+    match &Vec::from_iter(destination.architectures.iter().map(|it| format!("linux/{it}")))[..] {
+        [] => Ok(std::env::var("DOCKER_DEFAULT_PLATFORM").ok().filter(|platform| !platform.is_empty())),
+        [only] => Ok(Some(only.clone())),
+        several => Err(format!(
+            "the workers are {}, and an image is packed for one of them; set `platform` for service '{service}'",
+            several.join(" and ")
+        )),
+    }
+}
+
+fn cannot_pack(image: &Image, error: &DockerError) -> String {
+    format!("cannot pack the image '{}': {error}", image.name)
+}

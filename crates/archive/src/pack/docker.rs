@@ -1,0 +1,143 @@
+//! Pulls and saves images with the user's `docker` command, so that its context and its logins apply.
+
+use super::{Meter, PackPhase, PackProgress};
+use crate::Limits;
+use crate::compose::{check, items};
+use crate::image::{ImageError, OWN_ARCHITECTURE, SavedImage, architecture_of};
+use crate::registry::{self, DOCKER_HUB};
+use serde_json::Value;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
+use std::process::{Command, Output, Stdio};
+
+/// Continues "cannot pack the image 'NAME': ".
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DockerError {
+    #[error("cannot run `docker`: {0}")]
+    NotInstalled(io::Error),
+    #[error("{0}")]
+    Failed(String),
+    #[error("{0}; if it is private, run `docker login`, and to pack this machine's copy, set `pull_policy: missing`")]
+    Pull(String),
+    #[error("it is for {actual}, and not for {wanted}")]
+    Platform { actual: String, wanted: String },
+    #[error("it is larger than an archive may be, which is {} GiB", Limits::default().max_bytes >> 30)]
+    TooLarge,
+    #[error("{0}; remove it and the images that share its layers with `docker image rm`, and pack again")]
+    Saved(ImageError),
+    #[error("cannot write a temporary file: {0}; set TMPDIR to a directory with more room")]
+    Temporary(#[from] io::Error),
+}
+
+impl From<ImageError> for DockerError {
+    fn from(error: ImageError) -> Self {
+        if let ImageError::Io(error) = error { Self::Temporary(error) } else { Self::Saved(error) }
+    }
+}
+
+/// An image in this machine's engine.
+#[derive(PartialEq, Eq)]
+pub(super) struct Image {
+    /// With a tag, because the engine would otherwise save all tags.
+    pub(super) name: String,
+    pub(super) platform: Option<String>,
+}
+
+impl Image {
+    /// Pulls the image as a service's `pull_policy` says. Returns a warning.
+    pub(super) fn pull(&self, policy: &str) -> Result<Option<String>, DockerError> {
+        let is_present = || {
+            self.inspect().is_ok_and(|image| self.architecture().is_none_or(|wanted| image["Architecture"] == wanted))
+        };
+        let is_fixed = matches!(policy, "missing" | "if_not_present") || self.name.contains('@');
+        if policy == "never" || (is_fixed && is_present()) {
+            return Ok(None);
+        }
+        // stdout is reserved for the caller's output.
+        match run(self.command(&["pull"], self.platform.as_deref()).stdout(io::stderr())) {
+            // A name without a registry is often that of a local build.
+            Err(cause) if policy != "always" && registry::host_of(&self.name) == DOCKER_HUB && is_present() => {
+                let name = &self.name;
+                Ok(Some(format!(
+                    "this machine's '{name}' is packed, because its pull has failed ({cause}); if that is intended, set `pull_policy: missing`"
+                )))
+            }
+            Err(DockerError::Failed(cause)) => Err(DockerError::Pull(cause)),
+            pulled => pulled.map(|_| None),
+        }
+    }
+
+    /// Returns the name, followed by the image's digest at its registry if it has one.
+    pub(super) fn reference(&self) -> Result<String, DockerError> {
+        let image = self.inspect()?;
+        let references = items(&image["RepoDigests"]).iter().filter_map(Value::as_str);
+        let own = references.filter(|reference| registry::is_same_repository(reference, &self.name)).min();
+        Ok(match own.and_then(|reference| reference.split_once('@')) {
+            Some((_, digest)) if !self.name.contains('@') => format!("{}@{digest}", self.name),
+            _ => self.name.clone(),
+        })
+    }
+
+    pub(super) fn save(&self, on_progress: &mut dyn FnMut(PackProgress)) -> Result<SavedImage, DockerError> {
+        let file = self.for_platform(|platform| self.save_to_file(platform, on_progress))?;
+        let saved = SavedImage::open(file, self.architecture().unwrap_or(OWN_ARCHITECTURE))?;
+        match self.architecture() {
+            Some(wanted) if wanted != saved.architecture() => {
+                Err(DockerError::Platform { actual: saved.architecture().to_owned(), wanted: wanted.to_owned() })
+            }
+            _ => Ok(saved),
+        }
+    }
+
+    fn save_to_file(
+        &self,
+        platform: Option<&str>,
+        on_progress: &mut dyn FnMut(PackProgress),
+    ) -> Result<File, DockerError> {
+        let (mut file, mut messages) = (tempfile::tempfile()?, tempfile::tempfile()?);
+        let spawned = self.command(&["save"], platform).stdout(Stdio::piped()).stderr(messages.try_clone()?).spawn();
+        let mut docker = spawned.map_err(DockerError::NotInstalled)?;
+        let max_bytes = Limits::default().max_bytes;
+        let saved = docker.stdout.take().expect("stdout is a pipe").take(max_bytes);
+        let copied = Meter::new(PackPhase::Saving, 0, on_progress).copy(saved, &mut file);
+        // The pipe is closed now, so the command ends even if the copy has failed.
+        let mut output = docker.wait_with_output()?;
+        if copied?.1 == max_bytes {
+            return Err(DockerError::TooLarge);
+        }
+        messages.rewind().and_then(|()| messages.read_to_end(&mut output.stderr))?;
+        check(Ok(output)).map_err(DockerError::Failed)?;
+        Ok(file)
+    }
+
+    fn inspect(&self) -> Result<Value, DockerError> {
+        let output = self.for_platform(|platform| run(&mut self.command(&["image", "inspect"], platform)))?;
+        Ok(serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()[0].clone())
+    }
+
+    /// The containerd image store may need `--platform`, which clients and engines before Docker 28 refuse.
+    fn for_platform<T>(&self, mut call: impl FnMut(Option<&str>) -> Result<T, DockerError>) -> Result<T, DockerError> {
+        match call(self.platform.as_deref()) {
+            Err(DockerError::Failed(_)) if self.platform.is_some() => call(None),
+            result => result,
+        }
+    }
+
+    fn architecture(&self) -> Option<&str> {
+        architecture_of(self.platform.as_ref()?)
+    }
+
+    fn command(&self, words: &[&str], platform: Option<&str>) -> Command {
+        let mut command = Command::new("docker");
+        command
+            .args(words)
+            .args(platform.map(|it| format!("--platform={it}")))
+            .args(["--", &self.name])
+            .stdin(Stdio::null());
+        command
+    }
+}
+
+fn run(command: &mut Command) -> Result<Output, DockerError> {
+    check(Ok(command.output().map_err(DockerError::NotInstalled)?)).map_err(DockerError::Failed)
+}
