@@ -111,6 +111,9 @@ pub struct Window {
 pub struct Trial {
     /// How long the new process may take to become ready, including the flow's readiness delay and start timeout.
     pub deadline_ms: u64,
+    /// Whether it allows only the return to a hand-run project. An earlier attempt may have adopted that meanwhile.
+    #[serde(default, skip_serializing_if = "crate::data::is_default")]
+    pub only_adoption: bool,
 }
 
 /// What a task actually runs, and how far its latest deployment has progressed.

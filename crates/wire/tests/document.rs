@@ -288,7 +288,7 @@ fn worker_message_fields_are_documented() {
         secrets: [("db".to_owned(), 1)].into(),
         wave_wait: WaveWait::Always,
         window: Some(Window { cron: String::new(), length_ms: 1, time_zone: String::new() }),
-        trial: Some(Trial { deadline_ms: 1 }),
+        trial: Some(Trial { deadline_ms: 1, only_adoption: true }),
         min_ready_ms: Some(1),
     };
     assert_fields_documented("### Deployment", &deployment);

@@ -323,7 +323,7 @@ impl Flows {
         let options =
             instance.rollout.as_ref().or(of_adoptions).map_or_else(UpgradeOptions::default, |rollout| rollout.options);
         let (_, flow) = self.flow_of(instance, instance.specification(to).version)?;
-        self.is_autonomous(task).then(|| Trial { deadline_ms: ready_deadline_ms(flow, &options) })
+        self.is_autonomous(task).then(|| Trial { deadline_ms: ready_deadline_ms(flow, &options), only_adoption: false })
     }
 
     /// Builds the deployment for a worker at feature level 9; `None` if the task must stop.

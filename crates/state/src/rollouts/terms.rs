@@ -15,7 +15,7 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, Track};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
-use longshore_wire::deployment::{Phase, WaveWait};
+use longshore_wire::deployment::{Phase, Trial, WaveWait};
 
 /// Whether a task has been sent a change for which its process has not been stopped.
 pub(super) fn is_pending(task: &Task) -> bool {
@@ -42,11 +42,12 @@ pub(crate) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u
 /// The terms of a task whose wave has come.
 pub(super) fn released(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
     let target = instance.specification(to);
-    let is_protected = target.auto_rollback || task.running_spec() < target.protects_below || task.is_hand_run();
+    let is_protected = target.auto_rollback || task.running_spec() < target.protects_below;
+    let trial = if is_protected || task.is_hand_run() { flows.trial(instance, task, to) } else { None };
     Terms {
         wave_wait: WaveWait::Never,
         uses_window: uses_window(flows, instance, task, to),
-        trial: if is_protected { flows.trial(instance, task, to) } else { None },
+        trial: trial.map(|trial| Trial { only_adoption: !is_protected, ..trial }),
     }
 }
 

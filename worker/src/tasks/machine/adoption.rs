@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 const HAND_RUN_RUNTIME: &str = "hand-run";
 /// The trial of an adoption for which the cluster has sent none, as below feature level 12.
-pub(super) const DEFAULT_TRIAL: Trial = Trial { deadline_ms: 15 * 60_000 };
+pub(super) const DEFAULT_TRIAL: Trial = Trial { deadline_ms: 15 * 60_000, only_adoption: true };
 
 /// How far a switch from a hand-run project has come. It is stored in `task.json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

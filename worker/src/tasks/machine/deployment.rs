@@ -110,6 +110,11 @@ pub(super) enum RestartReason {
 }
 
 impl DeploymentState {
+    /// Returns the trial, if it allows the return to an earlier specification of the task's own.
+    pub(super) fn own_trial(&self) -> Option<Trial> {
+        self.trial.filter(|trial| !trial.only_adoption)
+    }
+
     /// Splits a task's first deployment into its active specification and its state.
     pub(super) fn first(deployment: Deployment) -> (TaskSpec, Self) {
         let Deployment { mut spec, attempt, secrets, wave_wait, holds_adoption, window, trial, min_ready_ms, .. } =

@@ -133,8 +133,8 @@ impl TaskMachine {
         state.has_been_ready = false;
         // A scheduled task has no readiness to test, so it passes its trial immediately. A version that was left by
         // a rollback or a restore is not returned to later: the one that replaces it takes its place.
-        let is_withdrawn =
-            state.trial.is_none() && state.last_good.as_ref().is_some_and(|good| good.version > staged.spec.version);
+        let is_withdrawn = state.own_trial().is_none()
+            && state.last_good.as_ref().is_some_and(|good| good.version > staged.spec.version);
         if Kind::of(&staged.spec) == Kind::Scheduled || is_withdrawn {
             state.last_good = can_return_to(&staged.spec).then(|| staged.spec.clone());
         }

@@ -24,7 +24,7 @@ impl TaskMachine {
             return Some(state.trial.unwrap_or(adoption::DEFAULT_TRIAL));
         }
         let last_good = state.last_good.as_ref()?;
-        if last_good.is_same_workload(&self.spec) || !self.has_inputs(last_good) { None } else { state.trial }
+        if last_good.is_same_workload(&self.spec) || !self.has_inputs(last_good) { None } else { state.own_trial() }
     }
 
     fn min_ready_ms(&self) -> u64 {
@@ -79,7 +79,7 @@ impl TaskMachine {
             }
             // The copy of an adoption takes as long as it takes.
             TaskState::Starting if run.adoption_change().is_none() => {
-                let Some(Trial { deadline_ms }) = trial else { return };
+                let Some(Trial { deadline_ms, .. }) = trial else { return };
                 let waiting_since = previous.waiting_since.unwrap_or(now);
                 state.timers.waiting_since = Some(waiting_since);
                 if now >= waiting_since.saturating_add(deadline_ms) {

@@ -21,7 +21,7 @@ impl Fixture {
     async fn deploy(&self, spec: &TaskSpec, revision: u64, secret_version: u64) {
         let secrets: BTreeMap<_, _> = [("db".to_owned(), secret_version)].into();
         let spec = TaskSpec { revision, secrets: secrets.clone(), ..spec.clone() };
-        let trial = Some(Trial { deadline_ms: 60_000 });
+        let trial = Some(Trial { deadline_ms: 60_000, only_adoption: false });
         let deployment = Deployment {
             fallbacks: Vec::new(),
             spec,

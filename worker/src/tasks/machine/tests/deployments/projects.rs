@@ -10,7 +10,10 @@ use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::verdict::{Cause, Course, Verdict};
 
 fn project(version: u8, revision: u64) -> Deployment {
-    let mut deployment = Deployment { trial: Some(Trial { deadline_ms: 60_000 }), ..deployment(version, revision) };
+    let mut deployment = Deployment {
+        trial: Some(Trial { deadline_ms: 60_000, only_adoption: false }),
+        ..deployment(version, revision)
+    };
     deployment.spec.runtime = "compose".to_owned();
     deployment
 }
@@ -175,4 +178,12 @@ fn crash_under_a_guard_of_0_6_is_counted_once_and_fails_a_trial() {
     site.deploy(project(2, 5));
     crash(&mut site);
     assert_eq!(site.phase(), Some(Phase::RolledBack));
+}
+
+#[test]
+fn trial_for_an_adoption_starts_no_older_version() {
+    let mut site = Site::running(project(1, 1));
+    site.deploy(Deployment { trial: Some(Trial { deadline_ms: 60_000, only_adoption: true }), ..project(2, 5) });
+    site.report((Failed, 3), (Up, 0));
+    assert_eq!((site.phase(), &site.starts[..]), (None, &[1, 2][..]));
 }

@@ -38,7 +38,10 @@ fn new_value_restarts_the_active_version_once_its_templates_render() {
 #[test]
 fn local_rollback_keeps_the_newest_value() {
     let mut site = Site::running(with_secret(deployment(1, 1), 1));
-    let upgrade = |revision| Deployment { trial: Some(Trial { deadline_ms: 20_000 }), ..deployment(2, revision) };
+    let upgrade = |revision| Deployment {
+        trial: Some(Trial { deadline_ms: 20_000, only_adoption: false }),
+        ..deployment(2, revision)
+    };
     site.deploy(with_secret(upgrade(5), 1));
     site.deploy(with_secret(upgrade(6), 2));
     site.exit(1);

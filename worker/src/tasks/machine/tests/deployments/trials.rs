@@ -8,7 +8,7 @@ use longshore_wire::verdict::{Cause, Course, Verdict};
 
 /// Makes the worker roll the deployment back unless its process becomes ready within 20 s and stays ready.
 fn on_trial(deployment: Deployment) -> Deployment {
-    Deployment { trial: Some(Trial { deadline_ms: 20_000 }), ..deployment }
+    Deployment { trial: Some(Trial { deadline_ms: 20_000, only_adoption: false }), ..deployment }
 }
 
 #[test]
