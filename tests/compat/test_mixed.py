@@ -306,6 +306,39 @@ class Upgrades(unittest.TestCase):
             control.restart(NEW)
             cluster.wait_voters(3)
 
+    @unittest.skipUnless(release(OLD) >= (0, 7, 0) and engine.IS_AVAILABLE, "needs release 0.7.0, and Docker")
+    def test_new_form_of_images_restarts_nothing_and_loads_on_an_old_worker(self):
+        with engine.private_engine() as site, engine.private_engine() as packer, Cluster(NEW) as cluster:
+
+            def deploy(page, cli):
+                (stack / "page").write_text(page)
+                cluster.env["DOCKER_HOST"] = packer.host
+                cluster.text("app deploy stack --upgrade --min-ready 1s", cli=cli)
+                cluster.env["DOCKER_HOST"] = site.host
+
+            cluster.env |= {"DOCKER_HOST": site.host, "DOCKER_BUILDKIT": "0"}
+            cluster.start([OLD])
+            cluster.add("w1", NEW, settings={"worker.runtimes": ["compose"]})
+            cluster.wait_level(OLD_LEVEL)
+            stack = cluster.dir / "stack"
+            stack.mkdir()
+            (stack / "Dockerfile").write_text('FROM box:1\nCOPY page /\nCMD ["sleep", "900"]\n')
+            services = "services:\n  a: {build: ., init: true}\n"
+            (stack / "compose.yaml").write_text(services)
+            # Two builds share their layers only if the cache has them.
+            deploy("1", OLD)
+            (stack / "compose.yaml").write_text(services + "  b: {build: ., init: true}\n")
+            deploy("1", OLD)
+            cluster.text("flow start stack --wait")
+            before = site.shell("docker ps -q")
+            deploy("1", NEW)
+            self.assertEqual(site.shell("docker ps -q"), before)
+            cluster.nodes["w1"].restart(OLD)
+            cluster.wait_tasks("stack", "running")
+            deploy("2", NEW)
+            self.assertEqual(site.shell("for id in $(docker ps -q); do docker exec $id cat /page; done"), "22")
+            cluster.text("flow stop stack --wait")
+
     @unittest.skipUnless(
         OLD_LEVEL >= COMPOSE_LEVEL and engine.IS_AVAILABLE, "needs Compose in both releases, and Docker"
     )

@@ -204,13 +204,20 @@ impl Evictable {
 
 /// Returns the disk usage of a file or directory tree, without following symlinks.
 pub(crate) fn disk_usage(path: &Path) -> Usage {
+    measure(path, |_| 1)
+}
+
+/// Like [`disk_usage`], but divides a file among its hard links, because archives share files.
+pub(crate) fn disk_share(path: &Path) -> Usage {
+    measure(path, |metadata| if metadata.is_file() { metadata.nlink().max(1) } else { 1 })
+}
+
+fn measure(path: &Path, owners: fn(&fs::Metadata) -> u64) -> Usage {
     let mut usage = Usage::ZERO;
     let mut paths = vec![path.to_owned()];
     while let Some(path) = paths.pop() {
         let Ok(metadata) = path.symlink_metadata() else { continue };
-        // Archives share files.
-        let owners = if metadata.is_file() { metadata.nlink().max(1) } else { 1 };
-        usage = usage.saturating_add(Usage::file(metadata.blocks() * 512 / owners));
+        usage = usage.saturating_add(Usage::file(metadata.blocks() * 512 / owners(&metadata)));
         if metadata.is_dir() {
             paths.extend(list_dir(&path));
         }
@@ -238,7 +245,7 @@ fn select(sources: Range<Kind, Source>, device: u64, shortfall: Usage, scope: Sc
         && let Some(candidate) = candidates.next()
     {
         if candidate.path.metadata().is_ok_and(|metadata| metadata.dev() == device) {
-            freed = freed.saturating_add(disk_usage(&candidate.path));
+            freed = freed.saturating_add(disk_share(&candidate.path));
             victims.push(candidate);
         }
     }

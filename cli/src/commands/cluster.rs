@@ -61,7 +61,9 @@ async fn voters(remote: &Remote, new_value: Option<u32>) -> anyhow::Result<()> {
 /// Permanently removes the queried control node from the cluster.
 async fn leave(remote: &Remote) -> anyhow::Result<()> {
     let status = remote.api.call(cluster::STATUS, []).await?;
-    let departed = remote.api.call(cluster::LEAVE, []).await?;
+    // The node first verifies its archives and hands them over, and gives up by itself if a transfer stalls.
+    let timeout = remote.explicit_timeout.unwrap_or(std::time::Duration::from_secs(3600));
+    let departed = remote.api.call(cluster::LEAVE, []).timeout(timeout).await?;
     remote.print(&departed, |departed| {
         output::line(&format!("control node {} has left the cluster and is shutting down", cell(&departed.id)))
     })?;

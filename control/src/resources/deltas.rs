@@ -21,8 +21,8 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// The disk space for all cached pieces.
-const MAX_CACHE_BYTES: u64 = 1 << 30;
+/// The disk space for all cached pieces. One difference may be as large as its archive.
+const MAX_CACHE_BYTES: u64 = 8 << 30;
 /// Each pair holds three file descriptors, and an index of up to 8 MiB while it is being encoded.
 const MAX_PAIRS: usize = 32;
 /// A pair is dropped when no download has used it for this long, which also frees files that were removed meanwhile.

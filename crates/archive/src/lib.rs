@@ -50,5 +50,5 @@ pub use probe::{check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;
 pub use timetable::{CronSchedule, LocalZone, cron_warnings, is_clock_set};
-pub use unpack::{Fingerprint, remove, repair, unpack, unpacked_size, verify};
+pub use unpack::{Fingerprint, remove, repair, unpack, unpacked_size, verify, verify_except_images};
 pub use watch::workload_digest;

@@ -3,7 +3,7 @@
 mod share;
 mod verify;
 
-pub use verify::{Fingerprint, repair, verify};
+pub use verify::{Fingerprint, repair, verify, verify_except_images};
 
 use crate::manifest::is_empty_marker;
 use crate::read::read;

@@ -1,6 +1,7 @@
 services:
   db:
     image: postgres:16
+    pull_policy: missing
     restart: always
     environment:
       POSTGRES_PASSWORD: ${DB_PASSWORD}
@@ -17,6 +18,7 @@ services:
   # If pg_dump fails, the service exits, and `longshore status` names it.
   dump:
     image: postgres:16
+    pull_policy: missing
     init: true
     restart: always
     depends_on:

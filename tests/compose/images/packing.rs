@@ -77,7 +77,7 @@ fn services_with_one_build_share_a_file_that_changes_only_with_its_image() {
     let loads =
         fleet.engine.shell(&format!("docker events --since {since} --until $(date +%s.%N) --filter event=load"));
     assert_eq!((fleet.process("b"), &*loads), (before, ""));
-    let archives = fleet.single.dir.path().join("worker-1/archives");
+    let archives = fleet.single.dir.path().join("worker-1/cache");
     let copies = format!("find {} -name '*.tar' -type f -printf '%i\\n' | sort -u | wc -l", archives.display());
     assert_eq!(fleet.engine.shell(&copies), "1");
 

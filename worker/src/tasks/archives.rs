@@ -11,7 +11,8 @@ mod fetch;
 use crate::background::Background;
 use crate::budget::Kind;
 use crate::download::{DigestLocks, Downloader};
-use longshore_archive::{ArchiveError, Fingerprint, Limits, verify};
+use longshore_archive::compose::IMAGES_DIR;
+use longshore_archive::{ArchiveError, Fingerprint, Limits, verify, verify_except_images};
 use longshore_spawn::spawn_blocking;
 use longshore_wire::Digest;
 use longshore_wire::app::MANIFEST_NAME;
@@ -95,13 +96,21 @@ impl Archives {
         is_intact.await.unwrap_or(false)
     }
 
-    /// Runs [`Archives::check`] in the background, and notifies `done` when the result is available.
+    /// Runs [`Archives::check`] in the background, and notifies `done` when the result is available. A start does not
+    /// wait for the check of images: the engine usually has them, and otherwise checks them itself.
     pub(super) fn spawn_check(self: &Arc<Self>, digest: Digest, done: Arc<Notify>) -> oneshot::Receiver<bool> {
         let archives = Arc::clone(self);
         let (sender, result) = oneshot::channel();
         self.background.tracker.spawn(async move {
-            let _ = sender.send(archives.check(digest).await);
+            let dir = archives.find(digest);
+            let check_rest =
+                |dir: PathBuf| dir.join(IMAGES_DIR).exists() && verify_except_images(&dir, &Limits::default()).is_ok();
+            let defers_images = spawn_blocking(move || dir.is_some_and(check_rest)).await.unwrap_or(false);
+            let _ = sender.send(defers_images || archives.check(digest).await);
             done.notify_one();
+            if defers_images {
+                archives.check(digest).await;
+            }
         });
         result
     }

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 /// The interval between scans for missing and unreferenced archives, and between age resets during a deployment.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long another control node may take to verify its copy of an archive.
+/// How long another control node may take to verify each 256 MiB of its copy of an archive.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Copies archives between control nodes.
@@ -80,12 +80,10 @@ impl Replication {
     pub(crate) async fn hand_over(&self) -> Result<(), Failure> {
         let referenced = self.group.state().replicated_blobs();
         for digest in referenced {
-            if self.blobs.verify(digest).await.is_none() {
-                continue;
-            }
+            let Some(size) = self.blobs.verify(digest).await else { continue };
             let voters = self.group.status().voters;
             let peers = self.peers.connected().into_iter().filter(|peer| voters.contains(peer));
-            let results = join_all(peers.map(|peer| self.ensure_copy(peer, digest))).await;
+            let results = join_all(peers.map(|peer| self.ensure_copy(peer, digest, size))).await;
             if !results.iter().any(Result::is_ok) {
                 let failure = results.into_iter().find_map(Result::err);
                 let reason = failure.map_or_else(|| "none is connected".to_owned(), |failure| failure.message);
@@ -97,10 +95,13 @@ impl Replication {
     }
 
     /// Sends an archive to `peer`, unless that node has an intact copy.
-    async fn ensure_copy(&self, peer: NodeId, digest: Digest) -> Result<(), Failure> {
+    async fn ensure_copy(&self, peer: NodeId, digest: Digest, size: u64) -> Result<(), Failure> {
         // Every release verifies its copy before it sends the first byte. Dropping the stream cancels the rest.
         let mut download = self.peers.open(peer, class::BLOB_GET, encode(&digest)).await?;
-        let has_copy = matches!(timeout(VERIFY_TIMEOUT, download.read_u8()).await, Ok(Ok(_)));
+        let has_copy = matches!(
+            timeout(VERIFY_TIMEOUT * size.div_ceil(256 << 20).max(1) as u32, download.read_u8()).await,
+            Ok(Ok(_))
+        );
         drop(download);
         if !has_copy {
             push_to_peer(self.peers.clone(), peer, digest, self.blobs.path(&digest)).await?;

@@ -10,11 +10,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::{Mutex, OnceCell, Semaphore};
 use ulid::Ulid;
 
 /// A download that resumes inside a piece gets all of it again if it is at most this large, which saves encoding.
 const MAX_RESENT_BYTES: u64 = 32 * 1024;
+/// An index may take a minute, for which other downloads must not wait, so it does not count as compression.
+static INDEX_PERMITS: Semaphore = Semaphore::const_new(1);
 
 #[derive(Debug)]
 pub(super) struct Pair {
@@ -143,7 +145,9 @@ impl<'a> PieceReader<'a> {
 
     /// Runs an encoder, and makes room for its result.
     async fn encode(&self, encode: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static) -> io::Result<Vec<u8>> {
-        let bytes = compute(encode).await?;
+        let permit = COMPRESSION_PERMITS.acquire().await;
+        let bytes = spawn_blocking(encode).await??;
+        drop(permit);
         self.deltas.encoded_pieces.inc();
         if !self.deltas.make_room(bytes.len() as u64) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "no space to cache a difference"));
@@ -158,19 +162,14 @@ impl<'a> PieceReader<'a> {
             Some(index) => index,
             None => {
                 let pair = Arc::clone(&self.pair);
-                Arc::new(compute(move || Index::build(&pair.base, pair.base_size)).await?)
+                let _permit = INDEX_PERMITS.acquire().await;
+                Arc::new(spawn_blocking(move || Index::build(&pair.base, pair.base_size)).await??)
             }
         };
         *shared = Arc::downgrade(&index);
         self.index = Some(Arc::clone(&index));
         Ok(index)
     }
-}
-
-/// Runs CPU-heavy work on a blocking thread, in turn with all other compression.
-async fn compute<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    let _permit = COMPRESSION_PERMITS.acquire().await;
-    spawn_blocking(work).await?
 }
 
 async fn store(file: Arc<File>, offset: u64, bytes: Vec<u8>) -> io::Result<StoredPiece> {

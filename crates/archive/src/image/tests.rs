@@ -58,7 +58,10 @@ fn normalize(file: File) -> Result<Vec<u8>, ImageError> {
 #[test]
 fn every_form_of_an_image_gives_the_same_bytes() {
     let normal = normalize(tar(&classic("arm64", LAYER.into()))).unwrap();
-    assert_eq!(Digest(Sha256::digest(&normal).into()).to_string(), "GOLDEN");
+    assert_eq!(
+        Digest(Sha256::digest(&normal).into()).to_string(),
+        "e66dfae5a23076d94a395f590b776ee0fae33beec6482103a2d851410664b47c"
+    );
     let mut again = tempfile::tempfile().unwrap();
     again.write_all(&normal).unwrap();
     let beside_own_platform = [classic("amd64", LAYER.into()), oci()].concat();

@@ -1,6 +1,7 @@
 //! Detects and repairs corruption in an unpacked archive.
 
 use super::{StagingDir, remove};
+use crate::compose::IMAGES_DIR;
 use crate::manifest::{self, is_empty_marker};
 use crate::{ArchiveError, Hashing, Limits};
 use longshore_wire::Digest;
@@ -21,6 +22,23 @@ pub struct Fingerprint(u64);
 /// # Errors
 /// Reports the first corrupt or missing file, or [`ArchiveError::Io`] if the check itself could not run.
 pub fn verify(dir: &Path, limits: &Limits, known: Option<Fingerprint>) -> Result<Fingerprint, ArchiveError> {
+    verify_where(dir, limits, known, |_| true)
+}
+
+/// Like [`verify`] for all files but the images, which may take minutes to read.
+///
+/// # Errors
+/// As [`verify`].
+pub fn verify_except_images(dir: &Path, limits: &Limits) -> Result<(), ArchiveError> {
+    verify_where(dir, limits, None, |file| !file.path.starts_with(IMAGES_DIR)).map(drop)
+}
+
+fn verify_where(
+    dir: &Path,
+    limits: &Limits,
+    known: Option<Fingerprint>,
+    is_checked: fn(&FileEntry) -> bool,
+) -> Result<Fingerprint, ArchiveError> {
     let classify_error = |path: &str, source: io::Error| match source.raw_os_error() {
         // ENOMEM, ENFILE and EMFILE do not indicate corruption.
         Some(12 | 23 | 24) => ArchiveError::io(path, source),
@@ -33,7 +51,7 @@ pub fn verify(dir: &Path, limits: &Limits, known: Option<Fingerprint>) -> Result
     let mut files = manifest::parse(&json, limits)?.files;
     drop(json);
     // Python running as root rewrites its bytecode cache regardless of permissions.
-    files.retain(|file| !file.path.contains("__pycache__/"));
+    files.retain(|file| is_checked(file) && !file.path.contains("__pycache__/"));
     let mut hasher = DefaultHasher::new();
     for file in &files {
         let path = dir.join(&file.path);

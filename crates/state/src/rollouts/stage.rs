@@ -11,11 +11,13 @@
 //! the leader adds only that a task is overdue, or that its worker is lost.
 
 use crate::flows::Flows;
+use crate::flows::record::AppVersion;
 use crate::flows::rollout::{Baseline, Track};
 use crate::flows::tasks::Task;
 use crate::flows::view::secrets_change_reason;
 use crate::nodes::record::Node;
 use crate::timers::{Timer, Timers};
+use longshore_wire::app::Flow;
 use longshore_wire::deployment::{Change, PROGRESS_INTERVAL_MS, Phase};
 use longshore_wire::level::PLANNED_ROLLOUTS;
 use longshore_wire::task::{NodeState, TaskState};
@@ -25,6 +27,8 @@ use longshore_wire::verdict::Verdict;
 const MIN_STALL_TIME_MS: u64 = 3 * PROGRESS_INTERVAL_MS;
 /// The extra time for each MiB of an archive. Unpacking and verifying report no progress.
 const UNPACK_MS_PER_MIB: u64 = 1000;
+/// The extra time for each GiB of a download, in which a control node verifies both versions and indexes the older.
+const INDEX_MS_PER_GIB: u64 = 100_000;
 /// The extra time for a pull that has begun. The engine reports every 512 KiB, which takes this long at 10 kbit/s.
 const PULL_STEP_MS: u64 = 420_000;
 /// The extra time for a pull on a worker of 0.5.0, which reports no progress.
@@ -144,8 +148,12 @@ impl Attempt<'_> {
         let (timer, extra_ms, action) = if change.phase == Phase::Downloading {
             // A download that has not started may be queued behind the others, so their progress counts for it.
             let bytes = download.map_or(self.downloaded_bytes, |download| download.bytes);
-            let unpacking_bytes = download.filter(|it| it.bytes >= it.size).map_or(0, |done| done.size);
-            (Timer::Download(task.attempt(), task.node, bytes), unpack_time_ms(unpacking_bytes), "downloading")
+            let extra_ms = match download {
+                Some(done) if done.bytes >= done.size => unpack_time_ms(done.size),
+                // Each new stream may have to wait for the control node.
+                _ => self.flow().map_or(0, |(app, _)| (app.size >> 30) * INDEX_MS_PER_GIB),
+            };
+            (Timer::Download(task.attempt(), task.node, bytes), extra_ms, "downloading")
         } else {
             let timer = Timer::Preparation(task.attempt(), task.node, change.pull_progress);
             (timer, self.extra_preparation_ms(change).unwrap_or(0), "preparing")
@@ -161,8 +169,12 @@ impl Attempt<'_> {
         })
     }
 
+    fn flow(&self) -> Option<(&AppVersion, &Flow)> {
+        self.flows.flow_of(self.flows.instance(&self.task.instance)?, self.task.version)
+    }
+
     fn extra_preparation_ms(&self, change: &Change) -> Option<u64> {
-        let (app, flow) = self.flows.flow_of(self.flows.instance(&self.task.instance)?, self.task.version)?;
+        let (app, flow) = self.flow()?;
         let pull_ms = if change.pull_progress > 0 {
             PULL_STEP_MS
         } else if flow.settings.image.is_some() && self.node.supported_level() < PLANNED_ROLLOUTS {

@@ -4,7 +4,7 @@
 //! starts with partially deleted files.
 
 use super::{Message, record};
-use crate::budget::{Evictable, disk_usage, list_dir};
+use crate::budget::{Evictable, disk_share, disk_usage, list_dir};
 use crate::data_dir::DataDir;
 use crate::reserve;
 use crate::tasks::guard::handle::LiveRun;
@@ -200,7 +200,7 @@ fn find_garbage(context: &Context) -> Garbage {
         archives: select_evictions(
             context.archives.idle_times_sparing_bases(MAX_AGE),
             MAX_UNUSED_ARCHIVE_BYTES,
-            |digest| disk_usage(&archives.join(digest.to_string())).bytes,
+            |digest| disk_share(&archives.join(digest.to_string())).bytes,
         ),
     }
 }

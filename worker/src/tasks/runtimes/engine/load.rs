@@ -70,7 +70,12 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     let loading = loading_tag(&name);
     let load = async {
         send(engine, saved, loading.clone(), progress).await?;
-        engine.tag(&loading, &name).await?;
+        // Another task may have loaded the same file, and removed that name.
+        if let Err(error) = engine.tag(&loading, &name).await
+            && engine.image(&name).await.is_err()
+        {
+            return Err(error);
+        }
         engine.delete(&format!("/images/{loading}")).await
     };
     Transfer { engine, archives: archive.parent().unwrap_or(archive), pin: &name, progress, size }
