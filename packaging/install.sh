@@ -95,6 +95,7 @@ choose_format() {
 check_destination() {
     if [ "$format" = deb ] || [ "$format" = rpm ]; then
         [ "$(id -u)" = 0 ] || fail "installing the package needs root; use sudo, or --prefix ~/.local"
+        [ -w /usr/bin ] || fail "/usr is read-only, so no package can be installed; use --prefix /usr/local"
         return
     fi
     if [ "$prefix" = /usr/local ] && [ -e /usr/bin/longshore ]; then
@@ -187,7 +188,8 @@ main() {
             prefix=/usr
             ;;
         rpm)
-            rpm --upgrade --replacepkgs "$file"
+            # The checksum has verified it. RPM 6 also demands a signature by default, which the package lacks.
+            rpm --upgrade --replacepkgs --nosignature "$file"
             prefix=/usr
             ;;
         *) install_tarball ;;

@@ -4,6 +4,8 @@ name: Release
 on:
   push:
     tags: ["v*"]
+  # A manual run builds and tests everything, and publishes nothing.
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -24,6 +26,7 @@ jobs:
           persist-credentials: false
       - run: git config --system safe.directory "$GITHUB_WORKSPACE"
       - run: packaging/release-notes "$GITHUB_REF_NAME"
+        if: github.event_name == 'push'
       - run: packaging/tools
       - run: packaging/dist
       - run: tests/dist/run target/packages
@@ -49,6 +52,7 @@ jobs:
           if-no-files-found: error
 
   publish:
+    if: github.event_name == 'push'
     needs: [ci, linux, macos]
     runs-on: ubuntu-24.04
     timeout-minutes: 20

@@ -38,6 +38,14 @@ test ! -e /usr/bin/longshore
 test ! -e /usr/bin/longshore-flow
 test ! -e /usr/lib/systemd/system/longshore-worker.service
 test -s /etc/longshore/worker.secret
+mkdir -p /var/lib/longshore/worker/tasks/shop-2 /run/bin
+echo '{"project":{"name":"shop-1a2b"}}' >/var/lib/longshore/worker/tasks/shop-2/project.json
+printf '#!/bin/sh\ncase "$*" in *=shop-1a2b) cat /run/containers ;; esac\n' >/run/bin/docker && chmod +x /run/bin/docker
+export PATH=/run/bin:$PATH
+echo 4f5e6d >/run/containers
+if dpkg -P longshore; then exit 1; fi
+test -d /var/lib/longshore/worker/tasks/shop-2
+: >/run/containers
 dpkg -P longshore
 test ! -e /etc/longshore
 test ! -e /etc/default/longshore
@@ -62,6 +70,7 @@ echo CONTROL_OPTIONS=--bootstrap >/etc/default/longshore
 rpm --reinstall --nodeps /run/longshore.rpm
 test "$(grep -v daemon-reload /run/calls)" = "try-restart longshore-control.service longshore-worker.service"
 grep -x CONTROL_OPTIONS=--bootstrap /etc/default/longshore
+echo 'exit 1' >>/usr/bin/systemctl
 rpm --erase longshore
 grep ^stop /run/calls
 test ! -e /usr/bin/longshore
