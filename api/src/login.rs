@@ -15,9 +15,17 @@ routes! {
     ///
     /// The status is 401 if it is not valid, 403 if no rule matches, and 503 if the provider cannot be reached.
     LOGIN: POST "/v1/login", Public, ((), Json<Login>) -> Json<LoggedIn>;
+    /// Revokes the token of a login, whatever its scope.
+    LOGOUT: POST "/v1/logout", Public, ((), Json<Logout>) -> Json<LoggedOut>;
 }
 
 requests! {
+    /// A request to end a login.
+    pub struct Logout {
+        /// The token that the login has returned.
+        pub token: String,
+    }
+
     /// A request to start a login in the browser.
     pub struct StartLogin {
         /// The provider's name.
@@ -54,6 +62,12 @@ requests! {
 }
 
 responses! {
+    /// The end of a login.
+    pub struct LoggedOut {
+        /// False if the token belongs to no login, for example because that has been revoked already.
+        pub revoked: bool,
+    }
+
     /// An identity provider.
     pub struct LoginProvider {
         /// The provider's name.

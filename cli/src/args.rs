@@ -168,6 +168,8 @@ pub enum Command {
     /// Opens the browser, and saves the token in the context. Over ssh, open the printed address on any machine, and
     /// paste the address at which the browser ends. In GitHub Actions, it uses the job's ID token.
     Login(login::Login),
+    /// End your login, and remove its token from the context
+    Logout,
     /// Manage API access tokens: create, list, revoke
     #[command(subcommand)]
     Token(token::Token),

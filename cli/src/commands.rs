@@ -42,7 +42,7 @@ pub(crate) use file::file;
 pub(crate) use flow::flow;
 pub(crate) use forward::forward;
 pub(crate) use kv::kv;
-pub(crate) use login::login;
+pub(crate) use login::{login, logout};
 pub(crate) use node::{drain_local, node};
 pub(crate) use outcome::outcome;
 pub(crate) use queue::queue;

@@ -72,6 +72,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Drain(args) => commands::drain_local(&globals, &args).await,
         Command::Credential(args) => commands::credential(&remote().await?, args).await,
         Command::Login(args) => commands::login(&globals, &args).await,
+        Command::Logout => commands::logout(&globals).await,
         Command::Token(args) => commands::token(&remote().await?, args).await,
         Command::Context(args) => commands::context(args, globals.format()),
         Command::Webhook(args) => commands::webhook(&remote().await?, args).await,

@@ -10,7 +10,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Work on machines", &["shell", "exec", "file", "forward", "queue", "drain"]),
     ("Resources of apps", &["secret", "data", "service", "kv", "topic", "request", "outcome"]),
     ("Operate the cluster", &["cluster", "events", "webhook", "snapshot", "recover"]),
-    ("Access", &["login", "token", "credential", "context"]),
+    ("Access", &["login", "logout", "token", "credential", "context"]),
     ("Other", &["version", "completions", "man", "bench"]),
 ];
 

@@ -1,4 +1,4 @@
-//! `longshore login`: gets a token through an identity provider, and saves it in a context.
+//! `longshore login` gets a token through an identity provider, and saves it in a context. `logout` ends that token.
 
 mod browser;
 mod github;
@@ -10,7 +10,7 @@ use crate::client::{DEFAULT_ADDRESS, empty_variable_error, load_context, read_to
 use crate::error::{CliError, Exit};
 use crate::output::{self, Format, format_timestamp, sanitize};
 use longshore_api::Client;
-use longshore_api::login::{self, LoggedIn, Login, LoginProvider};
+use longshore_api::login::{self, LoggedIn, Login, LoginProvider, Logout};
 use serde_json::json;
 use std::io::Read as _;
 use std::path::Path;
@@ -51,6 +51,28 @@ pub(crate) async fn login(globals: &Globals, args: &Args) -> anyhow::Result<()> 
     let limit = selector.map(|selector| format!(" on the nodes that match `{selector}`")).unwrap_or_default();
     let until = format_timestamp(expires);
     output::line(&sanitize(&format!("signed in as {who} with scope {scope}{limit}, until {until} (context '{name}')")))
+}
+
+/// Runs `longshore logout`. The context keeps its token until the cluster has revoked it, so that this can be repeated.
+pub(crate) async fn logout(globals: &Globals) -> anyhow::Result<()> {
+    let Target { name, mut context, client, .. } = Target::select(globals)?;
+    if context.has_static_token() {
+        let message = format!("the context '{name}' has a static token; end that with `longshore token revoke`");
+        return Err(CliError::usage(message).into());
+    }
+    let was_signed_in = !context.token.is_empty();
+    if was_signed_in {
+        // Refuses plain HTTP to another machine.
+        client.with_token("")?;
+        let request = Logout { token: std::mem::take(&mut context.token) };
+        client.with_timeout(globals.timeout).call(login::LOGOUT, []).body(&request).await?;
+        contexts::save(&name, &context)?;
+    }
+    match (globals.format(), was_signed_in) {
+        (Format::Json, _) => output::json(&json!({"context": name, "signed_out": was_signed_in})),
+        (_, true) => output::line(&format!("signed out (context '{name}')")),
+        (_, false) => output::line("you are not signed in"),
+    }
 }
 
 /// The context that receives the token.

@@ -7,7 +7,7 @@ use crate::clock::now_ms;
 use crate::consensus::audit::{mark_audited, with_actor};
 use crate::login::Grant;
 use longshore_api::Consistency;
-use longshore_api::login::{self, LoggedIn, Login, LoginProvider, LoginStarted, StartLogin};
+use longshore_api::login::{self, LoggedIn, LoggedOut, Login, LoginProvider, LoginStarted, Logout, StartLogin};
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, Maker, Token};
 use longshore_transport::LogLimit;
@@ -20,11 +20,11 @@ const MAX_BODY_BYTES: usize = 64 * 1024;
 static REFUSAL_LOG_LIMIT: LogLimit = LogLimit::new("refused logins");
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.add(login::PROVIDERS, providers).add_limited(login::START, MAX_BODY_BYTES, start).add_limited(
-        login::LOGIN,
-        MAX_BODY_BYTES,
-        log_in,
-    )
+    routes
+        .add(login::PROVIDERS, providers)
+        .add_limited(login::START, MAX_BODY_BYTES, start)
+        .add_limited(login::LOGIN, MAX_BODY_BYTES, log_in)
+        .add_limited(login::LOGOUT, MAX_BODY_BYTES, log_out)
 }
 
 async fn providers(api: Api, _: Input<0>) -> Result<Vec<LoginProvider>, Problem> {
@@ -64,6 +64,17 @@ async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Proble
     with_actor(name.clone(), api.group.propose_one(Command::CreateToken(token))).await.0?;
     tracing::info!(target: "longshore::audit", who = name, scope = %info.scope, "audit: logged in");
     Ok(LoggedIn { token: secret, name, provider, scope: info.scope, selector: info.selector, expires })
+}
+
+async fn log_out(api: Api, input: Input<0, (), Logout>) -> Result<LoggedOut, Problem> {
+    mark_audited();
+    let state = api.read(Consistency::Linearizable).await?;
+    let token = state.auth().token_by_digest(hash_token(&input.body.token));
+    let Some(name) = token.filter(|token| token.login.is_some()).map(|token| token.name.clone()) else {
+        return Ok(LoggedOut { revoked: false });
+    };
+    with_actor(name.clone(), api.group.propose_one(Command::RevokeToken { name })).await.0?;
+    Ok(LoggedOut { revoked: true })
 }
 
 async fn admit(api: &Context, request: &Login) -> Result<Grant, Failure> {

@@ -47,11 +47,18 @@ impl Provider {
         let (id_token, access_token) = self.redeem(&documents.metadata, authorization).await?;
         let mut claims = id_token::verify(self, &id_token, Some(&nonce(&authorization.code_verifier))).await?;
         // In this flow, the standard lets a provider keep all but the subject out of the ID token.
-        if (!claims.contains_key("email") || !rules::missing_claims(&self.rules, &claims).is_empty())
+        let may_be_unverified = rules::is_email_verified(&claims).is_none()
+            && self.rules.iter().any(|rule| rule.required("email").is_some());
+        if (may_be_unverified
+            || !claims.contains_key("email")
+            || !rules::missing_claims(&self.rules, &claims).is_empty())
             && let Some((endpoint, access_token)) = documents.metadata.userinfo_endpoint.as_ref().zip(access_token)
         {
             match self.user_info(endpoint, &access_token, &claims).await {
                 Ok(user_info) => claims = user_info.into_iter().chain(claims).collect(),
+                Err(error) if may_be_unverified && claims.contains_key("email") => {
+                    return Err(self.issuer.unavailable(&format!("cannot ask UserInfo about the address: {error}")));
+                }
                 Err(error) => tracing::warn!(issuer = self.issuer.id, error, "using only the claims of the ID token"),
             }
         }

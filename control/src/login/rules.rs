@@ -51,6 +51,12 @@ impl Rule {
             LoginScope::Operate => Scope::Operate,
             LoginScope::Admin => Scope::Admin,
         };
+        if let Some((name, _)) = config.claims.iter().find(|(_, value)| value.to_text().starts_with("*@")) {
+            return Err(format!(
+                "claims.{name}: a value is no pattern; to admit a whole company, use the claim `hd` (Google), `tid` \
+                 (Entra) or `groups`"
+            ));
+        }
         let selector = config.selector.as_deref().map(Selector::parse_trusted).transpose();
         Ok(Self {
             claims: config.claims.iter().map(|(name, value)| (name.clone(), value.to_text())).collect(),
@@ -76,7 +82,7 @@ impl Rule {
 /// Applies the first rule that matches. If none does, it logs the claims for the administrator.
 pub(super) fn apply(provider: &str, rules: &[Rule], mut claims: Claims) -> Result<Grant, Failure> {
     // Some providers let anyone enter any address.
-    if VERIFIED_CLAIMS.iter().any(|name| claims.get(*name).is_some_and(|verified| !has_value(verified, "true")))
+    if is_email_verified(&claims) == Some(false)
         && let Some(email) = claims.remove("email")
     {
         claims.insert(UNVERIFIED_EMAIL.to_owned(), email);
@@ -96,6 +102,12 @@ pub(super) fn apply(provider: &str, rules: &[Rule], mut claims: Claims) -> Resul
     }
     let missing = describe_missing_claims(rules, &claims);
     Err(Failure::new(Code::Forbidden, format!("no rule of '{provider}' matches {person:.200}{missing}")))
+}
+
+/// Returns `None` if the claims do not say.
+pub(super) fn is_email_verified(claims: &Claims) -> Option<bool> {
+    let stated = VERIFIED_CLAIMS.iter().filter_map(|name| claims.get(*name));
+    stated.map(|verified| has_value(verified, "true") || has_value(verified, "1")).reduce(|a, b| a && b)
 }
 
 /// The claims that the rules need and the token lacks.
@@ -185,6 +197,7 @@ mod tests {
             (json!({"email": "anna@example.com", "email_verified": false}), None),
             (json!({"email": "anna@example.com", "email_verified": "false"}), None),
             (json!({"email": "anna@example.com", "xms_edov": 0}), None),
+            (json!({"email": "anna@example.com", "xms_edov": "1"}), Some(Scope::Forward)),
             (json!({"email": "Anna@Example.com"}), Some(Scope::Forward)),
             (json!({"id": "420", "ref": "main", "realm": {"roles": "Ops"}}), None),
             (json!({"id": "42", "https://example.com/groups": "staff,other"}), None),

@@ -4,6 +4,7 @@ use crate::run;
 use longshore_cli::output::{self, format_count, sanitize};
 use longshore_config::Config;
 use serde::Serialize;
+use std::os::unix::fs::MetadataExt as _;
 
 /// The result for one `[[login]]`.
 #[derive(Serialize)]
@@ -16,6 +17,14 @@ pub(super) struct IssuerReport {
 }
 
 pub(super) async fn check(config: &Config) -> anyhow::Result<Vec<IssuerReport>> {
+    for file in config.login.iter().filter_map(|login| login.client_secret_file.as_ref()) {
+        if file.metadata().is_ok_and(|metadata| metadata.mode() & 0o004 != 0) {
+            output::message(&format!(
+                "warning: every user can read the client secret; run `chmod o-r {}`",
+                file.display()
+            ));
+        }
+    }
     let results = run::login_providers(config)?.check().await;
     let reports = config.login.iter().zip(results).map(|(login, result)| IssuerReport {
         name: login.name.clone(),

@@ -22,6 +22,9 @@ expires = "1s"
 claims = { repository_id = 42 }
 scope = "admin"
 expires = "1h"
+[[login.rules]]
+claims = { email = "ada@example.com" }
+scope = "read"
 "#;
 
 struct Fixture {
@@ -227,6 +230,33 @@ fn pasted_address_finishes_only_the_login_that_it_belongs_to() {
     let form: HashMap<String, String> = serde_urlencoded::from_str(request.lines().last().unwrap()).unwrap();
     assert_eq!((&*form["code"], &encode(Sha256::digest(&form["code_verifier"]))), ("a+b", &sent["code_challenge"]));
     fixture.laptop.json("node list");
+
+    // Only UserInfo says whether the address is verified. This shares the test, because the callback has a fixed port.
+    let user_info = |verified| json!({"sub": "repo:acme/shop", "email_verified": verified});
+    for (user_info, expected) in [(user_info(false), 7), (Value::Null, 6), (user_info(true), 0)] {
+        let mut login = fixture.laptop.start_login();
+        let sent = parameters(&login);
+        let id_token = issuer.id_token(&json!({"nonce": sent["nonce"], "email": "ada@example.com",
+            "repository_id": 1, "https://example.com/Team": "none"}));
+        issuer.state().id_token = Some(id_token);
+        issuer.state().user_info = Some(user_info);
+        writeln!(login.child.stdin.take().unwrap(), "http://localhost:8137/callback?code=1&state={}", sent["state"])
+            .unwrap();
+        let (code, output) = login.finish();
+        assert_eq!(code, Some(expected), "{output}");
+    }
+}
+
+#[test]
+fn logout_revokes_only_its_own_token() {
+    let fixture = Fixture::start();
+    assert_eq!(fixture.exchange(&fixture.issuer.id_token(&json!({}))).0, 200);
+    let others = fixture.single.cli().json(&["token", "list"]);
+    assert!(fixture.log_in(&json!({})).status.success());
+    assert_eq!(fixture.laptop.json("logout")["signed_out"], true);
+    assert_eq!(fixture.single.cli().json(&["token", "list"]), others);
+    assert_fails(&fixture.laptop.run("node list"), 7, "sign in with `longshore login`");
+    assert_eq!(fixture.laptop.json("logout")["signed_out"], false);
 }
 
 #[test]
@@ -257,6 +287,7 @@ fn unsafe_configuration_is_refused_and_a_cluster_without_logins_admits_nobody() 
     assert!(worker.command(&["config", "check"]).status.success(), "a worker shares conf.d");
     for (text, reason) in [
         (valid.replace("claims = { c = 'd' }", ""), "would admit every account"),
+        (valid.replace("c = 'd'", "email = '*@example.com'"), "use the claim `hd`"),
         (valid.replace("'d'", "['d', 'e']"), "write a rule for each"),
         (valid.replace("https", "http"), "must use https"),
         (valid.replace("'read'", "'join'"), "unknown variant"),

@@ -33,6 +33,8 @@ pub(super) struct State {
     pub(super) key: Key,
     /// What the next redeemed code or the next job gets. It is handed out once.
     pub(super) id_token: Option<String>,
+    /// If set, a redeemed code also gets an access token, for which UserInfo returns this.
+    pub(super) user_info: Option<Value>,
     /// Whether it accepts connections, but never responds.
     pub(super) hangs: bool,
     /// The head and body of each request so far.
@@ -48,8 +50,13 @@ impl Issuer {
     pub(super) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let state =
-            Arc::new(Mutex::new(State { key: Key::generate(), id_token: None, hangs: false, requests: vec![] }));
+        let state = Arc::new(Mutex::new(State {
+            key: Key::generate(),
+            id_token: None,
+            user_info: None,
+            hangs: false,
+            requests: vec![],
+        }));
         let server = Self { url: url.clone(), state: Arc::clone(&state) };
         std::thread::spawn(move || {
             let _unanswered = Vec::from_iter(listener.incoming().flatten().filter_map(|stream| server.respond(stream)));
@@ -87,13 +94,14 @@ impl Issuer {
             "/.well-known/openid-configuration" => (
                 200,
                 json!({"issuer": url, "jwks_uri": format!("{url}/keys"), "token_endpoint": format!("{url}/token"),
-                    "authorization_endpoint": format!("{url}/authorize?tenant=1")}),
+                    "authorization_endpoint": format!("{url}/authorize?tenant=1"), "userinfo_endpoint": format!("{url}/userinfo")}),
             ),
             "/keys" => (200, json!({"keys": [{"kty": "oct", "k": "c2VjcmV0"}, {"kty": "later"}, state.key.jwk()]})),
-            "/token" => state
-                .id_token
-                .take()
-                .map_or((400, json!({"error": "invalid_grant"})), |it| (200, json!({"id_token": it}))),
+            "/token" => match state.id_token.take() {
+                Some(it) => (200, json!({"id_token": it, "access_token": state.user_info.as_ref().map(|_| "a")})),
+                None => (400, json!({"error": "invalid_grant"})),
+            },
+            "/userinfo" => (200, json!(state.user_info)),
             "/job" => (200, json!({"value": state.id_token.take()})),
             _ => (404, Value::Null),
         };
