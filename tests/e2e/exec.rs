@@ -36,6 +36,26 @@ fn shell_stdout(single: &SingleNode, script: &str) -> String {
 }
 
 #[test]
+fn a_task_is_named_by_its_worker_and_one_command_runs_in_many() {
+    let (single, _workers) = start_with_two_workers(("LONGSHORE_WORKER__SHELL", "true"));
+    let (cli, dir) = (single.cli(), single.dir.path().join("till"));
+    crate::harness::apps::write(&dir, "till", "#!/bin/sh\necho \"open in $LONGSHORE_NODE\"\nexec sleep 600\n");
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
+    cli.text(&["flow", "start", "till", "--wait", "--min-ready=1s"]);
+    assert_eq!(cli.json(&["task", "show", "till@w2"])["node_name"], "w2");
+    assert_eq!(cli.json(&["task", "top", "till@w2"])[0]["node_name"], "w2");
+    assert!(!crate::harness::apps::wait_logs(&cli, &["till@w2"], "open in w2").contains("w1"));
+    assert_eq!(cli.run(&["task", "show", "till@w3"]).status.code(), Some(3));
+    assert_eq!(shell_stdout(&single, "$L task exec till@w2 -- printenv LONGSHORE_NODE"), "w2\n");
+    assert_eq!(shell_stdout(&single, "$L task exec till --where name=w1 -- sh -c 'cat; printf end'"), "w1 | end\n");
+
+    let all = cli.run(&["task", "exec", "till", "--all", "--", "sh", "-c", "test $LONGSHORE_NODE = w1 || exit 9"]);
+    assert!(all.status.code() == Some(9) && stderr(&all).contains("2 tasks: 2 done\nexit code 9: w2"), "{all:?}");
+    assert_eq!(cli.run(&["task", "exec", "tilt", "--all", "--", "true"]).status.code(), Some(3));
+    assert_eq!(cli.json(&["task", "restart", "till@w2"])["node_name"], "w2");
+}
+
+#[test]
 fn input_and_output_pass_unchanged_but_are_sanitized_on_a_terminal() {
     let (single, _workers) = start_with_two_workers(ALLOW_EXEC);
     stdin_is_forwarded_or_a_warning_is_printed(&single);

@@ -18,8 +18,15 @@ pub struct Shell {
 /// The command-line arguments of `longshore task exec`.
 #[derive(Debug, Args)]
 pub struct TaskExec {
-    /// Name of the task, for example counter-2
+    /// Name of the task (counter-2 or counter@ulm-1). With --where or --all, the name of an instance
     pub task: String,
+    /// Run the command in the instance's tasks on the workers that match this selector
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
+    #[arg(conflicts_with_all = ["all", "tty", "interactive"])]
+    pub selector: Option<String>,
+    /// Run the command in all tasks of the instance
+    #[arg(long, conflicts_with_all = ["tty", "interactive"])]
+    pub all: bool,
     /// Allocate a terminal, if standard input is one. To disconnect, type Enter, then ~ and a period
     #[arg(short, long)]
     pub tty: bool,

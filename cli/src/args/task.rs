@@ -20,14 +20,14 @@ pub enum Task {
     },
     /// Show details of a task
     Show {
-        /// Name of the task, for example counter-2
+        /// Name of the task (counter-2), or INSTANCE@NODE (counter@ulm-1)
         task: String,
         #[command(flatten)]
         read_options: ReadOptions,
     },
     /// Restart a running task, or start a task that has exited
     Restart {
-        /// Name of the task, for example counter-2
+        /// Name of the task (counter-2), or INSTANCE@NODE (counter@ulm-1)
         task: String,
         /// Restart only this service of a Compose project
         #[arg(long)]
@@ -35,7 +35,7 @@ pub enum Task {
     },
     /// Stop a task until `task restart`. Its partitions are reassigned to the other tasks
     Stop {
-        /// Name of the task, for example counter-2
+        /// Name of the task (counter-2), or INSTANCE@NODE (counter@ulm-1)
         task: String,
     },
     /// Print the logs of a task, or of all tasks of an instance
@@ -43,6 +43,7 @@ pub enum Task {
     /// Run a command as a task's user with its variables, or in its container
     ///
     /// Needs `node configure NODE --set worker.shell=true` for the task's worker. Exits with the command's exit code.
+    /// With --where or --all, it runs in each task of an instance, with the output and the exit code of `exec`.
     Exec(super::shell::TaskExec),
     /// Measure the CPU and memory usage of tasks
     Top(Top),
@@ -51,7 +52,7 @@ pub enum Task {
 /// The command-line arguments of `longshore task logs`.
 #[derive(Debug, Args)]
 pub struct Logs {
-    /// Name of a task (counter-2) or an instance (counter), which need not be running
+    /// Name of a task (counter-2 or counter@ulm-1) or an instance (counter), which need not be running
     #[arg(value_name = "TASK|INSTANCE")]
     pub name: String,
     /// Stream new output until the tasks exit
@@ -89,7 +90,7 @@ pub struct Logs {
 /// The command-line arguments of `longshore task top`.
 #[derive(Debug, Args)]
 pub struct Top {
-    /// Name of a task (counter-2) or an instance (counter). By default, all tasks are measured
+    /// Name of a task (counter-2 or counter@ulm-1) or an instance (counter). By default, all tasks are measured
     #[arg(value_name = "TASK|INSTANCE", conflicts_with = "instance")]
     pub name: Option<String>,
     /// Measure only tasks of this instance

@@ -3,8 +3,10 @@
 //! The API responds with JSON lines, which are printed as they arrive. A final summary names the workers on which the
 //! request did not succeed. Ctrl-C closes the connection, which cancels the request on the workers.
 
+mod printer;
 mod summary;
 
+pub(crate) use printer::ExecPrinter;
 pub(crate) use summary::{Summary, abbreviate_names};
 
 use crate::args::fleet::WorkerSelection;

@@ -50,8 +50,7 @@ pub(crate) async fn run(
             "warning: the output is redirected, but passes through a terminal, which turns LF into CRLF and mixes in standard error; for the exact bytes, name the command and omit -t",
         );
     }
-    let call = remote.api.call(route, [target]).header("connection", "upgrade").header("upgrade", UPGRADE_PROTOCOL);
-    let session = start_session(call.send().await?.upgrade().await?);
+    let session = connect(remote, route, target).await?;
     let start_error = |failure| stream_error(&session, &failure);
     let mut stream = session.open(class::SHELL, encode(request)).await.map_err(start_error)?;
     let (mut reader, mut writer) = stream.messages();
@@ -80,6 +79,16 @@ pub(crate) async fn run(
         0 => Ok(()),
         code => Err(CliError::with_code(code).into()),
     }
+}
+
+/// Opens the session for one command.
+pub(crate) async fn connect(
+    remote: &Remote,
+    route: Route<1, (), (), Raw>,
+    target: &str,
+) -> Result<Session, longshore_api::Error> {
+    let call = remote.api.call(route, [target]).header("connection", "upgrade").header("upgrade", UPGRADE_PROTOCOL);
+    Ok(start_session(call.send().await?.upgrade().await?))
 }
 
 /// Prints the command's output, and returns its exit code.

@@ -9,7 +9,7 @@ use longshore_http::{Input, Problem};
 use longshore_wire::adoption::{ProjectsReply, ProjectsRequest};
 use longshore_wire::task::RestartService;
 use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
-use longshore_wire::{Code, Failure, RequestId, TaskId, class, decode, encode, level};
+use longshore_wire::{Code, Failure, RequestId, class, decode, encode, level};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,7 +19,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 pub(super) async fn restart_service(api: Api, input: Input<2>) -> Result<ServiceRestart, Problem> {
     let state = input.extension::<Site>().view(api.read_best_effort().await);
     let [task, service] = input.path;
-    let worker = state.flows().find_task(&TaskId(task.clone()))?.node;
+    let task = state.nodes().resolve_task(&task)?;
+    let worker = state.flows().find_task(&task)?.node;
     if state.nodes().node(worker).is_some_and(|node| node.supported_level() < level::RESTART_SERVICE) {
         return Err(Failure::new(Code::Unsupported, "the task's worker needs release 0.7.0 or later").into());
     }
@@ -27,13 +28,13 @@ pub(super) async fn restart_service(api: Api, input: Input<2>) -> Result<Service
         worker,
         id: RequestId::default(),
         class: class::RESTART_SERVICE.to_owned(),
-        body: encode(&RestartService { task: TaskId(task.clone()), service: service.clone() }).into(),
+        body: encode(&RestartService { task: task.clone(), service: service.clone() }).into(),
         hop: Hop::Allowed,
         deadline: Instant::now() + RESTART_TIMEOUT,
     };
     let finished = decode(&api.worker_requests.send(&request).await?)
         .map_err(|error| Failure::unknown(Code::Corrupt, format!("cannot decode the worker's response: {error}")))?;
-    Ok(ServiceRestart { task, service, finished })
+    Ok(ServiceRestart { task: task.0, service, finished })
 }
 
 pub(super) async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Result<Vec<WorkerProjects>, Problem> {

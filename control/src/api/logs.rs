@@ -10,7 +10,7 @@ use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
 use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::{Input, Problem, Reply};
 use longshore_wire::log::{LogFilter, LogLine};
-use longshore_wire::{Code, Failure, NodeId, TaskId};
+use longshore_wire::{Code, Failure, NodeId};
 
 /// Approximate size of a response chunk.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -114,9 +114,9 @@ async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<Lo
     let site: Site = input.extension();
     let CallerName(caller) = input.extension();
     let Input { path: [task], query, .. } = input;
-    let task = TaskId(task);
-    let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
     let state = site.view(api.read_best_effort().await);
+    let task = state.nodes().resolve_task(&task)?;
+    let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
     // A task that has exited may no longer be in the state, but its id contains the short id of its worker.
     let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(not_found)?;
     let worker = state.nodes().workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(not_found)?;

@@ -80,8 +80,8 @@ async fn send(api: Api, input: Input<0, (), FleetRequest>) -> LinesResponse<Requ
     let site = input.extension::<Site>();
     let FleetRequest { selector, nodes, batch, timeout, app, name, task, body, body_base64 } = input.body;
     let timeout = targets::parse_timeout(timeout)?;
-    let task = task.map(TaskId);
     let state = site.view(api.read_best_effort().await);
+    let task = task.map(|task| state.nodes().resolve_task(&task)).transpose()?;
     let targets = Targets { selector, nodes, task: task.as_ref() }.resolve(&state)?;
     let batch = targets::parse_batch(batch, targets.len())?;
     let call = WorkerCall {

@@ -30,7 +30,7 @@ async fn open_on_node(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> 
 async fn open_in_task(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
     let site = input.extension::<Site>();
     let state = site.view(api.read_best_effort().await);
-    let task = TaskId(input.path[0].clone());
+    let task = state.nodes().resolve_task(&input.path[0])?;
     if state.flows().task(&task).is_none()
         && let Some(example) = state.flows().tasks_of_instance(task.as_str()).next()
     {

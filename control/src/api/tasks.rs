@@ -16,7 +16,7 @@ use longshore_state::{Command, Selector, State, Task};
 use longshore_wire::deployment::{Change, Phase, Waiting};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::{TaskState, TaskStatus};
-use longshore_wire::{Code, Failure, TaskId};
+use longshore_wire::{Failure, TaskId};
 use std::borrow::Cow;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -180,9 +180,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     let site = input.extension::<Site>();
     let Input { path: [task], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
-    let task = TaskId(task);
-    let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-    let task = state.flows().task(&task).ok_or_else(not_found)?;
+    let task = state.flows().find_task(&state.nodes().resolve_task(&task)?)?;
     let mut description = describe(&api, &state, task);
     // These are asked for, not reported: they are then never stale, and cost no log entry.
     if matches!(
@@ -211,9 +209,11 @@ async fn commit_task_command(
     command: fn(TaskId) -> Command,
 ) -> Result<TaskChanged, Problem> {
     let site = input.extension::<Site>();
-    let [task] = input.path.map(TaskId);
+    let state = site.view(api.read(Consistency::Linearizable).await?);
+    let task = state.nodes().resolve_task(&input.path[0])?;
+    // The command itself reports a missing task, unless it repeats a request that has removed that task.
     if site.selector().is_some() {
-        site.view(api.read(Consistency::Linearizable).await?).flows().find_task(&task)?;
+        state.flows().find_task(&task)?;
     }
     api.group.propose_one(command(task.clone())).await?;
     let state = site.view(api.read_after_write().await);

@@ -58,7 +58,7 @@ fn select<'a>(state: &'a State, query: &UsageQuery) -> Result<Vec<&'a Task>, Pro
     let mut tasks: Vec<&Task> =
         filter_by_instance_and_node(state, query.instance.clone(), query.node.clone())?.collect();
     if let Some(id) = &query.task {
-        let wanted = state.flows().find_task(&TaskId(id.clone()))?;
+        let wanted = state.flows().find_task(&state.nodes().resolve_task(id)?)?;
         tasks.retain(|task| task.id == wanted.id);
     }
     if let Some(text) = &query.selector {

@@ -5,7 +5,7 @@
 
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
-use longshore_wire::{Code, Failure, NodeId, Role, ShortId};
+use longshore_wire::{Code, Failure, NodeId, Role, ShortId, TaskId};
 use std::collections::BTreeSet;
 
 /// Maximum number of candidates that the error for an ambiguous name lists.
@@ -18,6 +18,17 @@ impl Nodes {
     /// [`Code::NotFound`] if no node matches, [`Code::Conflict`] with the candidates if several do.
     pub fn find_node(&self, text: &str) -> Result<&Node, Failure> {
         self.find_node_as(text, Role::Worker)
+    }
+
+    /// Returns the id of the task that a user names by that id, or as `INSTANCE@NODE`. The task need not exist.
+    ///
+    /// # Errors
+    /// The same as [`Self::find_node`].
+    pub fn resolve_task(&self, name: &str) -> Result<TaskId, Failure> {
+        match name.split_once('@') {
+            Some((instance, node)) => Ok(TaskId::new(instance, self.find_node(node)?.short_id)),
+            None => Ok(TaskId(name.to_owned())),
+        }
     }
 
     /// Like [`Self::find_node`], but prefers the node with `role` among nodes with the same name.
