@@ -31,6 +31,7 @@ async fn dispatch(Args { globals, command }: Args) -> anyhow::Result<()> {
         Command::Config(args) => local::config(&args, globals.format()),
         Command::Discover(args) => local::discover(args, globals.format()).await,
         Command::Doctor(args) => local::doctor(&args, &globals).await,
+        Command::Local(args) => local::on_site(args, &globals).await,
         Command::Recover(args) => local::recover(&args, globals.format()).await,
         Command::Bench { arguments } => local::bench(&arguments, globals.format()),
         Command::Snapshot(Snapshot::Restore(args)) => local::restore(&args, globals.format()).await,

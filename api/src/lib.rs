@@ -29,6 +29,7 @@ pub mod kv;
 pub mod leases;
 #[doc(hidden)]
 pub mod legacy;
+pub mod local;
 pub mod login;
 pub mod logs;
 pub mod nodes;
@@ -74,6 +75,7 @@ const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     instances::ROUTES,
     kv::ROUTES,
     leases::ROUTES,
+    local::ROUTES,
     login::ROUTES,
     logs::ROUTES,
     nodes::ROUTES,

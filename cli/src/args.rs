@@ -17,6 +17,7 @@ pub mod local;
 pub mod login;
 pub mod maintenance;
 pub mod node;
+pub mod on_site;
 pub mod outcome;
 pub mod queue;
 pub mod rollout;
@@ -158,6 +159,8 @@ pub enum Command {
     /// List, label, drain, upgrade and remove nodes
     #[command(subcommand)]
     Node(node::Node),
+    /// Look at this machine's tasks or restart them, without the cluster
+    Local(on_site::Local),
     /// Drain the worker on this machine, for example before a shutdown
     Drain(node::DrainLocal),
     /// Manage node credentials: create, rotate, revoke

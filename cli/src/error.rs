@@ -173,7 +173,9 @@ pub fn explain(error: &api::Error) -> String {
             format!("{error}; no control node of the context '{name}' can be reached")
         }
         ErrorKind::Connect if let Some(dirs) = SEARCHED_DIRS.get() => {
-            format!("no control node found on this machine: none in {dirs}, and {error}; {hint}")
+            format!(
+                "no control node found on this machine: none in {dirs}, and {error}; {hint}. To look at a worker's own machine, run `sudo longshore local status`"
+            )
         }
         ErrorKind::Connect => format!("{error}; {hint}"),
         ErrorKind::Timeout => error.clone().with_message(format!("{} (see --timeout)", error.message())).to_string(),

@@ -112,6 +112,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         | Command::Config(_)
         | Command::Discover(_)
         | Command::Doctor(_)
+        | Command::Local(_)
         | Command::Snapshot(Snapshot::Restore(_))
         | Command::Recover(_)
         | Command::Bench { .. } => Err(CliError::usage(NEEDS_ROLES).into()),

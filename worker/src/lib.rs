@@ -12,8 +12,8 @@
 //! addresses. It rejects any owner whose epoch is lower than the highest that it has seen. Tasks keep running when the
 //! worker is killed, and the next worker process adopts them.
 //!
-//! The modules, from top to bottom: `worker`, `link`, `handlers`, `tasks`, `services`, `download`, `socket`. Any module
-//! may use `status`, `users`, `fence`, `data_dir`, `descriptors`, `budget`, `reserve`, `log_index`, `background`,
+//! The modules, from top to bottom: `worker`, `local`, `link`, `handlers`, `tasks`, `services`, `download`, `socket`.
+//! Any module may use `status`, `users`, `fence`, `data_dir`, `descriptors`, `budget`, `reserve`, `log_index`, `background`,
 //! `options` and `error`.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -26,6 +26,7 @@ mod error;
 mod fence;
 mod handlers;
 mod link;
+mod local;
 mod log_index;
 mod options;
 mod reserve;
@@ -43,5 +44,5 @@ pub use data_dir::identity::stored_node_id;
 pub use error::StartError;
 pub use link::{Tickets, generated_secrets};
 pub use options::{Listen, OnStop, Options, RestartCheck, SettingsOptions, SettingsRequest};
-pub use tasks::{RUNTIME_NAMES, compose_obstacles, run_guard};
+pub use tasks::{Export, Exported, RUNTIME_NAMES, compose_obstacles, run_guard};
 pub use worker::Worker;

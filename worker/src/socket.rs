@@ -231,14 +231,15 @@ impl Sockets {
     }
 
     /// Opens the worker's own socket, and serves it until `stop` is cancelled.
-    pub(crate) fn open_local(
+    pub(crate) fn open_local<S>(
         &self,
+        extra_routes: Routes<S>,
         tasks: watch::Receiver<Vec<TaskStatus>>,
         stop: &CancellationToken,
     ) -> Option<OpenSocket> {
         let path = self.socket_dir.worker_socket_path();
         let log_error = |error: &io::Error| {
-            tracing::warn!(%error, "cannot create the worker's socket; `longshore drain` will not work on this machine");
+            tracing::warn!(%error, "cannot create the worker's socket; `longshore local` and `drain` will not work on this machine");
         };
         let listener = listener::bind(&path, None).inspect_err(log_error).ok()?;
         let worker = LocalWorker {
@@ -251,7 +252,7 @@ impl Sockets {
         };
         let server = Server {
             socket: Socket::Unix(listener),
-            router: local::router(worker),
+            router: local::router(worker, extra_routes),
             budget: Budget::new("the worker's socket", LOCAL_SOCKET_MEMORY_BYTES),
             max_connections: LOCAL_SOCKET_MAX_CONNECTIONS,
             caller_name: Some("local".to_owned()),

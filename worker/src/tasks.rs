@@ -31,10 +31,12 @@ pub(crate) use process::lifecycle::MAX_SHUTDOWN_GRACE;
 pub(crate) use process::systemd::TasksUnit;
 pub(crate) use process::{Process, inherited_env};
 pub(crate) use runtimes::Runtimes;
+pub use runtimes::compose::Exported;
 pub(crate) use runtimes::offer::Offer;
 pub use runtimes::{RUNTIME_NAMES, compose_obstacles};
 pub(crate) use setup::Context;
-pub(crate) use supervisor::{RequiredLeases, Supervisor, shell};
+pub use supervisor::Export;
+pub(crate) use supervisor::{RequiredLeases, Supervisor, TaskSummary, shell};
 
 #[cfg(test)]
 mod simulation;

@@ -54,7 +54,7 @@ pub struct Worker {
     session: watch::Receiver<CurrentSession>,
     background: Background,
     on_stop: OnStop,
-    /// The worker's own Unix socket, which serves `longshore drain`. `None` if it could not be created.
+    /// The worker's own Unix socket, for `longshore local` and `drain`. `None` if it could not be created.
     socket: Option<OpenSocket>,
 }
 
@@ -102,7 +102,7 @@ impl Worker {
             journal: options.journal,
         };
         let supervisor = start_supervisor(context, &background).await?;
-        let socket = sockets.open_local(supervisor.statuses(), &background.stop);
+        let socket = crate::local::serve(&supervisor, &sockets, &background);
         let reporter = Reporter::new(status.subscribe(), supervisor.statuses(), &archives, log_index.clone());
 
         let (boot_id, on_stop, backoff) = (RequestId::from(Ulid::generate()), options.on_stop, options.backoff.clone());

@@ -13,7 +13,7 @@ use crate::common::task::{describe_outboxes, describe_outdated_secrets, download
 use crate::output::print_fields;
 use crate::output::warn;
 use crate::output::{self, Table};
-use longshore_api::tasks::{self, Task, TaskChanged, TaskQuery};
+use longshore_api::tasks::{self, Container, Task, TaskChanged, TaskQuery};
 use longshore_api::{Json, Route};
 
 /// Runs a `longshore task` subcommand.
@@ -26,7 +26,9 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
         }
         Args::Show { task, read_options: reading } => {
             let task = remote.fetch(remote.api.call(tasks::SHOW, [&task]).query(&reading.into()), reading).await?;
-            remote.print(&task, |task| print_details(task).and_then(|()| print_containers(remote, task)))
+            remote.print(&task, |task| {
+                print_details(task).and_then(|()| print_containers(&task.containers, remote.wide()))
+            })
         }
         Args::Restart { task, service: Some(service) } => {
             let restart = remote.api.call(tasks::RESTART_SERVICE, [&task, &service]).await?;
@@ -97,12 +99,13 @@ fn print_details(task: &Task) -> anyhow::Result<()> {
     print_fields(&fields)
 }
 
-fn print_containers(remote: &Remote, task: &Task) -> anyhow::Result<()> {
-    if task.containers.is_empty() {
+/// Prints the containers of a Compose project after an empty line, if it has any.
+pub fn print_containers(containers: &[Container], is_wide: bool) -> anyhow::Result<()> {
+    if containers.is_empty() {
         return Ok(());
     }
-    let mut table = Table::new(&["SERVICE", "STATE", "HEALTH", "IMAGE", "RESTARTS"], remote.wide());
-    for container in &task.containers {
+    let mut table = Table::new(&["SERVICE", "STATE", "HEALTH", "IMAGE", "RESTARTS"], is_wide);
+    for container in containers {
         let code = container.exit_code.map(|code| format!(" ({code})")).unwrap_or_default();
         table.add_row(vec![
             container.name.clone(),

@@ -4,11 +4,10 @@ use super::Api;
 use super::site::Site;
 use crate::workers::{Hop, WorkerRequest};
 use longshore_api::apps::{ProjectQuery, WorkerProjects};
-use longshore_api::tasks::{self, Container, ServiceRestart, TaskHealth};
+use longshore_api::tasks::ServiceRestart;
 use longshore_http::{Input, Problem};
 use longshore_wire::adoption::{ProjectsReply, ProjectsRequest};
 use longshore_wire::task::RestartService;
-use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
 use longshore_wire::{Code, Failure, RequestId, class, decode, encode, level};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -54,24 +53,4 @@ pub(super) async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Re
         WorkerProjects { node: node.to_string(), projects: Vec::from_iter(projects), has_data, error }
     };
     Ok(replies.into_iter().map(describe).collect())
-}
-
-pub(super) fn describe(container: ContainerStatus) -> Container {
-    let ContainerStatus { name, state, health, image, restarts, exit_code } = container;
-    let state = match state {
-        ContainerState::Created => tasks::ContainerState::Created,
-        ContainerState::Running => tasks::ContainerState::Running,
-        ContainerState::Paused => tasks::ContainerState::Paused,
-        ContainerState::Restarting => tasks::ContainerState::Restarting,
-        ContainerState::Exited => tasks::ContainerState::Exited,
-        ContainerState::Stopped => tasks::ContainerState::Stopped,
-        ContainerState::Missing => tasks::ContainerState::Missing,
-        ContainerState::Unknown => tasks::ContainerState::Other,
-    };
-    let health = health.map(|health| match health {
-        ContainerHealth::Starting => TaskHealth::Starting,
-        ContainerHealth::Healthy => TaskHealth::Healthy,
-        ContainerHealth::Unhealthy => TaskHealth::Unhealthy,
-    });
-    Container { name, state, health, image, restarts, exit_code }
 }

@@ -5,18 +5,15 @@ use super::site::Site;
 use super::{Api, Routes};
 use crate::workers::{Follow, LogContent, LogItem, LogReader, LogSelection};
 use longshore_api::Lines;
-use longshore_api::events::parse_since;
 use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
 use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
+use longshore_http::logs::{parse_filter, parse_line};
 use longshore_http::{Input, Problem, Reply};
-use longshore_wire::log::{LogFilter, LogLine};
+use longshore_wire::log::LogLine;
 use longshore_wire::{Code, Failure, NodeId};
 
 /// Approximate size of a response chunk.
 const CHUNK_BYTES: usize = 32 * 1024;
-
-/// The maximum size of `grep`, which is sent to a worker with every request for a page.
-const MAX_GREP_BYTES: usize = 1024;
 
 /// The pause between a last notice and the abort of its response. An immediate abort would discard the notice.
 const NOTICE_FLUSH_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
@@ -54,30 +51,6 @@ fn parse_selection(
         filter,
         follow,
     })
-}
-
-/// Returns the filter that workers apply, or `None` if the query has no such condition.
-fn parse_filter(query: &LogQuery) -> Result<Option<LogFilter>, Problem> {
-    let parse_time = |name: &str, text: Option<&str>| {
-        text.map(parse_since).transpose().map_err(|reason| Problem::invalid(format!("{name}: {reason}")))
-    };
-    let since = parse_time("since", query.since.as_deref())?;
-    let until = parse_time("until", query.until.as_deref())?;
-    if let (Some(since), Some(until)) = (&since, &until)
-        && since > until
-    {
-        return Err(Problem::invalid(format!("since ({since}) is later than until ({until})")));
-    }
-    let text = query.grep.clone();
-    if text.as_ref().is_some_and(|text| text.is_empty() || text.len() > MAX_GREP_BYTES || text.contains('\n')) {
-        return Err(Problem::invalid(format!("grep: expected one line of 1 to {MAX_GREP_BYTES} bytes")));
-    }
-    let service = query.service.clone();
-    if service.as_ref().is_some_and(|service| service.is_empty() || service.len() > MAX_GREP_BYTES) {
-        return Err(Problem::invalid("service: expected the name of a service in a Compose file"));
-    }
-    let has_condition = since.is_some() || until.is_some() || text.is_some() || service.is_some();
-    Ok(has_condition.then_some(LogFilter { since, until, text, ignore_case: query.ignore_case, service }))
 }
 
 async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
@@ -213,12 +186,7 @@ fn write_item(item: &LogItem, format: LogFormat, out: &mut Vec<u8>) -> Result<()
 fn describe(LogItem { origin, content }: &LogItem) -> Option<LogEntry> {
     let notice = |name: &str| LogEntry { notice: Some(name.to_owned()), ..LogEntry::default() };
     let entry = match content {
-        LogContent::Line(line) => {
-            let LogLine { time, run, stream, is_partial, text } = LogLine::parse(line)?;
-            let time = Some(time.to_owned());
-            let stream = Some(stream.to_owned());
-            LogEntry { time, run: Some(run), stream, partial: is_partial, ..LogEntry::default() }.with_content(text)
-        }
+        LogContent::Line(line) => parse_line(line)?,
         LogContent::Unreachable(failure) => LogEntry { detail: Some(failure.message.clone()), ..notice("unreachable") },
         LogContent::Unsupported(failure) => LogEntry { detail: Some(failure.message.clone()), ..notice("unsupported") },
         LogContent::Reachable => notice("reachable"),

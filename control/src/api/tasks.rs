@@ -10,7 +10,7 @@ use longshore_api::tasks::{
     TaskSummaryQuery,
 };
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
-use longshore_http::{Input, Problem, Reply, paginate};
+use longshore_http::{Input, Problem, Reply, convert, paginate};
 use longshore_problems::blockage;
 use longshore_state::{Command, Selector, State, Task};
 use longshore_wire::deployment::{Change, Phase, Waiting};
@@ -81,7 +81,7 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
     let filter = StatusFilter { selector, states: state_filter, unhealthy, outdated, blocked, health };
     let tasks: Vec<&Task> =
         filter_by_status(&api, &state, filter_by_instance_and_node(&state, instance, node)?, filter)?.collect();
-    let state_of = |task: &Task| api_task_state(effective_state(&api, &state, task));
+    let state_of = |task: &Task| convert::task_state(effective_state(&api, &state, task));
     let group_key: &dyn Fn(&Task) -> Cow<'_, str> = match by.as_deref() {
         None | Some("state") => &|task| state_of(task).to_string().into(),
         Some("instance") => &|task| task.instance.as_str().into(),
@@ -154,7 +154,9 @@ fn filter_by_status<'a>(
         };
         let has_health = |wanted| health(task, effective_state(api, state, task)) == Some(wanted);
         selector.as_ref().is_none_or(matches)
-            && states.as_ref().is_none_or(|states| states.contains(&api_task_state(effective_state(api, state, task))))
+            && states
+                .as_ref()
+                .is_none_or(|states| states.contains(&convert::task_state(effective_state(api, state, task))))
             && wanted_health.is_none_or(has_health)
             && (!blocked || is_blocked(api, state, task))
             && (!unhealthy
@@ -189,7 +191,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     ) {
         let sample = api.usage.processes(task.node, &task.id).await.unwrap_or_default();
         description.pid = sample.pid;
-        description.containers = sample.containers.into_iter().map(containers::describe).collect();
+        description.containers = sample.containers.into_iter().map(convert::container).collect();
     }
     Ok(description)
 }
@@ -252,8 +254,8 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         instance: task.instance.clone(),
         node: task.node.to_string(),
         node_name: node.map(|node| node.name.clone()),
-        node_state: node_state.map(longshore_http::convert::node_state),
-        state: api_task_state(view.state),
+        node_state: node_state.map(convert::node_state),
+        state: convert::task_state(view.state),
         since: view.since_ms,
         reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
         problem: None,
@@ -354,21 +356,4 @@ fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
         failures: status.failures,
         last_runs: status.results.into_iter().map(run).collect(),
     })
-}
-
-pub(super) fn api_task_state(state: TaskState) -> tasks::TaskState {
-    match state {
-        TaskState::Pending => tasks::TaskState::Pending,
-        TaskState::Fetching => tasks::TaskState::Fetching,
-        TaskState::Starting => tasks::TaskState::Starting,
-        TaskState::Running => tasks::TaskState::Running,
-        TaskState::Paused => tasks::TaskState::Paused,
-        TaskState::Stopping => tasks::TaskState::Stopping,
-        TaskState::Complete => tasks::TaskState::Complete,
-        TaskState::Stopped => tasks::TaskState::Stopped,
-        TaskState::Failed => tasks::TaskState::Failed,
-        TaskState::Unknown => tasks::TaskState::Unknown,
-        TaskState::Lost => tasks::TaskState::Lost,
-        TaskState::Scheduled => tasks::TaskState::Scheduled,
-    }
 }

@@ -1,7 +1,7 @@
 //! `/v1/usage/tasks`: the CPU and memory usage of tasks, as their workers measure it now. Works without a quorum.
 
 use super::site::Site;
-use super::tasks::{api_task_state, effective_state, filter_by_instance_and_node, sorted};
+use super::tasks::{effective_state, filter_by_instance_and_node, sorted};
 use super::{Api, Context, Routes};
 use longshore_api::usage::{self, TaskUsage, UnansweredCause, UnansweredWorker, UsageOrder, UsageQuery, UsageReport};
 use longshore_http::{Input, Problem};
@@ -102,7 +102,7 @@ fn describe(api: &Context, state: &State, task: &Task, sample: UsageSample) -> T
         instance: task.instance.clone(),
         node: task.node.to_string(),
         node_name: state.nodes().node_name(task.node),
-        state: api_task_state(effective_state(api, state, task)),
+        state: longshore_http::convert::task_state(effective_state(api, state, task)),
         restarts: task.current_status().map_or(0, |status| status.restarts),
         pid: sample.pid,
         processes: sample.processes,

@@ -1,6 +1,9 @@
 //! Conversions between the API's types and those of the session protocol, which evolve independently.
 
 use longshore_api as api;
+use longshore_api::tasks::{self, Container, TaskHealth};
+use longshore_wire::task::TaskState;
+use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
 use longshore_wire::{self as wire, kv};
 
 /// Converts an error code of the node-to-node protocol to that of the HTTP API.
@@ -45,6 +48,45 @@ pub const fn consistency(value: api::Consistency) -> kv::Consistency {
         api::Consistency::Linearizable | api::Consistency::Cached => kv::Consistency::Linearizable,
         api::Consistency::Local => kv::Consistency::Local,
     }
+}
+
+/// Converts a task's state to that of the HTTP API.
+pub const fn task_state(state: TaskState) -> tasks::TaskState {
+    match state {
+        TaskState::Pending => tasks::TaskState::Pending,
+        TaskState::Fetching => tasks::TaskState::Fetching,
+        TaskState::Starting => tasks::TaskState::Starting,
+        TaskState::Running => tasks::TaskState::Running,
+        TaskState::Paused => tasks::TaskState::Paused,
+        TaskState::Stopping => tasks::TaskState::Stopping,
+        TaskState::Complete => tasks::TaskState::Complete,
+        TaskState::Stopped => tasks::TaskState::Stopped,
+        TaskState::Failed => tasks::TaskState::Failed,
+        TaskState::Unknown => tasks::TaskState::Unknown,
+        TaskState::Lost => tasks::TaskState::Lost,
+        TaskState::Scheduled => tasks::TaskState::Scheduled,
+    }
+}
+
+/// Converts the status of a project's container to the HTTP API's type.
+pub fn container(container: ContainerStatus) -> Container {
+    let ContainerStatus { name, state, health, image, restarts, exit_code } = container;
+    let state = match state {
+        ContainerState::Created => tasks::ContainerState::Created,
+        ContainerState::Running => tasks::ContainerState::Running,
+        ContainerState::Paused => tasks::ContainerState::Paused,
+        ContainerState::Restarting => tasks::ContainerState::Restarting,
+        ContainerState::Exited => tasks::ContainerState::Exited,
+        ContainerState::Stopped => tasks::ContainerState::Stopped,
+        ContainerState::Missing => tasks::ContainerState::Missing,
+        ContainerState::Unknown => tasks::ContainerState::Other,
+    };
+    let health = health.map(|health| match health {
+        ContainerHealth::Starting => TaskHealth::Starting,
+        ContainerHealth::Healthy => TaskHealth::Healthy,
+        ContainerHealth::Unhealthy => TaskHealth::Unhealthy,
+    });
+    Container { name, state, health, image, restarts, exit_code }
 }
 
 /// Converts a node state of the node-to-node protocol to that of the HTTP API.

@@ -13,6 +13,7 @@ pub mod follow;
 mod input;
 mod json;
 pub mod kv;
+pub mod logs;
 mod problem;
 mod reply;
 mod routes;

@@ -33,12 +33,17 @@ pub(crate) struct NodeLabels {
 impl NodeLabels {
     /// Loads the persisted labels. A corrupt file is ignored, because every session brings the labels again.
     pub(crate) async fn open(data_dir: &Path, configured: Labels, background: &Background) -> Arc<Self> {
+        let labels = Arc::new(Self::read(data_dir, configured).await);
+        background.spawn("labels", Arc::clone(&labels).persist_loop(data_dir.to_owned(), labels.changes()));
+        labels
+    }
+
+    /// Like [`Self::open`], but stores no changes.
+    pub(crate) async fn read(data_dir: &Path, configured: Labels) -> Self {
         let file = data_dir.join(LABELS_FILE);
         let assigned: Labels = tokio::fs::read_to_string(&file).await.unwrap_or_default().parse().unwrap_or_default();
         let is_strict = tokio::fs::try_exists(data_dir.join(STRICT_FILE)).await.unwrap_or(false).into();
-        let labels = Arc::new(Self { configured, assigned: watch::Sender::new(assigned), is_strict });
-        background.spawn("labels", Arc::clone(&labels).persist_loop(data_dir.to_owned(), labels.changes()));
-        labels
+        Self { configured, assigned: watch::Sender::new(assigned), is_strict }
     }
 
     /// Returns a receiver that is signaled whenever the owner sends different labels.

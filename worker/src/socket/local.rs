@@ -33,11 +33,12 @@ pub(super) struct LocalWorker {
     pub(super) max_stop_timeout_ms: watch::Receiver<Option<u64>>,
 }
 
-pub(super) fn router(worker: LocalWorker) -> Router {
+pub(super) fn router<S>(worker: LocalWorker, extra_routes: Routes<S>) -> Router {
     Routes::new(worker)
         .add(nodes::WORKER, get_worker)
         .add(nodes::DRAIN, drain)
         .add(nodes::DRAIN_PROGRESS, |State(worker), _| drain_progress(worker))
+        .merge(extra_routes)
         .finish(|endpoint, request| endpoint.call(request))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "no such path in the worker socket's HTTP API")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())

@@ -12,6 +12,7 @@
 mod actor;
 mod data_commands;
 mod data_transfer;
+mod export;
 mod health;
 mod janitor;
 mod projects;
@@ -20,9 +21,11 @@ mod request;
 pub(crate) mod shell;
 mod usage;
 
+pub use export::Export;
+
 use crate::background::Background;
 use crate::budget::Kind;
-use crate::data_dir::is_valid_task_id;
+use crate::data_dir::{DataDir, is_valid_task_id};
 use crate::tasks::logs;
 use crate::tasks::process::blocking;
 use crate::tasks::process::clock::ClusterClock;
@@ -61,6 +64,14 @@ pub(crate) struct RequiredLeases {
     pub(crate) shortest_length: LeaseLength,
 }
 
+/// A task's status, with the names that only its owner would otherwise know.
+pub(crate) struct TaskSummary {
+    pub(crate) instance: String,
+    pub(crate) app: String,
+    pub(crate) version: u32,
+    pub(crate) status: TaskStatus,
+}
+
 /// A handle to the supervisor. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Supervisor {
@@ -92,6 +103,10 @@ enum Message {
     StopAll { grace: Duration, done: oneshot::Sender<()> },
     /// A request handler of the app has finished, and may have left processes behind.
     KillLeftovers { app: String },
+    /// Asks for the summaries of all tasks.
+    List { done: oneshot::Sender<Vec<TaskSummary>> },
+    /// Someone at the machine restarts a task.
+    Restart { task: TaskId, done: oneshot::Sender<Result<(), Failure>> },
 }
 
 impl Supervisor {
@@ -156,6 +171,30 @@ impl Supervisor {
     /// Subscribes to the statuses of all tasks.
     pub(crate) fn statuses(&self) -> watch::Receiver<Vec<TaskStatus>> {
         self.statuses.clone()
+    }
+
+    pub(crate) fn data_dir(&self) -> &DataDir {
+        &self.context.data_dir
+    }
+
+    pub(crate) fn worker_name(&self) -> String {
+        self.context.name.to_string()
+    }
+
+    pub(crate) async fn summaries(&self) -> Result<Vec<TaskSummary>, Failure> {
+        self.ask(|done| Message::List { done }).await
+    }
+
+    /// Begins to restart a task without a command from the owner.
+    pub(crate) async fn restart(&self, task: TaskId) -> Result<(), Failure> {
+        self.ask(|done| Message::Restart { task, done }).await?
+    }
+
+    async fn ask<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Result<T, Failure> {
+        let (done, reply) = oneshot::channel();
+        // A message that cannot be sent is dropped, which ends the wait.
+        let _ = self.sender.send(message(done)).await;
+        reply.await.map_err(|_| Failure::new(Code::Unavailable, "this worker is stopping"))
     }
 
     /// The containers of a task that is a Compose project.

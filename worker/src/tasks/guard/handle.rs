@@ -79,7 +79,7 @@ impl GuardHandle {
 
     /// Reads the plan of the latest run. Blocks.
     pub(crate) fn read_plan(&self) -> Option<RunPlan> {
-        read_json(&self.dir.join(PLAN_FILE)).ok()
+        read_plan(&self.dir)
     }
 
     /// Writes the plan and spawns a guard for it. Blocks.
@@ -197,6 +197,11 @@ impl GuardHandle {
         }
         Ok(RunOutcome::Exited { code: None, cause: None, description })
     }
+}
+
+/// Reads the plan of a task's latest run. Blocks.
+pub(crate) fn read_plan(task_dir: &Path) -> Option<RunPlan> {
+    read_json(&task_dir.join(PLAN_FILE)).ok()
 }
 
 /// Whether a connection error proves that no guard is listening on the socket.

@@ -10,6 +10,7 @@ use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
 use longshore_wire::data::{DataSpec, is_default};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE, Trial, WaveWait, Window};
 use longshore_wire::task::{TaskSpec, TaskState};
+use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -294,6 +295,26 @@ impl TaskMachine {
         if has_failed {
             self.restart(RestartReason::Secrets, now);
         }
+    }
+
+    /// Applies `longshore local restart`. Whether a task runs at all remains the cluster's decision.
+    pub(crate) fn restart_on_site(&mut self, now: u64) -> Result<(), Failure> {
+        let refusal = if self.is_hand_run() || self.is_adopting() {
+            "has not finished its adoption"
+        } else if self.is_finished() {
+            "has ended"
+        } else if self.spec.paused {
+            "is paused"
+        } else if !self.kind().may_repeat() {
+            "is a job"
+        } else if self.is_orphan() || self.missing_input().is_some() {
+            "lacks something that it needs to start"
+        } else {
+            self.must_replace_containers |= self.has_containers();
+            self.restart(RestartReason::Deployment, now);
+            return Ok(());
+        };
+        Err(Failure::new(Code::Conflict, format!("the task {refusal}, so only the cluster can restart it")))
     }
 
     /// Starts the active specification anew, with an empty history, as soon as the current process has exited.

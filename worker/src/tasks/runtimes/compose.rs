@@ -20,6 +20,7 @@ mod difference;
 mod down;
 mod error;
 mod events;
+mod export;
 mod first_start;
 mod hand_run;
 mod images;
@@ -41,6 +42,7 @@ mod volumes;
 
 pub(crate) use adoption::Adoption;
 pub(crate) use data_record::DataRecord;
+pub use export::Exported;
 pub(crate) use judge::{Baseline, ProjectVerdict};
 pub(crate) use launcher::{DesiredProject, Ending};
 pub(crate) use record::{ProjectRecord, take_down_project};

@@ -10,7 +10,7 @@ mod services;
 mod task;
 
 use super::janitor::Garbage;
-use super::{Message, RequiredLeases, record};
+use super::{Message, RequiredLeases, TaskSummary, record};
 use crate::data_dir::is_valid_task_id;
 use crate::tasks::data::data_key;
 use crate::tasks::machine::{Action, Run, TaskMachine, Waiting};
@@ -24,7 +24,7 @@ use crate::tasks::setup::{Context, secrets};
 use data_watch::DataWatch;
 use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::usage::ContainerStatus;
-use longshore_wire::{Digest, TaskId};
+use longshore_wire::{Code, Digest, Failure, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -223,6 +223,13 @@ impl Actor {
                 }
             }
             Message::KillLeftovers { app } => self.kill_leftovers(&app).await,
+            Message::List { done } => drop(done.send(self.tasks.values().map(summarize).collect())),
+            Message::Restart { task, done } => {
+                let _ = done.send(match self.tasks.get_mut(&task) {
+                    Some(task) => task.machine.restart_on_site(boot_ms()),
+                    None => Err(Failure::new(Code::NotFound, "the task has just been removed")),
+                });
+            }
             Message::Discard { garbage, done } => {
                 self.discard(garbage).await;
                 let _ = done.send(());
@@ -308,6 +315,12 @@ impl Actor {
         let shortest_length = leased().filter_map(TaskMachine::lease_length).min().unwrap_or_default();
         send_if_changed(&self.required_leases, RequiredLeases { tasks, shortest_length });
     }
+}
+
+fn summarize(task: &Task) -> TaskSummary {
+    let (spec, status) = (task.machine.own_spec(), task.status(boot_ms()));
+    let version = status.deployment.as_ref().map_or(spec.version, |reported| reported.version);
+    TaskSummary { instance: spec.instance.clone(), app: spec.app.clone(), version, status }
 }
 
 /// Stores a value in a watch channel, and notifies the receivers only if it has changed.

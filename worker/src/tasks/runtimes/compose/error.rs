@@ -47,6 +47,13 @@ pub(crate) enum ProjectError {
     #[error("its image is for {other}, but this worker is {own}; set `platform: linux/{own}`")]
     Platform { own: &'static str, other: &'static str },
 
+    #[error("its adoption is not finished; start the worker, and let it finish or undo the adoption first")]
+    ExportDuringAdoption,
+    #[error("{} has files; choose a new or empty directory", .0.display())]
+    ExportOverFiles(PathBuf),
+    #[error("a project '{0}' is running beside it; if its data is outdated, run `docker compose -p {0} down` first")]
+    ExportBesideProject(String),
+
     #[error("the worker must run as root, to {0}")]
     NeedsRoot(&'static str),
     #[error("{kind}.{key} is external, but this machine's engine has no '{name}'")]

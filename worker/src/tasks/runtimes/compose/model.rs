@@ -146,6 +146,10 @@ impl Model {
         Ok(model)
     }
 
+    pub(super) fn set_name(&mut self, project: &str) {
+        self.other.insert("name".to_owned(), json!(project));
+    }
+
     /// Iterates over the mounts of all services, each with the name of its service.
     pub(super) fn mounts(&self) -> impl Iterator<Item = (&str, &Mount)> + Clone {
         self.services.iter().flat_map(|(name, service)| service.volumes.iter().map(move |mount| (name.as_str(), mount)))
@@ -232,6 +236,13 @@ impl Service {
 }
 
 impl Mount {
+    /// Makes this a bind of `dir`, which has the files of its source.
+    pub(super) fn bind_to(&mut self, dir: &Path) {
+        let options = self.other.remove("volume").unwrap_or_default();
+        let source = options["subpath"].as_str().map_or_else(|| dir.to_owned(), |subpath| dir.join(subpath));
+        (self.kind, self.source) = ("bind".to_owned(), Some(source.as_path().into()));
+    }
+
     pub(super) fn anonymous_volume(target: &Path) -> Self {
         Self { kind: "volume".to_owned(), target: target.into(), ..Self::default() }
     }

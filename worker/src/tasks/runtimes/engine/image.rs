@@ -12,7 +12,7 @@ const LOADING_SUFFIX: &str = "-loading";
 
 impl Engine {
     /// Gives an image another name, which includes a tag.
-    pub(super) async fn tag(&self, image: &str, name: &str) -> Result<(), Error> {
+    pub(crate) async fn tag(&self, image: &str, name: &str) -> Result<(), Error> {
         let (repository, tag) = name.rsplit_once(':').unwrap_or_default();
         self.post(&format!("/images/{image}/tag")).query("repo", repository).query("tag", tag).call().await.map(drop)
     }

@@ -52,7 +52,7 @@ pub(super) struct Original {
 }
 
 impl Adoption {
-    pub(super) fn read(task_dir: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn read(task_dir: &Path) -> io::Result<Option<Self>> {
         match fs::read(task_dir.join(FILE_NAME)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             json => Ok(Some(serde_json::from_slice(&json?)?)),
