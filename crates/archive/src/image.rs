@@ -30,6 +30,7 @@ const MANIFEST_FILE: &str = "manifest.json";
 const INDEX_FILE: &str = "index.json";
 /// The file's index may lead to an index of platforms, and that one to the image's manifest.
 const MAX_INDEX_DEPTH: usize = 2;
+const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
@@ -115,6 +116,16 @@ impl SavedImage {
     /// Returns the size of the layers as they were saved.
     pub fn size(&self) -> u64 {
         self.distinct_layers().map(|layer| layer.size).sum()
+    }
+
+    /// Estimates the room that a layer takes in an engine, where even a tiny file needs a whole block. Reads the layer.
+    pub fn unpacked_size(&self, layer: &Layer) -> u64 {
+        let measure = || -> Result<u64, ImageError> {
+            let mut tar = tar::Archive::new(decompress(self.files.open(&layer.path)?)?);
+            tar.entries()?.map(|entry| Ok(entry?.size().div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES))).sum()
+        };
+        // The engine may read a format that this does not.
+        measure().unwrap_or(layer.size)
     }
 
     /// Writes the normal form. Calls `on_layer` with the saved size of each layer that is done.

@@ -7,7 +7,7 @@ use crate::image::{ImageError, OWN_ARCHITECTURE, SavedImage, architecture_of};
 use crate::registry::{self, DOCKER_HUB};
 use serde_json::Value;
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::process::{Command, Output, Stdio};
 
 /// Continues "cannot pack the image 'NAME': ".
@@ -46,9 +46,7 @@ pub(super) struct Image {
 impl Image {
     /// Pulls the image as a service's `pull_policy` says. Returns a warning.
     pub(super) fn pull(&self, policy: &str) -> Result<Option<String>, DockerError> {
-        let is_present = || {
-            self.inspect().is_ok_and(|image| self.architecture().is_none_or(|wanted| image["Architecture"] == wanted))
-        };
+        let is_present = || self.inspect().is_ok_and(|image| self.fits(&image));
         let is_fixed = matches!(policy, "missing" | "if_not_present") || self.name.contains('@');
         if policy == "never" || (is_fixed && is_present()) {
             return Ok(None);
@@ -79,14 +77,39 @@ impl Image {
     }
 
     pub(super) fn save(&self, on_progress: &mut dyn FnMut(PackProgress)) -> Result<SavedImage, DockerError> {
-        let file = self.for_platform(|platform| self.save_to_file(platform, on_progress))?;
-        let saved = SavedImage::open(file, self.architecture().unwrap_or(OWN_ARCHITECTURE))?;
+        let mut save = || {
+            let file = self.for_platform(|platform| self.save_to_file(platform, on_progress))?;
+            Ok(SavedImage::open(file, self.architecture().unwrap_or(OWN_ARCHITECTURE))?)
+        };
+        let saved = match save() {
+            Err(DockerError::Saved(ImageError::Incomplete(_))) if self.fetch_layers().is_ok() => save()?,
+            saved => saved?,
+        };
         match self.architecture() {
             Some(wanted) if wanted != saved.architecture() => {
                 Err(DockerError::Platform { actual: saved.architecture().to_owned(), wanted: wanted.to_owned() })
             }
             _ => Ok(saved),
         }
+    }
+
+    /// The containerd image store does not pull a layer that it has unpacked from another blob, and then cannot save
+    /// it. A build that exports the image fetches such layers.
+    fn fetch_layers(&self) -> Result<(), DockerError> {
+        let mut dockerfile = tempfile::tempfile()?;
+        writeln!(dockerfile, "FROM {}", self.name).and_then(|()| dockerfile.rewind())?;
+        let mut command = Command::new("docker");
+        command.args(["build", "--quiet", "--output=type=oci,dest=-"]);
+        command.args(self.platform.iter().map(|it| format!("--platform={it}"))).arg("-");
+        run(command.stdin(dockerfile).stdout(Stdio::null())).map(drop)
+    }
+
+    /// Whether the engine's description of an image is of the platform that a pull would get.
+    fn fits(&self, image: &Value) -> bool {
+        let variant = self.platform.as_ref().and_then(|platform| platform.split('/').nth(2));
+        let actual_variant = image["Variant"].as_str().filter(|variant| !variant.is_empty());
+        image["Architecture"] == self.architecture().unwrap_or(OWN_ARCHITECTURE)
+            && variant.zip(actual_variant).is_none_or(|(wanted, actual)| wanted == actual)
     }
 
     fn save_to_file(
@@ -140,4 +163,19 @@ impl Image {
 
 fn run(command: &mut Command) -> Result<Output, DockerError> {
     check(Ok(command.output().map_err(DockerError::NotInstalled)?)).map_err(DockerError::Failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_copy_for_another_platform_does_not_replace_a_pull() {
+        let copy = json!({"Architecture": "arm", "Variant": "v7"});
+        let fits =
+            |platform: Option<&str>| Image { name: "a:1".into(), platform: platform.map(Into::into) }.fits(&copy);
+        assert!(fits(Some("linux/arm/v7")) && fits(Some("linux/arm")));
+        assert!(!fits(Some("linux/arm/v6")) && !fits(None));
+    }
 }

@@ -3,6 +3,7 @@
 use super::record;
 use crate::data_dir::DataDir;
 use crate::error::StartError;
+use crate::services::address_variable;
 use crate::socket::NodeLabels;
 use crate::tasks::guard::RenderJob;
 use crate::tasks::guard::handle::{LiveRun, read_plan};
@@ -13,7 +14,6 @@ use crate::tasks::runtimes::plan::RunPlan;
 use crate::tasks::setup::secrets;
 use futures_util::future::LocalBoxFuture;
 use longshore_archive::template::{Dirs, Inputs, Node};
-use crate::services::address_variable;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, Labels};
 use std::env::consts::{ARCH, OS};

@@ -80,14 +80,17 @@ impl Project<'_> {
                 None => default_platform(name, session.destination()?)?,
             };
             let image = Image { name: with_tag(service["image"].as_str().unwrap_or_default()), platform };
+            // Services that share an image may differ in their policy, so each one pulls.
+            let failed = |error| cannot_pack(&image, &error);
+            let warning = image.pull(service["pull_policy"].as_str().unwrap_or_default()).map_err(failed)?;
+            let reference = Some(image.reference().map_err(failed)?);
             if let Some(same) = wanted.iter_mut().find(|other| other.image == image) {
                 same.services.push(name.clone());
-                continue;
+                same.reference = reference;
+            } else {
+                warnings.extend(warning);
+                wanted.push(Wanted { image, services: vec![name.clone()], reference });
             }
-            let failed = |error| cannot_pack(&image, &error);
-            warnings.extend(image.pull(service["pull_policy"].as_str().unwrap_or_default()).map_err(failed)?);
-            let reference = Some(image.reference().map_err(failed)?);
-            wanted.push(Wanted { image, services: vec![name.clone()], reference });
         }
         Ok(wanted)
     }

@@ -65,7 +65,9 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     }
     // The engine first stores the whole file, and then unpacks the layers that it lacks.
     let shared = present.iter().map(|image| count_shared_layers(image, &saved.config)).max().unwrap_or(0);
-    let size = saved.size() + saved.layers[shared..].iter().map(|layer| layer.size).sum::<u64>();
+    let measure = move || (saved.layers[shared..].iter().map(|layer| saved.unpacked_size(layer)).sum::<u64>(), saved);
+    let (unpacked, saved) = spawn_blocking(measure).await.map_err(io::Error::other)?;
+    let size = saved.size() + unpacked;
     // The containerd image store names an image before it unpacks it, so only a finished load gives the final name.
     let loading = loading_tag(&name);
     let load = async {
