@@ -11,6 +11,7 @@ mod docker;
 #[path = "../harness/lib.rs"]
 mod harness;
 mod images;
+mod on_site;
 mod oracle;
 mod postgres;
 mod projects;

@@ -1,0 +1,122 @@
+//! `longshore local`, with the commands of the guides "On site" and "Leaving Longshore".
+
+use crate::harness::compose::{Fleet, assert_applied};
+use crate::harness::guides::code_blocks;
+use crate::harness::process::{stderr, wait_for};
+use std::process::Output;
+
+/// Returns a guide's commands that start with `prefix`, for the instance `stack` and the directory `plain`.
+fn guide_commands(fleet: &Fleet, guide: &str, prefix: &str) -> Vec<String> {
+    let dir = fleet.engine.dir.path().join("plain").display().to_string();
+    let lines = code_blocks(guide).into_iter().flat_map(|(_, lines)| lines);
+    let adapt = |line: String| line.replace("$ sudo ", "").replace(" shop", " stack").replace("/srv/shop-plain", &dir);
+    lines.map(adapt).filter(|line| line.starts_with(prefix)).collect()
+}
+
+fn run(fleet: &Fleet, line: &str) -> Output {
+    fleet.worker.command(&Vec::from_iter(line.split(' ').skip(1)))
+}
+
+/// Repeats a command until it has this exit code, and prints all these parts.
+fn wait_output(fleet: &Fleet, line: &str, code: i32, parts: &[&str]) -> String {
+    wait_for(line, || {
+        let output = run(fleet, line);
+        let text = String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output);
+        if output.status.code() == Some(code) && parts.iter().all(|part| text.contains(part)) {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    })
+}
+
+#[test]
+fn without_the_cluster_a_crashing_service_is_found_read_and_restarted() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    let project = r#"services:
+  db: {image: "box:1", init: true, command: "sh -c 'echo ready for sales; exec sleep 900'", volumes: [flags:/flags]}
+  printer: {image: "box:1", init: true, restart: always, volumes: [flags:/flags], command: "sh -c 'until test -e /flags/jam; do sleep 0.1; done; echo paper jam; exit 2'"}
+volumes:
+  flags:
+"#;
+    assert_applied(fleet.apply(&[("compose.yaml", project)], &[]), true, &[]);
+    let [status, logs, restart_service, restart] =
+        guide_commands(&fleet, "guides/on-site.md", "longshore local").try_into().unwrap();
+    wait_output(&fleet, &status, 0, &["stack, version 1: running", "Nothing needs attention"]);
+
+    fleet.single.control.kill();
+    fleet.exec("db", "touch /flags/jam");
+    let shown = wait_output(&fleet, &status, 1, &["- no link to the cluster", "- stack "]);
+    assert!(shown.split_once("- stack ").unwrap().1.contains("printer"), "{shown}");
+    assert!(!wait_output(&fleet, &logs, 0, &["paper jam"]).contains("ready for sales"));
+    wait_output(&fleet, "longshore local logs other", 3, &["no instance 'other'"]);
+
+    fleet.exec("db", "rm /flags/jam");
+    let db = fleet.process("db");
+    assert!(run(&fleet, &restart_service).status.success());
+    assert_eq!(fleet.process("db"), db);
+    assert!(run(&fleet, &restart).status.success());
+    wait_output(&fleet, &status, 1, &["stack, version 1: running"]);
+    let restarted = fleet.process("db");
+    assert_ne!(restarted, db);
+
+    fleet.single.control.start(&[]);
+    wait_output(&fleet, &status, 0, &[]);
+    fleet.wait_task(|task| task["state"] == "running");
+    assert_eq!(fleet.process("db"), restarted);
+    fleet.stop();
+}
+
+#[test]
+fn an_adopted_project_is_exported_with_its_newest_data_and_needs_nothing_of_the_worker() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    let by_hand = r#"volumes:
+  rows:
+services:
+  db:
+    image: box:1
+    init: true
+    command: sleep 900
+    volumes: [rows:/db, ./uploads:/uploads]
+"#;
+    fleet.start_by_hand(by_hand);
+    fleet.exec("db", "echo first > /db/rows; chown 999:998 /db/rows");
+    let app = "runtime = 'compose'\n[flows.main]\nadopt = 'stack'\nenv.KEY = 'a$b \"c\\ {{ node.name }}'\n";
+    assert_applied(fleet.apply(&[("app.toml", app), ("compose.yaml", by_hand)], &[]), true, &[]);
+    let grown = by_hand.replace("/uploads]", "/uploads, './motto:/motto:ro', '${LONGSHORE_SOCKET}:/app.sock']")
+        + "    environment: [KEY]\n    secrets: [key]\nsecrets:\n  key: {environment: KEY}\n";
+    assert_applied(fleet.apply(&[("compose.yaml", &grown), ("motto", "hello\n")], &[]), true, &[]);
+    fleet.exec("db", "echo second >> /db/rows; echo photo > /uploads/one");
+    let read = "stat -c %u:%g /db/rows; env | grep ^KEY; cat /db/rows /uploads/one /motto /run/secrets/key";
+    let key = r#"a$b "c\ worker-1"#;
+    let expected = format!("999:998\nKEY={key}\nfirst\nsecond\nphoto\nhello\n{key}");
+    assert_eq!(fleet.exec("db", read), expected);
+
+    let export = &guide_commands(&fleet, "guides/leaving.md", "longshore local")[0];
+    let db = fleet.process("db");
+    let assert_refused = |fleet: &Fleet, reason: &str| {
+        let output = run(fleet, export);
+        assert!(!output.status.success() && stderr(&output).contains(reason), "{output:?}");
+        assert_eq!(fleet.process("db"), db);
+    };
+    assert_refused(&fleet, "the worker is running");
+    fleet.single.control.kill();
+    fleet.worker.kill();
+    fleet.write("plain", &[("data/notes", "mine")]);
+    assert_refused(&fleet, "has files");
+    fleet.engine.shell("rm plain/data/notes; rmdir plain/data");
+
+    let exported = run(&fleet, export);
+    assert!(exported.status.success() && stderr(&exported).contains("/app.sock"), "{exported:?}");
+    assert_eq!(fleet.container("db"), "");
+    // An interruption during the copy leaves this.
+    fleet.engine.shell("mv plain/compose.yaml plain/unfinished-export.yaml; : > plain/data/volumes/rows/rows");
+    let repeated = run(&fleet, export);
+    assert!(repeated.status.success(), "{repeated:?}");
+    assert_eq!(fleet.engine.shell("stat -c %a plain plain/compose.yaml plain/.env"), "700\n600\n600");
+
+    std::fs::remove_dir_all(fleet.single.dir.path().join("worker-1")).unwrap();
+    fleet.engine.shell(&guide_commands(&fleet, "guides/leaving.md", "docker compose")[0]);
+    assert_eq!(fleet.exec("db", read), expected);
+    fleet.engine.compose("plain", "down");
+}
