@@ -250,6 +250,9 @@ async fn wait_for_instances(
             } else if let Some((rollout, since)) = rollout {
                 result = follow(client, &mut instance, rollout, since).await;
                 since_change = Instant::now();
+                if result.is_err() {
+                    warnings::print_task_notes(&instance);
+                }
             }
             // A rollout that waits for promotion or its window has gone as far as `apply` takes it.
             let is_suspended = progress::suspension(&instance).is_some()

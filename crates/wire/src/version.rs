@@ -2,7 +2,7 @@
 
 use crate::data::is_default;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub const MAX_NOTE_CHARS: usize = 200;
@@ -73,11 +73,11 @@ pub fn left_behind_warning(instance: &str, before: &DataMounts, after: &DataMoun
     (!left.is_empty()).then(|| format!("this version of '{instance}' leaves data behind: it no longer mounts {left}"))
 }
 
-/// Names the services that have an image in both of two archives, and not the same one.
+/// Names the services whose image differs between two archives, or is in only one of them.
 pub fn changed_images(before: Option<&ImageDigests>, after: Option<&ImageDigests>) -> Vec<String> {
-    let (Some(before), Some(after)) = (before, after) else { return Vec::new() };
-    let changed = after.iter().filter(|(service, new)| before.get(*service).is_some_and(|old| old != *new));
-    changed.map(|(service, _)| service.clone()).collect()
+    let services = BTreeSet::from_iter(before.into_iter().chain(after).flat_map(ImageDigests::keys));
+    let differs = |service: &&String| before.and_then(|it| it.get(*service)) != after.and_then(|it| it.get(*service));
+    services.into_iter().filter(differs).cloned().collect()
 }
 
 #[cfg(test)]

@@ -101,3 +101,25 @@ fn an_image_that_does_not_fit_is_refused_by_name_each_time_and_loaded_once_there
     fleet.wait_task(|task| task["state"] == "running");
     fleet.stop();
 }
+
+#[test]
+fn a_tag_is_followed_after_its_image_was_packed_or_left_behind() {
+    if !has_executables(&["docker-registry", "nsenter"]) {
+        return;
+    }
+    let Some(fleet) = Fleet::start() else { return };
+    let _registry = start_registry(&fleet.engine);
+    push(&fleet.engine, "first");
+    let output = assert_applied(fleet.apply(&[PACKED, ("compose.yaml", &project(IMAGE, ""))], &[]), true, &[]);
+    assert!(!output.contains("changes the image"), "{output}");
+    // The packer's pull has given the image this name. Only the worker's own names remain.
+    fleet.engine.shell(&format!("docker rmi {IMAGE}"));
+    let pulled = fleet.apply(&[("app.toml", &PACKED.1.replace("true", "['db']"))], &[]);
+    let output = assert_applied(pulled, true, &["changes the image of web\n"]);
+    assert!(!output.contains("moved tag"), "{output}");
+
+    push(&fleet.engine, "second");
+    assert_applied(fleet.apply(&[("compose.yaml", &project(IMAGE, ", hostname: new"))], &[]), true, &["moved tag"]);
+    assert_eq!(fleet.exec("web", "echo $BUILD"), "second");
+    fleet.stop();
+}

@@ -81,3 +81,13 @@ fn a_damaged_incomplete_or_foreign_image_is_refused() {
     cut.set_len(20_000).unwrap();
     assert!(matches!(normalize(cut), Err(ImageError::NotTar)));
 }
+
+#[test]
+fn each_tiny_file_needs_a_block_when_it_is_unpacked() {
+    let mut layer = Builder::new(Vec::new());
+    for name in 0..100 {
+        layer.append_data(&mut header(1), name.to_string(), &b"x"[..]).unwrap();
+    }
+    let saved = SavedImage::open(tar(&classic("arm64", gzip(&layer.into_inner().unwrap()))), "arm64").unwrap();
+    assert_eq!(saved.unpacked_size(&saved.layers[0]), 100 * 4096);
+}

@@ -25,7 +25,8 @@ impl Project {
         if containers.is_empty() {
             self.check_writers(&new.model, None).await?;
         }
-        Ok(match (self.check_data(plan, new).await?, images::describe_moved_tags(&new.model, &containers)) {
+        let moved = images::describe_moved_tags(&self.engine, (&new.model, &new.images), &containers).await;
+        Ok(match (self.check_data(plan, new).await?, moved) {
             (note, None) => note,
             (None, Some(moved)) => Some(DataNote { text: moved.into(), is_loss: false }),
             (Some(note), Some(moved)) => Some(DataNote { text: format!("{}; it {moved}", note.text).into(), ..note }),

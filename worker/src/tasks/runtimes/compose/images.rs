@@ -5,7 +5,9 @@ use super::container::Container;
 use super::error::ProjectError;
 use super::model::{Model, Service, Text};
 use crate::tasks::process::launch_spec::LaunchSpec;
-use crate::tasks::runtimes::engine::{Pull, PullPolicy, RegistryLogin, is_other_image_of_same_name, load_image};
+use crate::tasks::runtimes::engine::{
+    Engine, Pull, PullPolicy, RegistryLogin, is_other_image_of_same_name, load_image,
+};
 use longshore_archive::compose::image_path;
 use longshore_archive::registry::{self, DOCKER_HUB};
 use serde_json::Value;
@@ -86,13 +88,24 @@ pub(super) async fn provide(
 }
 
 /// Names the services whose containers are about to be replaced because a tag has moved.
-pub(super) fn describe_moved_tags(model: &Model, containers: &[Container]) -> Option<String> {
-    let moved = containers.iter().filter(|container| container.is_replica()).filter_map(|container| {
-        let service = model.services.get(container.service())?;
-        let has_moved = is_other_image_of_same_name(&container.config.image, &service.image.0);
-        has_moved.then_some(format!("{} ({})", container.service(), service.moving_tag.as_ref()?))
-    });
-    let moved = Vec::from_iter(BTreeSet::from_iter(moved)).join(", ");
+pub(super) async fn describe_moved_tags(
+    engine: &Engine,
+    (model, images): (&Model, &Images),
+    containers: &[Container],
+) -> Option<String> {
+    let mut moved = BTreeSet::new();
+    for container in containers.iter().filter(|container| container.is_replica()) {
+        let (name, old) = (container.service(), &container.config.image);
+        let Some(Service { image, moving_tag: Some(tag), .. }) = model.services.get(name) else { continue };
+        // In the containerd image store, a pulled image has another id than the same image from an archive.
+        let is_same = |old: Value| {
+            old["RootFS"]["Layers"].is_array() && ["RootFS", "Config"].iter().all(|key| old[key] == images[name][key])
+        };
+        if is_other_image_of_same_name(old, &image.0) && !engine.image(old).await.is_ok_and(is_same) {
+            moved.insert(format!("{name} ({tag})"));
+        }
+    }
+    let moved = Vec::from_iter(moved).join(", ");
     (!moved.is_empty()).then(|| format!("has restarted {moved} for a moved tag; `pull_policy: missing` prevents that"))
 }
 

@@ -188,7 +188,7 @@ impl Pull<'_> {
         Ok(Provided { image, is_fallback })
     }
 
-    /// Pulls an image. Also returns whether the engine did not have it before, under any name.
+    /// Pulls an image. Also returns whether the engine lacked it before, or had it only under names that a worker gives.
     async fn download(&self, name: &str) -> Result<(Value, bool), Error> {
         let before = self.engine.get("/images/json").call().await?;
         let is_unauthorized =
@@ -207,7 +207,7 @@ impl Pull<'_> {
         }
         pulled?;
         let image = self.engine.image(name).await?;
-        let is_new = !elements(&before).iter().any(|other| other["Id"] == image["Id"]);
+        let is_new = !elements(&before).iter().any(|other| other["Id"] == image["Id"] && !is_from_archive(other));
         Ok((image, is_new))
     }
 
