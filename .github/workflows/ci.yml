@@ -19,7 +19,7 @@ jobs:
       options: --privileged --init --cgroupns=host
       volumes: [/tmp]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # The last release is built from the history.
           fetch-depth: 0
