@@ -109,5 +109,5 @@ async fn export(file: PathBuf, instance: String, dir: &Path, format: Format) -> 
     output::line(&sanitize(&format!(
         "The project '{project}' is down. Start it with `docker compose up -d` in {dir}."
     )))?;
-    output::line("Keep the worker stopped: it would start the task again, on the data of this moment.")
+    output::line("Until then, keep the worker stopped: it would start the task again, on its own copy of the data.")
 }

@@ -115,8 +115,15 @@ services:
     assert!(repeated.status.success(), "{repeated:?}");
     assert_eq!(fleet.engine.shell("stat -c %a plain plain/compose.yaml plain/.env"), "700\n600\n600");
 
-    std::fs::remove_dir_all(fleet.single.dir.path().join("worker-1")).unwrap();
+    let [data_dir, hidden] = ["worker-1", "hidden"].map(|name| fleet.single.dir.path().join(name));
+    std::fs::rename(&data_dir, &hidden).unwrap();
     fleet.engine.shell(&guide_commands(&fleet, "guides/leaving.md", "docker compose")[0]);
     assert_eq!(fleet.exec("db", read), expected);
+
+    std::fs::rename(&hidden, &data_dir).unwrap();
+    fleet.worker.start(&[]);
+    wait_output(&fleet, "longshore local status", 1, &["it was exported"]);
+    assert_eq!(fleet.container("db").lines().count(), 1);
+    fleet.worker.kill();
     fleet.engine.compose("plain", "down");
 }

@@ -46,11 +46,13 @@ fn a_task_is_named_by_its_worker_and_one_command_runs_in_many() {
     assert_eq!(cli.json(&["task", "top", "till@w2"])[0]["node_name"], "w2");
     assert!(!crate::harness::apps::wait_logs(&cli, &["till@w2"], "open in w2").contains("w1"));
     assert_eq!(cli.run(&["task", "show", "till@w3"]).status.code(), Some(3));
-    assert_eq!(shell_stdout(&single, "$L task exec till@w2 -- printenv LONGSHORE_NODE"), "w2\n");
+    assert_eq!(shell_stdout(&single, "$L task exec till@w1 -- printenv LONGSHORE_NODE"), "w1\n");
     assert_eq!(shell_stdout(&single, "$L task exec till --where name=w1 -- sh -c 'cat; printf end'"), "w1 | end\n");
 
-    let all = cli.run(&["task", "exec", "till", "--all", "--", "sh", "-c", "test $LONGSHORE_NODE = w1 || exit 9"]);
-    assert!(all.status.code() == Some(9) && stderr(&all).contains("2 tasks: 2 done\nexit code 9: w2"), "{all:?}");
+    // Only the first worker allows it.
+    let all = cli.run(&["task", "exec", "till", "--all", "--", "sh", "-c", "exit 9"]);
+    let summary = "2 tasks: 1 done, 1 not done\nexit code 9: w1\nnot done: w2";
+    assert!(all.status.code() == Some(9) && stderr(&all).contains(summary), "{all:?}");
     assert_eq!(cli.run(&["task", "exec", "tilt", "--all", "--", "true"]).status.code(), Some(3));
     assert_eq!(cli.json(&["task", "restart", "till@w2"])["node_name"], "w2");
 }

@@ -11,9 +11,9 @@ use crate::tasks::process::blocking;
 use crate::tasks::process::launch_spec::{LaunchSpec, RenderedEnv};
 use crate::tasks::runtimes::compose::Exported;
 use crate::tasks::runtimes::plan::RunPlan;
-use crate::tasks::setup::secrets;
+use crate::tasks::setup::{render, secrets};
 use futures_util::future::LocalBoxFuture;
-use longshore_archive::template::{Dirs, Inputs, Node};
+use longshore_archive::template::{Dirs, Inputs, Node, Rendered};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, Labels};
 use std::env::consts::{ARCH, OS};
@@ -56,12 +56,14 @@ impl Export {
             let (spec, mut plan) = self.find_run(&data_dir)?;
             let task_dir = data_dir.task_dir(&spec.task);
             let labels = NodeLabels::read(data_dir.root(), self.labels.clone()).await.merged();
-            plan.launch.variables = render_variables(&spec, &plan.launch, &data_dir, &labels).await?;
             let Some(project) = &plan.project else {
                 let data = data_dir.task_data_dir(&spec.task, &spec.app);
                 let message = format!("'{}' is no Compose project; its data is in {}", self.instance, data.display());
                 return Err(Failure::new(Code::Invalid, message));
             };
+            let rendered = render_again(&spec, &plan.launch, &data_dir, &labels).await?;
+            render::write_for_project(&task_dir.join(render::DIR_NAME), &rendered.files).map_err(internal)?;
+            plan.launch.variables = RenderedEnv(rendered.env);
             // The launcher would take the stop for a failure. The containers outlive it.
             let end_run = || {
                 if let Ok(Some(run)) = LiveRun::read(&task_dir) {
@@ -90,13 +92,13 @@ impl Export {
     }
 }
 
-/// Renders a run's variables again, because they are never stored.
-async fn render_variables(
+/// Renders a run's templates again. Its variables are never stored, and its files may be gone.
+async fn render_again(
     spec: &TaskSpec,
     launch: &LaunchSpec,
     data_dir: &DataDir,
     labels: &Labels,
-) -> Result<RenderedEnv, Failure> {
+) -> Result<Rendered, Failure> {
     let path = |name: &str| launch.path_in(name).map(Path::to_owned).unwrap_or_default();
     let text = |name: &str| path(name).display().to_string();
     let address = |name: &String| Some((name.clone(), text(&address_variable(name)).parse().ok()?));
@@ -115,8 +117,7 @@ async fn render_variables(
         dirs: Dirs { app: launch.dir.clone(), config: path("LONGSHORE_CONFIG"), data: path("LONGSHORE_DATA") },
     };
     let job = RenderJob { dir: launch.dir.clone(), spec: spec.clone(), inputs };
-    let rendered = blocking(move || job.run().map_err(std::io::Error::other)).await.map_err(internal)?;
-    Ok(RenderedEnv(rendered.env))
+    blocking(move || job.run().map_err(std::io::Error::other)).await.map_err(internal)
 }
 
 fn internal(error: impl ToString) -> Failure {

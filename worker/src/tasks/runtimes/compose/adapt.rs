@@ -41,6 +41,7 @@ impl Project {
         let (info, model) = tokio::join!(self.engine.info(), self.interpolate(launch));
         let (info, mut model) = (info.map_err(ProjectError::UnsuitableEngine)?, model?);
         info.check_project().map_err(ProjectError::UnsuitableEngine)?;
+        self.check_not_exported(launch).await?;
         checks::check_services(&model, &plan.endpoints)?;
         let rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
         let (images, mut warnings) = images::provide(&mut model, self, launch, progress).await?;

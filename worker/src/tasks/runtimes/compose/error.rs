@@ -51,8 +51,10 @@ pub(crate) enum ProjectError {
     ExportDuringAdoption,
     #[error("{} has files; choose a new or empty directory", .0.display())]
     ExportOverFiles(PathBuf),
-    #[error("a project '{0}' is running beside it; if its data is outdated, run `docker compose -p {0} down` first")]
+    #[error("a project '{0}' is running beside it, and the export would get the same name")]
     ExportBesideProject(String),
+    #[error("it was exported, and the project '{0}' of plain Compose has the newer data")]
+    Exported(String),
 
     #[error("the worker must run as root, to {0}")]
     NeedsRoot(&'static str),

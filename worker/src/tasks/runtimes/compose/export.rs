@@ -13,6 +13,7 @@
 use super::adapt::Adapted;
 use super::adoption::{copy, has_no_data};
 use super::container::Container;
+use super::data_record::data_dir;
 use super::error::ProjectError;
 use super::hand_run::Copies;
 use super::model::{Model, Text};
@@ -21,10 +22,12 @@ use super::{Adoption, Project, ProjectRecord};
 use crate::data_dir::create_private_dir;
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::launch_spec::LaunchSpec;
+use crate::tasks::runtimes::engine::PROJECT_LABEL;
 use crate::tasks::runtimes::plan::RunPlan;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure};
 use serde::Serialize;
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
@@ -32,6 +35,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 
+/// The label of an exported container, with the name of the task's project.
+pub(super) const EXPORTED_LABEL: &str = "longshore.exported";
 const MODEL_FILE: &str = "compose.yaml";
 /// Marks a directory as an interrupted export, which may be overwritten.
 const PARTIAL_MODEL_FILE: &str = "unfinished-export.yaml";
@@ -81,6 +86,17 @@ impl Project {
         Ok(exported)
     }
 
+    /// Fails while plain Compose has containers of an export, whose data is newer than the task's.
+    pub(super) async fn check_not_exported(&self, launch: &LaunchSpec) -> Result<(), ProjectError> {
+        let filters = json!({"label": [format!("{EXPORTED_LABEL}={}", self.name)]}).to_string();
+        let exported =
+            self.engine.get("/containers/json").query("all", "true").query("filters", &filters).call().await?;
+        match exported[0]["Labels"][PROJECT_LABEL].as_str() {
+            Some(name) if self.adoptee(data_dir(launch))?.is_none() => Err(ProjectError::Exported(name.to_owned())),
+            _ => Ok(()),
+        }
+    }
+
     /// Writes everything but the data. Also returns the running project's model, and the copy that remains to be made.
     async fn prepare_export(
         &self,
@@ -95,18 +111,18 @@ impl Project {
         if !has_no_data(target) && !target.join(PARTIAL_MODEL_FILE).exists() {
             return Err(ProjectError::ExportOverFiles(target.to_owned()));
         }
-        let name = self.original(launch).unwrap_or_else(|| spec.instance.replace('.', "-"));
+        let Adapted { model: running, mounts, origin, .. } = self.load(plan, &AtomicU64::default()).await?;
+        let name = origin.map_or_else(|| spec.instance.replace('.', "-"), |origin| origin.project);
         let plain = self.other(&name);
         if plain.containers().await?.iter().any(Container::may_run) {
             return Err(ProjectError::ExportBesideProject(name));
         }
-        let Adapted { model: running, mounts, .. } = self.load(plan, &AtomicU64::default()).await?;
         let mut model = Model::parse(serde_json::to_value(&running).map_err(ProjectError::Model)?)?;
         model.set_name(&name);
         model.networks = plain.interpolate(launch).await?.networks;
         let mut relocation = Relocation { launch, mounts: &mounts, target, files: Copies::new() };
         relocation.apply(&mut model, &running);
-        let mut missing = missing_features(spec);
+        let mut missing = missing_features(spec, &model);
         missing.extend(self.remove_worker_mounts(&mut model, launch));
 
         mounts.content.create().map_err(|error| ProjectError::io("copy the mounted files", error))?;
@@ -121,6 +137,7 @@ impl Project {
             self.engine.tag(&service.image.0, &tag).await?;
             service.image = Text(tag);
             service.labels.retain(|label, _| !label.starts_with("longshore."));
+            service.labels.insert(EXPORTED_LABEL.to_owned(), self.name.clone());
         }
         write_model(target, &model, &self.dotenv(&model, launch)).map_err(unwritable)?;
         copy::copy(&files, target, &|_| {}).await?;
@@ -195,13 +212,17 @@ impl Relocation<'_> {
     }
 }
 
-fn missing_features(spec: &TaskSpec) -> Vec<String> {
+fn missing_features(spec: &TaskSpec, model: &Model) -> Vec<String> {
     let settings = &spec.settings;
     let uses = settings.uses.keys().map(|name| format!("`uses.{name}`: its address leads nowhere"));
     let serves = settings.serves.keys().map(|name| format!("`serves.{name}`: other tasks no longer find it"));
     let schedule = settings.schedule.iter().map(|it| format!("`schedule`: nothing starts it at `{}`", it.cron));
     let health = settings.health.iter().map(|_| "`health`: only the services' own checks run".to_owned());
-    uses.chain(serves).chain(schedule).chain(health).collect()
+    let not_restarted = model.services.iter().filter(|(name, service)| {
+        !matches!(service.restart.as_deref(), Some("always" | "unless-stopped")) && !model.is_awaited(name)
+    });
+    let boot = not_restarted.map(|(name, _)| format!("a start of '{name}' at boot, unless you add `restart: always`"));
+    uses.chain(serves).chain(schedule).chain(health).chain(boot).collect()
 }
 
 /// Only the directory keeps other users from the mounted files, because containers may run as any user.
