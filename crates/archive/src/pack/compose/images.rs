@@ -57,9 +57,11 @@ impl Project<'_> {
             entry.or_insert(Wanted { image, services: Vec::new(), reference: None }).services.push(name.clone());
         }
         if !wanted.is_empty() {
+            // Two equal builds at once fill the classic builder's cache twice, and the next build may get either image.
+            let mut command = self.command_on(&model, &variables)?;
+            command.args(["build", "--"]).args(wanted.values().map(|it| &it.services[0]));
             // stdout is reserved for the caller's output.
-            let built =
-                self.command_on(&model, &variables)?.arg("build").stdout(io::stderr()).stderr(io::stderr()).output();
+            let built = command.stdout(io::stderr()).stderr(io::stderr()).output();
             compose::check(built).map_err(|cause| format!("cannot build its images: {cause}"))?;
         }
         Ok(wanted.into_values().collect())
