@@ -179,10 +179,10 @@ fn only_a_long_file_list_needs_format_3_and_level_9() {
 fn oversized_app_error_names_the_largest_directories() {
     let dir = app();
     for name in ["lib/deep/a", "lib/deep/b"] {
-        fs::File::create(dir.path().join(name)).unwrap().set_len(600 << 20).unwrap();
+        fs::File::create(dir.path().join(name)).unwrap().set_len(4200 << 20).unwrap();
     }
     let error = pack_to_vec(dir.path()).unwrap_err().to_string();
-    assert!(error.contains("the largest directories are lib/deep (1201 MiB)"), "{error}");
+    assert!(error.contains("the largest directories are lib/deep (8401 MiB)"), "{error}");
 }
 
 #[test]
