@@ -36,12 +36,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use ulid::Ulid;
 
 /// Minimum timeout for each of the last two shutdown steps (peers, Raft group), so that a log sync is not interrupted.
 const MIN_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A new node that reaches its cluster within this time has keys from that handshake, and need not derive others.
+/// A new node that reaches its cluster within this time gets keys from that handshake, and need not derive others.
 const OWN_SALT_DELAY: Duration = Duration::from_millis(500);
 
 /// How often a starting node checks whether it has reached and caught up with the Raft group.
@@ -286,24 +287,17 @@ async fn own_verifier(
     if let Some(verifier) = configured {
         return Some(Arc::new(verifier.clone()));
     }
-    let of_first_handshake = async {
-        loop {
-            match keyring.cached_verifier(Role::Control) {
-                Some(verifier) => return verifier,
-                None => tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await,
-            }
-        }
-    };
-    let with_own_salt = async {
-        tokio::time::sleep(OWN_SALT_DELAY).await;
-        let derive = move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS);
-        longshore_spawn::spawn_blocking(derive).await
-    };
-    let derived = tokio::select! {
-        verifier = of_first_handshake => Ok(verifier),
-        derived = with_own_salt => derived,
-    };
-    match derived {
+    let started = Instant::now();
+    while keyring.cached_verifier(Role::Control).is_none()
+        && (keyring.is_deriving() || started.elapsed() < OWN_SALT_DELAY)
+    {
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+    if let Some(verifier) = keyring.cached_verifier(Role::Control) {
+        return Some(Arc::new(verifier));
+    }
+    let derive = move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS);
+    match longshore_spawn::spawn_blocking(derive).await {
         Ok(verifier) => Some(Arc::new(verifier)),
         Err(error) => {
             tracing::error!(

@@ -118,6 +118,11 @@ impl Keyring {
         })
     }
 
+    /// Whether keys are being derived for a server that this node has dialed. They are cached when that ends.
+    pub fn is_deriving(&self) -> bool {
+        self.0.outbound_lock.try_lock().is_err()
+    }
+
     /// Whether `verifier` was created from the current secret. May run a key derivation.
     pub async fn matches_verifier(&self, verifier: &Verifier) -> bool {
         let derived = self.derive(&verifier.salt, verifier.iterations, Direction::Outbound).await;
