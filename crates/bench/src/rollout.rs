@@ -92,6 +92,7 @@ async fn measure(args: &Rollout, count: u32, timing: Timing, build: &Build) -> a
     let mut cluster = Cluster::start(build, None, nodes.into(), &[Transport::Wss]).await?;
     let addresses = (0..nodes.into()).map(|node| cluster.address(node, Transport::Wss)).collect::<Result<_, _>>()?;
     let mut fleet = Fleet::new(Transport::Wss, addresses, cluster.keyring(Role::Worker).await?)?;
+    deploy_other_apps(&cluster, args.other_apps).await?;
     if args.real {
         cluster.add_fleet(count, Transport::Wss).await?;
     }
@@ -109,6 +110,16 @@ async fn measure(args: &Rollout, count: u32, timing: Timing, build: &Build) -> a
     // Tasks would outlive their workers.
     let stopped = if args.real { cluster.run(&["flow", "stop", "shop", "--wait"]).await } else { Ok(()) };
     costs.and_then(|costs| stopped.map(|()| costs))
+}
+
+async fn deploy_other_apps(cluster: &Cluster, count: u32) -> anyhow::Result<()> {
+    for name in (0..count).map(|number| format!("other-{number}")) {
+        let dir = cluster.dir().join(&name);
+        fs::create_dir(&dir)?;
+        fs::write(dir.join("app.toml"), "[flows.main]\nentry = ['/bin/true']\n")?;
+        cluster.run(&["app", "deploy", &name]).await?;
+    }
+    Ok(())
 }
 
 struct Operator<'a> {

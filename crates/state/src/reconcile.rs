@@ -42,7 +42,8 @@ impl<'a> Reconciliation<'a> {
 
     /// Returns the steps to execute now. `is_stopping` says whether a stop command for a task is still in flight.
     pub fn steps(&self, is_stopping: impl Fn(&TaskId) -> bool) -> Vec<Step> {
-        let referenced = self.state.flows.blobs().into_keys().collect();
+        let is_referenced = |digest: &Digest| self.state.flows.archive_version(self.worker, *digest).is_some();
+        let referenced = self.report.archives.iter().copied().filter(is_referenced).collect();
         let mut steps = steps(&self.desired, self.report, &referenced);
         if self.level >= DURABLE_WORKERS {
             let archive_repairs = repair_steps(&self.desired, self.report).into_iter().chain(self.fallback_repairs());
@@ -52,9 +53,10 @@ impl<'a> Reconciliation<'a> {
                 }
             }
         }
+        let is_too_new = |digest| self.state.flows.archive_level(self.worker, digest) > self.level;
         let sendable = |step: Step| match step {
             // The worker would ignore features above its level. An older version of the task keeps running.
-            _ if step.archive().is_some_and(|digest| self.state.flows.archive_level(digest) > self.level) => None,
+            _ if step.archive().is_some_and(is_too_new) => None,
             // A stop command carries no revision, so a start must not overtake it.
             Step::Start(spec) if is_stopping(&spec.task) => None,
             Step::Start(spec) => self.start_step(spec),
@@ -249,7 +251,7 @@ fn status_of<'a>(report: &'a Report, task: &TaskId) -> Option<&'a TaskStatus> {
 }
 
 /// Returns the steps from `report` to the desired state, with [`Step::Start`] for every task that must be sent.
-/// `referenced` holds the archives that some app references.
+/// `referenced` holds the reported archives that some app references.
 fn steps(desired: &DesiredState, report: &Report, referenced: &BTreeSet<Digest>) -> Vec<Step> {
     let desired_tasks = &desired.tasks;
     let mut steps = Vec::new();

@@ -15,7 +15,8 @@ impl WorkerSession {
         let context = &self.context;
         let state = context.attacher.group.state();
         let is_queued = state.queue().has_file(self.peer.node, content.digest);
-        let is_archive = !context.files.can_serve(content) && state.flows().blobs().contains_key(&content.digest);
+        let is_archive = !context.files.can_serve(content)
+            && state.flows().archive_version(self.peer.node, content.digest).is_some();
         drop(state);
         if !is_queued {
             if !is_archive {
@@ -34,7 +35,7 @@ impl WorkerSession {
         let context = &self.context;
         let digest = request.content.digest;
         let transfer = async {
-            if !context.attacher.group.state().flows().blobs().contains_key(&digest) {
+            if context.attacher.group.state().flows().archive_version(self.peer.node, digest).is_none() {
                 return context.files.send_delta(request, &mut stream).await;
             }
             self.authorize_archive(digest).await?;

@@ -63,7 +63,7 @@ impl Proxies {
 
     /// Serves `blob.get`, with which a 0.1.0 worker downloads the archive for a request.
     pub(crate) async fn send_whole_archive(&self, worker: NodeId, digest: Digest, stream: Stream) {
-        let required_level = self.state().flows().archive_level(digest);
+        let required_level = self.state().flows().archive_level(worker, digest);
         if self.attached(worker).is_some_and(|attached| attached.level < required_level) {
             let message = format!("upgrade this worker: the app needs feature level {required_level}");
             return stream.reset(Failure::new(Code::Unsupported, message));

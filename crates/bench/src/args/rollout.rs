@@ -14,6 +14,9 @@ pub(crate) struct Rollout {
     /// Number of control nodes [default: 3, or 1 with --real]
     #[arg(long, value_parser = value_parser!(u8).range(1..=16))]
     pub(crate) nodes: Option<u8>,
+    /// Number of other apps that the cluster stores, without running them
+    #[arg(long, default_value_t = 0)]
+    pub(crate) other_apps: u32,
     /// What to change
     #[arg(long, value_delimiter = ',', default_value = "apply")]
     pub(crate) changes: Vec<FleetChange>,

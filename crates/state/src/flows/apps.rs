@@ -8,7 +8,7 @@ use longshore_wire::app::{HUGE_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::job::handler;
 use longshore_wire::level::{FIRST, GATE};
 use longshore_wire::version::{VersionDetails, left_behind_warning};
-use longshore_wire::{Code, Digest, Failure};
+use longshore_wire::{Code, Digest, Failure, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -197,15 +197,21 @@ impl Flows {
         Ok(Reply::Done)
     }
 
+    /// The app version with an archive that a worker has or wants. The apps of the worker's tasks are searched first, so
+    /// that the cost of a rollout does not grow with the number of other apps.
+    pub fn archive_version(&self, worker: NodeId, digest: Digest) -> Option<&AppVersion> {
+        let own_apps = self.tasks_on(worker).filter_map(|task| self.app(&task.app));
+        own_apps.chain(self.apps()).flat_map(|app| app.versions.values()).find(|version| version.digest == digest)
+    }
+
     /// The feature level that a worker needs for the app in this archive.
-    pub fn archive_level(&self, digest: Digest) -> u32 {
-        let mut versions = self.apps().flat_map(|app| app.versions.values());
-        versions.find(|version| version.digest == digest).map_or(FIRST, |version| version.manifest.level())
+    pub fn archive_level(&self, worker: NodeId, digest: Digest) -> u32 {
+        self.archive_version(worker, digest).map_or(FIRST, |version| version.manifest.level())
     }
 
     /// Whether a worker may download an archive: it has a task of the app, or the archive has a request with an
     /// `entry`, which runs on any worker.
-    pub fn may_download(&self, worker: longshore_wire::NodeId, digest: Digest) -> bool {
+    pub fn may_download(&self, worker: NodeId, digest: Digest) -> bool {
         self.apps().any(|app| {
             app.versions.values().filter(|version| version.digest == digest).any(|version| {
                 version.manifest.requests.values().any(|request| !request.entry.is_empty())
