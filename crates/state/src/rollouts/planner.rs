@@ -255,15 +255,15 @@ pub(super) fn next_wave(input: &Input, tally: Tally) -> Wave {
         }
     }
     let is_testing = input.policy.canaries.is_some();
-    // Canaries of earlier waves have used their sites' turns.
-    let canaries = input.members.iter().filter(|member| is_testing && member.has_changed());
-    let mut eligible = in_turns(canaries.chain(eligible).collect());
+    // The tasks of earlier waves have used their sites' turns.
+    let changed = input.members.iter().filter(|member| member.has_changed());
+    let mut eligible = in_turns(changed.chain(eligible).collect());
     eligible.retain(|member| !member.has_changed());
-    // Broken tasks go first, except as canaries, where they would prove nothing. Earlier canaries are used again, or
-    // else each retry would break one more site. The sort is stable.
+    // Broken tasks go first, except as canaries, where they would prove nothing. The tasks of an earlier attempt are
+    // used again, or else each retry would break one more site. The sort is stable.
     eligible.sort_by_key(|member| {
         let is_ready = member.condition.is_ready();
-        if is_testing { !is_ready && !member.was_tried } else { is_ready }
+        (if is_testing { !is_ready && !member.was_tried } else { is_ready }, !is_testing && !member.was_tried)
     });
 
     let mut sites = Sites::new(input);

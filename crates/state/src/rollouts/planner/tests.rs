@@ -58,6 +58,17 @@ fn wave_takes_sites_in_turn_and_leaves_each_a_task() {
 }
 
 #[test]
+fn every_site_has_a_turn_before_any_has_its_second() {
+    let mut input = waiting(&["a", "a", "b", "b", "c", "c"], 2);
+    for worker in [0, 2] {
+        (input.members[worker].stage, input.members[worker].position) = (Stage::Passed, Position::Counted);
+    }
+    assert_eq!(plan(&input).next, switch(&[4, 1]));
+    input.members[3].was_tried = true;
+    assert_eq!(plan(&input).next, switch(&[3, 4]));
+}
+
+#[test]
 fn last_ready_task_waits_for_the_other_one_of_its_site() {
     let mut input = waiting(&["a", "a"], 2);
     input.members[1].condition = Condition::NotReady;
