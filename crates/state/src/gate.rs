@@ -190,7 +190,8 @@ impl<'a> Gate<'a> {
         let awaits_switch = (of_spec && matches!(task.phase(), Some(Phase::Preparing | Phase::Staged | Phase::Due)))
             || (of_secrets && secrets_phase == Some(Phase::Preparing))
             || ((of_spec || of_secrets) && self.state.flows.is_on_its_way(task));
-        let is_judged = of_spec || (of_secrets && instance.running_secret_rollout().is_some());
+        // A secret's wave may be waiting for the rollback of a broken task.
+        let is_judged = of_spec || (of_secrets && instance.running_secret_rollout().is_some() && !verdict.is_failing());
         if awaits_switch || (is_judged && !is_up(task)) {
             return Some(Condition::Changing);
         }

@@ -121,3 +121,45 @@ fn move_to_a_worker_that_cannot_start_the_task_is_undone() {
     assert_mentions(&fleet.run("flow update printer --where name=w2", 1), &["labels.device", "rolled back"]);
     fleet.expect_starts("printer-w1", &["1", "1"]);
 }
+
+/// Puts the password `new` while version 2 is starting on `w1`. The versions that match the shell pattern crash with it.
+fn put_during_upgrade(crashing_versions: &str, options: &str) -> Fleet {
+    let fleet = Fleet::start(2, "");
+    let crash = format!("case $LONGSHORE_VERSION-$PASSWORD in {crashing_versions}-new) exit 1; esac\nexec");
+    let script = SERVICE_SCRIPT.replace("exec", &crash);
+    let file = "[flows.till]\napp = 'till'\n[flows.till.rollout]\nbatch = 1\nmin_ready = '2s'\n";
+    put(&fleet.cli, &["till/db"], "old");
+    fleet.write_app("till", &script, WITH_PASSWORD);
+    fleet.apply(file, "", 0);
+    fleet.write_app("till", &script, &format!("{WITH_PASSWORD}ready = '5m'\n"));
+    fleet.apply(&format!("{file}{options}\ncanary = 'name=w1'\n"), "--detach", 0);
+    fleet.expect_starts("till-w1", &["1 old", "2 old"]);
+    put(&fleet.cli, &["till/db"], "new");
+    fleet
+}
+
+#[test]
+fn wrong_secret_stays_within_one_wave_during_an_upgrade() {
+    let fleet = put_during_upgrade("*", "auto_rollback = true\ndeadline = '5s'");
+    let till = fleet.wait_instance("till", |flow| {
+        flow["secret_rollout"]["state"] == "failed" && flow["upgrade"]["state"] == "failed"
+    });
+    assert_eq!(fleet.starts("till-w2"), ["1 old"], "{till:#}");
+    assert_mentions(&fleet.run("status", 1), &["the rollback to version 1 failed"]);
+}
+
+#[test]
+fn secret_continues_once_a_rollback_has_shown_that_the_version_was_wrong() {
+    let fleet = put_during_upgrade("2", "auto_rollback = true");
+    fleet.wait_instance("till", |flow| flow["secret_rollout"]["state"] == "complete");
+    fleet.expect_starts("till-w2", &["1 old", "1 new"]);
+}
+
+#[test]
+fn secret_stays_within_one_wave_if_the_worker_on_which_it_fails_disconnects() {
+    let mut fleet = put_during_upgrade("*", "");
+    fleet.wait_instance("till", |flow| flow["upgrade"]["state"] == "failed");
+    fleet.disconnect(0);
+    fleet.wait_instance("till", |flow| flow["secret_rollout"]["state"] == "failed");
+    assert_eq!(fleet.starts("till-w2"), ["1 old"]);
+}

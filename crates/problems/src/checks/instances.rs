@@ -24,11 +24,12 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     {
         let mut found = check_placement(inputs, &instance.for_placement());
         if let Some(rollout) = &instance.rollout {
-            found.extend(check_rollout(state, instance, rollout, &format!("version {}", rollout.to)));
+            let action = if rollout.is_rollback() { "rollback to" } else { "rollout of" };
+            found.extend(check_rollout(state, instance, rollout, &format!("the {action} version {}", rollout.to)));
         }
         found.extend(check_stall(inputs, instance));
         if let Some(secrets) = &instance.secret_rollout {
-            found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secrets(secrets)));
+            found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secret_rollout(secrets)));
         }
         found.extend(
             state.flows().overdue_runs(instance, inputs.now_ms).iter().map(|run| overdue(state, instance, run)),
@@ -153,10 +154,10 @@ fn awaits_worker(inputs: &Inputs, instance: &Instance, cause: UnplacedCause, wor
     }
 }
 
-/// `target` names what is rolled out, such as `version 2`.
-fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, target: &str) -> Option<Finding> {
+/// `subject` names the rollout, such as `the rollout of version 2`.
+fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, subject: &str) -> Option<Finding> {
     let name = &instance.name;
-    let title = format!("{name}: the rollout of {target}");
+    let title = format!("{name}: {subject}");
     let is_latest = instance.latest_rollout().is_some_and(|latest| latest.revision == rollout.revision);
     let finding = if rollout.state == RolloutState::Failed {
         let advice = if is_latest {
@@ -239,14 +240,14 @@ fn overdue(state: &State, instance: &Instance, run: &OverdueRun) -> Finding {
     finding.critical().detail(is_paused.then(|| "the instance is paused".to_owned())).since(run.since_ms)
 }
 
-fn describe_secrets(rollout: &SecretRollout) -> String {
+fn describe_secret_rollout(rollout: &SecretRollout) -> String {
     let names: Vec<&str> = rollout.secrets.iter().map(String::as_str).collect();
     let operation = match rollout.kind {
         SecretRolloutKind::Rollback => "an older value of ",
         SecretRolloutKind::Remove => "the removal of ",
         SecretRolloutKind::Put | SecretRolloutKind::Revoke => "",
     };
-    format!("{operation}{} {}", if names.len() == 1 { "secret" } else { "secrets" }, names.join(", "))
+    format!("the rollout of {operation}{} {}", if names.len() == 1 { "secret" } else { "secrets" }, names.join(", "))
 }
 
 fn check_losses(instance: &Instance, worker: Option<NodeId>, losses: &LossHistory) -> Option<Finding> {

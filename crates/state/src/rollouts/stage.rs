@@ -211,7 +211,7 @@ impl Attempt<'_> {
     }
 
     /// Returns `stage` until the task is overdue, or its worker is lost.
-    fn until_deadline(&self, stage: Stage, timers: &mut Timers) -> Stage {
+    pub(super) fn until_deadline(&self, stage: Stage, timers: &mut Timers) -> Stage {
         let Self { flows, task, node, ready_deadline_ms, lost_deadline_ms, .. } = *self;
         if node.is_disconnected() {
             let is_overdue = timers.poll(Timer::Lost(task.revision, node.id)) >= lost_deadline_ms;

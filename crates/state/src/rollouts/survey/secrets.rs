@@ -1,12 +1,13 @@
 //! What a task needs to get the newest secret values.
 
 use super::{Need, Survey};
-use crate::flows::rollout::{Track, TurnResult};
+use crate::flows::rollout::{Baseline, Track, TurnResult};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::rollouts::planner::Position;
 use crate::rollouts::stage::{Attempt, Skip, Stage};
 use crate::timers::Timers;
+use longshore_wire::verdict::Verdict;
 
 impl Survey<'_> {
     pub(super) fn secrets_need(&self, task: &Task, node: &Node) -> Need {
@@ -23,19 +24,26 @@ impl Survey<'_> {
     pub(super) fn secrets_stage(&self, attempt: Attempt, timers: &mut Timers) -> Stage {
         let task = attempt.task;
         let since = secrets_revision(task).unwrap_or(task.revision);
-        match (Attempt { since, ..attempt }).secrets_stage(timers) {
-            // A task that changes its version at the same time says nothing about the new value.
-            Stage::Failed(reason) if self.is_changing_spec(task, since) => Stage::Skipped(Skip::AlreadyFailing(reason)),
-            stage => stage,
+        let attempt = Attempt { since, ..attempt };
+        let stage = attempt.secrets_stage(timers);
+        if !self.is_changing_spec(task, since) || self.is_revoking() || attempt.baseline == Baseline::Failing {
+            return stage;
+        }
+        match (stage, self.state.flows.verdict(task)) {
+            // Either change may be to blame. The wave waits, so that a rollback of the version can clear the new value.
+            (Stage::Failed(_), _) if attempt.until_deadline(Stage::Verifying, timers).is_active() => Stage::Verifying,
+            (Stage::Skipped(Skip::Offline), Verdict::Failed(fault)) if !task.has_secrets_in_transit() => {
+                Stage::Failed(fault.to_string())
+            }
+            (stage, _) => stage,
         }
     }
 
     pub(super) fn secrets_position(&self, task: &Task, need: Need) -> Position {
-        // Only the waves of the revocation itself may delay the end of an erased value.
-        let is_revoking = self.instance.running_secret_rollout().is_some_and(|running| running.kind.erases());
         match need {
             Need::Sent => Position::InWave,
-            Need::Change if !is_revoking && self.state.flows.has_erased_secret(task) => Position::Exempt,
+            // Only the waves of the revocation itself may delay the end of an erased value.
+            Need::Change if !self.is_revoking() && self.state.flows.has_erased_secret(task) => Position::Exempt,
             // A hand-run project does not use the values.
             Need::Change if task.is_hand_run() => Position::Exempt,
             _ => Position::Eligible,
@@ -46,6 +54,10 @@ impl Survey<'_> {
         let flows = &self.state.flows;
         flows.must_catch_up_secrets(self.instance, task, node)
             && flows.halted_rollout(self.instance, Track::Secrets).is_none()
+    }
+
+    fn is_revoking(&self) -> bool {
+        self.instance.running_secret_rollout().is_some_and(|running| running.kind.erases())
     }
 
     fn is_changing_spec(&self, task: &Task, since: u64) -> bool {
