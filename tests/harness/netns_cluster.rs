@@ -125,13 +125,13 @@ impl NetnsCluster {
         Cli::for_socket(&self.dir.path().join(&self.controls[control].name).join("api.sock"))
     }
 
-    /// Waits until the first control node reports every control node as a live voter.
+    /// Waits until the first control node reports a leader, and every control node as a live voter.
     pub(crate) fn wait_voters(&self) {
         wait_for("the control nodes", || {
             let status = self.cli(0).get("/v1/cluster")?;
             let live = |member: &&Value| member["role"] == "voter" && member["alive"] == true;
             let voters = status["members"].as_array().map_or(0, |members| members.iter().filter(live).count());
-            if voters == self.controls.len() { Ok(()) } else { Err(status.to_string()) }
+            if voters == self.controls.len() && status["leader"].is_string() { Ok(()) } else { Err(status.to_string()) }
         });
     }
 
