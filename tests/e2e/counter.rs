@@ -74,18 +74,19 @@ fn no_increment_is_lost_when_the_leader_is_killed() {
 
     cluster.controls[leader].start(&[]);
     cluster.wait_voters();
-    let after = wait_for("the killed node to catch up", || {
+    let after = wait_for("the killed node to catch up, and to register with a higher generation", || {
         let status = cluster.cli(leader).get("/v1/cluster")?;
         let other = cluster.cli(survivor).get("/v1/cluster")?;
-        if status["applied"].as_u64() >= other["applied"].as_u64() && status["applied"].is_u64() {
-            Ok(find_member(&status, &cluster.controls[leader].name))
+        let member = find_member(&status, &cluster.controls[leader].name);
+        let is_registered = member["generation"].as_u64() > before["generation"].as_u64();
+        if is_registered && status["applied"].as_u64() >= other["applied"].as_u64() && status["applied"].is_u64() {
+            Ok(member)
         } else {
             Err(format!("{status} behind {other}"))
         }
     });
     assert_eq!(after["id"], before["id"], "the node should keep its id");
     assert_eq!(after["short_id"], before["short_id"], "the node should keep its short id");
-    assert!(after["generation"].as_u64() > before["generation"].as_u64(), "a restart should raise the generation");
     let local = cluster.cli(leader).text(&["kv", "get", COUNTER_KEY, "--local"]);
     assert_eq!(parse_counter(&local), 450, "the killed node should have caught up");
 }
