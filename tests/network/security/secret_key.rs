@@ -144,6 +144,33 @@ fn restore_neither_restarts_a_task_nor_brings_back_a_revoked_value() {
 }
 
 #[test]
+fn lost_version_whose_secret_was_erased_asks_to_be_applied_again() {
+    let mut cluster = Cluster::start(1, Reachability::All);
+    let cli = cluster.cli(0);
+    let [app, snapshot] = ["shop", "saved.snap"].map(|name| path(&cluster, name));
+    apps::write(app.as_ref(), "shop", "#!/bin/sh\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n");
+    let manifest = format!("{app}/app.toml");
+    let base = fs::read_to_string(&manifest).unwrap();
+    // The first version cannot be prepared, so the second keeps running after the restore.
+    fs::write(&manifest, base.clone() + "env.DEVICE = '{{ labels.device }}'\n").unwrap();
+    cli.text(&["app", "deploy", &app]);
+    cli.text(&["flow", "start", "shop", "--name", "shop", "--on", "all", "--min-ready=1s"]);
+    wait_task(&cli, "shop", "worker-1", |task| task["reason"].to_string().contains("labels.device"));
+    cli.text(&["snapshot", "save", &snapshot]);
+    put(&cli, &["shop/db"], "old");
+    fs::write(&manifest, base + "secrets = ['db']\n").unwrap();
+    cli.text(&["app", "deploy", &app, "--upgrade"]);
+
+    restore(&mut cluster, &snapshot);
+    wait_task(&cli, "shop", "worker-1", |task| task["version"] == 2 && task["change"]["phase"] == "prepare_failed");
+    put(&cli, &["shop/db"], "new");
+    let task = wait_task(&cli, "shop", "worker-1", |task| task["reason"].to_string().contains("has no value"));
+    assert!(task["reason"].to_string().contains("lost version 2, apply it again"), "{task}");
+    cli.text(&["app", "deploy", &app, "--upgrade"]);
+    wait_task(&cli, "shop", "worker-1", |task| task["state"] == "running" && task["reason"].is_null());
+}
+
+#[test]
 fn revoked_value_is_erased_although_a_restore_has_lost_the_version_that_declares_it() {
     let mut cluster = Cluster::start(1, Reachability::All);
     let cli = cluster.cli(0);

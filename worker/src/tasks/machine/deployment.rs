@@ -420,11 +420,9 @@ pub(super) fn copy_assignment(from: &TaskSpec, to: &mut TaskSpec) {
     to.data = DataSpec { policy: to.data.policy, chosen_revision: to.data.chosen_revision, ..from.data.clone() };
 }
 
-/// Returns why a specification cannot start, if one of its secrets has no value.
-pub(super) fn missing_secret(spec: &TaskSpec) -> Option<String> {
-    let (declared, _) = spec.secrets.iter().find(|(_, version)| **version == NO_SECRET_VALUE)?;
-    let (app, name) = longshore_wire::secret::split_declared(&spec.app, declared);
-    Some(format!("the secret '{name}' has no value for this worker; set one with `longshore secret put {app}/{name}`"))
+/// Returns a secret without a value, which keeps a specification from starting.
+pub(super) fn missing_secret(spec: &TaskSpec) -> Option<&str> {
+    spec.secrets.iter().find(|(_, version)| **version == NO_SECRET_VALUE).map(|(declared, _)| declared.as_str())
 }
 
 /// Replaces the versions of those secrets that the specification declares. Returns whether any has changed.

@@ -1,13 +1,13 @@
 //! Describes a task to its owner: its state and the reason for it, and the progress of its deployment.
 
 use super::deployment::{RestartReason, Staged, missing_secret};
-use super::environment::Observations;
 use super::preparation::Preparation;
 use super::switch::Gate;
 use super::{Run, State, TaskMachine, Waiting, adoption};
 use longshore_wire::adoption::MAX_REFUSAL_BYTES;
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{Change, DeploymentStatus, Phase};
+use longshore_wire::secret::split_declared;
 use longshore_wire::shorten;
 use longshore_wire::task::{TaskSpec, TaskState, TaskStatus};
 use std::collections::BTreeSet;
@@ -170,7 +170,7 @@ impl TaskMachine {
             Some(run) => run.is_orphan(),
             None => self.is_unprepared_schedule() || (!self.is_finished() && !self.observed.has_archive(&self.spec)),
         };
-        let change = is_waiting.then(|| preparation_change(&self.observed, &self.spec, &self.deployment.preparation));
+        let change = is_waiting.then(|| self.preparation_change(&self.spec, &self.deployment.preparation));
         change.or_else(|| self.run.as_ref()?.adoption_change())
     }
 
@@ -183,7 +183,7 @@ impl TaskMachine {
             return with_reason(Phase::PrepareFailed, reason);
         }
         if staged.preparation.prepared_at.is_none() {
-            return preparation_change(&self.observed, &staged.spec, &staged.preparation);
+            return self.preparation_change(&staged.spec, &staged.preparation);
         }
         let opens_ms = self.observed.window_state().and_then(|window| window.next_open_ms);
         match (self.closed_gate(now), &self.observed.window) {
@@ -213,28 +213,43 @@ impl TaskMachine {
         } else if !run.kind().may_repeat() {
             Some(Phase::AfterRun.into())
         } else {
-            Some(preparation_change(&self.observed, &self.spec, &self.deployment.preparation))
+            Some(self.preparation_change(&self.spec, &self.deployment.preparation))
         }
     }
-}
 
-/// Describes the progress of a specification that is not prepared yet.
-fn preparation_change(observed: &Observations, spec: &TaskSpec, preparation: &Preparation) -> Change {
-    if !observed.has_archive(spec) {
-        return match &observed.download_failure {
-            Some(reason) => with_reason(Phase::PrepareFailed, reason.clone()),
-            None => Change { download: observed.progress.map(|(download, _)| download), ..Phase::Downloading.into() },
-        };
+    /// Describes the progress of a specification that is not prepared yet.
+    fn preparation_change(&self, spec: &TaskSpec, preparation: &Preparation) -> Change {
+        let observed = &self.observed;
+        if !observed.has_archive(spec) {
+            return match &observed.download_failure {
+                Some(reason) => with_reason(Phase::PrepareFailed, reason.clone()),
+                None => {
+                    Change { download: observed.progress.map(|(download, _)| download), ..Phase::Downloading.into() }
+                }
+            };
+        }
+        if let Some(reason) = self.describe_missing_secret(spec).or_else(|| preparation.failure.clone()) {
+            return with_reason(Phase::PrepareFailed, reason);
+        }
+        match &spec.settings.image {
+            Some(image) => Change {
+                pull_progress: preparation.pull_progress,
+                ..with_reason(Phase::Preparing, format!("getting the image '{image}'"))
+            },
+            None => Change { pull_progress: preparation.pull_progress, ..Phase::Preparing.into() },
+        }
     }
-    if let Some(reason) = missing_secret(spec).or_else(|| preparation.failure.clone()) {
-        return with_reason(Phase::PrepareFailed, reason);
-    }
-    match &spec.settings.image {
-        Some(image) => Change {
-            pull_progress: preparation.pull_progress,
-            ..with_reason(Phase::Preparing, format!("getting the image '{image}'"))
-        },
-        None => Change { pull_progress: preparation.pull_progress, ..Phase::Preparing.into() },
+
+    /// Says why a specification cannot start, if one of its secrets has no value.
+    pub(super) fn describe_missing_secret(&self, spec: &TaskSpec) -> Option<String> {
+        let declared = missing_secret(spec)?;
+        let (app, name) = split_declared(&spec.app, declared);
+        let mut advice = format!("set one with `longshore secret put {app}/{name}`");
+        // The cluster sends values only for the versions that it knows, which is certain only of the desired one.
+        if self.staged().is_some_and(|desired| !desired.spec.secrets.contains_key(declared)) {
+            advice = format!("if a restore has lost version {}, apply it again; otherwise {advice}", spec.version);
+        }
+        Some(format!("the secret '{name}' has no value for this worker; {advice}"))
     }
 }
 

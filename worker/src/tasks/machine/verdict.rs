@@ -84,7 +84,7 @@ impl TaskMachine {
     pub(super) fn input_failure(&self, missing: Waiting) -> Option<String> {
         match missing {
             Waiting::NewerData => self.history.data_conflict.clone(),
-            Waiting::Secret => super::missing_secret(&self.spec),
+            Waiting::Secret => self.describe_missing_secret(&self.spec),
             Waiting::Archive => self.observed.download_failure.clone(),
             Waiting::Preparation if self.is_hand_run() => {
                 let staged = self.staged()?;
