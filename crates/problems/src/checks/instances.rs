@@ -12,6 +12,7 @@ use longshore_state::{
 use longshore_wire::NodeId;
 use longshore_wire::level::INCIDENTS;
 use longshore_wire::task::DesiredNodeState;
+use longshore_wire::verdict::Verdict;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
             found.extend(check_rollout(state, instance, rollout, &format!("the {action} version {}", rollout.to)));
         }
         found.extend(check_stall(inputs, instance));
-        if let Some(secrets) = &instance.secret_rollout {
+        if let Some(secrets) = instance.secret_rollout.as_ref().filter(|it| !is_repaired(state, instance, &it.rollout))
+        {
             found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secret_rollout(secrets)));
         }
         found.extend(
@@ -152,6 +154,20 @@ fn awaits_worker(inputs: &Inputs, instance: &Instance, cause: UnplacedCause, wor
         UnplacedCause::InsufficientResources | UnplacedCause::MissingLabel | UnplacedCause::WorkerTooOld => false,
         _ => true,
     }
+}
+
+/// Whether a failed rollout of secrets has left nothing to repeat: every task has the values, and the one that failed no
+/// longer does.
+fn is_repaired(state: &State, instance: &Instance, secrets: &Rollout) -> bool {
+    let flows = state.flows();
+    let has_recovered = |task: &Task| match flows.verdict(task) {
+        // It may never have become ready, unless a later rollout is what starts it.
+        Verdict::Pending => instance.rollout.as_ref().is_some_and(|later| later.revision > secrets.revision),
+        verdict => !verdict.is_failing(),
+    };
+    secrets.state == RolloutState::Failed
+        && secrets.failed_task.as_ref().and_then(|id| flows.task(id)).is_none_or(has_recovered)
+        && !flows.placed_tasks(instance).any(|(task, _)| flows.has_pending_secrets(task))
 }
 
 /// `subject` names the rollout, such as `the rollout of version 2`.
