@@ -64,6 +64,26 @@ fn bad_input_is_named_while_the_old_version_keeps_running() {
 }
 
 #[test]
+fn apply_refuses_a_project_that_would_fail_over() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.write("stack", &[("compose.yaml", "services:\n  a: {image: 'box:1', command: sleep 900}\n")]);
+    for (lines, is_accepted) in [
+        ("on = 1", false),
+        ("on = 1\nper = 'site'\nwhen_lost = 'replace'", false),
+        ("on = 1\nper = 'site'", true),
+        ("on = 1\nwhen_lost = 'wait'", true),
+    ] {
+        let text = format!("[flows.stack]\napp = './stack'\n{lines}\n");
+        let file = fleet.write(".", &[("fleet.toml", text.as_str())]).join("fleet.toml");
+        let mut command = Command::new(BINARY);
+        command.args(["--api", &fleet.cli.api, "apply", "--dry-run", "-f"]).arg(file);
+        let output = command.envs(fleet.engine.variables()).output().unwrap();
+        assert_eq!(output.status.success(), is_accepted, "{lines}: {output:?}");
+        assert!(is_accepted || stderr(&output).contains("cannot fail over"), "{lines}: {output:?}");
+    }
+}
+
+#[test]
 fn a_dependency_may_crash_or_be_inactive_and_a_new_version_may_add_rendered_files() {
     let Some(fleet) = Fleet::start() else { return };
     let project = r#"services:

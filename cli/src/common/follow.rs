@@ -19,7 +19,7 @@ use crate::output::{self, Progress};
 use longshore_api::Client;
 use longshore_api::instances::{FailedRollout, Instance, InstanceState, Rollout, RolloutState, SecretOperation};
 use longshore_api::instances::{Unsettled, UnsettledReason};
-use longshore_api::tasks::{Task, TaskState};
+use longshore_api::tasks::TaskState;
 use std::time::{Duration, Instant};
 
 /// Prints the progress of `rollout`, and of its automatic rollback. Fails if it fails or stalls.
@@ -165,7 +165,7 @@ fn continues(rollout: &Rollout, followed: &Rollout) -> bool {
 fn completed(instance: &Instance, last_seen: &Rollout) -> Rollout {
     let assigned = || instance.tasks.iter().filter(|task| task.assigned);
     let count = |states: &[TaskState]| {
-        assigned().filter(|task| runs_target(task, last_seen) && states.contains(&task.state)).count()
+        assigned().filter(|task| progress::runs_target(task, last_seen) && states.contains(&task.state)).count()
     };
     Rollout {
         state: RolloutState::Complete,
@@ -176,11 +176,6 @@ fn completed(instance: &Instance, last_seen: &Rollout) -> Rollout {
         downloading: 0,
         ..last_seen.clone()
     }
-}
-
-/// Whether a task has switched to the specification that a rollout leads to.
-fn runs_target(task: &Task, rollout: &Rollout) -> bool {
-    task.specification == rollout.specification && task.version == rollout.to && task.change.is_none()
 }
 
 /// Describes a failed rollout and the result of its automatic rollback.
@@ -241,15 +236,26 @@ fn warn_of_withdrawn_versions(instance: &Instance) {
     }
 }
 
+/// Returns the unfinished rollout of a specification, if it has reached the task on which new secret values have failed.
+fn simultaneous_change<'a>(instance: &'a Instance, secrets: &Rollout) -> Option<&'a Rollout> {
+    let task = instance.tasks.iter().find(|task| secrets.failed_task.as_ref() == Some(&task.task))?;
+    progress::spec_rollout(instance)
+        .filter(|other| other.specification != instance.specification && progress::runs_target(task, other))
+}
+
 /// Says what the operator can do after a rollout has failed.
 fn describe_recovery(instance: &Instance, failed: &Rollout) -> String {
     let name = display_text(&instance.instance);
     if is_of_secrets(failed) {
-        let retry = "`longshore secret put` with the same or a corrected value tries again";
+        let mut retry = "`longshore secret put` with the same or a corrected value tries again".to_owned();
+        if let Some(other) = simultaneous_change(instance, failed) {
+            let subject = progress::describe_subject(instance, other);
+            retry = format!("{subject} has also changed that task, and may be the cause. {retry}");
+        }
         if instance.rollback.as_ref().is_some_and(|rollback| !rollback.secrets.is_empty()) {
             return format!("{retry}, and `longshore flow rollback {name}` returns to the older value");
         }
-        return retry.to_owned();
+        return retry;
     }
     if failed.specification.is_some() && failed.specification == instance.specification {
         return format!("`longshore flow rollback {name} --dry-run` shows what a rollback would change");

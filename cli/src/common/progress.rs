@@ -7,7 +7,7 @@ use crate::output::display_text;
 use longshore_api::instances::GateReason;
 use longshore_api::instances::UnsettledReason;
 use longshore_api::instances::{FailedRollout, Instance, Rollout, RolloutKind, RolloutState, SecretOperation};
-use longshore_api::tasks::{ChangePhase, RolloutStage, TaskState};
+use longshore_api::tasks::{ChangePhase, RolloutStage, Task, TaskState};
 
 /// The progress of a smaller archive would be printed as `0.0 of 0.0 MiB`.
 const MIN_DETAILED_DOWNLOAD_BYTES: u64 = 100 << 10;
@@ -53,6 +53,11 @@ pub(crate) fn describe_wait(instance: &Instance) -> Option<String> {
 /// Whether the next wave waits only for broken tasks, and so perhaps for an operator.
 pub(crate) fn waits_for_fault(instance: &Instance) -> bool {
     instance.waiting.as_ref().is_some_and(|wait| wait.reason == GateReason::NotReady)
+}
+
+/// Whether a task has switched to the specification that a rollout leads to.
+pub(crate) fn runs_target(task: &Task, rollout: &Rollout) -> bool {
+    task.specification == rollout.specification && task.version == rollout.to && task.change.is_none()
 }
 
 /// Returns the noun for a rollout's kind. Releases before 0.5 report no kind.
@@ -154,6 +159,9 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     if let Some(step) = describe_preparation(instance) {
         text += &format!(", {step}");
     }
+    if let Some(silent) = describe_silent_workers(instance, rollout) {
+        text += &format!(", {silent}");
+    }
     if away != 0 && (state == RolloutState::Held || instance.halted.is_some()) {
         text += &format!(", {away} not connected");
     } else if away != 0 && state != RolloutState::Failed {
@@ -171,6 +179,24 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
         text += &format!(" ({})", display_text(&rollout.reason));
     }
     text
+}
+
+/// Names the workers that owe a running rollout a report: they have not acknowledged the change, or have disconnected
+/// between their switch and their verdict.
+fn describe_silent_workers(instance: &Instance, rollout: &Rollout) -> Option<String> {
+    if rollout.state != RolloutState::Running || rollout.waits.is_some() || is_of_secrets(rollout) {
+        return None;
+    }
+    let is_silent = |task: &&Task| match task.rollout_stage {
+        Some(RolloutStage::Preparing) => task.change.is_none(),
+        // A return to the instance's own specification also skips the tasks that have never left it.
+        Some(RolloutStage::Skipped) if task::is_offline(task) && rollout.specification != instance.specification => {
+            runs_target(task, rollout) || task::phase(task) == Some(ChangePhase::Switching)
+        }
+        _ => false,
+    };
+    let workers: Vec<String> = instance.tasks.iter().filter(is_silent).map(task::worker_name).collect();
+    (!workers.is_empty()).then(|| format!("no response yet from {}", output::format_names(&workers)))
 }
 
 /// Counts the connected workers that are downloading an archive, and describes the one that has the most left.
@@ -216,7 +242,8 @@ pub(crate) fn describe_next_step(instance: &Instance, rollout: &Rollout) -> Stri
 mod tests {
     use super::*;
     use longshore_api::instances::FailedChanges;
-    use longshore_api::tasks::{Task, TaskChange};
+    use longshore_api::nodes::NodeState;
+    use longshore_api::tasks::TaskChange;
 
     /// Builds an upgrade to version 2 in this state, in its first wave, with one of two tasks updated.
     fn upgrade(state: RolloutState) -> Rollout {
@@ -248,6 +275,25 @@ mod tests {
             waits_for_window(&Instance { upgrade: Some(rollout.clone()), ..instance }, &rollout)
         };
         assert!(waits(ChangePhase::Staged) && !waits(ChangePhase::Due));
+    }
+
+    #[test]
+    fn progress_names_a_worker_that_has_not_acknowledged_the_change_until_it_is_skipped() {
+        let line = |stage, node_state| {
+            let task = Task {
+                node: "w1".to_owned(),
+                node_state: Some(node_state),
+                rollout_stage: Some(stage),
+                version: 1,
+                specification: Some(2),
+                ..Task::default()
+            };
+            let rollout = Rollout { specification: Some(2), ..upgrade(RolloutState::Running) };
+            describe(&Instance { tasks: vec![task], ..Instance::default() }, &rollout)
+        };
+        assert!(line(RolloutStage::Preparing, NodeState::Ready).ends_with("no response yet from w1"));
+        assert!(line(RolloutStage::Waiting, NodeState::Ready).ends_with("tasks updated"));
+        assert!(line(RolloutStage::Skipped, NodeState::NotConnected).ends_with("tasks updated"));
     }
 
     #[test]

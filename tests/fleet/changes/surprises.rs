@@ -36,6 +36,24 @@ fn task_that_is_not_sent_without_its_secret_says_so() {
 }
 
 #[test]
+fn apply_plans_no_restart_of_a_task_that_has_yet_to_start() {
+    let fleet = Fleet::start(1, "");
+    let file = "[flows.till]\napp = 'till'\n";
+    fleet.write_app("till", SERVICE_SCRIPT, WITH_PASSWORD);
+    fleet.apply(file, "--detach", 0);
+    wait_task(&fleet.cli, "till", "w1", |task| task["waiting"] == "secret");
+    fleet.write_app("till", SERVICE_SCRIPT, "");
+    let before_deployment = fleet.apply(file, "--dry-run", 0);
+    fleet.deploy("till", "");
+    for plan in [before_deployment, fleet.apply(file, "--dry-run", 0)] {
+        assert!(plan.contains("starts 1 task: w1") && !plan.contains("restarts"), "{plan}");
+    }
+    put(&fleet.cli, &["till/db"], "a");
+    wait_task(&fleet.cli, "till", "w1", |task| task["state"] == "running");
+    assert_mentions(&fleet.apply(file, "--dry-run", 0), &["restarts 1 task: w1"]);
+}
+
+#[test]
 fn first_apply_waits_for_the_min_ready_of_its_command() {
     let fleet = Fleet::start(1, "");
     fleet.write_app("till", SERVICE_SCRIPT, "");

@@ -1,7 +1,8 @@
 //! No task changes outside a wave, and none changes while it is frozen.
 
 use crate::harness::changes::{Fleet, SERVICE_SCRIPT, WITH_PASSWORD, assert_mentions};
-use crate::harness::secrets::{put, wait_task};
+use crate::harness::process::{stderr, wait_for};
+use crate::harness::secrets::{put, try_put, wait_task};
 use serde_json::json;
 use std::fs;
 
@@ -162,4 +163,41 @@ fn secret_stays_within_one_wave_if_the_worker_on_which_it_fails_disconnects() {
     fleet.disconnect(0);
     fleet.wait_instance("till", |flow| flow["secret_rollout"]["state"] == "failed");
     assert_eq!(fleet.starts("till-w2"), ["1 old"]);
+}
+
+#[test]
+fn revocation_that_fails_with_an_upgrade_names_it_and_is_no_problem_after_its_rollback() {
+    let fleet = Fleet::start(2, "");
+    put(&fleet.cli, &["till/db"], "old");
+    fleet.deploy("till", WITH_PASSWORD);
+    fleet.run("flow start till --batch 1 --min-ready 3s --wait", 0);
+    fleet.deploy("till", WITH_PASSWORD);
+    fleet.run("flow upgrade till --canary name=w1", 0);
+    fleet.touch("crash-till-w1-2");
+    let output = try_put(&fleet.cli, &["till/db", "--revoke", "--wait"], "new");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert_mentions(&stderr(&output), &["the upgrade to version 2 has also changed that task"]);
+    fleet.expect_starts("till-w2", &["1 old", "1 new"]);
+    let wait_listed = |is_listed: bool| {
+        wait_for("the problems", || {
+            let text = fleet.cli.get("/v1/problems")?.to_string();
+            if text.contains("secret till/db failed") == is_listed { Ok(()) } else { Err(text) }
+        });
+    };
+    wait_listed(true);
+    fleet.run("flow rollback till", 0);
+    wait_listed(false);
+}
+
+#[test]
+fn wave_names_the_lost_worker_that_it_waits_for() {
+    let mut fleet = Fleet::start(2, "");
+    fleet.deploy("till", "");
+    fleet.run("flow start till --min-ready 1s --wait", 0);
+    fleet.deploy("till", "");
+    fleet.run("flow upgrade till --canary name=w1 --min-ready 1h --deadline 1h --detach", 0);
+    wait_task(&fleet.cli, "till", "w1", |task| task["rollout_stage"] == "verifying");
+    assert!(!fleet.run("flow show till", 0).contains("no response"));
+    fleet.disconnect(0);
+    assert_mentions(&fleet.run("flow show till", 0), &["no response yet from w1\n"]);
 }

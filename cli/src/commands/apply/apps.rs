@@ -75,6 +75,11 @@ impl Apps {
             let declared = find_declared_flow(file, flow, &apps.archives[archive].manifest)?.clone();
             let args = resolve_args(file, flow, &declared)?;
             let when_lost = resolve_when_lost(file, flow, &declared)?;
+            if when_lost == WhenLost::Replace && declared.runtime.as_deref() == Some(app::COMPOSE_RUNTIME) {
+                let message = "a Compose project cannot fail over to another worker; set when_lost = \"wait\"";
+                let span = flow.when_lost.as_ref().map_or(flow.on.span(), toml::Spanned::span);
+                return Err(file.error_at(span.start, message).into());
+            }
             if let Some(lease) = &flow.lease
                 && when_lost == WhenLost::Wait
             {
