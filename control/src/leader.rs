@@ -95,10 +95,18 @@ impl LeaderContext {
     /// Waits until the next reconciliation pass is due and this node is the leader.
     async fn next_pass(&mut self) -> Tenure {
         loop {
-            sleep(RECONCILE_INTERVAL).await;
+            self.pause().await;
             if let Some(tenure) = self.check_leadership().await {
                 return tenure;
             }
+        }
+    }
+
+    /// Waits between two passes. On a follower this lasts until its election, so that idle nodes wake rarely.
+    async fn pause(&self) {
+        sleep(RECONCILE_INTERVAL).await;
+        if self.tenure.is_none() {
+            let _ = self.group.leadership().wait_for(|leadership| leadership.is_leader).await;
         }
     }
 

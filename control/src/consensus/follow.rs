@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 
 /// Keeps the member list in the data directory up to date. A write failure is only logged, because the list is needed
 /// only to recover from a corrupt log.
@@ -46,9 +46,6 @@ pub(super) async fn track_group(
     members: watch::Sender<Arc<StoredMembership>>,
     leader_timeout: Duration,
 ) {
-    // Poll, because nothing wakes this loop when a leader stops responding.
-    let mut poll = interval(leader_timeout / 8);
-    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut server = engine.raft.server_metrics();
     let metrics = engine.raft.metrics();
     let failed = engine.log.failure_token();
@@ -57,8 +54,8 @@ pub(super) async fn track_group(
             let metrics = metrics.borrow_watched();
             (metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed()), metrics.running_state.clone())
         };
-        let current =
-            status::leadership(&server.borrow_and_update(), acked, engine.time_since_leader_contact(), leader_timeout);
+        let silence = engine.time_since_leader_contact();
+        let current = status::leadership(&server.borrow_and_update(), acked, silence, leader_timeout);
         if let Err(fatal) = running {
             engine.fail(engine.root_cause(fatal.to_string()));
         }
@@ -82,7 +79,8 @@ pub(super) async fn track_group(
                 return;
             },
             () = engine.leader_contact_restored.notified() => (),
-            _ = poll.tick() => (),
+            // Nothing else wakes this loop when the leader or its majority stops responding.
+            () = sleep(leader_timeout.saturating_sub(silence).max(leader_timeout / 8)) => (),
         }
     }
 }

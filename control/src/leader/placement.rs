@@ -17,7 +17,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
     loop {
         tokio::select! {
             result = changed.changed() => if result.is_err() { return },
-            () = sleep(super::RECONCILE_INTERVAL) => (),
+            () = leader.pause() => (),
         }
         let Some(tenure) = leader.check_leadership().await else {
             placer = Placer::default();

@@ -12,7 +12,7 @@ mod probe;
 mod response;
 pub(super) mod seal;
 
-use super::{LeaderContext, RECONCILE_INTERVAL, Tenure};
+use super::{LeaderContext, Tenure};
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::secret_keys::SecretKeys;
@@ -48,7 +48,7 @@ pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: Secr
     let tracker = TaskTracker::new();
     let mut senders = HashMap::<(u64, u64), AbortOnDropHandle<()>>::new();
     loop {
-        sleep(RECONCILE_INTERVAL).await;
+        leader.pause().await;
         // Senders that are not moved back into `senders` are aborted at the end of this iteration.
         let mut running = std::mem::take(&mut senders);
         let Some(tenure) = leader.check_leadership().await else { continue };

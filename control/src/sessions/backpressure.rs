@@ -28,21 +28,27 @@ pub(crate) async fn apply_backpressure(
     // Without a session to the leader, the lag is no overload, and the other control nodes must get in.
     let reaches_leader = || group.status().leader.is_some_and(|leader| leader == me || peers.session(leader).is_some());
     loop {
-        let pause = group.last_read_started_at(me).map(|started| pause_for(started.elapsed(), election_timeout));
+        let state_age = group.last_read_started_at(me).map(|started| started.elapsed());
+        let pause = state_age.map(|age| pause_for(age, election_timeout));
         let pause = pause.filter(|pause| !pause.is_zero() && reaches_leader()).unwrap_or_default();
         for admission in &admissions {
             admission.set_pause(pause);
         }
-        sleep(POLL_INTERVAL).await;
+        let until_overdue = max_normal_age(election_timeout).saturating_sub(state_age.unwrap_or_default());
+        sleep(until_overdue.max(POLL_INTERVAL)).await;
     }
+}
+
+/// An older state is overdue. The election timeout is configured to cover the round trips between the control nodes.
+fn max_normal_age(election_timeout: Duration) -> Duration {
+    REFRESH_INTERVAL + election_timeout / 2
 }
 
 fn pause_for(state_age: Duration, election_timeout: Duration) -> Duration {
     if state_age >= CUT_OFF_AGE {
         return Duration::ZERO;
     }
-    // The election timeout is configured to cover the round trips between the control nodes.
-    let lag = state_age.saturating_sub(REFRESH_INTERVAL + election_timeout / 2);
+    let lag = state_age.saturating_sub(max_normal_age(election_timeout));
     (lag / HANDSHAKES_PER_LAG).min(MAX_PAUSE)
 }
 
