@@ -16,7 +16,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = longshore_worker::run_guard(std::env::args_os().skip(1)) {
         return code;
     }
-    longshore_cli::main(|args| Box::pin(dispatch(args)), run::allocator::choose_arena)
+    longshore_cli::main(|args| Box::pin(dispatch(args)), run::allocator::prepare_thread)
 }
 
 async fn dispatch(Args { globals, command }: Args) -> anyhow::Result<()> {

@@ -37,13 +37,15 @@ const NEEDS_ROLES: &str = "this is Longshore's client, which cannot run or set u
 /// A running command.
 pub type Execution = LocalBoxFuture<'static, anyhow::Result<()>>;
 
-/// Parses the arguments of this process, runs their command with `dispatch`, and reports its error.
-pub fn main(dispatch: fn(Args) -> Execution, on_thread_start: fn()) -> ExitCode {
+/// Parses the arguments of this process, runs their command with `dispatch`, and reports its error. Each thread of the
+/// runtime calls `prepare_thread` when it starts and whenever it wakes.
+pub fn main(dispatch: fn(Args) -> Execution, prepare_thread: fn()) -> ExitCode {
     let args = Args::try_parse_checked(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let result = logging::init(args.command.default_log_level()).and_then(|()| {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
-            .on_thread_start(on_thread_start)
+            .on_thread_start(prepare_thread)
+            .on_thread_unpark(prepare_thread)
             .enable_all()
             .build()?;
         let result = runtime.block_on(dispatch(args));
