@@ -123,7 +123,7 @@ fn a_secret_is_the_login_for_a_private_image() {
     assert_applied(
         fleet.apply(&[("app.toml", &by_host("ghcr.io"))], &[]),
         false,
-        &["no image is from there", "no basic auth"],
+        &["no image is from there", "if it is private, set `registry_login`"],
     );
     assert_applied(fleet.apply(&[("app.toml", &by_host("127.0.0.1:5000"))], &[]), true, &[]);
     drop(registry);

@@ -191,7 +191,8 @@ fn a_project_gets_another_subnet_if_the_first_would_hide_a_name_server() {
     fleet.worker = fleet.worker.with_env("LONGSHORE_DNS__NAMESERVERS", &format!("{first}:53"));
     fleet.worker.start(&[]);
     fleet.run(&[("compose.yaml", "services:\n  web: {image: 'box:1', init: true, command: sleep 900}\n")]);
-    let chosen = fleet.engine.shell(&format!("{gateway} $(docker network ls -q --filter type=custom)"));
+    let created = "docker network ls --format '{{.Name}}' | grep -vxE 'bridge|host|none'";
+    let chosen = fleet.engine.shell(&format!("{gateway} $({created})"));
     assert!(chosen != first && chosen.lines().count() == 1, "{chosen}");
     fleet.stop();
 }

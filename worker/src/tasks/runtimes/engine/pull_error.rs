@@ -12,7 +12,7 @@ const UNAUTHORIZED_PHRASES: [&str; 6] = [
     "denied",
     "forbidden",
 ];
-const UNREACHABLE_PHRASES: [&str; 17] = [
+const UNREACHABLE_PHRASES: [&str; 25] = [
     "service unavailable",
     "bad gateway",
     "gateway timeout",
@@ -30,6 +30,15 @@ const UNREACHABLE_PHRASES: [&str; 17] = [
     "tls: ",
     "http status: 5",
     ": 50",
+    // Podman passes on only the innermost cause.
+    "connection refused",
+    "connection reset",
+    "i/o timeout",
+    "network is unreachable",
+    "no route to host",
+    "no such host",
+    "server misbehaving",
+    "temporary failure in name resolution",
 ];
 const NO_SPACE_PHRASE: &str = "no space left on device";
 
@@ -91,6 +100,8 @@ mod tests {
             (r#"Head "http://r:5000/v2/a/manifests/1": no basic auth credentials"#, Unauthorized),
             ("pull access denied for a, repository does not exist", Unauthorized),
             ("error from registry: service unavailable", Unreachable),
+            ("connection refused", Unreachable),
+            ("lookup r on 127.0.0.53:53: server misbehaving", Unreachable),
             ("toomanyrequests: pull rate limit", Refused),
             ("manifest for r:5000/a:50 not found: manifest unknown", Refused),
             ("failed to register layer: write /a: no space left on device", NoSpace),

@@ -4,7 +4,7 @@ use crate::tasks::runtimes::compose::container::SERVICE_LABEL;
 use crate::tasks::runtimes::compose::difference::{Difference, Kind};
 use crate::tasks::runtimes::compose::model::{Service, Text};
 use longshore_archive::compose::{entries, items};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Compose's keys that have a default in the image, each with its name in the engine's `Config`.
@@ -22,6 +22,8 @@ const HOST_KEYS: [(&str, &str); 7] = [
 ];
 /// Docker and Longshore set the labels with these prefixes.
 const OWN_LABELS: [&str; 3] = ["com.docker.", "desktop.docker.io/", "longshore."];
+/// The `PATH` of a container whose image sets none.
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What a container gets, beside what its image alone would give. It holds secrets, and so lacks `Debug`.
 #[derive(Default)]
@@ -35,7 +37,9 @@ type Values = BTreeMap<(Kind, String), BTreeSet<String>>;
 impl Settings {
     /// Reads the engine's description of a container, and the `Config` of its image.
     pub(super) fn of_container(container: &Value, image: &Value) -> Self {
-        let mut settings = Self { own: read_config(&container["Config"]), of_image: read_config(image) };
+        let config = &container["Config"];
+        let mut settings = Self { own: read_config(config), of_image: engine_defaults(config) };
+        settings.of_image.extend(read_config(image));
         settings.own.retain(|key, value| settings.of_image.get(key) != Some(value));
         let host = &container["HostConfig"];
         for (target, bindings) in entries(&host["PortBindings"]) {
@@ -175,6 +179,16 @@ fn read_config(config: &Value) -> Values {
     settings.own
 }
 
+/// What the engine has added to a container's `Config`. Docker has such defaults too, but only Podman lists them.
+fn engine_defaults(config: &Value) -> Values {
+    let variables = items(&config["Env"]);
+    let Some(marker) = variables.iter().find(|it| *it == "container=podman") else { return Values::new() };
+    // Its default is in the image's /etc/passwd, which the engine does not describe.
+    let home = variables.iter().find(|it| text(it).starts_with("HOME="));
+    let (path, hostname) = (format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={}", text(&config["Hostname"])));
+    read_config(&json!({"Env": [marker, home, path, hostname, "TERM=xterm"], "WorkingDir": "/"}))
+}
+
 fn is_own_label(name: &str) -> bool {
     OWN_LABELS.iter().any(|prefix| name.starts_with(prefix))
 }
@@ -191,7 +205,6 @@ fn text(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn names(container: &Value, service: Value) -> Vec<String> {
         let old = Settings::of_container(container, &json!({"Env": ["PATH=/bin", "PG=15"], "Cmd": ["sh"]}));
@@ -217,5 +230,17 @@ mod tests {
         assert_eq!(names(&container, equal), [""; 0]);
         let other = json!({"environment": {"KEY": "x", "DEBUG": "1"}, "ports": [{"published": "8081", "target": 81}]});
         assert_eq!(names(&container, other), ["DEBUG", "KEY", "8081", "/dev/lp0", "route", "cap_add", "extra_hosts"]);
+    }
+
+    #[test]
+    fn podmans_defaults_are_not_the_projects_settings() {
+        let container = |variable: &str| {
+            let variables = [variable, "HOME=/root", "HOSTNAME=f55b0cfcf847", "TERM=vt100"];
+            json!({"Config": {"Env": variables, "Hostname": "f55b0cfcf847", "WorkingDir": "/"}})
+        };
+        let on_podman = container("container=podman");
+        assert_eq!(names(&on_podman, json!({})), ["TERM"]);
+        assert_eq!(names(&on_podman, json!({"environment": {"HOME": "/srv", "TERM": "vt100"}})), ["HOME"]);
+        assert_eq!(names(&container("PG=15"), json!({})), ["HOME", "HOSTNAME", "TERM", "working_dir"]);
     }
 }
