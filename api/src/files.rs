@@ -20,7 +20,7 @@ requests! {
         pub nodes: Vec<String>,
         /// How many workers to process concurrently.
         pub batch: Option<Batch>,
-        /// How long a worker may be disconnected or make no progress.
+        /// How long a worker may be disconnected, at most 5 minutes.
         #[serde(alias = "timeout_ms")]
         pub timeout: Option<Timeout>,
         /// The destination file or directory. A relative path is resolved against the first directory in
