@@ -86,18 +86,20 @@ pub fn announce_control(node: NodeId, socket: &Path) -> bool {
     false
 }
 
-/// Creates the symlink `dir/NODE_ID` to `socket`, and removes dangling symlinks from `dir`.
+/// Creates the symlink `dir/NODE_ID` to `socket`, and removes outdated symlinks from `dir`.
 fn create_link(dir: &Path, node: NodeId, socket: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let link = dir.join(node.to_string());
+    let (link, socket) = (dir.join(node.to_string()), std::path::absolute(socket)?);
     for old in list_links(dir) {
         let is_dangling = fs::metadata(&old).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        if old == link || is_dangling {
+        // A machine that joins again has a new id and the same socket.
+        let is_replaced = old == link || fs::read_link(&old).is_ok_and(|target| target == socket);
+        if is_replaced || is_dangling {
             // Another starting node may have removed it already.
             drop(fs::remove_file(old));
         }
     }
-    symlink(std::path::absolute(socket)?, link)
+    symlink(socket, link)
 }
 
 fn list_links(dir: &Path) -> Vec<PathBuf> {
@@ -113,13 +115,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn creating_a_link_removes_dangling_links() {
+    fn creating_a_link_removes_dangling_links_and_others_to_the_same_socket() {
         let dir = tempfile::tempdir().unwrap();
         let directory = dir.path().join("a/run");
         let socket = dir.path().join("api.sock");
         fs::write(&socket, "").unwrap();
         let node = NodeId::from_u128;
         create_link(&directory, node(1), &dir.path().join("gone")).unwrap();
+        create_link(&directory, node(3), &socket).unwrap();
         create_link(&directory, node(2), &socket).unwrap();
         // The same node restarts.
         create_link(&directory, node(2), &socket).unwrap();
