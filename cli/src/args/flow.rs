@@ -98,7 +98,7 @@ pub struct Start {
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::parse_key_value)]
     pub args: Vec<(String, String)>,
     /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere, `wait` leaves it running
-    /// [default: replace; wait for `--on all` and `--per`]
+    /// [default: replace; wait for `--on all`, `--per` and pinned data]
     #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT", help_heading = PLACEMENT)]
     pub when_lost: Option<String>,
     /// How long an exclusive task keeps running without contact to the control nodes, from 5s to 30s. A shorter lease
