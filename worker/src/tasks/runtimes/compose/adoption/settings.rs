@@ -22,6 +22,8 @@ const HOST_KEYS: [(&str, &str); 7] = [
 ];
 /// Docker and Longshore set the labels with these prefixes.
 const OWN_LABELS: [&str; 3] = ["com.docker.", "desktop.docker.io/", "longshore."];
+/// Podman gives this as the runtime of every container, whereas Docker names a program such as `runc`.
+const PODMAN_RUNTIME: &str = "oci";
 /// The `PATH` of a container whose image sets none.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -37,8 +39,7 @@ type Values = BTreeMap<(Kind, String), BTreeSet<String>>;
 impl Settings {
     /// Reads the engine's description of a container, and the `Config` of its image.
     pub(super) fn of_container(container: &Value, image: &Value) -> Self {
-        let config = &container["Config"];
-        let mut settings = Self { own: read_config(config), of_image: engine_defaults(config) };
+        let mut settings = Self { own: read_config(&container["Config"]), of_image: engine_defaults(container) };
         settings.of_image.extend(read_config(image));
         settings.own.retain(|key, value| settings.of_image.get(key) != Some(value));
         let host = &container["HostConfig"];
@@ -180,13 +181,15 @@ fn read_config(config: &Value) -> Values {
 }
 
 /// What the engine has added to a container's `Config`. Docker has such defaults too, but only Podman lists them.
-fn engine_defaults(config: &Value) -> Values {
-    let variables = items(&config["Env"]);
-    let Some(marker) = variables.iter().find(|it| *it == "container=podman") else { return Values::new() };
+fn engine_defaults(container: &Value) -> Values {
+    if container["HostConfig"]["Runtime"] != PODMAN_RUNTIME {
+        return Values::new();
+    }
+    let config = &container["Config"];
     // Its default is in the image's /etc/passwd, which the engine does not describe.
-    let home = variables.iter().find(|it| text(it).starts_with("HOME="));
+    let home = items(&config["Env"]).iter().find(|it| text(it).starts_with("HOME="));
     let (path, hostname) = (format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={}", text(&config["Hostname"])));
-    read_config(&json!({"Env": [marker, home, path, hostname, "TERM=xterm"], "WorkingDir": "/"}))
+    read_config(&json!({"Env": [home, path, hostname, "TERM=xterm", "container=podman"], "WorkingDir": "/"}))
 }
 
 fn is_own_label(name: &str) -> bool {
@@ -234,13 +237,11 @@ mod tests {
 
     #[test]
     fn podmans_defaults_are_not_the_projects_settings() {
-        let container = |variable: &str| {
-            let variables = [variable, "HOME=/root", "HOSTNAME=f55b0cfcf847", "TERM=vt100"];
-            json!({"Config": {"Env": variables, "Hostname": "f55b0cfcf847", "WorkingDir": "/"}})
-        };
-        let on_podman = container("container=podman");
+        let variables = ["container=podman", "HOME=/root", "HOSTNAME=f55b0cfcf847", "TERM=vt100"];
+        let config = json!({"Env": variables, "Hostname": "f55b0cfcf847", "WorkingDir": "/"});
+        let [on_podman, on_docker] = ["oci", "runc"].map(|it| json!({"Config": config, "HostConfig": {"Runtime": it}}));
         assert_eq!(names(&on_podman, json!({})), ["TERM"]);
         assert_eq!(names(&on_podman, json!({"environment": {"HOME": "/srv", "TERM": "vt100"}})), ["HOME"]);
-        assert_eq!(names(&container("PG=15"), json!({})), ["HOME", "HOSTNAME", "TERM", "working_dir"]);
+        assert_eq!(names(&on_docker, json!({})), ["HOME", "HOSTNAME", "TERM", "container", "working_dir"]);
     }
 }
