@@ -104,12 +104,12 @@ fn an_adoption_names_what_the_new_project_does_without() {
 #[test]
 fn a_stop_brings_the_old_project_back_while_it_is_stopping_and_during_the_trial() {
     let Some(fleet) = Fleet::start() else { return };
-    let command = r#"sh -c "trap 'touch /stopping; sleep 3; exit' TERM; while sleep 0.1; do :; done""#;
+    let command = r#"sh -c "trap 'echo stopping; sleep 3; exit' TERM; while sleep 0.1; do :; done""#;
     let project = format!("services:\n  db:\n    image: box:1\n    command: {command}\n    volumes: [/db]\n");
     fleet.start_by_hand(&project);
     let old = fleet.container("db");
     assert!(fleet.deploy(&[ADOPT, ("compose.yaml", &project)], &[]).status.success());
-    let is_stopping = || fleet.engine.wait_output(&format!("docker exec {old} ls /stopping"), "/stopping");
+    let is_stopping = || fleet.engine.wait_output(&format!("docker logs {old} 2>/dev/null"), "stopping");
     let is_on_trial = || drop(fleet.wait_task(|task| task["reason"].to_string().contains("waiting for min_ready")));
     for wait in [&is_stopping as &dyn Fn(), &is_on_trial] {
         let process = fleet.process("db");
