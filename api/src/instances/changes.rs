@@ -19,7 +19,7 @@ responses! {
         pub may_restart: Vec<String>,
         /// The names of the workers whose task ends, sorted.
         pub end: Vec<String>,
-        /// The names of the workers that get a new task, sorted.
+        /// The names of the workers whose task starts for the first time, sorted.
         pub start: Vec<String>,
         /// The names of the workers whose task is frozen, sorted.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]

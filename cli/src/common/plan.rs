@@ -13,6 +13,7 @@ use crate::output::{self, format_count, format_names};
 use longshore_api::Client;
 use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout, Window};
 use longshore_api::nodes::{self, NodeQuery, NodeState};
+use longshore_api::tasks::{Task, TaskState};
 use longshore_state::Selector;
 use longshore_wire::app::Manifest;
 use longshore_wire::version::{VersionDetails, changed_images, left_behind_warning};
@@ -97,11 +98,16 @@ pub(crate) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<
     let Some(rollout) = progress::spec_rollout(planned).filter(|rollout| rollout.state.is_in_progress()) else {
         return Vec::new();
     };
-    if planned.plan.as_ref().is_some_and(|plan| plan.restart.is_empty()) {
+    if planned.plan.as_ref().is_some_and(|plan| !changes_existing_tasks(plan, planned)) {
         return Vec::new();
     }
     let uses_window = !request.now && rollout.kind != Some(RolloutKind::Rollback);
     describe_canary_and_window(rollout.canary.as_deref(), planned.window.as_ref().filter(|_| uses_window))
+}
+
+/// Whether a plan does more than add and end tasks.
+pub(crate) fn changes_existing_tasks(plan: &InstancePlan, instance: &Instance) -> bool {
+    !plan.restart.is_empty() || assigned_workers(instance).iter().any(|name| plan.start.binary_search(name).is_ok())
 }
 
 pub(crate) fn describe_canary_and_window(canary: Option<&str>, window: Option<&Window>) -> Vec<String> {
@@ -197,18 +203,27 @@ pub(crate) async fn add_new_archive(
     {
         plan.warnings.extend(left_behind_warning(&instance.instance, before, after));
     }
-    let mut listed = BTreeSet::from_iter([&plan.restart, &plan.end, &plan.frozen].into_iter().flatten().cloned());
+    let mut listed =
+        BTreeSet::from_iter([&plan.restart, &plan.start, &plan.end, &plan.frozen].into_iter().flatten().cloned());
     for task in instance.tasks.iter().filter(|task| task.assigned) {
         let worker = task::worker_name(task);
         let spec = instance.specifications.iter().find(|spec| Some(spec.number) == task.specification);
         let is_kept = spec.is_some_and(|spec| spec.version == task.version && keeps_process(spec));
         if !is_kept && listed.insert(worker.clone()) {
-            plan.restart.push(worker);
+            let workers = if has_yet_to_start(task) { &mut plan.start } else { &mut plan.restart };
+            workers.push(worker);
             plan.unchanged = plan.unchanged.saturating_sub(1);
         }
     }
     plan.restart.sort();
+    plan.start.sort();
     Ok(())
+}
+
+/// Whether the worker has not reported the task, or still fetches its archive, and nothing else runs in its place.
+fn has_yet_to_start(task: &Task) -> bool {
+    let is_unreported = task.state == TaskState::Pending && task.since.is_none();
+    (is_unreported || task.state == TaskState::Fetching) && task.wanted_version == Some(task.version) && !task.hand_run
 }
 
 /// Returns the sorted names of the workers that match a selector and accept tasks.

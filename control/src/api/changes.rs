@@ -81,15 +81,18 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         let instance = state.flows().instance(&plan.instance)?;
         state.flows().version_details(&instance.app, version)?.images.get(&instance.flow)
     };
+    let has_yet_to_start =
+        |node: &NodeId| state.flows().task_at(&plan.instance, *node).is_some_and(Task::has_yet_to_start);
+    let (first_starts, restarts): (Vec<_>, Vec<_>) = plan.restart.into_iter().partition(has_yet_to_start);
     api::InstancePlan {
         images: changed_images(images(plan.from_version), images(plan.to_version)),
         instance: plan.instance,
         from_version: plan.from_version,
         to_version: plan.to_version,
-        restart: sorted_names(state, plan.restart),
+        restart: sorted_names(state, restarts),
         may_restart: sorted_names(state, plan.may_restart),
         end: sorted_names(state, plan.end),
-        start: sorted_names(state, plan.start),
+        start: sorted_names(state, plan.start.into_iter().chain(first_starts)),
         frozen: sorted_names(state, plan.frozen),
         warnings: plan.warnings,
         unchanged: plan.unchanged,

@@ -36,16 +36,18 @@ fn task_that_is_not_sent_without_its_secret_says_so() {
 }
 
 #[test]
-fn apply_plans_no_restart_of_a_task_that_has_yet_to_start() {
+fn no_command_plans_a_restart_of_a_task_that_has_yet_to_start() {
     let fleet = Fleet::start(1, "");
     let file = "[flows.till]\napp = 'till'\n";
     fleet.write_app("till", SERVICE_SCRIPT, WITH_PASSWORD);
     fleet.apply(file, "--detach", 0);
     wait_task(&fleet.cli, "till", "w1", |task| task["waiting"] == "secret");
-    fleet.write_app("till", SERVICE_SCRIPT, "");
-    let before_deployment = fleet.apply(file, "--dry-run", 0);
+    let app = fleet.write_app("till", SERVICE_SCRIPT, "");
+    let deploy = format!("app deploy {} --upgrade --dry-run", app.display());
+    let before_deployment = [fleet.apply(file, "--dry-run", 0), fleet.run(&deploy, 0)];
     fleet.deploy("till", "");
-    for plan in [before_deployment, fleet.apply(file, "--dry-run", 0)] {
+    let after_deployment = [fleet.apply(file, "--dry-run", 0), fleet.run("flow upgrade till --dry-run", 0)];
+    for plan in before_deployment.into_iter().chain(after_deployment) {
         assert!(plan.contains("starts 1 task: w1") && !plan.contains("restarts"), "{plan}");
     }
     put(&fleet.cli, &["till/db"], "a");

@@ -2,12 +2,10 @@
 
 use super::entry::FlowEntry;
 use crate::common::instance::describe_pending_groups;
-use crate::common::{plan, task};
+use crate::common::plan;
 use longshore_api::instances::{self, Instance, InstancePlan, RolloutOptions, StartFlow, StartRollout, UpdateInstance};
-use longshore_api::tasks::{Task, TaskState};
 use longshore_api::{Client, Code};
 use longshore_state::PlacementSpec;
-use std::collections::BTreeSet;
 
 /// Plans the start of an instance. Returns `None` if its workers are not known in advance. Adds a warning for
 /// tasks that would be pending, or whose placement cannot be checked.
@@ -79,27 +77,12 @@ pub(super) async fn update(
     {
         plan::add_new_archive(client, plan, instance, (&archive.manifest, &archive.details), &entry.resolved.args)
             .await?;
-        if !plan.restart.is_empty() {
+        if plan::changes_existing_tasks(plan, instance) {
             let window = entry.window().filter(|_| !request.rollout.now);
             gates = plan::describe_canary_and_window(canary(entry, &request.rollout), window);
         }
     }
-    Ok((plan.map(|plan| with_first_starts(plan, instance)), gates))
-}
-
-/// Lists the changed tasks that have yet to start as starting, because nothing is interrupted there.
-fn with_first_starts(mut plan: InstancePlan, instance: &Instance) -> InstancePlan {
-    let unstarted: BTreeSet<String> =
-        instance.tasks.iter().filter(|task| has_yet_to_start(task)).map(task::worker_name).collect();
-    plan.start.extend(plan.restart.extract_if(.., |worker| unstarted.contains(worker.as_str())));
-    plan.start.sort();
-    plan
-}
-
-/// Whether the worker has not reported the task, or still fetches its archive, and nothing else runs in its place.
-fn has_yet_to_start(task: &Task) -> bool {
-    let is_unreported = task.state == TaskState::Pending && task.since.is_none();
-    (is_unreported || task.state == TaskState::Fetching) && task.wanted_version == Some(task.version) && !task.hand_run
+    Ok((plan, gates))
 }
 
 /// The canary of the command, or else of the file. `--no-canary` is sent as an empty one.

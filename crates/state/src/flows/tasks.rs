@@ -186,6 +186,12 @@ impl Task {
         self.status.as_ref().filter(|status| status.revision == self.revision)
     }
 
+    /// Whether the worker has not reported the task, or still fetches its archive, and nothing runs in its place.
+    pub fn has_yet_to_start(&self) -> bool {
+        let has_no_process = self.status.as_ref().is_none_or(|status| status.state == TaskState::Fetching);
+        has_no_process && self.running_version() == self.version && !self.unconfirmed && !self.is_hand_run()
+    }
+
     /// The state of the current revision; `Pending` until the worker has reported it.
     pub fn state(&self) -> TaskState {
         match self.stop {
