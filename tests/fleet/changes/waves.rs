@@ -187,6 +187,15 @@ fn revocation_that_fails_with_an_upgrade_names_it_and_is_no_problem_after_its_ro
     wait_listed(true);
     fleet.run("flow rollback till", 0);
     wait_listed(false);
+
+    // A later crash has nothing to do with the secret.
+    fleet.touch("crash-till-w1-1");
+    fleet.crash("till-w1");
+    let problems = wait_for("the crash loop", || {
+        let text = fleet.cli.get("/v1/problems")?.to_string();
+        if text.contains("task_crashing") { Ok(text) } else { Err(text) }
+    });
+    assert!(!problems.contains("secret till/db failed"), "{problems}");
 }
 
 #[test]

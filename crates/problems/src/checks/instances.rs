@@ -156,14 +156,14 @@ fn awaits_worker(inputs: &Inputs, instance: &Instance, cause: UnplacedCause, wor
     }
 }
 
-/// Whether a failed rollout of secrets has left nothing to repeat: every task has the values, and the one that failed no
-/// longer does.
+/// Whether a failed rollout of secrets has left nothing to repeat: every task has the values, and the one that failed has
+/// recovered.
 fn is_repaired(state: &State, instance: &Instance, secrets: &Rollout) -> bool {
     let flows = state.flows();
-    let has_recovered = |task: &Task| match flows.verdict(task) {
-        // It may never have become ready, unless a later rollout is what starts it.
-        Verdict::Pending => instance.rollout.as_ref().is_some_and(|later| later.revision > secrets.revision),
-        verdict => !verdict.is_failing(),
+    // A pending task may never have become ready, unless a later rollout is what starts it.
+    let has_later_rollout = instance.rollout.as_ref().is_some_and(|later| later.revision > secrets.revision);
+    let has_recovered = |task: &Task| {
+        flows.has_worked_with_secrets(task) || (has_later_rollout && flows.verdict(task) == Verdict::Pending)
     };
     secrets.state == RolloutState::Failed
         && secrets.failed_task.as_ref().and_then(|id| flows.task(id)).is_none_or(has_recovered)

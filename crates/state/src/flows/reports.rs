@@ -108,6 +108,7 @@ impl Flows {
         self.track_success(&mut task, status.as_ref(), now_ms);
         if self.level() >= PROBLEMS {
             task.track_stability(status.as_ref(), now_ms);
+            self.track_recovery(&mut task);
         }
         let failure = if self.has_legacy_rollouts() {
             task.apply_status(status);

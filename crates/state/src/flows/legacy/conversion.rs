@@ -66,7 +66,7 @@ fn turn(instance: &Instance, rollout: &Rollout, task: &Task) -> Option<Turn> {
     };
     if task.spec() != rollout.spec() || task.attempt() < rollout.revision {
         let is_of_series = task.attempt() >= rollout.first_revision && task.spec() != instance.spec();
-        return is_of_series.then_some(Turn { rollout: rollout.first_revision, baseline, result: None });
+        return is_of_series.then_some(Turn::new(rollout.first_revision, baseline, None));
     }
     let was_skipped =
         task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some() && !record.failure_counted);
@@ -77,7 +77,7 @@ fn turn(instance: &Instance, rollout: &Rollout, task: &Task) -> Option<Turn> {
     } else {
         task.runs_desired_spec().then_some(TurnResult::Passed)
     };
-    Some(Turn { rollout: rollout.revision, baseline, result })
+    Some(Turn::new(rollout.revision, baseline, result))
 }
 
 fn secret_turn(rollout: &Rollout, task: &Task) -> Option<Turn> {
@@ -85,5 +85,5 @@ fn secret_turn(rollout: &Rollout, task: &Task) -> Option<Turn> {
     let baseline = if update.was_failing { Baseline::Failing } else { Baseline::Working };
     let earlier_result = if task.is_down() { TurnResult::Failed } else { TurnResult::Passed };
     let result = task.secret_update_in_wave(rollout).is_none().then_some(earlier_result);
-    Some(Turn { rollout: rollout.revision, baseline, result })
+    Some(Turn::new(rollout.revision, baseline, result))
 }

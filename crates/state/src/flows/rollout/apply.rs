@@ -173,7 +173,7 @@ impl Flows {
             TaskStep::Enroll(track, baseline) => {
                 let rollout = self.with_waves(instance, track)?;
                 rollout.has_had_tasks = true;
-                *task.turn_mut(track) = Some(Turn { rollout: rollout.revision, baseline, result: None });
+                *task.turn_mut(track) = Some(Turn::new(rollout.revision, baseline, None));
             }
             TaskStep::Reopen => {
                 ensure(task.turn.take().is_some_and(|turn| turn.result == Some(TurnResult::Failed)))?;

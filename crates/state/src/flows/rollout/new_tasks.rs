@@ -95,7 +95,7 @@ impl Flows {
             number if number == rollout.spec() => Some(rollout.revision),
             number => (number > instance.spec()).then_some(rollout.first_revision),
         });
-        task.turn = rollout.map(|rollout| Turn { rollout, baseline: Baseline::Working, result: None });
+        task.turn = rollout.map(|rollout| Turn::new(rollout, Baseline::Working, None));
         if instance.specification(task.spec()).protects_below > 0
             && let Some(trial) = self.trial(instance, task, task.spec())
         {

@@ -6,6 +6,7 @@ use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
+use longshore_wire::data::is_default;
 use longshore_wire::deployment::Window;
 use longshore_wire::{ShortId, TaskId};
 use serde::{Deserialize, Serialize};
@@ -105,6 +106,15 @@ pub(crate) struct Turn {
     pub(crate) rollout: u64,
     pub(crate) baseline: Baseline,
     pub(crate) result: Option<TurnResult>,
+    /// For secret values: whether the task has failed with them, and has worked with them since.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) has_recovered: bool,
+}
+
+impl Turn {
+    pub(crate) const fn new(rollout: u64, baseline: Baseline, result: Option<TurnResult>) -> Self {
+        Self { rollout, baseline, result, has_recovered: false }
+    }
 }
 
 /// A task's condition before the first of a series of unfinished rollouts reached it.
