@@ -1,8 +1,8 @@
 //! Completes and validates the merged configuration: derived defaults, required keys and constraints between values.
 
 use crate::{Config, ConfigError, Listen, Login};
+use longshore_wire::Role;
 use longshore_wire::uri::TlsVerify;
-use longshore_wire::{Role, Transport};
 use std::path::Path;
 
 /// The maximum for `control.voters`. Additional voters only make each write wait for more disks; etcd and Consul
@@ -218,7 +218,10 @@ impl Validator<'_> {
     fn check_constraints(&self, config: &Config) -> Result<(), ConfigError> {
         let Config { node, control, limits, snapshots, timers, listen, .. } = config;
         let is_duplicate = |(index, listener): (usize, &Listen)| {
-            listen.iter().take(index).any(|earlier| earlier.bind == listener.bind)
+            listen
+                .iter()
+                .take(index)
+                .any(|earlier| earlier.bind == listener.bind && earlier.is_udp() == listener.is_udp())
         };
         let voters_message =
             format!("must be odd and at most {MAX_VOTERS}; an even number of voters adds no fault tolerance");
@@ -247,10 +250,7 @@ impl Validator<'_> {
             (
                 "worker.site_listen",
                 config.worker.site_listen.is_some_and(|address| {
-                    address.port() != 0
-                        && listen
-                            .iter()
-                            .any(|listener| listener.bind == address && listener.transport != Transport::Quic)
+                    address.port() != 0 && listen.iter().any(|listener| listener.bind == address && !listener.is_udp())
                 }),
                 "is also the address of a [[listen]] section; choose another port, for example 8141",
             ),

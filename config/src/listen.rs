@@ -69,6 +69,11 @@ impl Listen {
         Self { transport, bind, path: DEFAULT_WS_PATH.to_owned(), advertise: None }
     }
 
+    /// Whether the listener binds a UDP port, whose number a TCP listener may use too.
+    pub(crate) fn is_udp(&self) -> bool {
+        self.transport == Transport::Quic
+    }
+
     /// Fills in the advertised address if none is configured.
     pub(crate) fn fill_advertise(&mut self, node_name: &str) {
         if self.advertise.is_none() {

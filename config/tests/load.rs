@@ -88,6 +88,8 @@ advertise = "control-1.example.com"
 [[listen]]
 uri = "longshore://10.0.0.5"
 [[listen]]
+uri = "longshore://10.0.0.5;transport=quic"
+[[listen]]
 uri = "longshore://[::]:8140;transport=tcp"
 [[listen]]
 uri = "longshore://127.0.0.1:8180;transport=ws"
@@ -105,6 +107,7 @@ advertise = "longshore://lb.example.com:443;transport=wss"
         [
             "wss 0.0.0.0:443 longshore://control-1.example.com:443;transport=wss;path=/edge",
             "tls 10.0.0.5:8139 longshore://10.0.0.5:8139;transport=tls",
+            "quic 10.0.0.5:8139 longshore://10.0.0.5:8139;transport=quic",
             "tcp [::]:8140 longshore://control-1:8140;transport=tcp",
             "ws 127.0.0.1:8180 longshore://lb.example.com:443;transport=wss",
         ]
