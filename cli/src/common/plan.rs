@@ -98,16 +98,16 @@ pub(crate) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<
     let Some(rollout) = progress::spec_rollout(planned).filter(|rollout| rollout.state.is_in_progress()) else {
         return Vec::new();
     };
-    if planned.plan.as_ref().is_some_and(|plan| !changes_existing_tasks(plan, planned)) {
+    if planned.plan.as_ref().is_some_and(|plan| !is_gated(plan)) {
         return Vec::new();
     }
     let uses_window = !request.now && rollout.kind != Some(RolloutKind::Rollback);
     describe_canary_and_window(rollout.canary.as_deref(), planned.window.as_ref().filter(|_| uses_window))
 }
 
-/// Whether a plan does more than add and end tasks.
-pub(crate) fn changes_existing_tasks(plan: &InstancePlan, instance: &Instance) -> bool {
-    !plan.restart.is_empty() || assigned_workers(instance).iter().any(|name| plan.start.binary_search(name).is_ok())
+/// Whether a canary or a window can delay a plan. Neither delays a mere change of placement.
+pub(crate) fn is_gated(plan: &InstancePlan) -> bool {
+    !plan.restart.is_empty() || (!plan.start.is_empty() && plan.from_version != plan.to_version)
 }
 
 pub(crate) fn describe_canary_and_window(canary: Option<&str>, window: Option<&Window>) -> Vec<String> {

@@ -77,7 +77,7 @@ pub(super) async fn update(
     {
         plan::add_new_archive(client, plan, instance, (&archive.manifest, &archive.details), &entry.resolved.args)
             .await?;
-        if plan::changes_existing_tasks(plan, instance) {
+        if plan::is_gated(plan) {
             let window = entry.window().filter(|_| !request.rollout.now);
             gates = plan::describe_canary_and_window(canary(entry, &request.rollout), window);
         }
