@@ -3,8 +3,10 @@
 use crate::harness::changes::{Fleet, SERVICE_SCRIPT, WITH_PASSWORD, assert_mentions};
 use crate::harness::process::{stderr, wait_for};
 use crate::harness::secrets::{put, try_put, wait_task};
+use longshore_wire::verdict::STABLE_RUN_MS;
 use serde_json::json;
-use std::fs;
+use std::time::Duration;
+use std::{fs, thread};
 
 #[test]
 fn returning_sites_catch_up_in_waves_until_too_many_have_failed() {
@@ -86,6 +88,7 @@ fn frozen_task_keeps_its_version_through_a_reboot_and_a_drain_but_gets_secrets()
     fleet.run("node drain w1", 0);
     fleet.run("node ready w1", 0);
     fleet.expect_starts("till-w1", &["1 a", "1 b", "1 b", "1 b"]);
+    wait_task(&fleet.cli, "till", "w1", |task| task["state"] == "running");
 
     assert_mentions(&fleet.run("node label w1 frozen- --dry-run", 0), &["restarts 1 task: w1"]);
     fleet.run("node label w1 frozen-", 0);
@@ -188,7 +191,9 @@ fn revocation_that_fails_with_an_upgrade_names_it_and_is_no_problem_after_its_ro
     fleet.run("flow rollback till", 0);
     wait_listed(false);
 
-    // A later crash has nothing to do with the secret.
+    // A crash after a stable run has nothing to do with the secret.
+    fleet.wait_instance("till", |flow| flow["convergence"]["settled"] == true);
+    thread::sleep(Duration::from_millis(STABLE_RUN_MS));
     fleet.touch("crash-till-w1-1");
     fleet.crash("till-w1");
     let problems = wait_for("the crash loop", || {

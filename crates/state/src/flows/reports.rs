@@ -108,7 +108,6 @@ impl Flows {
         self.track_success(&mut task, status.as_ref(), now_ms);
         if self.level() >= PROBLEMS {
             task.track_stability(status.as_ref(), now_ms);
-            self.track_recovery(&mut task);
         }
         let failure = if self.has_legacy_rollouts() {
             task.apply_status(status);
@@ -124,6 +123,10 @@ impl Flows {
         };
         let min_ready_ms = self.min_ready_ms(&task);
         task.track_deployment(failure, min_ready_ms, now_ms);
+        if self.level() >= PROBLEMS {
+            let works = self.works_with_secrets(&task);
+            task.track_recovery(works, now_ms);
+        }
         self.modify_task(name, worker, |stored| *stored = task);
     }
 

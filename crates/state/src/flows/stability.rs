@@ -1,5 +1,7 @@
-//! Tracks what no single report shows: for how long a task has been trying to start, and how often it crashes.
+//! Tracks what no single report shows: for how long a task has been trying to start, how often it crashes, and whether
+//! a recovery has lasted.
 
+use crate::flows::rollout::TurnResult;
 use crate::flows::tasks::Task;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Phase, Waiting};
 use longshore_wire::task::{TaskState, TaskStatus};
@@ -32,6 +34,13 @@ impl Task {
     pub(super) fn track_stability(&mut self, new: Option<&TaskStatus>, now_ms: u64) {
         self.track_downtime(new, now_ms);
         self.track_crashes(new, now_ms);
+    }
+
+    /// Records a recovery from failed secret values, so that a later fault is not blamed on them.
+    pub(super) fn track_recovery(&mut self, works: bool, now_ms: u64) {
+        if let Some(turn) = self.secret_turn.as_mut().filter(|turn| turn.result == Some(TurnResult::Failed)) {
+            turn.recovered_ms = recovery_after(turn.recovered_ms, works, now_ms);
+        }
     }
 
     fn track_crashes(&mut self, new: Option<&TaskStatus>, now_ms: u64) {
@@ -74,6 +83,12 @@ impl Crashes {
     }
 }
 
+/// The time of a recovery after another report. A recovery that ends before it is stable does not count.
+fn recovery_after(recovered_ms: Option<u64>, works: bool, now_ms: u64) -> Option<u64> {
+    let since_ms = recovered_ms.unwrap_or(now_ms);
+    (works || now_ms.saturating_sub(since_ms) >= STABLE_RUN_MS).then_some(since_ms)
+}
+
 fn has_crashed(status: &TaskStatus) -> bool {
     let verdict = status.deployment.as_ref().and_then(|it| it.verdict.as_ref()).filter(|it| it.is_failing());
     verdict.and_then(|it| it.fault()).is_some_and(|fault| matches!(fault.cause, Cause::Crashed | Cause::Unhealthy))
@@ -100,6 +115,14 @@ fn is_trying(status: &TaskStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_stable_recovery_outlasts_a_fault() {
+        let recovered_ms = recovery_after(None, true, 5);
+        assert_eq!(recovery_after(recovered_ms, false, 4 + STABLE_RUN_MS), None);
+        assert_eq!(recovery_after(recovered_ms, false, 5 + STABLE_RUN_MS), Some(5));
+        assert_eq!(recovery_after(None, false, 5 + STABLE_RUN_MS), None);
+    }
 
     #[test]
     fn only_crashes_that_are_minutes_apart_form_a_series() {

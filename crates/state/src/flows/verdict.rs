@@ -1,6 +1,5 @@
 //! Reads the verdict on a task, from which rollouts, `status` and the CLI all learn whether it works.
 
-use crate::flows::rollout::{Turn, TurnResult};
 use crate::flows::tasks::Task;
 use crate::flows::{Flows, legacy};
 use longshore_wire::deployment::Phase;
@@ -31,18 +30,14 @@ impl Flows {
         (task.phase().is_some_and(Phase::is_failure) || self.verdict(task).is_failing()).then_some(failure)
     }
 
-    /// Whether a task works with its newest secret values, or has done so since it failed with them.
+    /// Whether a task works with its newest secret values, or has had a stable run since it failed with them.
     pub fn has_worked_with_secrets(&self, task: &Task) -> bool {
-        let verdict = self.verdict(task);
-        let works = verdict != Verdict::Pending && !verdict.is_failing() && !self.has_pending_secrets(task);
-        works || task.secret_turn.is_some_and(|turn| turn.has_recovered)
+        self.works_with_secrets(task) || task.secret_turn.is_some_and(|turn| turn.recovered_ms.is_some())
     }
 
-    /// Call this before a task's status is replaced, so that a later fault is not blamed on its secret values.
-    pub(super) fn track_recovery(&self, task: &mut Task) {
-        if let Some(turn) = task.secret_turn.filter(|turn| turn.result == Some(TurnResult::Failed)) {
-            task.secret_turn = Some(Turn { has_recovered: self.has_worked_with_secrets(task), ..turn });
-        }
+    pub(super) fn works_with_secrets(&self, task: &Task) -> bool {
+        let verdict = self.verdict(task);
+        verdict != Verdict::Pending && !verdict.is_failing() && !self.has_pending_secrets(task)
     }
 
     /// Whether a task has finished although its flow used to keep running, and does not declare itself a job.

@@ -106,14 +106,15 @@ pub(crate) struct Turn {
     pub(crate) rollout: u64,
     pub(crate) baseline: Baseline,
     pub(crate) result: Option<TurnResult>,
-    /// For secret values: whether the task has failed with them, and has worked with them since.
+    /// For secret values with which the task has failed: when it began to work with them, in Unix milliseconds by the
+    /// cluster's clock.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) has_recovered: bool,
+    pub(crate) recovered_ms: Option<u64>,
 }
 
 impl Turn {
     pub(crate) const fn new(rollout: u64, baseline: Baseline, result: Option<TurnResult>) -> Self {
-        Self { rollout, baseline, result, has_recovered: false }
+        Self { rollout, baseline, result, recovered_ms: None }
     }
 }
 
