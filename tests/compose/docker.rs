@@ -208,7 +208,11 @@ stop.timeout = "60s"
     cli.text(&["task", "exec", task.as_str().unwrap(), "--", "sh", "-c", "echo >/longshore/data/hang"]);
     // The container survives SIGTERM, so the check was killed by its timeout and not by the container's exit.
     wait_logs(&cli, &["checked"], "stopping");
-    assert_eq!(cli.json(&["task", "list"])[0]["health_reason"], "./run.sh: killed after 5s: checked hangs");
+    let reason = wait_for("the worker's report", || {
+        let tasks = cli.get("/v1/tasks")?;
+        tasks[0]["health_reason"].as_str().map(str::to_owned).ok_or_else(|| tasks.to_string())
+    });
+    assert_eq!(reason, "./run.sh: killed after 5s: checked hangs");
     let processes = engine.shell("docker top $(docker ps -q)");
     assert!(processes.contains("trap") && !processes.contains("sleep 77"), "{processes}");
     assert!(engine.count_monitors() <= 1, "only the container may have one");
