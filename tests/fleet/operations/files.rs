@@ -7,8 +7,10 @@ use crate::harness::workers::start_with_two_workers;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File, Permissions};
 use std::io::Read as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 /// The environment variable that allows file transfers in a directory.
 const ALLOWED_DIR_VAR: &str = "LONGSHORE_WORKER__FILES";
@@ -174,4 +176,31 @@ fn a_rejected_or_interrupted_transfer_reports_why_and_leaves_no_file() {
     assert!(stderr(&lost).contains("w1") && !lost.status.success(), "{}", stderr(&lost));
     workers[0].start(&[]);
     wait_empty(&allowed);
+}
+
+#[test]
+fn a_fetch_fails_if_the_file_is_rewritten_but_not_if_it_grows() {
+    let dir = tempfile::tempdir().unwrap();
+    let (single, _workers) = start_with_two_workers((ALLOWED_DIR_VAR, dir.path().to_str().unwrap()));
+    let cli = single.cli();
+    let file = File::create(dir.path().join("db")).unwrap();
+    file.set_len(32 << 20).unwrap();
+    let copy = dir.path().join("copy");
+    let fetch_while_writing_at = |offset: fn(&File) -> u64| {
+        thread::scope(|scope| {
+            let fetch = scope.spawn(|| cli.run(&["file", "fetch", "w1", "db", copy.to_str().unwrap()]));
+            for count in (1..u64::MAX).take_while(|_| !fetch.is_finished()) {
+                file.write_all_at(&count.to_be_bytes(), offset(&file)).unwrap();
+                thread::sleep(Duration::from_millis(1));
+            }
+            fetch.join().unwrap()
+        })
+    };
+
+    let rewritten = fetch_while_writing_at(|_| 0);
+    assert!(!rewritten.status.success() && stderr(&rewritten).contains("rewritten"), "{rewritten:?}");
+    assert!(!copy.exists());
+    let grown = fetch_while_writing_at(|file| file.metadata().unwrap().len());
+    assert!(grown.status.success(), "{grown:?}");
+    assert!(fs::read(dir.path().join("db")).unwrap().starts_with(&fs::read(&copy).unwrap()));
 }

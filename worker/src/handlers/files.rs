@@ -16,6 +16,7 @@ use crate::data_dir::create_private_dir;
 use crate::download::{Downloader, PartialDownload, disk_failure, run_blocking};
 use attributes::Attributes;
 use bytes::{Buf as _, BytesMut};
+use longshore_archive::Hashing;
 use longshore_transport::Stream;
 use longshore_wire::file::{FileHead, FileProgress, FileRead, FileWrite};
 use longshore_wire::job::{JobRequest, MIN_PART_BYTES, handler};
@@ -24,7 +25,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, openat, renameat, unlinkat}
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
 use std::fs;
-use std::io;
+use std::io::{self, Read as _, Seek as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::PathBuf;
@@ -121,13 +122,13 @@ impl FileHandler {
                 openat(&dir, &name, flags, Mode::empty()).map_err(|error| allowed_dirs.os_failure(&path, error))?;
             let file = fs::File::from(file);
             let metadata = file.metadata().map_err(|error| read_failure(&error))?;
-            Ok((file, FileHead { size: metadata.len(), mode: metadata.permissions().mode() & PERMISSION_MASK }))
+            Ok((file, metadata))
         })
         .await;
         tracing::info!(target: "longshore::audit", who = caller, file = logged_path, allowed = opened.is_ok(), "audit: file fetch");
-        let (file, head) = opened?;
-        let size = head.size;
-        let head = encode(&head);
+        let (file, metadata) = opened?;
+        let size = metadata.len();
+        let head = encode(&FileHead { size, mode: metadata.permissions().mode() & PERMISSION_MASK });
         let mut header_frame = u32::try_from(head.len()).unwrap_or(u32::MAX).to_be_bytes().to_vec();
         header_frame.extend(head);
         let send_failure =
@@ -153,7 +154,12 @@ impl FileHandler {
             block.advance(skipped);
             stream.send(block.freeze()).await.map_err(send_failure)?;
         }
-        stream.send(hash.finalize().to_vec().into()).await.map_err(send_failure)?;
+        let digest = Digest(hash.finalize().into());
+        let file = file.into_inner().into_std().await;
+        if run_blocking(move || is_rewritten(file, &metadata, digest).map_err(|error| read_failure(&error))).await? {
+            return Err(Failure::new(Code::Conflict, "the file was rewritten while it was being read; fetch it again"));
+        }
+        stream.send(digest.0.to_vec().into()).await.map_err(send_failure)?;
         tokio::io::AsyncWriteExt::shutdown(stream).await.map_err(send_failure)
     }
 }
@@ -267,6 +273,19 @@ fn spool_key(content: Digest, location: &FileLocation) -> Digest {
             .finalize()
             .into(),
     )
+}
+
+/// Whether a file no longer starts with the content that was sent. Blocking.
+fn is_rewritten(mut file: fs::File, before: &fs::Metadata, sent: Digest) -> io::Result<bool> {
+    let now = file.metadata()?;
+    if (now.ctime(), now.ctime_nsec()) == (before.ctime(), before.ctime_nsec()) {
+        return Ok(false);
+    }
+    // Only the content tells a rewrite from an append.
+    file.rewind()?;
+    let mut content = Hashing::new(file.take(before.len()));
+    io::copy(&mut content, &mut io::sink())?;
+    Ok(content.finish().0 != sent)
 }
 
 fn read_failure(error: &io::Error) -> Failure {
