@@ -95,7 +95,7 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
         }
     };
     let items = nodes().flat_map(|node| {
-        let node_state = query.states.then(|| api.api_node_state(&state, node));
+        let node_state = (query.states || query.limit.is_some()).then(|| api.api_node_state(&state, node));
         values(node).into_iter().map(move |value| (value, node_state))
     });
     let mut counted = super::summary::count(items);
@@ -105,7 +105,7 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
             status::count_affected(affected, worst, &api.api_node_state(&state, node));
         }
     }
-    super::summary::limit(counted, query.limit)
+    super::summary::limit(counted, query.limit, query.states)
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {

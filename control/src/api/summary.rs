@@ -36,7 +36,7 @@ impl<T: PartialEq + Display> Tally<T> {
     }
 }
 
-/// Counts items, each given as its grouping value and, if the client requested states, its state.
+/// Counts items, each given as its grouping value and, if the client or [`limit`] needs states, its state.
 pub(super) fn count<'a, S: PartialEq + Display>(items: impl Iterator<Item = (Cow<'a, str>, Option<S>)>) -> Summary {
     let mut groups = HashMap::<_, (u64, Tally<S>)>::new();
     for (value, state) in items {
@@ -57,12 +57,17 @@ pub(super) fn count<'a, S: PartialEq + Display>(items: impl Iterator<Item = (Cow
     summary
 }
 
-/// Applies the query parameter `limit`.
-pub(super) fn limit(mut summary: Summary, limit: Option<u32>) -> Result<Summary, Problem> {
+/// Applies the query parameter `limit`, which ranks values by their states. Only `with_states` keeps those.
+pub(super) fn limit(mut summary: Summary, limit: Option<u32>, with_states: bool) -> Result<Summary, Problem> {
     match limit {
         Some(0) => return Err(Problem::invalid("limit: must be at least 1")),
         Some(limit) => truncate(&mut summary, limit as usize),
         None => (),
+    }
+    if !with_states {
+        summary.states.clear();
+        summary.problems.clear();
+        summary.blocked.clear();
     }
     Ok(summary)
 }
@@ -92,7 +97,7 @@ mod tests {
     #[test]
     fn limit_keeps_unhealthy_values_first_then_the_largest() {
         let items = [("a", "ready"), ("b", "ready"), ("b", "stopped"), ("z", "not_connected")];
-        let summary = limit(count(items.into_iter().map(|(value, state)| (value.into(), Some(state)))), Some(2));
+        let summary = limit(count(items.into_iter().map(|(value, state)| (value.into(), Some(state)))), Some(2), true);
         let states = json!({"b": {"ready": 1, "stopped": 1}, "z": {"not_connected": 1}});
         let expected = json!({"total": 4, "counts": {"b": 2, "z": 1}, "states": states, "omitted": 1});
         assert_eq!(json!(summary.unwrap()), expected);

@@ -89,12 +89,13 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
         Some("version") => &|task| task.running_version().to_string().into(),
         Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
     };
-    let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), states.then(|| state_of(task)))));
+    let needs_states = states || limit.is_some();
+    let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), needs_states.then(|| state_of(task)))));
     for (task, worst) in tasks.iter().filter_map(|task| Some((task, scan.as_ref()?.worst_of_task(task)?))) {
         let shown = if is_blocked(&api, &state, task) { "blocked".to_owned() } else { state_of(task).to_string() };
         status::count_affected(counted.affected.entry(group_key(task).into_owned()).or_default(), worst, &shown);
     }
-    if states {
+    if needs_states {
         for task in tasks.iter().filter(|task| is_blocked(&api, &state, task)) {
             *counted.blocked.entry(group_key(task).into_owned()).or_default() += 1;
         }
@@ -102,7 +103,7 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
             *counted.problems.entry(group_key(task).into_owned()).or_default() += 1;
         }
     }
-    summary::limit(counted, limit)
+    summary::limit(counted, limit, states)
 }
 
 pub(super) fn filter_by_instance_and_node(

@@ -135,3 +135,12 @@ fn log_says_why_the_health_check_has_restarted_the_task() {
     fleet.run("flow start till", 0);
     wait_logs(&fleet.cli, &["till"], "stopping the task: unhealthy");
 }
+
+#[test]
+fn limited_summary_keeps_a_small_site_that_is_offline() {
+    let mut fleet = Fleet::start(1, "");
+    fleet.run("node label w1 site=ulm", 0);
+    fleet.disconnect(0);
+    let summary = fleet.cli.get("/v1/summary/nodes?by=label:site&limit=1").unwrap();
+    assert_eq!(summary, serde_json::json!({"total": 2, "counts": {"ulm": 1}, "omitted": 1}));
+}
