@@ -37,7 +37,7 @@ pub enum Queue {
     Cancel {
         /// Id of the entry
         id: String,
-        /// Also stop it where it has started
+        /// Also stop a command or file transfer that has started
         #[arg(long)]
         force: bool,
     },

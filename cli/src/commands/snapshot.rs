@@ -96,7 +96,7 @@ pub(crate) fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
     // Without an archive directory, this is a state-only backup and missing archives are not an error.
     let invalid: Vec<String> =
         if dir.0.exists() { missing.iter().map(Digest::to_string).collect() } else { Vec::new() };
-    let status = if invalid.is_empty() { "is complete" } else { "lacks archives" };
+    let status = if missing.is_empty() { "is complete" } else { "lacks archives" };
     print(&Backup { summary, missing }, file, format, status)?;
     ensure!(invalid.is_empty(), "{}: these archives are missing or corrupt: {}", dir.0.display(), invalid.join(", "));
     Ok(())

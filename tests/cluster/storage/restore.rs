@@ -105,7 +105,9 @@ fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
     let verified = cli.run(&["snapshot", "verify", file]);
     assert!(verified.status.code() == Some(1) && stderr(&verified).contains(&digest), "{verified:?}");
     cli.text(&["snapshot", "save", file]);
-    cli.text(&["snapshot", "verify", file]);
+    assert!(cli.text(&["snapshot", "verify", file]).contains("is complete"));
+    fs::remove_dir_all(format!("{file}.archives")).unwrap();
+    assert!(cli.text(&["snapshot", "verify", file]).contains("lacks archives"));
 }
 
 #[test]
