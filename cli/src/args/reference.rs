@@ -67,8 +67,10 @@ fn visible_subcommands(parent: &Command) -> impl Iterator<Item = &Command> {
 /// Appends the Markdown section of a command and its subcommands to `page`. `depth` is the heading level.
 fn write_section(command: &Command, depth: usize, page: &mut String) {
     let name = command.get_bin_name().unwrap();
-    let about = to_markdown(command.get_long_about().or(command.get_about()));
-    *page += &format!("\n{} `{name}`\n\n{}.\n", "#".repeat(depth), about.trim_end_matches('.'));
+    *page += &format!("\n{} `{name}`\n", "#".repeat(depth));
+    for paragraph in command.get_long_about().or(command.get_about()).unwrap().to_string().split("\n\n") {
+        *page += &format!("\n{}.\n", to_markdown(Some(&paragraph.to_owned().into())).trim_end_matches('.'));
+    }
     let aliases: Vec<&str> = command.get_visible_aliases().collect();
     if !aliases.is_empty() {
         *page += &format!("Alias: `{}`.\n", aliases.join("`, `"));
