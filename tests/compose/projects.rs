@@ -1,7 +1,7 @@
 //! What a project may contain, and how bad input and missing tools are reported.
 
 use crate::harness::compose::{Fleet, STACK};
-use crate::harness::process::{BINARY, stderr, wait_for};
+use crate::harness::process::{BINARY, stderr};
 use crate::harness::secrets::{assert_nowhere, put};
 use crate::harness::single::{PeerIdentity, SingleNode};
 use std::fs;
@@ -56,11 +56,8 @@ fn bad_input_is_named_while_the_old_version_keeps_running() {
     fleet.engine.shell("docker rm -f other");
     // The service ignores SIGTERM, and its grace period is longer than the flow's.
     fleet.stop();
-    fleet.cli.text(&["flow", "start", "stack", "--on", "one"]);
-    wait_for("the refusal of a lease", || {
-        let task = fleet.wait_task(|_| true).to_string();
-        if task.contains("cannot have a lease") { Ok(()) } else { Err(task) }
-    });
+    let refused = fleet.cli.run(&["flow", "start", "stack", "--on", "one"]);
+    assert!(!refused.status.success() && stderr(&refused).contains("cannot fail over"), "{refused:?}");
 }
 
 #[test]

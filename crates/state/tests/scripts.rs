@@ -57,6 +57,12 @@ fn registry() {
     check("registry");
 }
 
+/// Runs the script that tests the refusal of failover for Compose projects.
+#[test]
+fn compose_failover() {
+    check("compose_failover");
+}
+
 /// Runs the script that tests flows with a cron schedule.
 #[test]
 fn schedules() {

@@ -65,6 +65,8 @@ pub const IMAGES: u32 = PROBLEMS;
 pub const STORED_SETTINGS: u32 = PROBLEMS;
 /// The feature level that records who has made a credential's secret or a webhook, and the ID tokens of revoked logins.
 pub const REVOCATIONS: u32 = PROBLEMS;
+/// The feature level from which the cluster refuses a Compose project that would fail over.
+pub const COMPOSE_FAILOVER_CHECK: u32 = PROBLEMS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = PROBLEMS;
 

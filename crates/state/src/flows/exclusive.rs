@@ -14,9 +14,10 @@ use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::nodes::record::{Closing, Node};
 use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::lease::LeaseLength;
-use longshore_wire::level::FIRST;
+use longshore_wire::level::{COMPOSE_FAILOVER_CHECK, FIRST};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::{Fence, LEASE_WAIT_MS};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
@@ -63,6 +64,16 @@ impl Instance {
 }
 
 impl Flows {
+    /// Checks that the tasks of this runtime can have the lease that failover needs. Below feature level 12, only the
+    /// worker refuses them.
+    pub(crate) fn check_failover(&self, runtime: &str, when_lost: WhenLost) -> Result<(), Failure> {
+        if runtime == COMPOSE_RUNTIME && when_lost == WhenLost::Replace && self.level() >= COMPOSE_FAILOVER_CHECK {
+            let message = "a Compose project cannot fail over to another worker; use `--when-lost wait` or `--on all`";
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        Ok(())
+    }
+
     /// The shortest lease length among a worker's tasks, or the default if none has a lease.
     pub fn shortest_lease(&self, worker: NodeId) -> LeaseLength {
         self.leased_tasks(worker).map(|task| task.lease).min().unwrap_or_default()

@@ -34,6 +34,7 @@ impl Flows {
         check_args(spec, flow)?;
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
         let when_lost = resolve_when_lost(spec, flow)?;
+        self.check_failover(app.manifest.runtime_of(flow), when_lost)?;
         let lease = super::exclusive::lease_length(spec, when_lost)?;
         check_settings(spec.window.as_ref(), &spec.rollout_defaults, when_lost)?;
         let flags = spec.flags.clone().unwrap_or_default();

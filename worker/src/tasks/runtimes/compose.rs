@@ -281,3 +281,6 @@ impl Project {
         Ok(containers.iter().map(|container| container.state.pid).filter(|pid| *pid > 0).collect())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -87,6 +87,7 @@ impl Flows {
         }
         let Some(placement) = TargetPlacement::for_spec(self, instance, number) else { return Ok(()) };
         let runtime = placement.runtime;
+        self.check_failover(runtime, target.when_lost)?;
         let moves = self.moves().moves_tasks(instance, number);
         let mut staying = self.placed_tasks(instance).filter(|(_, node)| !moves || placement.matches(node));
         if let Some((_, node)) = staying.find(|(_, node)| !node.runtimes.contains(runtime)) {
