@@ -236,3 +236,20 @@ fn packing_without_the_runtime_says_how_to_install_it() {
         .unwrap();
     assert!(!packed.status.success() && stderr(&packed).contains("cargo install --locked --path troy"), "{packed:?}");
 }
+
+#[test]
+fn packing_warns_that_ready_has_no_effect() {
+    if !is_built() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let app = dir.path().join("heat");
+    fs::create_dir(&app).unwrap();
+    fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/thermostat/main.troy"), app.join("main.troy")).unwrap();
+    for (setting, is_ignored) in [("ready = '1s'", true), ("ready = 'socket'", false), ("data = 'keep'", false)] {
+        fs::write(app.join("app.toml"), format!("runtime = 'troy'\n[flows.adjust]\n{setting}\n")).unwrap();
+        let packed = Command::new(BINARY).args(["app", "pack", "heat"]).current_dir(&dir).output().unwrap();
+        assert!(packed.status.success(), "{setting}: {packed:?}");
+        assert_eq!(stderr(&packed).contains("`ready` has no effect"), is_ignored, "{setting}: {packed:?}");
+    }
+}

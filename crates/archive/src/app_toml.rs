@@ -370,7 +370,11 @@ impl Source<'_> {
         let (adopt, adopt_accept) = (self.adopt(runtime, &raw)?, self.adopt_accept(&raw)?);
         let permissions = self.permissions(runtime, &raw)?;
         let is_compose = runtime == COMPOSE_RUNTIME;
-        let defaults = if is_compose { compose::default_settings() } else { TaskSettings::default() };
+        let defaults = match runtime {
+            COMPOSE_RUNTIME => compose::default_settings(),
+            TROY => TaskSettings { ready: Ready::Socket, ..TaskSettings::default() },
+            _ => TaskSettings::default(),
+        };
         let mut args = BTreeMap::new();
         for (name, value) in raw.args {
             let value =

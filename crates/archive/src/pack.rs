@@ -167,8 +167,9 @@ pub fn pack_with_progress(
     app.resolve_services(&name)?;
     run_build_command(dir, &app.build)?;
     let has_troy = app.runtime == TROY || app.flows.values().any(|flow| app.runtime_of(flow) == TROY);
-    let libraries = if has_troy { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
-    let mut warnings = app.warnings();
+    let mut warnings = Vec::new();
+    let libraries = if has_troy { troy::add_flows(dir, &mut app, &mut warnings)? } else { Libraries::new() };
+    warnings.extend(app.warnings());
     warnings.extend(check_syntax(dir, &mut app)?);
     let notes = app.describe_schedules(jiff::Timestamp::now().as_millisecond().unsigned_abs());
     let limits = Limits::default();

@@ -32,7 +32,7 @@ struct Description {
 }
 
 /// Adds the flows of `main.troy` to `app`. Settings from `app.toml`, such as restart policy and limits, are preserved.
-pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, ArchiveError> {
+pub(crate) fn add_flows(dir: &Path, app: &mut AppToml, warnings: &mut Vec<String>) -> Result<Libraries, ArchiveError> {
     let file = dir.join(MAIN_TROY);
     let failed = |reason| ArchiveError::Troy { file: file.clone(), reason };
     let Description { flows, libraries, mut topics } = describe(&file).map_err(failed)?;
@@ -53,6 +53,11 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
         {
             let keys = "`data`, `env`, `files`, `health`, `keys`, `restart`, `schedule`, `secrets`, `serves`, `stop.timeout`, `limits`, `reserve`, `topics`, `user`, `uses` and `watch`";
             return Err(failed(format!("{APP_TOML} can set only {keys} for the Troy flow '{name}'")));
+        }
+        // Released versions have accepted this key, so it is no error.
+        if flow.settings.ready != Ready::Socket {
+            warnings
+                .push(format!("flow '{name}': `ready` has no effect, because a Troy flow reports when it is ready"));
         }
     }
     for (name, args) in flows {
