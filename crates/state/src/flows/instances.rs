@@ -81,13 +81,9 @@ impl Flows {
             delivery: Default::default(),
         };
         self.check_data_from(&instance, version)?;
-        let revision = self.next_revision(ctx);
-        instance.revision = revision;
+        instance.revision = self.next_revision(ctx);
         if self.level() >= TASK_CONFIG {
-            let chosen_revision = if self.has_legacy_rollouts() { 0 } else { revision };
-            let first =
-                Specification { secrets: revision, chosen_revision, ..instance.specification(version).into_owned() };
-            instance.spec = Some(instance.add_spec(first));
+            self.add_first_spec(&mut instance);
         }
         self.inherit_adoption(&mut instance);
         self.store_started(ctx, instance, &flags)?;
@@ -97,6 +93,14 @@ impl Flows {
         self.update_pins(name);
         self.prune_stopped_instances();
         Ok(Reply::Started { revision: self.find_instance(name)?.revision, version })
+    }
+
+    fn add_first_spec(&self, instance: &mut Instance) {
+        let Instance { revision, version, .. } = *instance;
+        let chosen_revision = if self.has_legacy_rollouts() { 0 } else { revision };
+        let first =
+            Specification { secrets: revision, chosen_revision, ..instance.specification(version).into_owned() };
+        instance.spec = Some(instance.add_spec(first));
     }
 
     fn check_name_is_free(&self, name: &str) -> Result<(), Failure> {
