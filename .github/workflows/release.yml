@@ -16,7 +16,7 @@ jobs:
 
   linux:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 240
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
