@@ -68,7 +68,7 @@ impl Flows {
     /// worker refuses them.
     pub(crate) fn check_failover(&self, runtime: &str, when_lost: WhenLost) -> Result<(), Failure> {
         if runtime == COMPOSE_RUNTIME && when_lost == WhenLost::Replace && self.level() >= COMPOSE_FAILOVER_CHECK {
-            let message = "a Compose project cannot fail over to another worker; use `--when-lost wait` or `--on all`";
+            let message = "a Compose project cannot fail over to another worker; start or update the instance with `--when-lost wait` or `--on all`";
             return Err(Failure::new(Code::Invalid, message));
         }
         Ok(())
