@@ -34,6 +34,7 @@ pub(super) struct Container {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct State {
     pub(super) status: Status,
+    running: bool,
     pub(super) pid: i32,
     pub(super) exit_code: i32,
     #[serde(rename = "OOMKilled")]
@@ -196,6 +197,11 @@ impl Container {
     /// Whether the container has processes.
     pub(super) const fn is_up(&self) -> bool {
         matches!(self.state.status, Status::Running | Status::Paused)
+    }
+
+    /// Whether Podman is stopping the container. Docker tells this only by an event, which Podman does not send.
+    pub(super) const fn is_stopping(&self) -> bool {
+        matches!(self.state.status, Status::Running) && !self.state.running
     }
 
     /// Whether the container has processes, or is between two starts.

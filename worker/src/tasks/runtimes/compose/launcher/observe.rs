@@ -28,7 +28,8 @@ impl Launcher<'_> {
         self.refresh().await?;
         self.judge.inherit();
         for (id, replica) in &mut self.judge.replicas {
-            if affected.contains(id) && replica.container.state.status == Status::Exited {
+            let has_exited_unseen = affected.contains(id) && replica.container.state.status == Status::Exited;
+            if has_exited_unseen || (is_first && replica.container.is_stopping()) {
                 replica.record_interruption();
             }
         }
