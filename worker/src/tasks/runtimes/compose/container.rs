@@ -50,13 +50,15 @@ pub(super) struct State {
 pub(super) enum Status {
     #[default]
     Created,
+    /// It runs, even if it is being stopped. Podman before 5.6 has its own name for that.
+    #[serde(alias = "stopping")]
     Running,
     Paused,
     /// It has exited, and the engine will start it again.
     Restarting,
     #[serde(alias = "stopped", alias = "dead")]
     Exited,
-    /// It is being stopped or removed.
+    /// It is being removed, or is in a state that only Podman has.
     #[serde(other)]
     Changing,
 }

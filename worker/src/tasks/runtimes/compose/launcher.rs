@@ -354,3 +354,6 @@ impl<'a> Launcher<'a> {
         self.judge.finish_up(result, now);
     }
 }
+
+#[cfg(test)]
+mod tests;
