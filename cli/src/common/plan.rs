@@ -278,4 +278,14 @@ mod tests {
         assert!(describe_ended_tasks(&plan(1)).unwrap().contains("--canary"));
         assert_eq!(describe_ended_tasks(&InstancePlan::default()), None);
     }
+
+    #[test]
+    fn canary_and_window_delay_a_new_process_but_not_a_change_of_placement() {
+        let (same, workers) = (InstancePlan::default, || vec!["w1".to_owned()]);
+        let upgrade = || InstancePlan { to_version: 1, ..same() };
+        assert!(is_gated(&InstancePlan { restart: workers(), ..same() }));
+        assert!(is_gated(&InstancePlan { start: workers(), ..upgrade() }));
+        assert!(!is_gated(&InstancePlan { start: workers(), end: workers(), ..same() }));
+        assert!(!is_gated(&InstancePlan { unchanged: 1, ..upgrade() }));
+    }
 }
