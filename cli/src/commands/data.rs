@@ -27,8 +27,14 @@ pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
             None => save::save(remote, &args).await,
         },
         Data::Load(args) => load::load(remote, &args).await,
-        Data::Remove(args) => remove_or_restore(remote, &args, data::REMOVE, ["remove", "deleted"]).await,
-        Data::Restore(args) => remove_or_restore(remote, &args, data::RESTORE, ["restore", "restored"]).await,
+        Data::Remove(args) => remove_or_restore(remote, &args, data::REMOVE, ["to remove", "deleted"]).await,
+        Data::Restore(args) => {
+            let wanted = match args.copy {
+                Some(_) => "to restore",
+                None => "that `app remove` set aside, and any other copy needs --copy",
+            };
+            remove_or_restore(remote, &args, data::RESTORE, [wanted, "restored"]).await
+        }
     }
 }
 
@@ -103,12 +109,13 @@ fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
     table.print()
 }
 
-/// Sends a remove or restore request to the selected workers, and prints each result. Fails if none has the data.
+/// Sends a remove or restore request to the selected workers, and prints each result. Fails if none has the data,
+/// which the error describes as `wanted`.
 async fn remove_or_restore(
     remote: &Remote,
     args: &DataTarget,
     route: Route<0, (), Json<DataSelection>, Lines<DataLine>>,
-    [verb, past_tense]: [&str; 2],
+    [wanted, past_tense]: [&str; 2],
 ) -> anyhow::Result<()> {
     let targets = Targets::new(remote, &args.selection, &args.nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();
@@ -145,7 +152,7 @@ async fn remove_or_restore(
         .await?;
     if !found {
         let message = format!(
-            "these workers have no data of '{instance}'{} to {verb}; see `longshore data list`",
+            "these workers have no data of '{instance}'{} {wanted}; see `longshore data list`",
             copy_suffix(args.copy)
         );
         return Err(CliError::new(Exit::NotFound, message).into());

@@ -94,6 +94,9 @@ fn data_moves_to_a_new_worker_although_both_restart() {
         let events = cli.text(&["events", "-o", "json"]);
         if events.contains("data.save") && events.contains("data.load") { Ok(()) } else { Err(events) }
     });
+
+    assert!(run(&cli, "data restore db worker-1", 3).contains("--copy"), "the error says how to get the copy");
+    run(&cli, &format!("data restore db worker-1 --copy {copy}"), 0);
 }
 
 #[test]
