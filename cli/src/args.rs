@@ -322,6 +322,20 @@ mod tests {
         assert!(checked >= 10, "{checked}");
     }
 
+    /// An option that the help omits is dropped by a user who stores the others again.
+    #[test]
+    fn help_names_every_stored_option() {
+        let root = Args::command();
+        let command = |name| root.find_subcommand("flow").unwrap().find_subcommand(name).unwrap();
+        let flag = command("update").get_arguments().find(|argument| argument.get_id() == "store_options").unwrap();
+        let stored = <rollout::StorableOptions as clap::Args>::augment_args(clap::Command::new("stored"));
+        for help in [command("start").get_after_help(), flag.get_help()].map(|help| help.unwrap().to_string()) {
+            for name in stored.get_arguments().map(|argument| argument.get_long().unwrap()) {
+                assert!(help.contains(&format!("--{name}")), "--{name} is missing from: {help}");
+            }
+        }
+    }
+
     #[test]
     fn app_pack_overrides_the_global_output_option() {
         let args = Args::parse_from(["longshore", "app", "pack", "dir", "-o", "file.tar"]);

@@ -14,8 +14,9 @@ pub enum Data {
         selector: Option<String>,
     },
     /// Immediately delete an instance's data on workers, including set-aside copies, and release its pins on them
+    #[command(after_help = "To delete undelivered records, give APP/outbox or APP/outbox/TOPIC as the instance.")]
     Remove(DataTarget),
-    /// Restore an instance's data that `app remove` set aside
+    /// Restore an instance's data that `app remove` set aside, or with --copy, data that `data load` replaced
     Restore(DataTarget),
     /// Download an instance's data as a tar, from one worker or from many
     Save(SaveData),
@@ -26,7 +27,7 @@ pub enum Data {
 /// The command-line arguments of `longshore data remove` and `longshore data restore`.
 #[derive(Debug, Args)]
 pub struct DataTarget {
-    /// Name of the instance, as shown by `longshore data list`; `APP/outbox[/TOPIC]` removes undelivered records
+    /// Name of the instance, as shown by `longshore data list`
     pub instance: String,
     /// Names, node ids or short ids of workers
     #[arg(value_name = "NODE", required_unless_present_any = ["selector", "all"], conflicts_with_all = ["selector", "all"])]

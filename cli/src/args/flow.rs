@@ -10,8 +10,8 @@ use longshore_wire::lease::LeaseLength;
 pub enum Flow {
     /// Start a flow of an app on workers
     #[command(
-        after_help = "--batch, --max-failures, --deadline, --min-ready, --auto-rollback and --canary are stored \
-with the instance, and apply to its later upgrades and updates. A new secret value uses only the first four, \
+        after_help = "--batch, --max-failures, --deadline, --min-ready, --auto-rollback, --canary and --freeze are \
+stored with the instance, and apply to its later upgrades and updates. A new secret value uses only the first four, \
 and is never rolled back automatically.
 
 Examples:
@@ -183,7 +183,8 @@ pub struct Update {
     #[command(flatten)]
     pub window: WindowOptions,
     /// Replace the instance's stored options by the given --batch, --max-failures, --deadline, --min-ready,
-    /// --auto-rollback and --canary. They apply to all later rollouts
+    /// --auto-rollback, --canary and --freeze. They apply to all later rollouts. If you omit --freeze, a stored freeze
+    /// ends, and its tasks catch up
     #[arg(long, group = "change", help_heading = ROLLOUTS)]
     pub store_options: bool,
     /// Show the new specification and which tasks would restart, end and start, without changing anything

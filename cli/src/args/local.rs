@@ -35,7 +35,8 @@ pub struct Dev {
     /// Read the value of a declared secret from a file; can be repeated [default: a random value]
     #[arg(long = "secret", value_name = "[APP/]NAME=FILE", value_parser = super::parse_key_value, requires = "app_dir")]
     pub secrets: Vec<(String, String)>,
-    /// Exit when all tasks have finished, with their exit code
+    /// Exit when all tasks have finished, with their exit code. A task that fails is restarted instead, unless its flow
+    /// has `restart.policy = "never"`
     #[arg(long, requires = "app_dir")]
     pub once: bool,
 }

@@ -13,7 +13,7 @@ pub struct QueueOptions {
     /// How long it waits in the queue, at most 365d [default: 7d]
     #[arg(long, requires = "queue", value_parser = parse_duration, value_name = "DURATION")]
     pub expires: Option<Duration>,
-    /// Go in waves of --batch, and do not start on further workers when more than this many have failed
+    /// With --queue, go in waves of --batch, and do not start on further workers when more than this many have failed
     #[arg(long, requires = "queue", value_name = "N")]
     pub max_failures: Option<usize>,
 }
