@@ -318,7 +318,9 @@ impl Inner {
     /// Passes a change of settings to the code that has started the worker. It restarts the process, or replies.
     async fn configure(&self, plaintext: Option<&[u8]>) -> Result<Progress, Failure> {
         let Some(changes) = &self.settings_changes else {
-            return Ok(Progress::Failed(Failure::new(Code::Forbidden, "this worker has no configuration files")));
+            let message =
+                "a worker of `longshore dev` cannot be configured; try this on a cluster from `longshore init`";
+            return Ok(Progress::Failed(Failure::new(Code::Forbidden, message)));
         };
         // Discard the decode error, because it might quote a password.
         let change = plaintext.and_then(|plaintext| decode(plaintext).ok());

@@ -104,7 +104,10 @@ impl AllowedDirs {
         let allowed = if dirs.is_empty() { "no directory".to_owned() } else { format!("only {}", dirs.join(", ")) };
         dirs.push(suggested_dir.display().to_string());
         let (name, command) = (&self.worker_name, configure_command(&self.worker_name, "worker.files", &dirs));
-        let message = format!("worker '{name}' allows {allowed} for file transfers; allow this one with {command}");
+        let message = format!(
+            "worker '{name}' allows {allowed} for file transfers; to allow {}, run {command}",
+            suggested_dir.display()
+        );
         Failure::new(Code::Forbidden, message)
     }
 
@@ -174,5 +177,7 @@ mod tests {
         }
         let failure = AllowedDirs { worker_name: "w1".into(), allowed: vec![] }.resolve("/srv/a", "").unwrap_err();
         assert!(failure.message.contains("--set worker.files=/srv`"), "{failure}");
+        let failure = AllowedDirs { worker_name: "w1".into(), allowed: vec![] }.resolve("a", "").unwrap_err();
+        assert!(failure.message.contains("to allow /srv/data, run"), "the example is named: {failure}");
     }
 }
