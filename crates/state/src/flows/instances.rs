@@ -281,7 +281,7 @@ pub(crate) fn check_settings(
     when_lost: WhenLost,
 ) -> Result<(), Failure> {
     if window.is_some() && when_lost == WhenLost::Replace {
-        let message = "a window cannot be used with leased tasks, which may move and restart at any time; use `--when-lost wait`, or no window";
+        let message = "a window cannot be used with leased tasks, which may move and restart at any time; start or update the instance with `--when-lost wait`, or without a window";
         return Err(Failure::new(Code::Invalid, message));
     }
     defaults.freeze.as_deref().map(Selector::parse_for_flow).transpose()?;
