@@ -5,18 +5,20 @@ use crate::flows::Flows;
 use crate::flows::hand_run::HAND_RUN_SPEC;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
+use crate::flows::stability::recovery_after;
 use crate::flows::tasks::Task;
 use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, NO_SECRET_VALUE, Phase, Trial, WaveWait};
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::{TaskSpec, TaskStatus};
+use longshore_wire::verdict::STABLE_RUN_MS;
 use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// A catch-up is a task's switch to a specification whose rollout it missed. A crash counts as a failed catch-up if it
-/// is reported within this time of the switch, plus any `min_ready` that is set.
+/// is reported within this time of the switch, plus any `min_ready` that is set, and before a stable run.
 const CATCH_UP_WATCH_MS: u64 = 10 * 60_000;
 
 /// The terms of a task's latest deployment, which tells its worker the desired specification and when it may switch to
@@ -74,6 +76,9 @@ pub(crate) struct CatchUp {
     switched_ms: Option<u64>,
     /// How the new specification first failed, if it did so within [`CATCH_UP_WATCH_MS`].
     failure: Option<StatusMessage>,
+    /// Since when the new specification has worked. After a stable run, this no longer changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    working_ms: Option<u64>,
 }
 
 /// The revision that rolls out new secret values to a task.
@@ -277,8 +282,15 @@ impl Task {
         }
     }
 
-    /// Updates the deployment record from the status that was just stored, and the failure that it shows.
-    pub(crate) fn track_deployment(&mut self, failure: Option<StatusMessage>, min_ready_ms: Option<u64>, now_ms: u64) {
+    /// Updates the deployment record from the status that was just stored, which may show a failure, and may show that
+    /// the task works.
+    pub(crate) fn track_deployment(
+        &mut self,
+        failure: Option<StatusMessage>,
+        works: bool,
+        min_ready_ms: Option<u64>,
+        now_ms: u64,
+    ) {
         let Some(status) = self.status_since_attempt() else { return };
         let reported = status.deployment.as_deref();
         let in_use = [Some(self.version), reported.map(|it| it.version), reported.and_then(|it| it.last_good_version)];
@@ -292,7 +304,10 @@ impl Task {
         if has_switched && let Some(catch_up) = &mut record.catch_up {
             let switched_ms = *catch_up.switched_ms.get_or_insert(now_ms);
             let watch_ms = CATCH_UP_WATCH_MS.saturating_add(min_ready_ms.unwrap_or(0));
-            if catch_up.failure.is_none() && now_ms.saturating_sub(switched_ms) <= watch_ms {
+            catch_up.working_ms = recovery_after(catch_up.working_ms, works, now_ms);
+            if catch_up.working_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= STABLE_RUN_MS) {
+                catch_up.failure = None;
+            } else if catch_up.failure.is_none() && now_ms.saturating_sub(switched_ms) <= watch_ms {
                 catch_up.failure = failure;
             }
         }

@@ -122,7 +122,8 @@ impl Flows {
                 .map(|fault| fault.message.clone().unwrap_or_else(|| "its process exited".to_owned().into()))
         };
         let min_ready_ms = self.min_ready_ms(&task);
-        task.track_deployment(failure, min_ready_ms, now_ms);
+        let works = self.level() >= PROBLEMS && self.works(&task) && !task.awaits_first_run();
+        task.track_deployment(failure, works, min_ready_ms, now_ms);
         if self.level() >= PROBLEMS {
             let works = self.works_with_secrets(&task);
             task.track_recovery(works, now_ms);

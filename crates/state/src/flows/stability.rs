@@ -84,7 +84,7 @@ impl Crashes {
 }
 
 /// The time of a recovery after another report. A recovery that ends before it is stable does not count.
-fn recovery_after(recovered_ms: Option<u64>, works: bool, now_ms: u64) -> Option<u64> {
+pub(super) fn recovery_after(recovered_ms: Option<u64>, works: bool, now_ms: u64) -> Option<u64> {
     let since_ms = recovered_ms.unwrap_or(now_ms);
     (works || now_ms.saturating_sub(since_ms) >= STABLE_RUN_MS).then_some(since_ms)
 }

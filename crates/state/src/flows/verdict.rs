@@ -36,8 +36,12 @@ impl Flows {
     }
 
     pub(super) fn works_with_secrets(&self, task: &Task) -> bool {
+        self.works(task) && !self.has_pending_secrets(task)
+    }
+
+    pub(super) fn works(&self, task: &Task) -> bool {
         let verdict = self.verdict(task);
-        verdict != Verdict::Pending && !verdict.is_failing() && !self.has_pending_secrets(task)
+        verdict != Verdict::Pending && !verdict.is_failing()
     }
 
     /// Whether a task has finished although its flow used to keep running, and does not declare itself a job.
@@ -64,6 +68,12 @@ impl Task {
     /// See [`DeploymentStatus::down_services`](longshore_wire::deployment::DeploymentStatus::down_services).
     pub fn down_services(&self) -> &[String] {
         self.deployment_status().map_or(&[], |reported| &reported.down_services)
+    }
+
+    /// Whether a scheduled task has yet to finish a run of its specification. Its verdict is healthy meanwhile.
+    pub(super) fn awaits_first_run(&self) -> bool {
+        let schedule = self.status.as_ref().and_then(|status| status.schedule.as_ref());
+        schedule.is_some_and(|schedule| schedule.results.iter().all(|run| run.revision < self.attempt()))
     }
 
     /// Whether the task cannot start because a newer version has run on its data.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers")]
 
 mod adopt;
+mod catch_up;
 mod data;
 mod delivery;
 mod failed_jobs;
@@ -38,9 +39,13 @@ fn id(worker: usize) -> NodeId {
 
 /// Applies a command as the next log entry.
 fn commit(state: &mut State, command: Command) -> Outcome {
+    commit_at(state, command, 0)
+}
+
+fn commit_at(state: &mut State, command: Command, now_ms: u64) -> Outcome {
     let command = state.rollouts().plan(command)?;
     let since = state.applied();
-    let proposal = Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms: 0, command };
+    let proposal = Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms, command };
     state.apply(since + 1, &[proposal]).remove(0)
 }
 
