@@ -341,7 +341,7 @@ fn warn_if_incomplete(instance: &Instance) {
     }
     if let Some(staged) = unsettled(instance, UnsettledReason::Window).filter(|it| it.task.is_some()) {
         let count = output::format_count(staged.count, "adoption");
-        output::message(&format!("{name}: {count} prepared for the next window; `apply --now` does not wait for it"));
+        output::message(&format!("{name}: {count} prepared for the next window; to adopt at once, run `apply --now`"));
     }
     if let Some(reason) = &instance.reason {
         let has_tasks = instance.tasks.iter().any(|task| task.assigned);
