@@ -12,7 +12,7 @@ use crate::output::warn;
 use crate::output::{self, format_count, format_names};
 use longshore_api::Client;
 use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout, Window};
-use longshore_api::nodes::{self, NodeQuery, NodeState};
+use longshore_api::nodes::{self, Node, NodeQuery, NodeState};
 use longshore_api::tasks::{Task, TaskState};
 use longshore_state::Selector;
 use longshore_wire::app::Manifest;
@@ -226,11 +226,11 @@ fn has_yet_to_start(task: &Task) -> bool {
     (is_unreported || task.state == TaskState::Fetching) && task.wanted_version == Some(task.version) && !task.hand_run
 }
 
-/// Returns the sorted names of the workers that match a selector and accept tasks.
-pub(crate) async fn ready_workers(client: &Client, selector: &str) -> anyhow::Result<Vec<String>> {
+/// Returns the workers that match a selector and accept tasks, sorted by name.
+pub(crate) async fn ready_workers(client: &Client, selector: &str) -> anyhow::Result<Vec<Node>> {
     let query = NodeQuery { selector: (!selector.is_empty()).then(|| selector.to_owned()), ..NodeQuery::default() };
     let nodes = client.call(nodes::LIST, []).query(&query).await?.into_iter();
-    Ok(nodes.filter(|node| node.is_worker() && node.state == NodeState::Ready).map(|node| node.name).collect())
+    Ok(nodes.filter(|node| node.is_worker() && node.state == NodeState::Ready).collect())
 }
 
 /// Fails if a canary's selector matches no connected worker. The cluster makes this check only once it has the archive.

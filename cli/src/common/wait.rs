@@ -134,11 +134,13 @@ pub(crate) async fn until(
         }
         instance = if is_fresh { poll(client, &instance).await? } else { refresh(client, &instance).await? };
         is_fresh = true;
-        if goal == Goal::Ready
+        // Work that the command does not wait for gets a warning at the end instead.
+        let awaits_pending = goal.waits_for(Reason::NoWorker) || blocker.reason == Reason::Placement;
+        if awaits_pending
             && desired == InstanceState::Running
             && let Some(note) = pending_notes.update(&instance)
         {
-            output::message(&note);
+            output::message(&format!("{name}: {note}"));
         }
         if instance.wanted != desired {
             let message = format!(

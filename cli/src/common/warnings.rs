@@ -60,7 +60,7 @@ pub(crate) async fn missing_topics(client: &Client, instance: &Instance) -> anyh
 }
 
 /// Describes a group of workers on which an instance's tasks are not placed, with the reason.
-fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
+pub(crate) fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
     let reason = match group.reason {
         SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
         SkipReason::NoRuntime if runtime == "compose" => {

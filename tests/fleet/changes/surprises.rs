@@ -129,6 +129,40 @@ fn matching_worker_without_the_runtime_is_a_problem() {
 }
 
 #[test]
+fn first_apply_plans_no_task_without_the_runtime_and_says_what_it_waits_for() {
+    let mut fleet = Fleet::start(2, "");
+    fleet.disconnect(1);
+    let mut worker = fleet.workers.remove(1).with_env("LONGSHORE_WORKER__RUNTIMES", "compose");
+    worker.start(&[]);
+    wait_for("w2 to return", || {
+        let node = fleet.cli.get("/v1/nodes/w2")?;
+        if node["state"] == "ready" { Ok(()) } else { Err(node.to_string()) }
+    });
+    fleet.write_app("till", SERVICE_SCRIPT, "");
+
+    let plan = fleet.apply("[flows.till]\napp = 'till'\n", "--dry-run", 0);
+    assert_mentions(&plan, &["starts 1 task: w1", "till: would skip 1 without the runtime 'exec': w2"]);
+
+    let file = "[flows.till]\napp = 'till'\nwhere = 'name=w2'\nrollout.min_ready = '0s'\n";
+    let output = fleet.apply(file, "--deadline 3s", 5);
+    assert!(!output.contains("starts"), "{output}");
+    assert_mentions(&output, &["till: pending: 1 task: no worker fits"]);
+}
+
+#[test]
+fn first_apply_does_not_guess_where_a_reservation_or_a_source_puts_tasks() {
+    let fleet = Fleet::start(2, "");
+    fleet.write_app("huge", SERVICE_SCRIPT, "reserve.memory = '900GiB'\n");
+    let plan = fleet.apply("[flows.huge]\napp = 'huge'\n", "--dry-run", 0);
+    assert!(!plan.contains("starts") && plan.contains("huge: its placement is not checked"), "{plan}");
+
+    fleet.write_app("db", SERVICE_SCRIPT, "[flows.backup]\nentry = ['./run.sh']\ndata_from = 'main'\n");
+    let file = "[flows.db]\napp = 'db'\nwhere = 'name=w1'\n[flows.copy]\napp = 'db'\nflow = 'backup'\n";
+    let plan = fleet.apply(file, "--dry-run", 0);
+    assert!(!plan.contains("w2") && plan.contains("copy: its placement is not checked"), "{plan}");
+}
+
+#[test]
 fn log_says_why_the_health_check_has_restarted_the_task() {
     let fleet = Fleet::start(1, "");
     fleet.deploy("till", "health = { tcp = '127.0.0.1:1', interval = '1s', start_timeout = '1s' }\n");

@@ -3,7 +3,10 @@
 use super::entry::FlowEntry;
 use crate::common::instance::describe_pending_groups;
 use crate::common::plan;
-use longshore_api::instances::{self, Instance, InstancePlan, RolloutOptions, StartFlow, StartRollout, UpdateInstance};
+use crate::common::warnings::describe_skipped;
+use longshore_api::instances::{
+    self, Instance, InstancePlan, RolloutOptions, SkipReason, SkippedWorkers, StartFlow, StartRollout, UpdateInstance,
+};
 use longshore_api::{Client, Code};
 use longshore_state::PlacementSpec;
 
@@ -27,12 +30,29 @@ pub(super) async fn start(
         warnings.extend(planned.plan.iter().flat_map(|plan| plan.warnings.clone()));
         plan.start = plan::assigned_workers(&planned);
         plan.to_version = version;
-    } else if *entry.flow.on.get_ref() == PlacementSpec::ALL {
-        plan.start = plan::ready_workers(client, entry.flow.selector.get_ref()).await.ok()?;
+    } else if runs_on_every_matching_worker(entry) {
+        let runtime = archive.manifest.runtime_of(&entry.resolved.declared);
+        let mut lacking = Vec::new();
+        for node in plan::ready_workers(client, entry.flow.selector.get_ref()).await.ok()? {
+            let names = if node.runtimes.contains(runtime) { &mut plan.start } else { &mut lacking };
+            names.push(node.name);
+        }
+        if !lacking.is_empty() {
+            let skipped = SkippedWorkers { reason: SkipReason::NoRuntime, count: lacking.len(), nodes: lacking };
+            warnings.push(format!("{}: would skip {}", entry.name, describe_skipped(&skipped, runtime)));
+        }
     } else {
         warnings.push(format!("{}: its placement is not checked, because this version is not deployed; run `longshore app deploy` first to check it", entry.name));
     }
     (!plan.start.is_empty()).then_some(plan)
+}
+
+/// Whether the selector and the runtime alone decide the placement, so that it is known without the cluster's plan.
+fn runs_on_every_matching_worker(entry: &FlowEntry<'_>) -> bool {
+    let declared = &entry.resolved.declared;
+    *entry.flow.on.get_ref() == PlacementSpec::ALL
+        && declared.reserve.is_zero()
+        && declared.settings.data_from.is_none()
 }
 
 /// Plans an update, and says what its rollout waits for. Fails if the cluster would reject it. There is no plan if the
