@@ -2,7 +2,7 @@
 
 use crate::harness::fixtures::{run, run_in};
 use crate::harness::process::BINARY;
-use longshore_testkit::{has_executables, skip};
+use longshore_testkit::{has_executables, has_root, skip};
 use std::path::Path;
 use std::process::Command;
 
@@ -110,6 +110,11 @@ fn data_dirs_of_0_6_open_with_their_identities_held_machines_and_narrow_rights()
 }
 
 #[test]
+fn data_dirs_of_0_7_open_with_their_secrets_schedules_and_tokens() {
+    run_in("test_fixtures_0_7.Fixtures", "data_dirs");
+}
+
+#[test]
 fn a_site_of_0_7_continues_its_services_rollouts_queue_and_outbox() {
     run_in("test_fixtures_0_7.Fixtures", "site");
 }
@@ -134,11 +139,60 @@ fn data_dirs_of_0_7_open_with_their_freezes_settings_reboots_and_logins() {
 }
 
 #[test]
+fn a_site_of_0_8_continues_its_services_rollouts_queue_and_outbox() {
+    run_in("test_fixtures_0_8.Fixtures", "site");
+}
+
+#[test]
+fn a_snapshot_of_0_8_restores() {
+    run_in("test_fixtures_0_8.Fixtures", "snapshot");
+    run_in("test_fixtures_0_8.Fixtures", "site_snapshot");
+}
+
+#[test]
+fn data_dirs_of_0_8_open_with_their_identities_held_machines_and_narrow_rights() {
+    run_in("test_fixtures_0_8.Fixtures", "strict");
+}
+
+#[test]
+fn data_dirs_of_0_8_open_with_their_freezes_settings_reboots_and_logins() {
+    if !has_executables(&["openssl"]) {
+        return;
+    }
+    run_in("test_fixtures_0_8.Fixtures", "maintenance");
+}
+
+#[test]
+fn data_dirs_of_0_8_open_with_their_problems_stopped_instances_and_revocations() {
+    if !has_executables(&["openssl"]) {
+        return;
+    }
+    run_in("test_fixtures_0_8.Fixtures", "problems");
+}
+
+#[test]
+fn an_old_archive_runs_with_its_packed_image_and_permissions() {
+    if !has_root() || !has_executables(&["docker", "dockerd", "busybox", "iptables"]) || !has_compose() {
+        return;
+    }
+    run_in("test_fixtures_0_8.Fixtures", "images");
+}
+
+#[test]
 fn an_old_compose_archive_deploys_and_its_source_packs_to_the_same_bytes() {
-    let succeeds =
-        |program, args: &[&str]| Command::new(program).args(args).output().is_ok_and(|it| it.status.success());
-    if !succeeds("docker", &["compose", "version"]) && !succeeds("docker-compose", &["version"]) {
-        return skip("Docker Compose is not installed");
+    if !has_compose() {
+        return;
     }
     run("compose");
+}
+
+/// Whether Docker Compose is installed. If not, the test counts as skipped.
+fn has_compose() -> bool {
+    let succeeds =
+        |program, args: &[&str]| Command::new(program).args(args).output().is_ok_and(|it| it.status.success());
+    let is_installed = succeeds("docker", &["compose", "version"]) || succeeds("docker-compose", &["version"]);
+    if !is_installed {
+        skip("Docker Compose is not installed");
+    }
+    is_installed
 }

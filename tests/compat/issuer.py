@@ -75,7 +75,7 @@ class Issuer:
 
     def id_token(self, person: str, **claims: object) -> str:
         now = int(time.time())
-        claims |= {"iss": self.url, "aud": "longshore", "iat": now, "exp": now + 3600}
+        claims = {"iss": self.url, "aud": "longshore", "iat": now, "exp": now + 3600} | claims
         claims |= {"sub": f"id-of-{person}", "email": f"{person}@example.com"}
         message = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": "1"}, claims))
         return f"{message}.{encode(openssl('dgst', '-sha256', '-sign', self.key, stdin=message.encode()))}"

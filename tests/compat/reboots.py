@@ -1,15 +1,18 @@
 """A target for `node reboot` that cannot reboot the machine on which the tests run."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from harness import Cluster, wait_for
 
 
 @contextlib.contextmanager
-def short_lived_worker(cluster: Cluster, name: str, binary: Path, settings: dict[str, str]) -> Iterator[None]:
-    """Runs a worker, and then destroys it. Queue its reboot only afterwards, when the entry can do nothing but wait."""
+def short_lived_worker(cluster: Cluster, name: str, binary: Path, settings: Mapping[str, object]) -> Iterator[None]:
+    """Runs a worker, and then destroys it. Queue its reboot only afterwards, when the entry can do nothing but wait.
+
+    The exception is a worker with `node.upgrade = false`, which refuses every reboot.
+    """
     fakes = cluster.dir / "fakes"
     fakes.mkdir(exist_ok=True)
     for command in ("systemctl", "reboot"):

@@ -22,7 +22,9 @@ from shapes import changed_values, missing_entries, shape
 from tour import Tour, load, recorded_shapes, usage
 
 NEW = binary_from_env("NEW")
-COMPOSE_APPS = ("stack", "market")
+COMPOSE_APPS = ("stack", "market", "bakery")
+# Packing this one needs an engine, which gives the image another digest each time.
+IMAGE_APP = "pantry"
 # Fields that change on restart, differ between builds, or are not persisted.
 VOLATILE_FIELDS = {
     "node list": {
@@ -137,7 +139,7 @@ class Fixtures(unittest.TestCase):
             archives = [file for fixtures in RELEASES.values() for file in sorted(fixtures.glob("*.tar"))]
             # Packing a Troy app needs longshore-flow, and packing a Compose app needs Compose.
             archives.remove(FIXTURES / "ticker.tar")
-            archives = [file for file in archives if file.stem not in COMPOSE_APPS]
+            archives = [file for file in archives if file.stem not in (*COMPOSE_APPS, IMAGE_APP)]
             # Most releases packed and described an app in the same way.
             distinct = {(file.read_bytes(), file.with_suffix(".json").read_bytes()): file for file in archives}
             for archive in distinct.values():

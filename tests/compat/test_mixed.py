@@ -16,7 +16,7 @@ from tour import MIN_READY_LEVEL, Tour, recorded_shapes
 
 OLD, NEW = binary_from_env("OLD"), binary_from_env("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
-SECRETS_LEVEL, DEPLOYMENTS_LEVEL, COMPOSE_LEVEL = 6, 9, 10
+SECRETS_LEVEL, DEPLOYMENTS_LEVEL, COMPOSE_LEVEL, PROBLEMS_LEVEL = 6, 9, 10, 12
 SHAPES = recorded_shapes(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 SERVICE_LABEL = "label=com.docker.compose.service"
@@ -267,7 +267,8 @@ class Upgrades(unittest.TestCase):
             tasks |= start_tasks(cluster, "new-")
             self.assertEqual(level(cluster), OLD_LEVEL)
             # The URL is invalid, so that the old release gets no webhook of a kind that it does not know.
-            self.assertIn("announces no problems", cluster.run("webhook add early x --kind problem", cli=NEW).stderr)
+            warning = cluster.run("webhook add early x --kind problem", cli=NEW).stderr
+            self.assertEqual("announces no problems" in warning, OLD_LEVEL < PROBLEMS_LEVEL, warning)
             cluster.text("snapshot save held.snap", cli=OLD)
             switch_to(OLD)
             wait_all_running(cluster, OLD)

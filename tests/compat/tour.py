@@ -3,10 +3,11 @@
 import contextlib
 import json
 import re
+from collections.abc import Iterator
 from socket import create_server
 
 from harness import FIXTURES, RELEASES, Cluster, call, wait_for
-from issuer import extend_config, mock_issuer
+from issuer import Issuer, extend_config, mock_issuer
 from reboots import short_lived_worker
 from shapes import missing_entries, shape
 
@@ -75,6 +76,7 @@ class Tour:
         later += [(9, self.queue), (9, self.services_and_outbox), (9, self.changes_and_data)]
         later += [(10, self.identity), (10, self.rights_and_incidents)]
         later += [(11, self.versions_and_freeze), (11, self.maintenance), (11, self.logins)]
+        later += [(12, self.problems_and_site), (12, self.projects), (12, self.absent_worker), (12, self.logouts)]
         for since, part in later:
             if since <= self.level:
                 part()
@@ -416,14 +418,21 @@ class Tour:
         do("queue cancel {entry} # a reboot")
         cluster.text("node remove w12 --force")
 
-    def logins(self) -> None:
+    @contextlib.contextmanager
+    def provider(self) -> Iterator[Issuer]:
         """Uses a cluster of its own, because a new provider needs a restart, which would disturb the caller's tasks."""
-        do, read, main = self.do, self.read, self.cluster
+        main, api = self.cluster, self.names["api"]
         with Cluster(main.cli) as cluster, mock_issuer(f"{cluster.subnet}.1", cluster.dir) as issuer:
             cluster.start([main.nodes["c1"].binary])
             extend_config(cluster.nodes["c1"], issuer.config())
             wait_for("the level of logins", lambda: cluster.json("cluster level")["level"] >= self.level)
             self.cluster, self.names["api"] = cluster, f"http://{cluster.subnet}.1:8138"
+            yield issuer
+        self.cluster, self.names["api"] = main, api
+
+    def logins(self) -> None:
+        do, read = self.do, self.read
+        with self.provider() as issuer:
             read("GET /v1/login/providers", "config show -c c1.toml # with providers")
             do("POST /v1/login/start", body={"provider": "company", "redirect_uri": "http://localhost:8137/callback"})
             id_token = issuer.id_token("bob", realm={"roles": ["manager"]})
@@ -433,4 +442,60 @@ class Tour:
             do("login --api {api} --id-token-file -", body=id_token)
             read("token list # with logins", "context list # with a login")
             do("token revoke company-bob@example.com --cascade")
-        self.cluster = main
+
+    def problems_and_site(self) -> None:
+        do, read, cluster = self.do, self.read, self.cluster
+        cluster.text("flow start gauge --name scale --where name=w1 --min-ready 0s --wait")
+        # With a failed task, the exit codes do not depend on other problems, such as the machine's disk space.
+        cluster.text("flow start depot/fails --name alarm --where name=w1")
+        cluster.wait_tasks("alarm", "failed")
+        wait_for("the problem", lambda: cluster.api("GET /v1/tasks?instance=alarm&problems=true"))
+        read("flow show alarm", "GET /v1/tasks?instance=alarm&problems=true", "GET /v1/summary/tasks?problems=true")
+        read("GET /v1/summary/nodes?problems=true", "GET /v1/summary/instances")
+        do("webhook add alerts {api}/hook --kind problem", "webhook remove alerts")
+        read("task show scale@w1", "local status -c w1.toml", "local logs alarm -c w1.toml --tail 5")
+        do("local restart scale -c w1.toml", "task restart scale@w1")
+        cluster.text("flow stop alarm --wait")
+        do("flow update scale --arg fails_on=nobody --min-ready 0s", "flow rollback scale --min-ready 0s")
+        do("flow rollback scale --dry-run")
+        cluster.text("flow stop scale --wait")
+        flags = {"batch": "1", "auto_rollback": True}
+        do("POST /v1/apps/gauge/flows/main", body={"instance": "scale", "flags": flags, "dry_run": True})
+        (cluster.dir / "fleet.toml").write_text('name = "tour"\n[topics.sales]\n')
+        do("apply -f fleet.toml --no-retry")
+
+    def projects(self) -> None:
+        for app in ("bakery", "pantry"):
+            self.do(f"PUT /v1/apps # {app}", body=(RELEASES[0, 8, 0] / f"{app}.tar").read_bytes())
+            self.read(f"app show {app}")
+
+    def absent_worker(self) -> None:
+        do, read, cluster = self.do, self.read, self.cluster
+        with short_lived_worker(cluster, "w13", cluster.nodes["w1"].binary, {}):
+            cluster.text("node configure w13 --set worker.shell=true --wait")
+            cluster.nodes["w13"].wait_up()
+            cluster.text("flow start gauge --name visited --where name=w13 --wait")
+            do("task exec visited --where name=w13 -- echo hello")
+            cluster.text("flow stop visited --wait")
+        read("GET /v1/nodes/w13/settings")
+        self.names["entry"] = do("node reboot w13 --force")["id"]
+        read("queue show {entry} # a forced reboot")
+        cluster.text(f"queue cancel {self.names['entry']}")
+
+        (cluster.dir / "warden.token").write_text(cluster.text("token create warden --scope admin"))
+        as_warden = f"--api {self.names['api']} --token-file warden.token"
+        cluster.text(f"credential create client --name gate --iterations 4096 {as_warden}")
+        cluster.text(f"webhook add gate {self.names['api']}/hook --kind app {as_warden}")
+        cluster.text(f"node configure w13 --unset worker.shell {as_warden}")
+        do("token revoke warden")
+        for line in ("webhook remove gate", "node remove w13 --force"):
+            cluster.text(line)
+
+    def logouts(self) -> None:
+        with self.provider() as issuer:
+            ada, bob = (issuer.id_token(name, realm={"roles": ["manager"]}) for name in ("ada", "bob"))
+            self.do("POST /v1/logout", body={"token": self.cluster.api("POST /v1/login", {"id_token": ada})["token"]})
+            self.do("POST /v1/login # after a logout", body={"id_token": ada})
+            self.cluster.text(f"context add company --api {self.names['api']}")
+            self.cluster.text(f"login --api {self.names['api']} --id-token-file -", stdin=bob)
+            self.do("logout --api {api}")

@@ -3,8 +3,6 @@
 import argparse
 import gzip
 import json
-import os
-import shutil
 import subprocess
 from collections.abc import Callable
 from functools import partial
@@ -13,23 +11,23 @@ from pathlib import Path
 from harness import FIXTURES, HERE, RECORDING_DIR, RELEASES, USAGE_ONLY_RELEASES, Cluster, feature_level, release
 from tour import Tour, recorded_shapes, usage
 
-from . import level_2, level_5, level_8, level_9, level_10, level_11
-from .output import save
+from . import level_2, level_5, level_8, level_9, level_10, level_11, level_12
+from .output import pack, save
 
 Part = Callable[[Cluster, Path], None]
 
 
-def pack(apps: list[str], cluster: Cluster, fixtures: Path) -> None:
-    # Compose is often installed there.
-    cluster.env["PATH"] += ":/usr/local/bin"
-    for app in apps:
-        cluster.text(f"app pack apps/{app} -o {app}.tar")
-        save(fixtures / f"{app}.json", cluster.json(f"app inspect {app}.tar"))
-        shutil.copyfile(cluster.dir / f"{app}.tar", fixtures / f"{app}.tar")
-
-
 def save_usage(cluster: Cluster, fixtures: Path) -> None:
     save(fixtures / "usage.json", usage(cluster))
+
+
+def lasting(step: str, words: set[str]) -> set[str]:
+    """Leaves out the fields that a response has only if it is given at the right moment."""
+    # Only an instance that has failed keeps its reasons for not having settled.
+    if step != "flow show alarm":
+        words = {word for word in words if ".convergence.reasons[]" not in word}
+    # Progress lines appear only if a transfer is slow.
+    return words - {".received:number"}
 
 
 def interface(cluster: Cluster, fixtures: Path) -> None:
@@ -37,8 +35,7 @@ def interface(cluster: Cluster, fixtures: Path) -> None:
     cluster.start([cluster.cli], [cluster.cli])
     seen = Tour(cluster, level).run()
     earlier = recorded_shapes(max((each for each in RELEASES if each < version), default=()))
-    # Progress lines appear only if a transfer is slow.
-    added = {step: words - {".received:number"} - earlier.get(step, set()) for step, words in seen.items()}
+    added = {step: lasting(step, words) - earlier.get(step, set()) for step, words in seen.items()}
     save(fixtures / "shapes.json", {step: words for step, words in added.items() if words})
     if fixtures != FIXTURES:
         document = json.dumps(cluster.api("GET /v1/openapi.json"))
@@ -59,6 +56,11 @@ STORED_PARTS: dict[int, dict[str, Part]] = {
     11: {
         "archives": partial(pack, ["till", "private", "depot", "kiosk", "stack", "gauge", "market"]),
         "data_dirs": level_11.data_dirs,
+    },
+    12: {
+        "archives": partial(pack, ["till", "private", "depot", "kiosk", "stack", "gauge", "market", "oven", "bakery"]),
+        "images": level_12.pack_images,
+        "data_dirs": level_12.data_dirs,
     },
 }
 
@@ -86,14 +88,14 @@ def main() -> None:
     if "troy" in selected:
         build(args.commit, "longshore-flow")
 
-    # Task records contain PATH, which must not describe the recording machine.
-    os.environ["PATH"] = "/usr/bin:/bin"
     fixtures = HERE / args.commit
     fixtures.mkdir(exist_ok=True)
     for name, part in parts.items():
         if name in selected:
             RECORDING_DIR.mkdir()
             with Cluster(binary, RECORDING_DIR) as cluster:
+                # Task records contain PATH, which must not describe the recording machine.
+                cluster.env["PATH"] = "/usr/bin:/bin"
                 part(cluster, fixtures)
 
 

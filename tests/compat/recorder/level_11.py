@@ -141,9 +141,9 @@ def has_expired_login(cluster: Cluster) -> bool:
     return any(token["name"] == "script" and token["expired"] for token in cluster.json("token list"))
 
 
-def data_dirs(cluster: Cluster, fixtures: Path) -> None:
-    cluster.subnet = SUBNET
-    access, site_entries = level_10.populate(cluster, fixtures, PORT)
+def populate(cluster: Cluster, fixtures: Path, port: int) -> tuple[dict[str, Any], list[str]]:
+    """Starts and fills the cluster. Returns what a test needs to use it, and the ids of the entries of level 9."""
+    access, site_entries = level_10.populate(cluster, fixtures, port)
     access["settings"] |= start_site(cluster)
     deploy_project(cluster)
     freeze_site(cluster, fixtures)
@@ -159,4 +159,14 @@ def data_dirs(cluster: Cluster, fixtures: Path) -> None:
         "entries": {kind: cluster.json(f"queue show {entry}") for kind, entry in entries.items()},
         "login": login,
     }
-    level_10.finish(cluster, fixtures, site_entries, access, ["w12", "w13", "joined-w12", "joined-w13"])
+    return access, site_entries
+
+
+def finish(cluster: Cluster, fixtures: Path, entries: list[str], access: dict[str, Any], files: list[str]) -> None:
+    level_10.finish(cluster, fixtures, entries, access, ["w12", "w13", "joined-w12", "joined-w13", *files])
+
+
+def data_dirs(cluster: Cluster, fixtures: Path) -> None:
+    cluster.subnet = SUBNET
+    access, entries = populate(cluster, fixtures, PORT)
+    finish(cluster, fixtures, entries, access, [])

@@ -1,8 +1,9 @@
-"""Saves a cluster's responses, snapshots and data directories as fixtures."""
+"""Saves a cluster's archives, responses, snapshots and data directories as fixtures."""
 
 import json
 import os
 import re
+import shutil
 import tarfile
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,15 @@ from harness import Cluster, wait_for
 def save(path: Path, value: object) -> None:
     text = json.dumps(value, indent=1, ensure_ascii=False, default=lambda words: " ".join(sorted(words)))
     path.write_text(text + "\n", encoding="utf-8")
+
+
+def pack(apps: list[str], cluster: Cluster, fixtures: Path) -> None:
+    # Compose is often installed there.
+    cluster.env["PATH"] += ":/usr/local/bin"
+    for app in apps:
+        cluster.text(f"app pack apps/{app} -o {app}.tar")
+        save(fixtures / f"{app}.json", cluster.json(f"app inspect {app}.tar"))
+        shutil.copyfile(cluster.dir / f"{app}.tar", fixtures / f"{app}.tar")
 
 
 def wait_logged(cluster: Cluster, *commands: str) -> None:
