@@ -54,7 +54,8 @@ fn fixture(release: &str) -> Fixture {
     log.close();
     // From 0.2.0 on, each snapshot has a directory of archives beside it.
     let paths = fs::read_dir(dir.path().join("states")).unwrap().map(|file| file.unwrap().path());
-    let files: BTreeSet<_> = paths.filter(|path| path.is_file()).collect();
+    let mut files: Vec<_> = paths.filter(|path| path.is_file()).collect();
+    files.sort_by_key(|file| file.file_stem().unwrap().to_str().unwrap().parse::<u32>().unwrap());
     assert!(!files.is_empty());
     Fixture {
         entries: entries.collect(),
