@@ -211,6 +211,9 @@ responses! {
         /// What an adoption may lose. `*` stands for everything.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub adopt_accept: Vec<String>,
+        /// The template of each worker's directory in the app, whose files replace the app's own.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub site_dir: Option<String>,
         /// The name and the digest of each image that `pack_images` has packed, by service.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub packed_images: BTreeMap<String, String>,
@@ -334,6 +337,17 @@ responses! {
         /// Absent for a version that was deployed as an archive.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub mounts: BTreeMap<String, BTreeMap<String, Option<String>>>,
+        /// The site directories of each flow that has `site_dir`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub sites: BTreeMap<String, SiteDirs>,
+    }
+
+    /// The site directories of one flow in one version.
+    pub struct SiteDirs {
+        /// The flow's `site_dir`.
+        pub site_dir: String,
+        /// A hash of the files of each directory, by its path in the app. `workloads` omits these files.
+        pub dirs: BTreeMap<String, String>,
     }
 
     /// The result of removing an app.

@@ -16,6 +16,7 @@ pub(crate) mod reconnect;
 pub(crate) mod remote;
 pub(crate) mod services;
 pub(crate) mod shell;
+pub(crate) mod sites;
 pub(crate) mod source;
 pub(crate) mod streams;
 pub mod task;

@@ -1,5 +1,6 @@
 //! Taking over a project that was started by hand, and starting beside one.
 
+mod import;
 mod neighbours;
 mod oracle;
 mod waves;
@@ -64,7 +65,7 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     fleet.exec("db", "echo later > /uploads/b");
     fleet.engine.shell("rm stack/conf/bad");
     assert_applied(fleet.apply(&[], &[]), true, &[]);
-    fleet.wait_task(|task| task["data_note"] == "has adopted project 'stack'");
+    fleet.wait_task(|task| task["data_note"].as_str().is_some_and(|it| it.starts_with("has adopted project 'stack'")));
     assert_eq!(fleet.exec("db", READ), DATA.replace("photo", "photo\nlater"));
     assert_eq!(
         fleet.engine.shell("docker ps -a --format '{{.Names}} {{.Image}}' | cut -d- -f1"),
@@ -84,7 +85,7 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
 }
 
 #[test]
-fn an_adoption_names_what_the_new_project_does_without() {
+fn an_adoption_refuses_what_the_new_project_does_without_and_names_what_it_leaves_behind() {
     let Some(fleet) = Fleet::start() else { return };
     let service = "{image: 'box:1', init: true, command: sleep 900";
     let volumes = "['./certs:/certs:ro', './conf:/conf:ro', './acme.json:/acme.json:ro']";
@@ -93,9 +94,14 @@ fn an_adoption_names_what_the_new_project_does_without() {
     fleet.start_by_hand(&format!("{project}  tool: {service}}}\n"));
 
     let files = [ADOPT, ("compose.yaml", &project), ("certs/.gitkeep", ""), ("conf/a", ""), ("acme.json", "test\n")];
-    let changes = "and changed service 'tool', file ./acme.json of 'db', file ./conf/site of 'db'";
-    assert_applied(fleet.apply(&files, &[]), true, &[changes]);
-    assert!(fleet.cli.text(&["task", "logs", "stack-2"]).contains("./conf/site"));
+    let changes = "would change service 'tool', file ./acme.json of 'db', file ./conf/site of 'db'.";
+    assert_applied(fleet.apply(&files, &[]), false, &[changes]);
+    let accepting = format!("{}adopt_accept = ['tool', 'db:./acme.json', './conf/site']", ADOPT.1);
+    let stale = format!("./binds/certs instead of {}/by-hand/stack/certs", fleet.engine.dir.path().display());
+    assert_applied(fleet.apply(&[("app.toml", &accepting)], &[]), true, &["has adopted", &stale]);
+    assert!(fleet.cli.text(&["events", "--kind", "task.adopted"]).contains(&stale));
+    let link = fleet.single.dir.path().join("worker-1/instances/stack");
+    assert_eq!(std::fs::read_to_string(link.join("binds/certs/key")).unwrap(), "secret\n");
     assert_eq!(fleet.exec("db", "cat /certs/key /acme.json"), "secret\ntest");
     assert_applied(fleet.apply(&[("certs/README", "")], &[]), true, &["keeps 'binds/certs' in its data directory"]);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);

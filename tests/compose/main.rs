@@ -15,4 +15,5 @@ mod on_site;
 mod oracle;
 mod postgres;
 mod projects;
+mod sites;
 mod versions;

@@ -84,8 +84,12 @@ services:
     fleet.exec("db", "echo first > /db/rows; chown 999:998 /db/rows");
     let app = "runtime = 'compose'\n[flows.main]\nadopt = 'stack'\nenv.KEY = 'a$b \"c\\ {{ node.name }}'\n";
     assert_applied(fleet.apply(&[("app.toml", app), ("compose.yaml", by_hand)], &[]), true, &[]);
-    let grown = by_hand.replace("/uploads]", "/uploads, './motto:/motto:ro', '${LONGSHORE_SOCKET}:/app.sock']")
-        + "    environment: [KEY]\n    secrets: [key]\nsecrets:\n  key: {environment: KEY}\n";
+    let grown = by_hand
+        .replace("  rows:\n", "  rows:\n  logs:\n")
+        .replace("/uploads]", "/uploads, './motto:/motto:ro', '${LONGSHORE_SOCKET}:/app.sock']")
+        + "    environment: [KEY]\n    secrets: [key]\n"
+        + "  audit: {image: 'box:1', profiles: [tools], command: cat /db/rows /motto, volumes: [rows:/db, './motto:/motto:ro', logs:/logs]}\n"
+        + "secrets:\n  key: {environment: KEY}\n";
     assert_applied(fleet.apply(&[("compose.yaml", &grown), ("motto", "hello\n")], &[]), true, &[]);
     fleet.exec("db", "echo second >> /db/rows; echo photo > /uploads/one");
     let read = "stat -c %u:%g /db/rows; env | grep ^KEY; cat /db/rows /uploads/one /motto /run/secrets/key";
@@ -125,6 +129,9 @@ services:
     std::fs::rename(&data_dir, &hidden).unwrap();
     fleet.engine.shell(&guide_commands(&fleet, "guides/leaving.md", "docker compose")[0]);
     assert_eq!(fleet.exec("db", read), expected);
+    assert_eq!(fleet.container("audit"), "");
+    assert!(fleet.engine.shell("cat plain/compose.yaml").contains(r#""x-original-image": "box:1""#));
+    assert_eq!(fleet.engine.shell("cd plain; docker compose run --rm -T audit"), "first\nsecond\nhello");
 
     std::fs::rename(&hidden, &data_dir).unwrap();
     fleet.worker.start(&[]);

@@ -2,7 +2,7 @@
 
 use crate::harness::apps::wait_logs;
 use crate::harness::engine::Engine;
-use crate::harness::process::{BINARY, Cli, Process, stderr};
+use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
 use crate::harness::secrets::wait_task;
 use crate::harness::single::{PeerIdentity, SingleNode};
 use serde_json::Value;
@@ -59,6 +59,41 @@ impl Fleet {
         let cli = single.cli();
         crate::harness::process::wait_feature_level(&cli);
         Some(Self { worker, single, engine, cli })
+    }
+
+    /// Adds a worker that has its own credential, and these labels from the cluster.
+    pub(crate) fn join(&self, name: &str, labels: &str) -> Process {
+        let token = self.cli.json(&["token", "create", name, "--scope", "join", "--label", labels]);
+        let dir = self.single.dir.path().join(name);
+        let mut join = Command::new(BINARY);
+        join.args(["join", &self.single.wss_uri(), "--name", name, "--token", token["token"].as_str().unwrap()]);
+        let joined = join.arg("--dir").arg(&dir).output().unwrap();
+        assert!(joined.status.success(), "{}", stderr(&joined));
+        let worker = self.engine.attach(Process::new(name, dir.join("worker.toml")));
+        let mut worker = worker.with_env("LONGSHORE_WORKER__RUNTIMES", "exec,compose");
+        worker.start(&[]);
+        self.wait_node(name, "ready");
+        worker
+    }
+
+    pub(crate) fn wait_node(&self, name: &str, state: &str) {
+        wait_for(name, || {
+            let node = self.cli.get(&format!("/v1/nodes/{name}"))?;
+            if node["state"] == state { Ok(()) } else { Err(node.to_string()) }
+        });
+    }
+
+    /// Takes the first worker, which has a shared credential, out of the fleet.
+    pub(crate) fn drain_first_worker(&self) {
+        self.wait_node("worker-1", "ready");
+        self.cli.text(&["node", "drain", "worker-1"]);
+    }
+
+    /// Runs `app import` on the app `stack`. Returns whether that has succeeded, and all its output.
+    pub(crate) fn import(&self, options: &[&str]) -> (bool, String) {
+        let dir = self.engine.dir.path().join("stack");
+        let output = self.cli.run(&[&["app", "import", dir.to_str().unwrap()], options].concat());
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output))
     }
 
     /// Writes files into a subdirectory of the engine's directory, and returns its path.

@@ -5,7 +5,7 @@
 //! trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  ports.json  served-ports.json
 //! tasks/<task>/log/<position>  config/  data/<app>/  data-<app>.json
-//! aside/<instance>-<id>/data/<app>/  staging/<id>/data/<app>/  exports/<id>  reserve/  known-keys/  outbox/<app>/<topic>/
+//! instances/<instance>  aside/<instance>-<id>/data/<app>/  staging/<id>/data/<app>/  exports/<id>  reserve/  known-keys/  outbox/<app>/<topic>/
 //! ```
 //!
 //! The worker writes nothing outside this directory. Names that come from the cluster are validated before they become
@@ -141,6 +141,12 @@ impl DataDir {
     pub(crate) fn task_data_dir(&self, task: &TaskId, app: &str) -> PathBuf {
         self.task_dir(task).join("data").join(app)
     }
+}
+
+/// Returns the link to an instance's data in the worker's directory `root`. Unlike its target, it has the same path on every
+/// worker.
+pub(crate) fn instance_link(root: &Path, instance: impl AsRef<Path>) -> PathBuf {
+    root.join("instances").join(instance)
 }
 
 /// Locks the directory. Retries briefly, because a forked child holds a copy of its parent's lock until it calls

@@ -29,6 +29,9 @@ responses! {
         /// The services whose built or packed image changes.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub images: Vec<String>,
+        /// The site directories whose files change, or that are added or removed.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub sites: Vec<String>,
         /// The secrets whose value changes for some tasks.
         pub secrets: Vec<SecretPlan>,
         /// For each service, the workers whose task no longer shares a site with any of its current providers, sorted.

@@ -33,6 +33,8 @@ pub enum App {
         #[command(flatten)]
         waves: RolloutOptions,
     },
+    /// Keep the settings for which adoptions were refused, as site directories and secrets
+    Import(Import),
     /// List all apps
     List(ReadOptions),
     /// Show an app and all its versions
@@ -100,6 +102,25 @@ pub struct Deploy {
     /// Text to store with a new version, beside its git commit
     #[arg(long, value_name = "TEXT", value_parser = parse_note)]
     pub note: Option<String>,
+}
+
+/// The command-line arguments of `longshore app import`.
+#[derive(Debug, Args)]
+pub struct Import {
+    /// Directory of the app, which gets the site directories
+    pub dir: PathBuf,
+    /// Only the sites of the workers that match this selector
+    #[arg(long = "where", value_name = "SELECTOR")]
+    pub selector: Option<String>,
+    /// Store this variable or mounted file as a secret, although it does not look like one
+    #[arg(long, value_name = "NAME")]
+    pub secret: Vec<String>,
+    /// Write this variable or mounted file into the app, although it looks like a secret
+    #[arg(long, value_name = "NAME")]
+    pub plain: Vec<String>,
+    /// Show what would be written, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// The positional command-line argument that names an app.

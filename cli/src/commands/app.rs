@@ -1,6 +1,7 @@
-//! `longshore app`: packs, inspects, deploys and removes app archives.
+//! `longshore app`: packs, inspects, deploys and removes app archives, and imports the settings of sites.
 
 mod dry_run;
+mod import;
 mod new;
 
 use crate::args::app::{App, AppName, Deploy, Pack};
@@ -46,6 +47,7 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
             })?;
             if upgrade { upgrade::upgrade_all(&remote.api, &deployed, &waves).await } else { Ok(()) }
         }
+        App::Import(args) => import::run(&remote().await?, &args).await,
         App::List(read_options) => list(&remote().await?, read_options).await,
         App::Show { app: AppName { app }, read_options } => show(&remote().await?, &app, read_options).await,
         App::Remove { app: AppName { app }, purge } => {

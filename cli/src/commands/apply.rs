@@ -266,6 +266,9 @@ async fn wait_for_instances(
                 result = check_prepared(&instance);
             }
         }
+        if result.is_err() {
+            wait::until_adoptions_are_checked(client, &mut instance).await;
+        }
         warnings::print_after_change(&instance);
         failures.record(&instance.instance, result)?;
     }

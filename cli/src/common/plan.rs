@@ -5,6 +5,7 @@ use crate::common::apps::details_without_files;
 use crate::common::instance::format_on;
 use crate::common::options;
 use crate::common::progress;
+use crate::common::sites;
 use crate::common::task;
 use crate::error::{CliError, Exit};
 use crate::output::display_text;
@@ -16,7 +17,7 @@ use longshore_api::nodes::{self, Node, NodeQuery, NodeState};
 use longshore_api::tasks::{Task, TaskState};
 use longshore_state::Selector;
 use longshore_wire::app::Manifest;
-use longshore_wire::version::{VersionDetails, changed_images, left_behind_warning};
+use longshore_wire::version::{VersionDetails, changed_keys, left_behind_warning};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,6 +67,9 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
     }
     if !plan.images.is_empty() {
         effects.push(format!("changes the image of {}", output::sanitize(&plan.images.join(", "))));
+    }
+    if !plan.sites.is_empty() {
+        effects.push(format!("changes the files of {}", format_names(&plan.sites)));
     }
     effects.extend(describe_separations(plan));
     if plan.unchanged > 0 {
@@ -197,18 +201,20 @@ pub(crate) async fn add_new_archive(
     plan.to_version = app.version + 1;
     let current = app.versions.iter().find(|entry| entry.version == instance.version);
     let images = longshore_archive::compose::image_digests(&manifest.files);
-    plan.images = changed_images(current.and_then(|it| it.images.get(&instance.flow)), images.get(&instance.flow));
+    plan.images = changed_keys(current.and_then(|it| it.images.get(&instance.flow)), images.get(&instance.flow));
     if let Some((before, after)) =
         current.and_then(|it| it.mounts.get(&instance.flow)).zip(details.mounts.get(&instance.flow))
     {
         plan.warnings.extend(left_behind_warning(&instance.instance, before, after));
     }
+    let spared = sites::plan_new_archive(client, plan, instance, (&app, manifest)).await?;
     let mut listed =
         BTreeSet::from_iter([&plan.restart, &plan.start, &plan.end, &plan.frozen].into_iter().flatten().cloned());
     for task in instance.tasks.iter().filter(|task| task.assigned) {
         let worker = task::worker_name(task);
         let spec = instance.specifications.iter().find(|spec| Some(spec.number) == task.specification);
-        let is_kept = spec.is_some_and(|spec| spec.version == task.version && keeps_process(spec));
+        let is_kept = spec.is_some_and(|spec| spec.version == task.version && keeps_process(spec))
+            && spared.as_ref().is_none_or(|spared| spared.contains(&worker));
         if !is_kept && listed.insert(worker.clone()) {
             let workers = if has_yet_to_start(task) { &mut plan.start } else { &mut plan.restart };
             workers.push(worker);

@@ -11,6 +11,18 @@ use longshore_api::topics::OutboxBacklog;
 use longshore_wire::deployment::Download;
 use std::collections::BTreeMap;
 
+/// An offline worker cannot say that it has data, but its task's last status shows whether it has started there.
+pub(crate) fn has_run_before_outage(task: &Task) -> bool {
+    let is_downloading = task.change.as_ref().is_some_and(|change| change.phase == ChangePhase::Downloading);
+    let awaits_first_version = is_downloading && task.wanted_version == Some(task.version);
+    matches!(task.state, TaskState::Unknown | TaskState::Lost) && !awaits_first_version
+}
+
+/// Whether a task's adoption has failed before it stopped anything.
+pub(crate) fn has_refused_adoption(task: &Task) -> bool {
+    task.hand_run && phase(task) == Some(ChangePhase::PrepareFailed)
+}
+
 /// Whether a task's adoption was refused or undone, so that only a command tries it again.
 pub(crate) const fn has_failed_adoption(task: &Task) -> bool {
     task.hand_run && task.change_failure.is_some() && !task.frozen

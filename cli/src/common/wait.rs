@@ -7,7 +7,7 @@ use crate::error::{CliError, Exit};
 use crate::legacy::{MinReadyTimer, has_no_eligible_worker};
 use crate::output::{self, Progress, display_text};
 use longshore_api::instances::{self, Instance, InstanceState, Unsettled, UnsettledReason as Reason};
-use longshore_api::tasks::{Task, TaskState};
+use longshore_api::tasks::{ChangePhase, Task, TaskState};
 use longshore_api::{Client, Error};
 use std::time::{Duration, Instant};
 
@@ -86,6 +86,23 @@ async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instanc
 /// Waits until every task has reached the desired state or exited. Fails if a task has failed.
 pub(crate) async fn until_settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
     until(Goal::Ready, client, instance, (Instant::now() + client.timeout(), None)).await
+}
+
+/// Waits until the connected workers have compared their hand-run projects, so that one refusal hides no other. Gives up
+/// after the client's timeout.
+pub(crate) async fn until_adoptions_are_checked(client: &Client, instance: &mut Instance) {
+    let deadline = Instant::now() + client.timeout();
+    let is_checking = |task: &Task| {
+        let is_preparing = matches!(task::phase(task), Some(ChangePhase::Downloading | ChangePhase::Preparing));
+        task.hand_run && is_preparing && !is_offline(task)
+    };
+    while instance.tasks.iter().any(task::has_refused_adoption)
+        && instance.tasks.iter().any(is_checking)
+        && Instant::now() < deadline
+    {
+        let Ok(polled) = poll(client, instance).await else { return };
+        *instance = polled;
+    }
 }
 
 /// Polls until the goal is reached. Fails at the deadline, if the desired state changes, or if a task has failed.
@@ -211,6 +228,15 @@ pub(crate) fn check_any_task_works(instance: &Instance) -> Result<(), CliError> 
 /// Returns an error that describes a failed task, if any task has failed.
 fn check_failed(instance: &Instance) -> anyhow::Result<()> {
     let Some(failed) = unsettled(instance, Reason::Failed) else { return Ok(()) };
+    let refused = instance.tasks.iter().filter(|task| task::has_refused_adoption(task)).count();
+    if refused >= failed.count && example(instance, &failed).is_some_and(task::has_refused_adoption) {
+        // The warnings before it give the reasons.
+        let message = format!(
+            "{refused} of {} tasks have not begun their adoption, and their projects run as before; see `longshore status`",
+            instance.tasks.len()
+        );
+        return Err(CliError::new(Exit::Failed, message).into());
+    }
     let message = format!(
         "{} of {} tasks have failed: {}; see `longshore task logs {}`",
         failed.count,

@@ -14,7 +14,7 @@ use longshore_api::instances::{
 };
 use longshore_api::tasks::{Task, TaskState, Verdict};
 use longshore_api::{Client, topics};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the instance's warnings as pairs of heading and text.
 pub(crate) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
@@ -157,16 +157,25 @@ fn describe_outdated_secret(instance: &Instance, outdated: &OutdatedSecret) -> S
     format!("{}{workers} {verb} an older value of the secret {secret}: {cause}", format_count(outdated.tasks, "task"))
 }
 
-/// Describes each worker on which the latest change failed.
+/// Describes each worker on which the latest change failed. Equal refusals of an adoption share a line.
 pub(crate) fn describe_failed_changes(instance: &Instance) -> Vec<String> {
     let Some(failed) = &instance.failed_changes else { return Vec::new() };
-    let mut lines = Vec::new();
-    for change in &failed.tasks {
+    let mut refusals = BTreeMap::<&String, Vec<String>>::new();
+    let mut described = BTreeSet::new();
+    for task in instance.tasks.iter().filter(|task| task::has_refused_adoption(task)) {
+        if let Some(reason) = &task.change_failure {
+            refusals.entry(reason).or_default().push(task::worker_name(task));
+            described.insert(&task.task);
+        }
+    }
+    let describe = |(reason, workers): (_, Vec<_>)| format!("on {}: {}", format_names(&workers), display_text(reason));
+    let mut lines = Vec::from_iter(refusals.into_iter().map(describe));
+    for change in failed.tasks.iter().filter(|change| described.insert(&change.task)) {
         let [worker, task, reason] = [&change.node, &change.task, &change.reason].map(display_text);
         lines.push(format!("{worker} (task {task}, version {}): {reason}", change.version));
     }
-    if failed.count > lines.len() {
-        let workers = format_count(failed.count - lines.len(), "more worker");
+    if failed.count > described.len() {
+        let workers = format_count(failed.count - described.len(), "more worker");
         let name = display_text(&instance.instance);
         lines.push(format!("the change failed on {workers}; see `longshore task list --instance {name}`"));
     }

@@ -8,7 +8,7 @@ use longshore_api::instances as api;
 use longshore_http::Problem;
 use longshore_state::gate::{Wait, WaitReason};
 use longshore_state::{Command, InstancePlan, Reply, RolloutState, State, Task};
-use longshore_wire::version::changed_images;
+use longshore_wire::version::changed_keys;
 use longshore_wire::{Code, Failure, NodeId};
 
 /// How often a command is planned. Each attempt fails only if another change of the same instance overtakes it.
@@ -81,11 +81,13 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         let instance = state.flows().instance(&plan.instance)?;
         state.flows().version_details(&instance.app, version)?.images.get(&instance.flow)
     };
+    let sites = |version| state.flows().site_digests(state.flows().instance(&plan.instance)?, version);
     let has_yet_to_start =
         |node: &NodeId| state.flows().task_at(&plan.instance, *node).is_some_and(Task::has_yet_to_start);
     let (first_starts, restarts): (Vec<_>, Vec<_>) = plan.restart.into_iter().partition(has_yet_to_start);
     api::InstancePlan {
-        images: changed_images(images(plan.from_version), images(plan.to_version)),
+        images: changed_keys(images(plan.from_version), images(plan.to_version)),
+        sites: changed_keys(sites(plan.from_version), sites(plan.to_version)),
         instance: plan.instance,
         from_version: plan.from_version,
         to_version: plan.to_version,

@@ -25,6 +25,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(tasks::SUMMARY, summary)
         .add(tasks::SHOW, show)
         .add(tasks::RESTART, restart)
+        .add(tasks::DIFFERENCES, containers::differences)
         .add(tasks::RESTART_SERVICE, containers::restart_service)
         .add(tasks::STOP, stop)
 }

@@ -26,7 +26,7 @@ impl SessionHandler for ClientHandler {
                 let message = "only control nodes may send this request; use the HTTP API, which checks permissions";
                 return request.reply(Err(Failure::new(Code::Forbidden, message)));
             }
-            return self.requests.forward(request, Hop::Allowed);
+            return self.requests.forward(session, request, Hop::Allowed);
         }
         match request.class.as_str() {
             class::KV => match decode::<ClientKv>(&request.body) {

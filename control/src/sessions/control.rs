@@ -55,7 +55,7 @@ enum StreamRequest {
 impl SessionHandler for ControlHandler {
     fn request(&self, session: &Session, request: Request) {
         if request.worker.is_some() {
-            return self.requests.forward(request, Hop::Never);
+            return self.requests.forward(session, request, Hop::Never);
         }
         if request.class == class::NODE_SUMMARIES {
             let machines = self.acceptor.workers.machines();

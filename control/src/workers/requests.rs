@@ -47,12 +47,16 @@ impl WorkerRequests {
         Self(Arc::new(router))
     }
 
-    /// Forwards a request that arrived over a session to the worker that it is addressed to.
-    pub(crate) fn forward(&self, request: Request, hop: Hop) {
+    /// Forwards a request that arrived over the session `from` to the worker that it is addressed to.
+    pub(crate) fn forward(&self, from: &Session, request: Request, hop: Hop) {
         let Some(worker) = request.worker else {
             return request.reply(Err(Failure::new(Code::Invalid, "this request is not addressed to a worker")));
         };
         let requests = self.clone();
+        if class::has_sealed_reply(&request.class) {
+            let (queued, key) = (WorkerRequest::from_request(&request, worker, hop), from.peer().key.clone());
+            return request.spawn(async move { Ok(key.seal(&requests.send(&queued).await?).into()) });
+        }
         match self.0.route(worker, hop) {
             Route::Found(session) if !must_wait_for_capacity(&request, &session) => {
                 let used_session = session.clone();
@@ -106,6 +110,10 @@ impl WorkerRequests {
             let remaining = request.deadline.saturating_duration_since(sent_at);
             match session.request(request.head(), request.body.clone(), remaining).await {
                 Err(failure) if was_lost(&session, &failure) => last_failure = Some(failure),
+                Ok(sealed) if class::has_sealed_reply(&request.class) => {
+                    let opened = session.peer().key.open(&sealed).map(|reply| Bytes::copy_from_slice(&reply));
+                    return opened.ok_or_else(|| Failure::new(Code::Corrupt, "cannot decrypt the worker's response"));
+                }
                 result => return result,
             }
             // Only the time without a route counts against the timeout, because some responses take long.
@@ -143,7 +151,7 @@ impl WorkerRequest {
 
 /// Whether requests of this class can safely be sent again even if they may have arrived.
 fn is_idempotent(class: &str) -> bool {
-    [class::MORE, class::STOP, class::LOGS, class::USAGE, class::PROJECTS].contains(&class)
+    [class::MORE, class::STOP, class::LOGS, class::USAGE, class::PROJECTS, class::IMPORT].contains(&class)
 }
 
 /// Whether a request must wait until the session has capacity for it. Large requests between control nodes do, so that

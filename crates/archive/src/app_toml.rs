@@ -119,6 +119,7 @@ struct RawFlow {
     registry_login: Option<Spanned<toml::Value>>,
     /// The template of the name of the hand-run Compose project to take over.
     adopt: Option<Spanned<String>>,
+    site_dir: Option<Spanned<String>>,
     pack_images: Option<Spanned<toml::Value>>,
     adopt_accept: Option<Spanned<toml::Value>>,
     #[serde(default)]
@@ -369,6 +370,7 @@ impl Source<'_> {
         self.check_runtime_keys(offset, runtime, &raw)?;
         let (adopt, adopt_accept) = (self.adopt(runtime, &raw)?, self.adopt_accept(&raw)?);
         let permissions = self.permissions(runtime, &raw)?;
+        let site_dir = self.site_dir(runtime, &raw)?;
         let is_compose = runtime == COMPOSE_RUNTIME;
         let defaults = match runtime {
             COMPOSE_RUNTIME => compose::default_settings(),
@@ -402,6 +404,7 @@ impl Source<'_> {
             registry_logins: logins.by_registry,
             adopt,
             adopt_accept,
+            site_dir,
             packed_images: BTreeMap::new(),
             permissions,
             entry: self.entry(raw.entry)?,

@@ -1,6 +1,7 @@
 //! Runs Docker Compose, for packing and for workers. Longshore parses no YAML: it reads the model that
 //! `compose config` prints as JSON.
 
+use crate::site::SITE_FILE;
 use longshore_wire::app::FileEntry;
 use longshore_wire::version::ImageDigests;
 use serde_json::{Map, Value};
@@ -16,8 +17,13 @@ pub const IMAGES_DIR: &str = ".longshore-images/";
 pub const PROVIDER_REFUSAL: &str = "has a `provider`, which a worker cannot supervise; run it as a container";
 /// The files of which Compose reads the first, unless it is given any.
 const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The files of which it then merges the first.
+const DEFAULT_OVERRIDE_FILES: [&str; 4] =
+    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 /// Compose reports an unset variable only by a warning, in which this follows the quoted name, and then exits with 0.
 const UNSET_VARIABLE_WARNING: &str = " variable is not set";
+/// An unset variable is probed with a rare number, because that is also valid as a port or a size.
+const FIRST_PLACEHOLDER: u32 = 64_871;
 /// How many lines of Compose's stderr an error quotes.
 const MAX_ERROR_LINES: usize = 3;
 
@@ -106,7 +112,7 @@ impl Config {
 
     /// Returns a value for each unset variable, for [`Config::forget_unused`].
     pub fn placeholders(&self) -> Vec<(String, String)> {
-        self.unset.iter().map(|name| (name.clone(), placeholder(name))).collect()
+        self.unset.iter().cloned().zip((FIRST_PLACEHOLDER..).map(|number| number.to_string())).collect()
     }
 
     /// Forgets the unset variables that have no effect: Compose 2 also warns of `B` in `${A:-${B}}` while `A` is set.
@@ -114,7 +120,8 @@ impl Config {
     pub fn forget_unused(&mut self, probe: &Result<Self, String>) {
         if let Ok(probe) = probe {
             let model = probe.model.to_string();
-            self.unset.retain(|name| model.contains(&placeholder(name)));
+            let used = self.placeholders().into_iter().filter(|(_, placeholder)| model.contains(placeholder));
+            self.unset = used.map(|(name, _)| name).collect();
         }
     }
 
@@ -154,10 +161,29 @@ pub fn has_default_file(dir: &Path) -> bool {
 
 /// Returns the files that Compose may read from a project's directory without being told to.
 pub(crate) fn default_files() -> impl Iterator<Item = String> {
-    DEFAULT_FILES.into_iter().flat_map(|name| [name.to_owned(), name.replace('.', ".override.")])
+    DEFAULT_FILES.into_iter().chain(DEFAULT_OVERRIDE_FILES).map(str::to_owned)
 }
 
-/// Returns the archive path of a service's image.
+/// Returns the flow's `compose` setting, or else the files that Compose would find in `dir` by itself. Blocks.
+pub(crate) fn explicit_files(dir: &Path, named: &[String]) -> Vec<String> {
+    if !named.is_empty() {
+        return named.to_vec();
+    }
+    let first = |names: [&str; 4]| names.into_iter().find(|name| dir.join(name).is_file()).map(str::to_owned);
+    first(DEFAULT_FILES).into_iter().chain(first(DEFAULT_OVERRIDE_FILES)).collect()
+}
+
+/// Returns the Compose files of a site's view of the app, for [`Config::args`]. Blocks.
+pub fn files_of_site(view: &Path, named: &[String]) -> Vec<String> {
+    if !view.join(SITE_FILE).is_file() {
+        return named.to_vec();
+    }
+    let mut files = explicit_files(view, named);
+    files.push(SITE_FILE.to_owned());
+    files
+}
+
+/// Returns the archive path of a service's image. For an image that only one site has, `service` is `DIR/SERVICE`.
 pub fn image_path(flow: &str, service: &str) -> String {
     format!("{IMAGES_DIR}{flow}/{service}.tar")
 }
@@ -192,10 +218,6 @@ pub fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
 /// Returns the items of a list in a model. An absent one has none.
 pub fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn placeholder(variable: &str) -> String {
-    format!("unset.{variable}.invalid")
 }
 
 /// Earlier releases cannot print every model as JSON, with and without interpolation. Some builds have no number.

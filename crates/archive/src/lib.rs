@@ -10,9 +10,11 @@
 //! All I/O is blocking, so call these functions on a blocking thread.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod app_dir;
 mod app_toml;
 mod backup;
 pub mod compose;
+pub mod credential;
 pub mod data_tar;
 mod digest;
 mod error;
@@ -27,6 +29,7 @@ mod probe;
 mod read;
 pub mod registry;
 mod service;
+pub mod site;
 mod sniff;
 pub mod space;
 pub mod template;
@@ -36,6 +39,7 @@ mod unpack;
 mod watch;
 pub mod window;
 
+pub use app_dir::AppDir;
 pub use app_toml::diagnostics::{key_at as toml_key_at, reword as reword_toml_error};
 pub use app_toml::toml_to_json;
 pub use backup::ArchiveDir;

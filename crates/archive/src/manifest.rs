@@ -8,6 +8,7 @@ use longshore_wire::app::{
 };
 use longshore_wire::health::Probe;
 use longshore_wire::secret;
+use longshore_wire::site_dir::SiteDir;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write;
@@ -96,6 +97,9 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
             .and_then(|()| service::check(&flow.settings))
             .and_then(|()| flow.settings.data_from.iter().try_for_each(|source| check_name("instance", source)))
             .or_else(|reason| invalid(&format!("is invalid: {reason}")))?;
+        if let Some(Err(reason)) = flow.settings.site_dir.as_deref().map(str::parse::<SiteDir>) {
+            return invalid(&format!("is invalid: {reason}"));
+        }
         if let Some(path) = flow.settings.files.values().find(|path| find_file(&files, path).is_none()) {
             return invalid(&format!("uses the template '{path}', which is not in the archive; add it to `include`"));
         }

@@ -218,7 +218,7 @@ pub fn pack_with_progress(
     Ok(PackReport { manifest, digest, size, warnings, notes, mounts })
 }
 
-fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
+pub(crate) fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
     if dir.is_file() {
         let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         return Err(ArchiveError::NotADirectory { file: dir.to_owned(), dir: parent.to_owned() });
@@ -284,7 +284,7 @@ fn run_build_command(dir: &Path, command: &[String]) -> Result<(), ArchiveError>
 }
 
 /// Returns the validated app name from the options, or else from `app.toml`, or else from the directory's name.
-fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, ArchiveError> {
+pub(crate) fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, ArchiveError> {
     let invalid = |reason| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, reason };
     let name = match options.name.as_ref().or(app.name.as_ref()) {
         Some(name) => name.clone(),

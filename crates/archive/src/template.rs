@@ -137,6 +137,9 @@ pub struct Rendered {
     /// The project to adopt, unless its template yields nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopt: Option<String>,
+    /// The worker's site directory, whether or not the app has it. The worker sets this, because it selects the files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_dir: Option<String>,
     /// Tells the user that a value is wrong because of the release that packed the app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,

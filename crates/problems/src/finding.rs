@@ -29,6 +29,8 @@ pub struct Finding {
     /// What this case adds to the number in the headline.
     pub amount: usize,
     pub detail: Option<String>,
+    /// Whether it is merged only with the findings that have the same detail.
+    pub is_told_by_detail: bool,
     pub advice: String,
     pub task: Option<TaskId>,
     pub list_filter: Option<String>,
@@ -104,6 +106,7 @@ impl Finding {
             headline,
             amount: 1,
             detail: None,
+            is_told_by_detail: false,
             advice: advice.into(),
             task: None,
             list_filter: None,

@@ -14,7 +14,9 @@ const MAX_DETAIL_BYTES: usize = 1024;
 pub fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
     let mut positions = HashMap::new();
     let mut lists: Vec<Vec<&Finding>> = Vec::new();
-    let key = |finding: &'a Finding| (&finding.name, &finding.headline, finding.is_critical());
+    let key = |finding: &'a Finding| {
+        (&finding.name, &finding.headline, finding.is_critical(), finding.is_told_by_detail.then_some(&finding.detail))
+    };
     // A fault of a whole fleet is a long run of like cases, and comparing is cheaper than hashing.
     for run in findings.chunk_by(|one, next| key(one) == key(next)) {
         let position = *positions.entry(key(run[0])).or_insert(lists.len());
@@ -52,6 +54,7 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
         (Headline::Workers { .. }, ..) => detail = Some(names()),
         // These name their worker, which may have been replaced since.
         _ if matches!(example.kind, ProblemKind::RecordsLost | ProblemKind::DataLost | ProblemKind::RunLost) => {}
+        (_, _, Some(cause)) if example.is_told_by_detail => detail = Some(format!("On {}: {cause}", names())),
         (_, Some(worker), Some(cause)) => detail = Some(format!("On {}: {cause}", state.nodes().node_name(worker))),
         (_, Some(_), None) => detail = Some(format!("On {}", names())),
         (_, None, _) => {}

@@ -24,6 +24,7 @@ pub(crate) mod rights;
 pub(crate) mod rollout;
 mod schedules;
 pub(crate) mod secrets;
+pub(crate) mod sites;
 mod stability;
 pub(crate) mod stops;
 pub(crate) mod tasks;

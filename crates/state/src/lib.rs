@@ -72,6 +72,7 @@ pub use flows::overdue::OverdueRun;
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 pub use flows::rollout::{Freeze, Rollout, RolloutPlan, RolloutState, Update, VersionWarning};
 pub use flows::secrets::{ExposedSecret, OutdatedSecret, SecretResolver, SecretRollout, SecretRolloutKind};
+pub use flows::sites::older_adopters_warning;
 pub use flows::tasks::Task;
 pub use flows::view::TaskView;
 pub use history::{History, HistoryItem};

@@ -125,6 +125,9 @@ impl State {
             }
             plan.warnings.extend(after.flows.min_ready_warning(Some(earlier), instance, &plan.start));
             plan.warnings.extend(after.flows.left_behind_warning(instance, plan.from_version, plan.to_version));
+            if named.is_some() || is_relabelling {
+                self.plan_sites(&after, instance, &mut plan);
+            }
             if !plan.end.is_empty() && after.flows.adopts_project(instance, plan.from_version) {
                 let name = &instance.name;
                 plan.warnings.push(format!("where a task of '{name}' ends, a project that it has adopted stays down"));
@@ -202,6 +205,15 @@ impl State {
         staged
     }
 
+    /// Adds the warnings about site directories.
+    fn plan_sites(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) {
+        let ending = BTreeSet::from_iter(&plan.end);
+        let staying = self.flows.placed_tasks(instance).map(|(_, node)| node.id).filter(|id| !ending.contains(id));
+        let workers = Vec::from_iter(staying.chain(plan.start.iter().copied()));
+        let before = (&self.flows, plan.from_version);
+        plan.warnings.extend(after.flows.site_warnings(instance, before, plan.to_version, &workers));
+    }
+
     /// Adds the tasks with templates on those of `workers` whose labels differ in `after`.
     fn plan_rendering(&self, after: &Self, workers: &[NodeId], plan: &mut InstancePlan) {
         let Some(instance) = self.flows.instance(&plan.instance) else { return };
@@ -212,7 +224,9 @@ impl State {
             let Some((old, new)) = labels(self, task.node).zip(labels(after, task.node)) else { continue };
             let is_changed = |name: &str| old.get(name) != new.get(name);
             let mut inline = settings.env.values().chain(settings.entry.first());
-            let may_use_labels = !settings.files.is_empty() || inline.any(|template| may_read(template, is_changed));
+            let may_use_labels = settings.site_pattern().is_some_and(|it| it.labels().any(is_changed))
+                || !settings.files.is_empty()
+                || inline.any(|template| may_read(template, is_changed));
             let is_staying = task.should_run() && !task.is_done() && !plan.end.contains(&task.node);
             if may_use_labels
                 && is_staying

@@ -117,7 +117,7 @@ impl<'a> Rollouts<'a> {
         let running = instance.active_rollout(Track::Spec);
         if let Some(halted) = flows.halted_rollout(instance, Track::Spec).filter(|_| running.is_none()) {
             flows.stragglers(instance).next()?;
-            let reason = halted.reason.as_deref().unwrap_or("no reason was reported");
+            let reason = flows.failure_reason(halted).unwrap_or_else(|| "no reason was reported".to_owned());
             return Some(format!(
                 "version {} has failed on more workers than `max_failures` allows: {reason}",
                 halted.to

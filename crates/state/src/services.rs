@@ -161,8 +161,13 @@ impl State {
     /// A worker chooses its configured labels, and with a shared credential it can claim any node id.
     pub fn site_of<'a>(&self, node: &'a Node) -> Option<&'a str> {
         let site = node.set_labels.get(SITE_LABEL)??;
-        let credential = self.auth().credential(&node.credential)?;
-        (credential.holder == Some(Holder::Node(node.id)) && credential.revoked_ms.is_none()).then_some(site)
+        self.has_own_credential(node).then_some(site)
+    }
+
+    /// Whether no other machine can use the credential with which a worker has registered.
+    pub fn has_own_credential(&self, node: &Node) -> bool {
+        let credential = self.auth().credential(&node.credential);
+        credential.is_some_and(|it| it.holder == Some(Holder::Node(node.id)) && it.revoked_ms.is_none())
     }
 
     /// The users with `reach = "site"` that share a site with some providers, but with none of those in `after`.

@@ -1,6 +1,9 @@
-//! How far a task has come with its `adopt`, and what that would find on a worker.
+//! How far a task has come with its `adopt`, what that would find on a worker, and what `app import` fetches.
 
+use crate::settings::FilePermissions;
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// A reply names at most this many projects, because a control node holds thousands of replies at once.
@@ -9,6 +12,8 @@ pub const MAX_PROJECT_NAME_BYTES: usize = 128;
 
 /// A refusal lists everything at once, so it may be longer than other messages.
 pub const MAX_REFUSAL_BYTES: usize = 2048;
+/// The limit of the files in an [`Import`]. It is one message, which must also cross a thin line.
+pub const MAX_IMPORT_BYTES: usize = 1 << 20;
 /// The entry that stands for `adopt_accept = true`.
 pub const ACCEPT_ALL: &str = "*";
 
@@ -37,6 +42,48 @@ pub struct ProjectsReply {
     pub projects: BTreeSet<String>,
     /// Whether the instance has data on the worker, so that it adopts nothing.
     pub has_data: bool,
+}
+
+/// What a site directory must have for a task's app to equal the project that it would adopt. It holds passwords, so it
+/// lacks `Debug`, and is sent only sealed.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Import {
+    /// `None` if the task has nothing to adopt.
+    pub project: Option<String>,
+    /// Whether that is because the task has adopted its project already.
+    pub has_adopted: bool,
+    pub edits: Vec<Edit>,
+    pub files: Vec<MountedFile>,
+    /// The differences that no site directory can keep, as entries of `adopt_accept`.
+    pub left: BTreeSet<String>,
+}
+
+/// One key of a site's Compose file.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Edit {
+    /// The keys that lead to it, such as `services`, `web` and `ports`.
+    pub path: Vec<String>,
+    /// Its texts are literal: a `$` is not doubled.
+    pub value: Value,
+    /// Whether the value takes the place of the app's, instead of being merged with it.
+    pub replaces: bool,
+}
+
+/// A file that an old container has mounted, and that differs from the app's.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountedFile {
+    pub service: String,
+    /// Its path in the container.
+    pub target: String,
+    /// Its path in the app.
+    pub path: String,
+    /// Its entry in `adopt_accept`.
+    pub name: String,
+    /// `None` if only its permissions differ.
+    pub content: Option<ByteBuf>,
+    pub executable: bool,
+    /// Set if only its owner may read it.
+    pub private: Option<FilePermissions>,
 }
 
 /// Checks a name by Compose's rule.

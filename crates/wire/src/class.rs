@@ -106,6 +106,9 @@ pub const RESTART_SERVICE: &str = "restart_service";
 /// Lists the Compose projects that were started by hand. [`ProjectsRequest`](crate::adoption::ProjectsRequest) →
 /// [`ProjectsReply`](crate::adoption::ProjectsReply).
 pub const PROJECTS: &str = "projects";
+/// Compares the project that a task would adopt with its app. [`TaskId`](crate::TaskId) → a sealed
+/// [`Import`](crate::adoption::Import).
+pub const IMPORT: &str = "import";
 /// Reads a worker's settings. Empty → [`WorkerSettings`](crate::maintenance::WorkerSettings).
 pub const SETTINGS: &str = "settings";
 /// Changes a worker's settings. A sealed [`Configure`](crate::maintenance::Configure) →
@@ -167,7 +170,12 @@ pub const STOP: &str = "stop";
 
 /// Whether only control nodes may send this class to a worker.
 pub fn requires_control_role(class: &str) -> bool {
-    [ASK, MORE, STOP, LOGS, USAGE, RESTART_SERVICE, PROJECTS, SETTINGS].contains(&class)
+    [ASK, MORE, STOP, LOGS, USAGE, RESTART_SERVICE, PROJECTS, IMPORT, SETTINGS].contains(&class)
+}
+
+/// Whether the reply to this class is sealed with the key of each session that it crosses.
+pub fn has_sealed_reply(class: &str) -> bool {
+    class == IMPORT
 }
 
 /// A connection carried inside a stream. A worker sends the [`NodeId`](crate::NodeId) of the control node to reach.

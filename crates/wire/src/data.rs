@@ -1,7 +1,7 @@
 //! Apps' data directories on workers: retention policies, and the operations that operators run on them.
 
+use crate::Labels;
 use crate::outbox::OutboxBacklog;
-use crate::{Labels, StatusMessage};
 use serde::{Deserialize, Serialize};
 
 /// How long an app's data is retained after `app remove`.
@@ -59,10 +59,32 @@ pub struct DataContents {
 /// What a worker says about the data with which a task's current run has started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataNote {
-    pub text: StatusMessage,
+    /// It is cut to [`MAX_NOTE_BYTES`] on receipt.
+    #[serde(deserialize_with = "deserialize_note")]
+    pub text: String,
     /// Whether the task has started empty beside data that seems to be meant for it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_loss: bool,
+    /// Whether it is about an adoption that the run has completed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_of_adoption: bool,
+}
+
+impl DataNote {
+    pub fn new(text: String) -> Self {
+        Self { text: crate::shorten(text, MAX_NOTE_BYTES), is_loss: false, is_of_adoption: false }
+    }
+
+    pub fn loss(text: String) -> Self {
+        Self { is_loss: true, ..Self::new(text) }
+    }
+}
+
+/// The note on an adoption lists every old path, so it may be longer than other messages.
+pub const MAX_NOTE_BYTES: usize = 2048;
+
+fn deserialize_note<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Ok(crate::shorten(String::deserialize(deserializer)?, MAX_NOTE_BYTES))
 }
 
 /// The removal of an app by an operator, as it affects the app's data on workers.

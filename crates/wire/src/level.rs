@@ -67,8 +67,10 @@ pub const STORED_SETTINGS: u32 = PROBLEMS;
 pub const REVOCATIONS: u32 = PROBLEMS;
 /// The feature level from which the cluster refuses a Compose project that would fail over.
 pub const COMPOSE_FAILOVER_CHECK: u32 = PROBLEMS;
+/// The feature level that adds `site_dir`, `app import`, and adoptions that refuse every difference.
+pub const SITE_DIRS: u32 = 13;
 /// The highest level that this build supports.
-pub const CURRENT: u32 = PROBLEMS;
+pub const CURRENT: u32 = SITE_DIRS;
 
 /// The key with which an operator pins the cluster's feature level: the level does not rise while the key exists. It is
 /// an ordinary key so that every release can store it.

@@ -43,6 +43,7 @@ pub mod secret;
 pub mod service;
 pub mod settings;
 pub mod shell;
+pub mod site_dir;
 pub mod task;
 pub mod topic;
 pub mod upgrade;

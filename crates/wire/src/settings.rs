@@ -69,6 +69,8 @@ pub struct TaskSettings {
     pub packed_images: BTreeMap<String, String>,
     /// In place of `registry_login`: the name of the secret for each registry, by host.
     pub registry_logins: BTreeMap<String, String>,
+    /// For the runtime `compose`: the text of a [`SiteDir`](crate::site_dir::SiteDir).
+    pub site_dir: Option<String>,
 }
 
 /// The mode and the owner of a mounted file. What is not set keeps its default.
@@ -92,6 +94,11 @@ impl TaskSettings {
     /// Whether a right on a declared topic is granted.
     pub fn allows(&self, topic: &str, right: TopicRight) -> bool {
         self.topic_rights.get(topic).is_none_or(|rights| rights.contains(&right))
+    }
+
+    /// Returns the parsed `site_dir`. An archive with an invalid one is refused.
+    pub fn site_pattern(&self) -> Option<crate::site_dir::SiteDir> {
+        self.site_dir.as_ref()?.parse().ok()
     }
 
     /// Iterates over the names of the secrets that hold the login for a registry.
@@ -130,6 +137,7 @@ impl TaskSettings {
             permissions,
             packed_images,
             registry_logins,
+            site_dir,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -145,6 +153,7 @@ impl TaskSettings {
             (!topic_rights.is_empty() || !is_default(keys), level::RIGHTS),
             (!adopt_accept.is_empty() || !permissions.is_empty(), level::ADOPTION_WAVES),
             (!packed_images.is_empty(), level::IMAGES),
+            (site_dir.is_some(), level::SITE_DIRS),
             (data_from.is_some(), level::BACKUPS),
             (adopt.is_some() || !registry_logins.is_empty(), level::ADOPTION),
             (schedule.as_ref().is_some_and(|schedule| schedule.overdue_ms.is_some()), level::BACKUPS),
@@ -279,6 +288,8 @@ impl_flat_serde! {
             packed_images: BTreeMap<String, String>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             registry_logins: BTreeMap<String, String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            site_dir: Option<String>,
         }
     }
 }
@@ -379,7 +390,14 @@ impl_flat_serde! {
             packed_images: BTreeMap<String, String>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             registry_logins: BTreeMap<String, String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            site_dir: Option<String>,
         }
+        own {
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            site_digest: Option<String>,
+        }
+        settings {}
     }
 }
 

@@ -277,6 +277,8 @@ pub struct TaskSpec {
     pub topic: Option<String>,
     /// Whether the instance's tasks kept running before this specification. See [`crate::verdict::Lifetime`].
     pub long_running: bool,
+    /// With `site_dir`: identifies this worker's site directory and its files, which the watch digest omits.
+    pub site_digest: Option<String>,
 }
 
 impl TaskSpec {
@@ -302,6 +304,7 @@ impl TaskSpec {
             partitions: BTreeMap::new(),
             topic: None,
             long_running: false,
+            site_digest: None,
         }
     }
 
@@ -328,9 +331,11 @@ impl TaskSpec {
             partitions: _,
             topic,
             long_running: _,
+            site_digest,
         } = self;
         // The settings include the digest of the watched files, which is then compared instead of the archive.
-        let has_same_files = settings.watch_digest.is_some() || (*version, *digest) == (other.version, other.digest);
+        let has_same_files = (settings.watch_digest.is_some() && *site_digest == other.site_digest)
+            || (*version, *digest) == (other.version, other.digest);
         has_same_files
             && (instance, app, flow, runtime) == (&other.instance, &other.app, &other.flow, &other.runtime)
             && (settings, args, exclusive, topic) == (&other.settings, &other.args, &other.exclusive, &other.topic)
@@ -362,6 +367,8 @@ impl TaskSpec {
             partitions: _,
             topic,
             long_running: _,
+            // It comes only with `site_dir`.
+            site_digest: _,
         } = self;
         let is_outside_archive = |command: &String| is_installed(command) || is_template(command);
         settings.level().max(level::required([

@@ -1,6 +1,7 @@
 //! What is recorded with a version of an app, outside its archive, so that an unchanged app stays unchanged.
 
 use crate::data::is_default;
+use crate::site_dir::SiteDigests;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -34,6 +35,9 @@ pub struct VersionDetails {
     /// By Compose flow. The replicated manifest has no files from which to tell.
     #[serde(skip_serializing_if = "is_default")]
     pub images: BTreeMap<String, ImageDigests>,
+    /// By flow with `site_dir`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub sites: BTreeMap<String, SiteDigests>,
 }
 
 impl VersionDetails {
@@ -73,11 +77,14 @@ pub fn left_behind_warning(instance: &str, before: &DataMounts, after: &DataMoun
     (!left.is_empty()).then(|| format!("this version of '{instance}' leaves data behind: it no longer mounts {left}"))
 }
 
-/// Names the services whose image differs between two archives, or is in only one of them.
-pub fn changed_images(before: Option<&ImageDigests>, after: Option<&ImageDigests>) -> Vec<String> {
-    let services = BTreeSet::from_iter(before.into_iter().chain(after).flat_map(ImageDigests::keys));
-    let differs = |service: &&String| before.and_then(|it| it.get(*service)) != after.and_then(|it| it.get(*service));
-    services.into_iter().filter(differs).cloned().collect()
+/// Names the images or the site directories whose digest differs between two archives, or that only one of them has.
+pub fn changed_keys(
+    before: Option<&BTreeMap<String, String>>,
+    after: Option<&BTreeMap<String, String>>,
+) -> Vec<String> {
+    let keys = BTreeSet::from_iter(before.into_iter().chain(after).flat_map(BTreeMap::keys));
+    let differs = |key: &&String| before.and_then(|it| it.get(*key)) != after.and_then(|it| it.get(*key));
+    keys.into_iter().filter(differs).cloned().collect()
 }
 
 #[cfg(test)]

@@ -249,6 +249,7 @@ fn worker_message_fields_are_documented() {
         keys: longshore_wire::rights::KeyScope::Site,
         data_from: Some(String::new()),
         adopt: Some(String::new()),
+        site_dir: Some(String::new()),
         packed_images: [Default::default()].into(),
         adopt_accept: vec![String::new()],
         permissions: [(String::new(), Default::default())].into(),
@@ -276,6 +277,7 @@ fn worker_message_fields_are_documented() {
         partitions: [(1, 1)].into(),
         topic: Some(String::new()),
         long_running: true,
+        site_digest: Some(String::new()),
     };
     assert_fields_documented("### TaskSpec", &spec);
     let deployment = Deployment {
@@ -363,6 +365,7 @@ fn command_and_stream_fields_are_documented() {
     assert_fields_documented("### RestartService", &restart);
     let projects = longshore_wire::adoption::ProjectsRequest { app: String::new(), instance: String::new() };
     assert_fields_documented("### Projects", &projects);
+    assert_fields_documented("### Import", &longshore_wire::adoption::Import::default());
     assert_fields_documented("### Task usage", &UsageRequest { tasks: Vec::new(), pid_only: false });
     assert_fields_documented("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
     assert_fields_documented("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });

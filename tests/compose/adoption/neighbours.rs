@@ -41,7 +41,7 @@ fn a_variable_from_the_shell_and_a_private_file_are_named_in_one_refusal() {
     fleet.start_by_hand(&project);
     fleet.engine.shell("cd by-hand/stack; rm .env; chmod 600 acme.json");
     let refusal =
-        ["from the shell", "the `permissions` of file ./acme.json", r#"adopt_accept = ["./acme.json", "PW"]"#];
+        ["variable PW of 'db'", "the `permissions` of file ./acme.json", r#"adopt_accept = ["./acme.json", "PW"]"#];
     assert_applied(fleet.apply(&[ADOPT, ("compose.yaml", &project), ("acme.json", "keys\n")], &[]), false, &refusal);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }

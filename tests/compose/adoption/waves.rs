@@ -117,7 +117,8 @@ fn a_project_of_compose_1_stops_in_the_order_of_the_new_file() {
     }
     let service = "{image: 'box:1', init: true, command: sleep 900";
     let project = format!("services:\n  db: {service}}}\n  web: {service}, depends_on: [db]}}\n");
-    assert_applied(fleet.apply(&[ADOPT, ("compose.yaml", &project)], &[]), true, &["has adopted"]);
+    let app = format!("{}adopt_accept = true", ADOPT.1);
+    assert_applied(fleet.apply(&[("app.toml", &app), ("compose.yaml", &project)], &[]), true, &["has adopted"]);
     assert_eq!(fleet.engine.shell("cat notes/order"), "web\ndb");
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }

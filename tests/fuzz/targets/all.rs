@@ -19,6 +19,7 @@ pub(crate) mod proxy;
 pub(crate) mod selector;
 pub(crate) mod server;
 pub(crate) mod session;
+pub(crate) mod site_dir;
 pub(crate) mod sock_diag;
 pub(crate) mod uri;
 pub(crate) mod websocket;
@@ -43,6 +44,7 @@ pub(crate) const ALL: &[Target] = &[
     ("procfs", procfs::run),
     ("proxy", proxy::run),
     ("selector", selector::run),
+    ("site_dir", site_dir::run),
     ("server", server::run),
     ("session", session::run),
     ("sock_diag", sock_diag::run),

@@ -89,6 +89,13 @@ impl SessionHandler for ControlSessionHandler {
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
+            class::IMPORT => match decode(&request.body) {
+                Ok(task) => {
+                    let (tasks, key) = (self.dispatcher.tasks.clone(), session.peer().key.clone());
+                    request.spawn(async move { Ok(key.seal(&encode(&tasks.import(task).await?)).into()) });
+                }
+                Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
+            },
             // A request addressed to this worker by id is for the handlers, and may come from a client. All other
             // requests come from the owner.
             _ if request.worker.is_some() => self.dispatcher.handlers.handle_request(request),

@@ -2,15 +2,17 @@
 //!
 //! A directory gets that name only after the whole archive is verified, and is verified again before a process starts
 //! from it. A corrupt archive no longer counts as cached, so the owner has it downloaded again. Unused archives are
-//! removed by the janitor when they are old, and by the disk budget when it needs room.
+//! removed by the janitor when they are old, and by the disk budget when it needs room. A site's view of an archive lies
+//! beside it, and is removed with it.
 
 mod base;
 mod eviction;
 mod fetch;
 
 use crate::background::Background;
-use crate::budget::Kind;
+use crate::budget::{Kind, list_dir};
 use crate::download::{DigestLocks, Downloader};
+use crate::tasks::runtimes::engine::short_hash;
 use longshore_archive::compose::IMAGES_DIR;
 use longshore_archive::{ArchiveError, Fingerprint, Limits, verify, verify_except_images};
 use longshore_spawn::spawn_blocking;
@@ -19,7 +21,7 @@ use longshore_wire::app::MANIFEST_NAME;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
@@ -38,6 +40,11 @@ pub(crate) struct Archives {
     cached: watch::Sender<BTreeSet<Digest>>,
     verification_locks: DigestLocks,
     state: Mutex<CacheState>,
+}
+
+/// Returns the directory of a site's [view](longshore_archive::site) of an unpacked archive.
+pub(crate) fn site_view(archive: &Path, site_dir: &str) -> PathBuf {
+    archive.with_extension(short_hash(site_dir.as_ref()))
 }
 
 /// The mutable state of the archive cache: usage, verification results and downloads.
@@ -141,6 +148,9 @@ impl Archives {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => self.cached.send_if_modified(|cached| cached.remove(&digest)),
         };
+        let mut views = list_dir(&self.dir)
+            .filter(|path| path.with_extension("") == self.path(digest) && path.extension().is_some());
+        views.try_for_each(|view| longshore_archive::remove(&view))?;
         longshore_archive::remove(&removed)
     }
 
@@ -203,12 +213,19 @@ fn scan_cache(dir: PathBuf) -> io::Result<BTreeSet<Digest>> {
         if let Some(digest) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
             cached.insert(digest);
         } else if entry.path().is_dir()
+            && !is_site_view(&entry.path())
             && let Err(error) = longshore_archive::remove(&entry.path())
         {
             tracing::warn!(path = %entry.path().display(), %error, "cannot remove a partially unpacked archive");
         }
     }
     Ok(cached)
+}
+
+/// A run outlives its worker, and so must the view that it uses.
+fn is_site_view(path: &Path) -> bool {
+    let archive = path.with_extension("");
+    archive.file_name().and_then(|name| name.to_str()?.parse::<Digest>().ok()).is_some() && archive.is_dir()
 }
 
 #[cfg(test)]

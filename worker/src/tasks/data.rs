@@ -22,7 +22,7 @@ pub(super) use commands::io_failure;
 pub(crate) use commands::transfer_failure;
 pub(super) use contents::Inspection;
 
-use crate::data_dir::{DataDir, create_private_dir};
+use crate::data_dir::{DataDir, create_private_dir, create_traversable_dir, instance_link};
 use crate::tasks::data::workload::REQUESTS_DIR;
 use crate::tasks::logs;
 use crate::tasks::process::clock::millis;
@@ -33,10 +33,11 @@ use longshore_wire::data::{DataPolicy, DataSpec, Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Digest, TaskId};
 use std::collections::BTreeSet;
-use std::io;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
+use std::{fs, io};
 use tokio::sync::watch;
 use workload::Workload;
 
@@ -119,7 +120,28 @@ impl DataStore {
                 tracing::warn!(path = %redirect.path().display(), %error, "cannot link an old data path to the new one");
             }
         }
+        self.link_instance(&workload.task, &workload.app);
         Ok(user)
+    }
+
+    /// Points the instance's link to a task's data directory, if that exists, and removes the links that lead nowhere. A
+    /// failure does not keep the task from starting.
+    pub(super) fn link_instance(&self, task: &TaskId, app: &str) {
+        let (root, instance) = (self.data_dir.root(), instance_of(task.as_str()));
+        let (link, data) = (instance_link(root, instance), self.data_dir.task_data_dir(task, app));
+        let target = Path::new("..").join(data.strip_prefix(root).unwrap_or(&data));
+        if instance.is_empty() || !data.exists() || fs::read_link(&link).is_ok_and(|it| it == target) {
+            return;
+        }
+        let replace = || {
+            let dir = link.parent().unwrap_or(root);
+            create_traversable_dir(dir)?;
+            list_dir(dir)?.iter().filter(|other| **other == link || !other.exists()).try_for_each(fs::remove_file)?;
+            symlink(&target, &link)
+        };
+        if let Err(error) = replace() {
+            tracing::warn!(path = %link.display(), %error, "cannot create the link to an instance's data");
+        }
     }
 
     /// Returns what has run on the current data of a task's instance.

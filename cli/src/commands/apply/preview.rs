@@ -3,6 +3,7 @@
 use super::entry::FlowEntry;
 use crate::common::instance::describe_pending_groups;
 use crate::common::plan;
+use crate::common::sites;
 use crate::common::warnings::describe_skipped;
 use longshore_api::instances::{
     self, Instance, InstancePlan, RolloutOptions, SkipReason, SkippedWorkers, StartFlow, StartRollout, UpdateInstance,
@@ -32,11 +33,11 @@ pub(super) async fn start(
         plan.to_version = version;
     } else if runs_on_every_matching_worker(entry) {
         let runtime = archive.manifest.runtime_of(&entry.resolved.declared);
-        let mut lacking = Vec::new();
-        for node in plan::ready_workers(client, entry.flow.selector.get_ref()).await.ok()? {
-            let names = if node.runtimes.contains(runtime) { &mut plan.start } else { &mut lacking };
-            names.push(node.name);
-        }
+        let workers = plan::ready_workers(client, entry.flow.selector.get_ref()).await.ok()?;
+        let (able, lacking): (Vec<_>, Vec<_>) = workers.into_iter().partition(|node| node.runtimes.contains(runtime));
+        let lacking = Vec::from_iter(lacking.into_iter().map(|node| node.name));
+        plan.start = able.iter().map(|node| node.name.clone()).collect();
+        plan.warnings = sites::start_warnings(entry.name, (&archive.manifest, entry.flow.flow.get_ref()), &able);
         if !lacking.is_empty() {
             let skipped = SkippedWorkers { reason: SkipReason::NoRuntime, count: lacking.len(), nodes: lacking };
             warnings.push(format!("{}: would skip {}", entry.name, describe_skipped(&skipped, runtime)));

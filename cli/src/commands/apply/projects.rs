@@ -3,11 +3,12 @@
 use super::apps::Apps;
 use super::entry::FlowEntry;
 use super::file::ApplyFile;
+use crate::common::{sites, task};
 use crate::output::{self, format_count, format_names};
 use longshore_api::Client;
 use longshore_api::apps::{self, ProjectQuery, WorkerProjects};
 use longshore_api::nodes::{self, Node, NodeQuery};
-use longshore_api::tasks::{ChangePhase, Task, TaskState};
+use longshore_api::tasks::{Task, TaskState};
 use longshore_archive::template::{self, Inputs, Templates};
 use longshore_state::PlacementSpec;
 use serde::Serialize;
@@ -73,7 +74,7 @@ pub(super) async fn preview_adoption(
         let has_failed = !is_changed && task.is_some_and(|task| task.state == TaskState::Failed);
         let group = match (render(adopt, entry, node), &reply.error) {
             (Ok(None), _) => continue,
-            (_, Some(_)) if task.is_some_and(|task| has_run_before_outage(task)) => continue,
+            (_, Some(_)) if task.is_some_and(|task| task::has_run_before_outage(task)) => continue,
             _ if has_failed => (Outcome::Unknown, "after `task restart`".to_owned()),
             (Err(error), _) => (Outcome::Unknown, error),
             (_, Some(error)) => (Outcome::Unknown, error.clone()),
@@ -84,13 +85,6 @@ pub(super) async fn preview_adoption(
     }
     let describe = |((outcome, detail), workers)| Adoption { instance: entry.name.clone(), outcome, detail, workers };
     Ok(groups.into_iter().map(describe).collect())
-}
-
-/// An offline worker cannot say that it has data, but its task's last status shows whether it has started there.
-fn has_run_before_outage(task: &Task) -> bool {
-    let is_downloading = task.change.as_ref().is_some_and(|change| change.phase == ChangePhase::Downloading);
-    let awaits_first_version = is_downloading && task.wanted_version == Some(task.version);
-    matches!(task.state, TaskState::Unknown | TaskState::Lost) && !awaits_first_version
 }
 
 /// Renders `adopt` as a worker would.
@@ -106,7 +100,7 @@ fn render(adopt: &str, entry: &FlowEntry<'_>, node: &Node) -> Result<Option<Stri
             arch: platform("arch"),
             os: platform("os"),
         },
-        labels: labels.merged(&node.labels.parse().unwrap_or_default(), &[]),
+        labels: sites::template_labels(node),
         args: declared.args.clone().into_iter().chain(entry.resolved.args.clone()).collect(),
         ..Inputs::default()
     };

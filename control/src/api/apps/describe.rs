@@ -12,6 +12,7 @@ use longshore_wire::rights::KeyScope;
 use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::FilePermissions;
 use longshore_wire::settings::TaskSettings;
+use longshore_wire::site_dir::SiteDigests;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 use longshore_wire::version::VersionDetails;
 
@@ -60,6 +61,10 @@ pub(in crate::api) fn version_warning(warning: VersionWarning) -> api::VersionWa
 /// Converts a stored app version to the API's type.
 fn app_version(version: &AppVersion) -> api::AppVersion {
     let workload = |name: &String| Some((name.clone(), workload_digest(&version.manifest, name)?.to_string()));
+    let sites = |(flow, dirs): (&String, &SiteDigests)| {
+        let site_dir = version.manifest.flows.get(flow)?.settings.site_dir.clone()?;
+        Some((flow.clone(), api::SiteDirs { site_dir, dirs: dirs.clone() }))
+    };
     api::AppVersion {
         version: version.version,
         sha256: version.digest.to_string(),
@@ -71,6 +76,7 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
         source: version_source(&version.details),
         images: version.details.images.clone(),
         mounts: version.details.mounts.clone(),
+        sites: version.details.sites.iter().filter_map(sites).collect(),
     }
 }
 
@@ -111,6 +117,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         packed_images,
         permissions,
         registry_logins,
+        site_dir,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let ready = match ready {
@@ -124,6 +131,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         data_from,
         adopt,
         adopt_accept,
+        site_dir,
         packed_images,
         permissions: permissions.into_iter().map(|(path, it)| (path, describe_permissions(it))).collect(),
         registry_logins,
@@ -188,7 +196,9 @@ pub(in crate::api) fn reservation(reserve: Resources) -> Option<api::Reservation
     (!reserve.is_zero()).then_some(api::Reservation { memory, cpu })
 }
 
-fn describe_permissions(FilePermissions { mode, uid, gid }: FilePermissions) -> api::FilePermissions {
+pub(in crate::api) fn describe_permissions(
+    FilePermissions { mode, uid, gid }: FilePermissions,
+) -> api::FilePermissions {
     api::FilePermissions { mode: mode.map(|mode| format!("{mode:03o}")), uid, gid }
 }
 

@@ -35,6 +35,12 @@ pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<
 pub(super) fn describe_start(before: &State, after: &State, name: &str) -> Vec<String> {
     let Some(instance) = after.flows().instance(name) else { return Vec::new() };
     let mut warnings = unmatched_selectors(after.flows(), before.flows().instance(name), instance);
+    let workers = Vec::from_iter(after.flows().tasks_of_instance(name).map(|task| task.node));
+    // A real start has no tasks yet.
+    if !workers.is_empty() {
+        let version = instance.version;
+        warnings.extend(after.flows().site_warnings(instance, (before.flows(), version), version, &workers));
+    }
     if let Some(rollout) =
         instance.rollout.as_ref().filter(|it| it.state == RolloutState::Running && it.spec() != instance.spec())
     {

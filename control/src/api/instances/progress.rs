@@ -106,7 +106,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         wave: rollout.wave,
         failures: rollout.failures,
         excused: rollout.already_failing,
-        reason: rollout.reason.clone(),
+        reason: state.flows().failure_reason(rollout),
         failed_task: failed_task(state, rollout).or_else(|| failed_task(state, rollout.undoes.as_ref()?)),
         waits: state.flows().rollout_wait_reason(instance, rollout).map(Into::into),
         undoes: rollout.undoes.as_ref().map(|failed| api::FailedRollout {

@@ -6,6 +6,7 @@ use longshore_wire::adoption::{ACCEPT_ALL, check_project_name};
 use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::settings::{FilePermissions, TaskSettings};
+use longshore_wire::site_dir::SiteDir;
 use longshore_wire::task::Ready;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -106,6 +107,17 @@ impl Source<'_> {
         checked.map(|()| Some(name.clone())).map_err(|reason| self.error_at(adopt.span().start, reason))
     }
 
+    pub(super) fn site_dir(&self, runtime: &str, raw: &RawFlow) -> Result<Option<String>, ArchiveError> {
+        let Some(template) = &raw.site_dir else { return Ok(None) };
+        let error = |reason: String| self.error_at(template.span().start, reason);
+        if runtime != COMPOSE_RUNTIME {
+            let advice = "another program can read its site's directory itself";
+            return Err(error(format!("`site_dir` needs runtime = \"compose\"; {advice}")));
+        }
+        template.get_ref().parse::<SiteDir>().map_err(|reason| error(reason.to_string()))?;
+        Ok(Some(template.get_ref().clone()))
+    }
+
     pub(super) fn adopt_accept(&self, raw: &RawFlow) -> Result<Vec<String>, ArchiveError> {
         let Some(accepted) = &raw.adopt_accept else { return Ok(Vec::new()) };
         let error = |reason: &str| self.error_at(accepted.span().start, reason.to_owned());
@@ -116,7 +128,7 @@ impl Source<'_> {
             Value::Array(values) => values.iter().map(name).collect(),
             _ => None,
         };
-        names.ok_or_else(|| error("`adopt_accept` is true, or a list of names such as [\"VAT\", \"8081\"]"))
+        names.ok_or_else(|| error("`adopt_accept` is true, or a list of names such as [\"web:VAT\", \"8081\"]"))
     }
 
     /// Parses `pack_images` of each flow that has it. Packing checks the names.

@@ -1,17 +1,34 @@
 //! Parses a flow's `watch` key. Whether its paths exist is checked later, after the app's build command.
 
 use super::{AppToml, RawFlow, Source};
+use crate::site::Sites;
 use crate::{ArchiveError, watch};
 use longshore_wire::app::FileEntry;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use toml::Spanned;
 
 impl AppToml {
-    /// Sets the watch digest of each flow that declares `watch`. `files` are those of the archive.
+    /// Sets the watch digest of each flow that declares `watch` or `site_dir`. `files` are those of the archive.
     pub(crate) fn set_watch_digests(&mut self, files: &[FileEntry]) -> Result<(), ArchiveError> {
         for (name, flow) in &mut self.flows {
-            let Some(paths) = self.watch.get(name) else { continue };
-            let digest = watch::digest(files, flow.runtime.as_ref().unwrap_or(&self.runtime), &flow.settings, paths)
+            let (mut files, mut paths) = (Cow::Borrowed(files), self.watch.get(name).cloned());
+            if let Some(pattern) = flow.settings.site_pattern() {
+                // Each task watches its own site's files instead.
+                let sites = Sites::new(&pattern, &files);
+                if let Some(link) = sites.find_unusable_link() {
+                    let reason = format!("the link '{link}' must lead to a file, because it is in a site directory");
+                    return Err(self.file.error_in_flow(name, "site_dir", &reason));
+                }
+                files = files.iter().filter(|file| sites.dir_of(&file.path).is_none()).cloned().collect();
+                let paths = paths.get_or_insert_with(|| vec![String::new()]);
+                paths.retain(|path| {
+                    path != pattern.parent()
+                        && pattern.dir_of(path).is_none_or(|dir| dir == path && files.iter().any(|it| it.path == dir))
+                });
+            }
+            let Some(paths) = paths else { continue };
+            let digest = watch::digest(&files, flow.runtime.as_ref().unwrap_or(&self.runtime), &flow.settings, &paths)
                 .map_err(|reason| self.file.error_in_flow(name, "watch", &reason))?;
             flow.settings.watch_digest = Some(digest);
         }

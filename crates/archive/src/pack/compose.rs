@@ -3,6 +3,7 @@
 mod data;
 mod files;
 mod images;
+mod sites;
 
 use super::Session;
 use super::collect::Selection;
@@ -14,6 +15,7 @@ use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::version::DataMounts;
 use serde_json::Value;
+use sites::Needs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -49,19 +51,29 @@ pub(super) fn add_projects(
         let failed = |reason| ArchiveError::Compose { flow: name.clone(), reason };
         let project = Project::load(selection, app_name, &flow.settings).map_err(failed)?;
         let mut paths = project.packed_paths().map_err(failed)?;
-        project.check_env_files().and_then(|()| project.check_permissions()).map_err(failed)?;
-        let found = project.check_variables().map_err(failed)?.into_iter().chain(project.grace_period_warnings());
-        let found = found
-            .chain(project.login_warnings())
-            .chain(project.ignored_seed_warning())
-            .chain(project.private_file_warning());
+        let (pattern, selected) = (flow.settings.site_pattern(), app.pack_images.get(name));
+        let dirs =
+            pattern.iter().map(|it| project.site_dirs(it)).next().transpose().map_err(failed)?.unwrap_or_default();
+        let mut warnings = Vec::new();
+        // The sites may have what the app lacks.
+        if dirs.is_empty() {
+            project.check_env_files().map_err(failed)?;
+            warnings.extend(project.check_variables().map_err(failed)?);
+        }
+        project.check_permissions(&dirs).map_err(failed)?;
+        let needs = Needs { images: selected, paths: app.watch.contains_key(name) };
+        let sites = project.check_sites(&dirs, needs).map_err(failed)?;
+        paths.extend(sites.paths.iter().filter(|path| selection.root.join(path).exists()).cloned());
+        warnings
+            .extend(sites.warnings().chain(project.grace_period_warnings(&project)).chain(project.login_warnings()));
+        warnings.extend(project.ignored_seed_warning().into_iter().chain(project.private_file_warning()));
         projects.mounts.insert(name.clone(), project.data_mounts());
         projects
             .env_files
             .extend(project.env_files().chain([".env"]).filter_map(|file| project.archive_path(file).ok()));
-        let (mut warnings, mut wanted) = (Vec::from_iter(found), Vec::new());
-        if let Some(selected) = app.pack_images.get(name) {
-            wanted = project.pull(selected, session, &mut warnings).map_err(failed)?;
+        let mut wanted = Vec::new();
+        if let Some(selected) = selected {
+            wanted = project.pull(selected, &sites, session, &mut warnings).map_err(failed)?;
             warnings.extend(project.unpacked_image_warnings(selected));
         }
         wanted.extend(project.build().map_err(failed)?);
@@ -70,7 +82,8 @@ pub(super) fn add_projects(
         for image in wanted {
             image.add_to(&mut projects.images, name, session).map_err(failed)?;
             super::size::check(&[], &projects.images)?;
-            for service in image.services {
+            // The image of one site must not make the flow differ for the others.
+            for service in image.services.into_iter().filter(|service| !service.contains('/')) {
                 paths.push(compose::image_path(name, &service));
                 flow.settings.packed_images.extend(Some(service).zip(image.reference.clone()));
             }
@@ -84,9 +97,16 @@ pub(super) fn add_projects(
 }
 
 /// A flow's project. Errors are messages for users.
+#[derive(Clone)]
 struct Project<'a> {
     compose: Compose,
     selection: &'a Selection,
+    /// The app's directory, or a site's view of it.
+    root: PathBuf,
+    /// The directory of that site.
+    site: Option<&'a str>,
+    /// The Compose files, unless Compose finds them itself.
+    files: Vec<String>,
     name: String,
     settings: &'a TaskSettings,
     /// The directory of the first file, to which the model's paths are relative.
@@ -103,19 +123,29 @@ impl<'a> Project<'a> {
         }
         let compose = Compose::find()?;
         let dir = settings.compose.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new("")).into();
-        let mut project = Self { compose, selection, name: app.replace('.', "-"), settings, dir, model: Value::Null };
-        project.model = match project.config(&["--no-interpolate", "--no-path-resolution"]) {
+        let (root, files, name) = (selection.root.clone(), settings.compose.clone(), app.replace('.', "-"));
+        Self { compose, selection, root, site: None, files, name, settings, dir, model: Value::Null }.with_model()
+    }
+
+    /// Reads the model from the project's files.
+    fn with_model(mut self) -> Result<Self, String> {
+        self.model = match self.config(&["--no-interpolate", "--no-path-resolution"]) {
             Ok(config) => config.model,
-            Err(cause) if project.config(&[]).is_ok() => return Err(format!("{cause}; {UNINTERPOLATED_ADVICE}")),
+            Err(cause) if self.config(&[]).is_ok() => return Err(format!("{cause}; {UNINTERPOLATED_ADVICE}")),
             Err(cause) => return Err(cause),
         };
-        if entries(&project.model["services"]).next().is_none() {
+        if entries(&self.model["services"]).next().is_none() {
             return Err("the Compose file has no services".to_owned());
         }
-        if let Some((name, _)) = entries(&project.model["services"]).find(|(_, it)| !it["provider"].is_null()) {
+        if let Some((name, _)) = entries(&self.model["services"]).find(|(_, it)| !it["provider"].is_null()) {
             return Err(format!("service '{name}' {}", compose::PROVIDER_REFUSAL));
         }
-        Ok(project)
+        Ok(self)
+    }
+
+    /// Whether a worker gets the file or directory that the project has at this archive path.
+    fn is_packed(&self, path: &Path) -> bool {
+        self.selection.includes(path) || self.site.is_some_and(|dir| self.selection.root.join(dir).join(path).exists())
     }
 
     /// Returns the flow's variables that are the same on every worker.
@@ -135,8 +165,8 @@ impl<'a> Project<'a> {
     }
 
     fn config_command(&self) -> Command {
-        let mut command = self.compose.project_command(&self.name, &self.selection.root, &self.fixed_variables());
-        command.args(Config::args(&self.settings.compose));
+        let mut command = self.compose.project_command(&self.name, &self.root, &self.fixed_variables());
+        command.args(Config::args(&self.files));
         command
     }
 
@@ -144,11 +174,14 @@ impl<'a> Project<'a> {
     /// Returns a warning.
     fn check_variables(&self) -> Result<Option<String>, String> {
         let has_templates = self.literal_variables().count() < self.settings.env.len();
-        let reads_worker_file = self.env_files().any(|file| file.starts_with(['/', '~']));
-        if has_templates || reads_worker_file || self.model.to_string().contains("LONGSHORE_") {
+        if has_templates || self.reads_worker_file() || self.model.to_string().contains("LONGSHORE_") {
             return Ok(None);
         }
         Ok(interpolate(&|| Ok(self.config_command()))?.describe_unset())
+    }
+
+    fn reads_worker_file(&self) -> bool {
+        self.env_files().any(|file| file.starts_with(['/', '~']) || file.contains("LONGSHORE_"))
     }
 
     fn env_files(&self) -> impl Iterator<Item = &str> {
@@ -182,22 +215,31 @@ impl<'a> Project<'a> {
     fn packed_paths(&self) -> Result<Vec<String>, String> {
         let mut sources = Vec::new();
         // A user may keep this file from the workers, and set its variables from secrets.
-        if self.selection.includes(&self.dir.join(".env")) {
+        if self.is_packed(&self.dir.join(".env")) {
             sources.push(".env");
         }
         sources.extend(self.mounted_sources().chain(self.env_files()));
 
-        let mut paths = self.settings.compose.clone();
+        let mut paths = self.files.clone();
         if paths.is_empty() {
             paths.extend(compose::default_files());
         }
         for source in sources.into_iter().filter(|source| !source.starts_with(['/', '~']) && !source.contains('$')) {
             paths.push(self.archive_path(source)?);
         }
-        paths.retain(|path| self.selection.root.join(path).exists());
+        paths.retain(|path| self.root.join(path).exists());
+        if let Some(pattern) = self.settings.site_pattern()
+            && let Some(path) = paths.iter().find(|path| {
+                pattern.dir_of(path).is_some_and(|dir| Some(dir) != self.site && self.root.join(dir).is_dir())
+            })
+        {
+            return Err(format!(
+                "the project uses '{path}', which only that site gets; a site's file replaces the app's file at the same path, so use that path"
+            ));
+        }
         // A writable bind that is left out starts empty, as if it did not exist here.
-        paths.retain(|path| self.selection.includes(path.as_ref()) || !self.is_data_dir(path));
-        match paths.iter().find(|path| !self.selection.includes(path.as_ref())) {
+        paths.retain(|path| self.is_packed(path.as_ref()) || !self.is_data_dir(path));
+        match paths.iter().find(|path| !self.is_packed(path.as_ref())) {
             Some(path) => Err(format!("the project uses '{path}', which is not packed; add it to `include`")),
             None => Ok(paths),
         }
@@ -229,9 +271,11 @@ impl<'a> Project<'a> {
         DEFAULT_STOP_TIMEOUT.saturating_add(longest.unwrap_or_default())
     }
 
-    fn grace_period_warnings(&self) -> impl Iterator<Item = String> {
-        let timeout = self.settings.stop_timeout_ms.map_or(Duration::MAX, Duration::from_millis);
-        self.grace_periods().filter(move |(_, grace)| *grace > timeout).map(move |(name, grace)| {
+    /// Warns of the grace periods that the flow's timeout cuts short. That timeout comes from the `app`'s own project.
+    fn grace_period_warnings(&self, app: &Self) -> impl Iterator<Item = String> {
+        let timeout = self.settings.stop_timeout_ms.map_or_else(|| app.default_stop_timeout(), Duration::from_millis);
+        let of_app = Vec::from_iter(self.site.iter().flat_map(|_| app.grace_periods()).map(|(_, grace)| grace));
+        self.grace_periods().filter(move |(_, grace)| *grace > timeout && !of_app.contains(grace)).map(move |(name, grace)| {
             let [grace, timeout] = [grace, timeout].map(humantime::format_duration);
             format!(
                 "service '{name}' has a stop_grace_period of {grace}, but is killed after {timeout}; raise `stop.timeout` in app.toml"

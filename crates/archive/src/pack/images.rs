@@ -47,7 +47,7 @@ impl Images {
     }
 
     pub(super) fn link(&mut self, path: &str, target: &str) {
-        let target = target.replacen(IMAGES_DIR, "../", 1);
+        let target = target.replacen(IMAGES_DIR, &"../".repeat(path.matches('/').count() - 1), 1);
         self.links.push(FileEntry { link: Some(target.clone()), ..manifest::entry(path, target.as_bytes()) });
     }
 

@@ -3,7 +3,7 @@
 use super::collect::Selection;
 use crate::app_toml::APP_TOML;
 use crate::troy::MAIN_TROY;
-use crate::{Limits, link, manifest, path};
+use crate::{Limits, credential, link, manifest, path};
 use longshore_wire::app::{FileEntry, MANIFEST_NAME, Manifest};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -15,6 +15,8 @@ use std::path::{Component, Path};
 const MAX_WARNINGS_PER_KIND: usize = 10;
 /// The number of bytes of a `#!` line that Linux reads.
 const MAX_SHEBANG_BYTES: u64 = 256;
+/// How much of a site's file is searched for passwords.
+const MAX_SCANNED_BYTES: u64 = 256 << 10;
 /// Fewer Python modules than this compile too quickly to deserve a warning.
 const MIN_STALE_BYTECODE_FILES: usize = 100;
 /// File names that commonly hold credentials. Packing such a file produces a warning.
@@ -27,9 +29,14 @@ pub(super) fn find(selection: &Selection, manifest: &Manifest, env_files: &[Stri
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = manifest.files.iter().collect();
     files.sort_by_key(|file| path::parents(&file.path).count());
+    let patterns = Vec::from_iter(manifest.flows.values().filter_map(|flow| flow.settings.site_pattern()));
+    let is_of_site =
+        |file: &&FileEntry| patterns.iter().any(|it| it.dir_of(&file.path).is_some_and(|dir| dir != file.path));
+    let (of_sites, of_app): (Vec<_>, Vec<_>) = files.iter().copied().partition(is_of_site);
     let kinds = [
         excluded_file_warnings(selection),
-        private_file_warnings(selection, manifest, &files, env_files),
+        private_file_warnings(selection, manifest, &of_app, env_files),
+        credential_warnings(&selection.root, &of_sites),
         shebang_warnings(&selection.root, &files),
         dangling_link_warnings(&files),
         bytecode_warnings(&selection.root, &files),
@@ -97,6 +104,19 @@ fn private_file_warnings(
             format!("'{path}' looks private, but is packed and sent to workers even if git ignores it; list the files to pack in `include` of {APP_TOML}")
         })
         .collect()
+}
+
+/// Warns about the files of sites that seem to hold a password or a key.
+fn credential_warnings(root: &Path, files: &[&FileEntry]) -> Vec<String> {
+    let warning = |file: &&FileEntry| {
+        let text = longshore_input::decode(&read_head(&root.join(&file.path), MAX_SCANNED_BYTES)).ok()?;
+        let line = credential::find_line(&text)?;
+        Some(format!(
+            "{}:{line} seems to hold a password or a key, and every site downloads this file; store the value with `longshore secret put --where`",
+            file.path
+        ))
+    };
+    files.iter().filter_map(warning).collect()
 }
 
 /// Whether the file name is one that commonly holds secrets, such as `.env` or `id_rsa`.

@@ -182,7 +182,11 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, subject:
             // A rollback would undo the later change.
             "Fix the cause and repeat the change".to_owned()
         };
-        Finding::fixed(Kind::RolloutFailed, format!("{title} failed"), advice).critical().detail(rollout.reason.clone())
+        // After a refused adoption, the site serves as before.
+        let finding = Finding::fixed(Kind::RolloutFailed, format!("{title} failed"), advice);
+        finding
+            .critical_if(state.flows().refusing_task(rollout).is_none())
+            .detail(state.flows().failure_reason(rollout))
     } else if rollout.state == RolloutState::Running && rollout.awaits_promotion() {
         let problem = state.rollouts().canary_problem(instance, rollout);
         let first = if problem.is_some() { "show" } else { "promote" };

@@ -185,8 +185,11 @@ fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> 
     if let Some(reason) = state.flows().change_failure(task) {
         let is_left_down = state.flows().verdict(task).fault().is_some_and(|fault| fault.cause == Cause::Crashed);
         let predicate = match task.change() {
-            Some(change) if task.is_hand_run() && change.phase == Phase::PrepareFailed && !is_left_down => {
-                "whose adoption has failed before it stopped the old project".to_owned()
+            _ if task.has_refused_adoption() && !is_left_down => {
+                // The site serves as it always has, and each site may need another remedy.
+                let predicate = "whose adoption has failed before it stopped the old project";
+                let finding = Finding::for_task(Kind::ChangeFailed, task, predicate, advice()).detail(reason);
+                return Some(Finding { is_told_by_detail: true, ..finding });
             }
             _ if task.is_hand_run() => "whose adoption has failed".to_owned(),
             Some(change) if change.phase == Phase::RolledBack => {

@@ -103,7 +103,8 @@ impl Command {
             }
             Self::InstallApp { manifest, digest: _, size: _, details } => {
                 let of_images = if details.images.is_empty() { FIRST } else { longshore_wire::level::IMAGES };
-                manifest.level().max(of_images).max(if is_default(details) {
+                let of_sites = if details.sites.is_empty() { FIRST } else { longshore_wire::level::SITE_DIRS };
+                manifest.level().max(of_images).max(of_sites).max(if is_default(details) {
                     FIRST
                 } else {
                     longshore_wire::level::ADOPTION

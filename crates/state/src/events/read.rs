@@ -24,7 +24,7 @@ pub const EVENT_KINDS: &str = "\
     rollout.failed rollout.finished rollout.held rollout.promoted rollout.started rollout.task_failed snapshot.download \
     secret.key_created secret.key_loaded secret.key_rotated secret.key_saved secret.put secret.removed shell.ended shell.started \
     status.ack \
-    task.blocked task.dropped task.ended task.healthy task.paused task.ready task.restart task.resumed task.started task.stop \
+    task.adopted task.blocked task.dropped task.ended task.healthy task.imported task.paused task.ready task.restart task.resumed task.started task.stop \
     task.run_lost task.unblocked task.unhealthy \
     token.created token.revoked token.used \
     topic.append topic.commit topic.created topic.deleted topic.foreign_commit topic.group_deleted topic.updated \

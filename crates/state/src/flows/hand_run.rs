@@ -38,6 +38,11 @@ impl Task {
         self.is_hand_run() && self.phase().is_some_and(Phase::is_failure)
     }
 
+    /// Whether the task's adoption has failed before it stopped anything.
+    pub fn has_refused_adoption(&self) -> bool {
+        self.is_hand_run() && self.phase() == Some(Phase::PrepareFailed)
+    }
+
     /// Whether the worker may stop the hand-run project, or has done so since its last report. An instruction to wait
     /// counts only once the worker has acknowledged it.
     pub(crate) fn may_begin_adoption(&self) -> bool {
@@ -53,6 +58,19 @@ impl Flows {
     /// See [`Deployment::holds_adoption`](longshore_wire::deployment::Deployment::holds_adoption).
     pub(super) fn holds_adoption(&self, instance: &Instance, task: &Task) -> bool {
         self.level() >= ADOPTION_WAVES && self.adopts_project(instance, task.version) && !task.has_terms_for_adoption()
+    }
+
+    /// Returns the task whose refused adoption has made a rollout fail, if that is the cause.
+    pub fn refusing_task(&self, rollout: &Rollout) -> Option<&Task> {
+        self.task(rollout.failed_task.as_ref()?).filter(|task| task.has_refused_adoption())
+    }
+
+    /// Says why a rollout has failed. A refusal is long, and is shown with its own task.
+    pub fn failure_reason(&self, rollout: &Rollout) -> Option<String> {
+        match self.refusing_task(rollout) {
+            Some(task) => Some(format!("'{}' has not begun its adoption", self.nodes().node_name(task.node))),
+            None => rollout.reason.clone(),
+        }
     }
 
     /// Follows a task that has reported a switch to or from a hand-run project.

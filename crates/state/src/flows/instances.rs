@@ -243,6 +243,7 @@ impl Flows {
             partitions: task.partitions.clone(),
             topic: instance.topic.clone(),
             long_running: spec.long_running,
+            site_digest: self.site_digest(instance, task.version, task.node),
         })
     }
 

@@ -10,10 +10,10 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, VersionWarning};
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
-use longshore_wire::ShortId;
 use longshore_wire::data::is_default;
 use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::task::TaskState;
+use longshore_wire::{NodeId, ShortId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::borrow::Cow;
@@ -192,9 +192,20 @@ impl Flows {
             || (task.state() != TaskState::Complete && self.pinned_secrets_differ(task, &from, to) && !is_withheld())
     }
 
-    /// Whether a process of specification `from` must be replaced to run `to`. A version that changes only files which
-    /// the flow does not watch keeps the process.
+    /// Whether a process of specification `from` must be replaced to run `to`, at any site. A version that changes only
+    /// files which the flow does not watch keeps the process.
     pub(crate) fn process_differs(&self, instance: &Instance, from: u32, to: u32) -> bool {
+        let sites = |number| self.site_digests(instance, instance.specification(number).version);
+        self.shared_workload_differs(instance, from, to) || sites(from) != sites(to)
+    }
+
+    /// Like [`Flows::process_differs`], at the site of one worker.
+    pub(crate) fn process_differs_on(&self, instance: &Instance, worker: NodeId, from: u32, to: u32) -> bool {
+        let site = |number| self.site_digest(instance, instance.specification(number).version, worker);
+        self.shared_workload_differs(instance, from, to) || site(from) != site(to)
+    }
+
+    fn shared_workload_differs(&self, instance: &Instance, from: u32, to: u32) -> bool {
         let workload = |number: u32| {
             let spec = instance.specification(number);
             let (app, flow) = self.flow_of(instance, spec.version)?;
@@ -210,7 +221,7 @@ impl Flows {
         let is_retried = is_of_series && task.change().is_none() && self.verdict(task).is_failing();
         // A worker below feature level 9 restarts a task for every new version, whatever the flow watches.
         let is_replaced = !self.can_stage(task.node) && task.running_version() != instance.specification(to).version;
-        is_retried || is_replaced || self.process_differs(instance, task.running_spec(), to)
+        is_retried || is_replaced || self.process_differs_on(instance, task.node, task.running_spec(), to)
     }
 
     /// Whether the specifications differ in version, or in an argument after defaults are filled in.

@@ -248,6 +248,12 @@ impl Flows {
                 (reported.adoption, reported.refusal) = (None, None);
                 reported.unlisted_secrets.clear();
             }
+            if let Some(note) = reported.data_note.as_mut().filter(|_| self.level() < longshore_wire::level::SITE_DIRS)
+            {
+                // As the control nodes of earlier releases do when they decode it.
+                note.text = longshore_wire::StatusMessage::from(std::mem::take(&mut note.text)).to_string();
+                note.is_of_adoption = false;
+            }
             reported.refusal.take_if(|refusal| refusal.len() > MAX_REFUSAL_BYTES);
             let has_services = self.level() >= PROBLEMS;
             let is_kept = |service: &String| has_services && service.len() <= MAX_SERVICE_NAME_BYTES;

@@ -98,6 +98,7 @@ impl State {
             }
             if let Some(new) = new.filter(|new| new.reported_data_note() != old.reported_data_note()) {
                 self.track_data_note(ctx, before, new);
+                self.track_adoption_note(ctx, before, new);
             }
         }
     }
@@ -118,8 +119,19 @@ impl State {
         let key = IncidentKey::new(IncidentKind::DataLost, &task.instance, Some(task.node));
         let started_ms = self.flows.instance(&task.instance).map_or(0, |instance| instance.started_ms);
         if self.incidents.get(&key).is_none_or(|incident| incident.time_ms < started_ms) {
-            self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), &note.text.to_string());
+            self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), &note.text);
         }
+    }
+
+    /// Records what an adoption has changed and left behind. It may happen at night, and the task's note ends with its run.
+    fn track_adoption_note(&mut self, ctx: ApplyContext, before: &Flows, task: &Task) {
+        let Some(note) = task.reported_data_note().filter(|note| note.is_of_adoption) else { return };
+        let name = before.nodes().node_name(task.node);
+        let event =
+            NewEvent::new(Category::Tasks, "task.adopted", format!("{} on {name} {}", task.instance, note.text));
+        let event = event.with_node(task.node, &name).with("instance", &task.instance).with("note", &note.text);
+        let level = self.level();
+        self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, &event);
     }
 
     /// Records the loss of the data that a replacement still lacks when it becomes ready.

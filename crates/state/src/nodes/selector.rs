@@ -134,6 +134,15 @@ impl Selector {
         parse::parse(text, Grammar::Original).map(drop)
     }
 
+    /// Writes the test for one value of a label as an operator would type it: with quotes only where they are needed.
+    pub fn label_test(name: &str, value: &str) -> String {
+        let is_word = |text: &str| text.chars().all(|letter| letter.is_alphanumeric() || "_-.".contains(letter));
+        let quote = |text: &str| if text.contains('"') { format!("'{text}'") } else { format!("\"{text}\"") };
+        let is_field = FIELDS.iter().any(|(field, _)| *field == name);
+        let name = if is_word(name) && !is_field { name.to_owned() } else { quote(name) };
+        format!("{name}={}", if is_word(value) { value.to_owned() } else { quote(value) })
+    }
+
     /// Whether a stored selector is valid, but not in the original grammar.
     pub fn is_extended(text: &str) -> bool {
         Self::check_original(text).is_err() && Self::parse_stored(text).is_ok()

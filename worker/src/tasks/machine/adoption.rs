@@ -8,6 +8,7 @@ use super::{Leftovers, TaskMachine};
 use crate::tasks::runtimes::compose::{AdoptionStep, ProjectReport};
 use longshore_wire::Digest;
 use longshore_wire::adoption::AdoptionStage;
+use longshore_wire::data::DataNote;
 use longshore_wire::deployment::{Trial, WaveWait};
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
@@ -123,6 +124,12 @@ impl TaskMachine {
         state.last_good = None;
         state.adoption = (state.adoption == Some(Progress::Trial)).then_some(Progress::Passed);
         state.has_adopted |= state.adoption.is_some();
+    }
+
+    /// Returns the run's note. One about an adoption ends with the next version, even if that keeps the run.
+    pub(super) fn data_note(&self) -> Option<DataNote> {
+        let run = self.run.as_ref()?;
+        run.data_note().filter(|note| !note.is_of_adoption || run.spec.version == self.spec.version)
     }
 
     pub(super) fn adoption_stage(&self) -> Option<AdoptionStage> {

@@ -25,7 +25,7 @@ impl TaskMachine {
             value.to_str()
         };
         let variable_or_empty = |name| variable(name).unwrap_or_default();
-        let digest = plan.and_then(|plan| plan.launch.dir.file_name()?.to_str()?.parse().ok());
+        let digest = plan.and_then(|plan| plan.launch.archive_dir().file_name()?.to_str()?.parse().ok());
         let spec = TaskSpec {
             instance: variable_or_empty("INSTANCE").to_owned(),
             app: variable_or_empty("APP").to_owned(),

@@ -135,7 +135,7 @@ impl TaskMachine {
             service_failure: self.history.evidence.service_failure.clone(),
             lacks_time_zone: !self.observed.time_zone.is_known(),
             data: None,
-            data_note: self.run.as_ref().and_then(Run::data_note),
+            data_note: self.data_note(),
             adoption: self.adoption_stage(),
             refusal: if self.is_hand_run() { refusal.map(|text| shorten(text, MAX_REFUSAL_BYTES)) } else { None },
             change: self.change(now),

@@ -26,7 +26,7 @@ pub(crate) struct LaunchSpec {
     pub(crate) args: Vec<String>,
     /// The environment, except for the rendered `variables`.
     pub(crate) env: Vec<(String, OsString)>,
-    /// The working directory, which is the unpacked archive.
+    /// The working directory, which is the unpacked archive, or a site's view of it.
     #[serde(rename = "folder")]
     pub(crate) dir: PathBuf,
     /// The Unix identity to run as, or `None` for the worker's.
@@ -106,6 +106,11 @@ impl LaunchSpec {
             let _ = writeln!(io::stderr(), "data_from is not read-only on this worker, which cannot mount it: {error}");
         }
         Ok(())
+    }
+
+    /// Returns the unpacked archive, which is named after its digest.
+    pub(crate) fn archive_dir(&self) -> PathBuf {
+        self.dir.with_extension("")
     }
 
     /// Returns the path in one of the variables that the worker sets, such as `LONGSHORE_DATA`.

@@ -58,7 +58,7 @@ use super::engine::{ContainerExec, Engine, PROJECT_LABEL, query_blocking, short_
 use super::error::SpawnError;
 use super::plan::RunPlan;
 use error::ProjectError;
-use longshore_archive::compose::Compose;
+use longshore_archive::compose::{Compose, files_of_site};
 use longshore_wire::app::is_template;
 use longshore_wire::settings::FilePermissions;
 use longshore_wire::shell::ShellRequest;
@@ -81,8 +81,11 @@ pub(crate) struct Project {
     /// The same for all runs of an instance on this worker.
     name: String,
     flow: String,
-    /// The flow's `compose` setting.
+    /// The flow's `compose` setting, followed by the site's Compose file if there is one.
     files: Vec<String>,
+    /// The site directory, under which the archive has the images that only this site uses.
+    #[serde(default)]
+    pub(crate) site_dir: Option<String>,
     has_secrets: bool,
     /// The variables whose values may contain secrets.
     secret_variables: Vec<String>,
@@ -116,6 +119,9 @@ pub(crate) struct Project {
     /// The service in `uses` to which the worker relays each port. A launcher before 0.8.0 relays them itself.
     #[serde(default)]
     pub(crate) relays: BTreeMap<u16, String>,
+    /// Whether the model also has the services of inactive profiles, as for an export.
+    #[serde(skip)]
+    has_all_profiles: bool,
 }
 
 /// What a run first does with the containers that it finds.
@@ -164,7 +170,11 @@ impl Project {
             compose: compose.clone(),
             name: format!("{}-{unique}", spec.instance.replace('.', "-")),
             flow: spec.flow.clone(),
-            files: spec.settings.compose.clone(),
+            files: match spec.settings.site_dir {
+                Some(_) => files_of_site(&plan.launch.dir, &spec.settings.compose),
+                None => spec.settings.compose.clone(),
+            },
+            site_dir: None,
             has_secrets: !spec.secrets.is_empty(),
             secret_variables: secret_variables.map(|(name, _)| name.clone()).collect(),
             stop_timeout_ms: crate::tasks::process::lifecycle::stop_timeout_ms(spec),
@@ -179,12 +189,13 @@ impl Project {
             holds_adoption: false,
             permissions: spec.settings.permissions.clone(),
             relays: BTreeMap::new(),
+            has_all_profiles: false,
         });
         Ok(())
     }
 
     /// Checks that the project can start, and provides its images. Changes nothing that a running project reads.
-    /// Returns what an adoption would change, if anything. An error has become a message without secrets.
+    /// Returns what an adoption would change and leave behind. An error has become a message without secrets.
     pub(crate) async fn prepare(
         &self,
         plan: &RunPlan,
@@ -192,21 +203,25 @@ impl Project {
         progress: &AtomicU64,
     ) -> Result<Option<String>, String> {
         let validate = async {
-            let adapted = self.load(plan, progress).await?;
+            let adapted = self.load_leniently(plan, progress).await?;
+            let old = if predecessor == Predecessor::HandRun { self.find_adoptee(&plan.launch).await? } else { None };
+            // A refusal comes first, because the site's settings may be just what the other checks miss.
+            let adoption = match &old {
+                Some(old) => Some((&old.name, self.check_adoption(&plan.launch, old, &adapted).await?)),
+                None => None,
+            };
+            adapted.check_variables()?;
             if let Some(conflicts) = &adapted.mounts.conflicts {
                 return Err(ProjectError::ConflictingFiles(conflicts.clone()));
             }
             // This comes after the images, because a pull can take hours.
             self.check_start(plan, &adapted, predecessor).await?;
             adapted.mounts.record_names()?;
-            let old = if predecessor == Predecessor::HandRun { self.find_adoptee(&plan.launch).await? } else { None };
-            let Some(old) = old else { return Ok(None) };
-            let changes = self.check_adoption(&plan.launch, &old, &adapted).await?.changes;
-            Ok(changes.map(|changes| format!("adopting project '{}' will change {changes}", old.name)))
+            Ok(adoption.and_then(|(project, adoption)| adoption.describe(project)))
         };
         Box::pin(validate).await.map_err(|error| match &error {
             // A refusal has no values, and its names must stay usable.
-            ProjectError::Adoption { source, .. } if matches!(**source, ProjectError::Refused(_)) => error.to_string(),
+            ProjectError::Refused(_) => error.to_string(),
             _ => self.redact(&plan.launch, error.to_string()),
         })
     }

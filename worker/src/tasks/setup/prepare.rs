@@ -45,14 +45,8 @@ pub(crate) async fn prepare(
     context: Arc<Context>,
     pull_progress: Arc<AtomicU64>,
 ) -> Result<Option<String>, PrepareError> {
-    if !context.archives.check(spec.digest).await && context.archives.find(spec.digest).is_none() {
-        return Err(PrepareError::ArchiveLost);
-    }
-    context.runtimes.wait_for(&spec.runtime).await;
-    context.services.wait_for_site(&spec).await.map_err(PrepareError::Failed)?;
     let task_dir = context.data_dir.task_dir(&spec.task);
-    let plan = blocking(move || Ok(check_plan(spec, &context))).await;
-    let (plan, _rendered_files) = plan.map_err(|error| PrepareError::Failed(error.to_string()))??;
+    let (plan, _rendered_files) = plan_for_check(spec, context).await?;
     if let Some(project) = &plan.project {
         let predecessor = match blocking(move || LiveRun::read(&task_dir)).await {
             _ if is_hand_run => Predecessor::HandRun,
@@ -68,7 +62,19 @@ pub(crate) async fn prepare(
 }
 
 /// Builds the plan with which the specification would start, and checks its executable. Also returns the directory
-/// of [`stage_files`]. Blocks.
+/// of [`stage_files`].
+pub(crate) async fn plan_for_check(
+    spec: TaskSpec,
+    context: Arc<Context>,
+) -> Result<(RunPlan, Option<TempDir>), PrepareError> {
+    if !context.archives.check(spec.digest).await && context.archives.find(spec.digest).is_none() {
+        return Err(PrepareError::ArchiveLost);
+    }
+    context.runtimes.wait_for(&spec.runtime).await;
+    context.services.wait_for_site(&spec).await.map_err(PrepareError::Failed)?;
+    blocking(move || Ok(check_plan(spec, &context))).await.map_err(|error| PrepareError::Failed(error.to_string()))?
+}
+
 fn check_plan(mut spec: TaskSpec, context: &Context) -> Result<(RunPlan, Option<TempDir>), PrepareError> {
     if secrets::is_incomplete(&context.data_dir.task_dir(&spec.task), &spec) {
         return Err(PrepareError::SecretsLost);

@@ -6,6 +6,7 @@
 use super::Context;
 use super::spawn::service_addresses;
 use crate::reserve;
+use crate::tasks::archives::site_view;
 use crate::tasks::guard::RenderJob;
 use crate::tasks::runtimes::docker;
 use crate::tasks::runtimes::error::SpawnError;
@@ -37,7 +38,16 @@ pub(crate) fn render(
     context: &Context,
     secrets: BTreeMap<String, String>,
 ) -> Result<Rendered, SpawnError> {
-    let dir = context.archives.find(spec.digest).ok_or(SpawnError::ArchiveMissing(spec.digest))?;
+    let labels = Labels::platform().merged(&context.sockets.labels().merged(), &[]);
+    let mut dir = context.archives.find(spec.digest).ok_or(SpawnError::ArchiveMissing(spec.digest))?;
+    let mut site_dir = None;
+    if let Some(pattern) = spec.settings.site_pattern() {
+        let resolved = pattern.resolve(&context.name.to_string(), |name| labels.get(name).flatten());
+        let resolved = site_dir.insert(resolved.map_err(|error| SpawnError::Template(error.to_string()))?);
+        let view = site_view(&dir, resolved);
+        reserve::retry_on_full_disk(&dir, || longshore_archive::site::link_view(&dir, &pattern, resolved, &view))?;
+        dir = view;
+    }
     let dirs = match spec.runtime.as_str() {
         "docker" => docker::dirs(),
         _ => Dirs {
@@ -53,10 +63,10 @@ pub(crate) fn render(
         arch: ARCH.to_owned(),
         os: OS.to_owned(),
     };
-    let labels = Labels::platform().merged(&context.sockets.labels().merged(), &[]);
     let services = service_addresses(spec, context)?;
     let inputs = Inputs { node, labels, args: spec.args.clone(), secrets, services, dirs };
-    RenderJob { dir, spec: spec.clone(), inputs }.run().map_err(SpawnError::Template)
+    let rendered = RenderJob { dir, spec: spec.clone(), inputs }.run().map_err(SpawnError::Template)?;
+    Ok(Rendered { site_dir, ..rendered })
 }
 
 /// Hashes the rendered values, so that they can be compared without being stored. Returns `None` for a task without

@@ -6,6 +6,7 @@
 use super::render::{self, FileOwner};
 use super::{Context, secrets};
 use crate::services::{RunEndpoints, address_variable};
+use crate::tasks::archives::site_view;
 use crate::tasks::data::workload::Workload;
 use crate::tasks::logs::journal::JournalFields;
 use crate::tasks::process::account::Account;
@@ -52,6 +53,9 @@ pub(crate) fn task_launch_spec(
 ) -> Result<LaunchSpec, SpawnError> {
     let user = context.users.find(&spec.app)?;
     let mut launch = base_launch_spec(&Workload::from(spec), context, user)?;
+    if let Some(site_dir) = &rendered.site_dir {
+        launch.dir = site_view(&launch.dir, site_dir);
+    }
     if let Some(name) = &spec.settings.user {
         let app_user = match user {
             Some(app_user) if context.allowed_users.contains(name) => app_user,
@@ -172,6 +176,7 @@ pub(crate) fn draft_plan(
     if let Some(project) = &mut plan.project {
         project.dir = context.data_dir.task_dir(&spec.task);
         project.adopt.clone_from(&rendered.adopt);
+        project.site_dir.clone_from(&rendered.site_dir);
         project.uplink = context.uplink_addresses.list();
     }
     if plan.uses_engine() {

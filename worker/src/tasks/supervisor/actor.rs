@@ -78,6 +78,9 @@ impl Actor {
                     continue;
                 }
             };
+            // An earlier release has started the task without that link.
+            let (context, task, app) = (Arc::clone(&actor.context), id.clone(), machine.spec().app.clone());
+            let _ = longshore_spawn::spawn_blocking(move || context.data.link_instance(&task, &app)).await;
             let mut task = Task::new(machine, &actor.context);
             task.services.load_served_ports().await;
             task.adopt(&mut actor.runs).await;

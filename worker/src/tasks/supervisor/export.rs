@@ -83,7 +83,7 @@ impl Export {
         let machine = machines.find(|machine| machine.spec().instance == *instance).ok_or_else(missing)?;
         let spec = machine.run_spec_with_newest_secrets().unwrap_or_else(|| machine.spec().clone());
         match read_plan(&data_dir.task_dir(&spec.task)) {
-            Some(plan) if plan.launch.dir.ends_with(spec.digest.to_string()) => Ok((spec, plan)),
+            Some(plan) if plan.launch.archive_dir().ends_with(spec.digest.to_string()) => Ok((spec, plan)),
             _ => {
                 let message = format!("'{instance}' has yet to start its version; let the worker do that first");
                 Err(Failure::new(Code::Conflict, message))

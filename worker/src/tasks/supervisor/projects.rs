@@ -1,4 +1,4 @@
-//! Serves the requests about Compose projects: `task restart --service`, and the dry run of `adopt`.
+//! Serves the requests about Compose projects: `task restart --service`, the dry run of `adopt`, and `app import`.
 
 use super::Supervisor;
 use crate::background::Background;
@@ -6,9 +6,10 @@ use crate::data_dir::is_valid_task_id;
 use crate::tasks::guard::handle::LiveRun;
 use crate::tasks::process::blocking;
 use crate::tasks::runtimes::compose::ProjectRecord;
-use longshore_wire::adoption::{ProjectsReply, ProjectsRequest};
+use crate::tasks::setup::prepare::{PrepareError, plan_for_check};
+use longshore_wire::adoption::{Import, ProjectsReply, ProjectsRequest};
 use longshore_wire::task::RestartService;
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, TaskId};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -29,6 +30,21 @@ impl Supervisor {
         let has_data =
             blocking(move || context.data.has_files(&request.app, &request.instance)).await.map_err(internal)?;
         Ok(ProjectsReply { projects, has_data })
+    }
+
+    /// Compares the project that a task would adopt with the newest version that the task has.
+    pub(crate) async fn import(&self, task: TaskId) -> Result<Import, Failure> {
+        let specs = self.summaries().await?.into_iter().flat_map(|summary| summary.startable);
+        let spec = specs.filter(|spec| spec.task == task).max_by_key(|spec| (spec.revision, spec.version));
+        let not_ready = || Failure::new(Code::NotReady, "the worker does not have the app yet; try again later");
+        let (spec, context) = (spec.ok_or_else(not_ready)?, std::sync::Arc::clone(&self.context));
+        let (plan, _rendered_files) = match plan_for_check(spec, context).await {
+            Ok(checked) => checked,
+            Err(PrepareError::Failed(reason)) => return Err(Failure::new(Code::Conflict, reason)),
+            Err(PrepareError::ArchiveLost | PrepareError::SecretsLost) => return Err(not_ready()),
+        };
+        let Some(project) = &plan.project else { return Ok(Import::default()) };
+        project.import(&plan).await.map_err(|reason| Failure::new(Code::Conflict, reason))
     }
 
     /// Restarts one service of a task's project. Returns whether that has finished; if not, it continues.

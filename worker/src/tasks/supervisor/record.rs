@@ -10,10 +10,10 @@ use std::io;
 use std::path::Path;
 
 /// The newest format version that this release reads and writes.
-const FORMAT_VERSION: u32 = 2;
-/// The version written for tasks that use no setting of [`level::TASK_CONFIG`]. An earlier release would silently
-/// ignore those settings, so a file that has them gets the newer version, which that release rejects.
-const BASE_FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 3;
+/// The version for the tasks that need each feature level. An earlier release would silently ignore that level's
+/// settings, so a file that has them gets a version which that release rejects.
+const FORMAT_VERSIONS: [(u32, u32); 2] = [(level::SITE_DIRS, FORMAT_VERSION), (level::TASK_CONFIG, 2)];
 pub(super) const FILE_NAME: &str = "task.json";
 /// The file that records the last stop command, as the owner's epoch and the task's revision.
 const STOP_FILE_NAME: &str = "stopped.json";
@@ -28,8 +28,8 @@ struct TaskFile {
 
 /// Encodes a task as the content of `task.json`, in the oldest format version that can represent it.
 pub(super) fn serialize(task: &TaskMachine) -> io::Result<Vec<u8>> {
-    let format =
-        if task.specs().any(|spec| spec.level() >= level::TASK_CONFIG) { FORMAT_VERSION } else { BASE_FORMAT_VERSION };
+    let is_needed = |level| task.specs().any(|spec| spec.level() >= level);
+    let format = FORMAT_VERSIONS.into_iter().find(|(level, _)| is_needed(*level)).map_or(1, |(_, format)| format);
     Ok(serde_json::to_vec_pretty(&TaskFile { format, task: task.clone().into() })?)
 }
 

@@ -44,7 +44,7 @@ impl Project<'_> {
 
     /// Whether an archive path is a directory that the project binds writable.
     pub(super) fn is_data_dir(&self, path: &str) -> bool {
-        self.selection.root.join(path).is_dir() && self.data_mounts().contains_key(&format!("./{path}"))
+        self.root.join(path).is_dir() && self.data_mounts().contains_key(&format!("./{path}"))
     }
 
     /// Warns of files that git ignores in a writable bind. They are usually the data of a trial on the author's machine.

@@ -22,21 +22,23 @@ impl Project<'_> {
             let required =
                 items(&service["env_file"]).iter().filter(|it| it["required"].is_null() || it["required"] == true);
             let mut paths = required.filter_map(|file| self.app_path(file["path"].as_str().or(file.as_str())?));
-            if let Some(path) = paths.find(|path| !self.selection.root.join(path).exists()) {
+            if let Some(path) = paths.find(|path| !self.root.join(path).exists()) {
                 return Err(format!(
-                    "service '{name}' needs the env_file '{path}', which the app lacks; add it, or set its variables in app.toml and list them under `environment`"
+                    "service '{name}' needs the env_file '{path}', which the app lacks; add it, empty if `longshore app import` is to fetch each site's values, or set its variables in app.toml and list them under `environment`"
                 ));
             }
         }
         Ok(())
     }
 
-    pub(super) fn check_permissions(&self) -> Result<(), String> {
+    /// A file that one of the site directories has may be mounted at that site alone.
+    pub(super) fn check_permissions(&self, site_dirs: &[String]) -> Result<(), String> {
         let mounts = || entries(&self.model["services"]).flat_map(|(_, service)| items(&service["volumes"]));
         let has_variable_mount = mounts().any(|mount| mount.to_string().contains('$'));
         let is_mounted = |path: &Path| has_variable_mount || self.mounted_paths().any(|dir| path.starts_with(dir));
         for name in self.settings.permissions.keys().filter(|name| !self.settings.files.contains_key(*name)) {
-            if !self.selection.root.join(name).is_file() || !is_mounted(name.as_ref()) {
+            let is_of_site = site_dirs.iter().any(|dir| self.root.join(dir).join(name).is_file());
+            if !is_of_site && (!self.root.join(name).is_file() || !is_mounted(name.as_ref())) {
                 return Err(format!(
                     "`permissions` names '{name}', which is neither a file that the project mounts, nor in `files`"
                 ));

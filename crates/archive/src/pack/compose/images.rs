@@ -1,5 +1,6 @@
 //! Builds a project's images, and pulls those that `pack_images` names.
 
+use super::sites::Sites;
 use super::{Project, interpolate};
 use crate::app_toml::PackImages;
 use crate::compose::{self, Config, entries, items};
@@ -8,7 +9,7 @@ use crate::pack::images::Images;
 use crate::pack::{Destination, Session};
 use crate::registry::with_tag;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::{self, Seek as _, Write as _};
 use std::process::Command;
@@ -67,24 +68,40 @@ impl Project<'_> {
         Ok(wanted.into_values().collect())
     }
 
-    /// Pulls the images of the selected services.
+    /// Pulls the images of the selected services, for the app and for the sites in which they differ.
     pub(super) fn pull(
         &self,
         selected: &PackImages,
+        sites: &Sites,
         session: &Session<'_>,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<Wanted>, String> {
+        let all = &self.model["services"];
+        if let PackImages::Services(names) = selected
+            && let Some(name) = names.iter().find(|it| all[it].is_null() && !sites.services.contains(*it))
+        {
+            let known = Vec::from_iter(entries(all).map(|(name, _)| name.as_str())).join(", ");
+            return Err(format!("`pack_images` names '{name}', which is not a service; the project has {known}"));
+        }
         let services = self.services_to_pull(selected)?;
-        let mut wanted = Vec::<Wanted>::new();
-        for (name, service) in entries(&services) {
+        let of_sites = sites.images.iter().filter(|(key, it)| services[key.rsplit('/').next().unwrap_or(key)] != **it);
+        let (mut wanted, mut pulled) = (Vec::<Wanted>::new(), BTreeSet::new());
+        for (name, service) in entries(&services).chain(of_sites) {
             let platform = match service["platform"].as_str() {
                 Some(platform) => Some(platform.to_owned()),
                 None => default_platform(name, session.destination()?)?,
             };
             let image = Image { name: with_tag(service["image"].as_str().unwrap_or_default()), platform };
-            // Services that share an image may differ in their policy, so each one pulls.
+            // Services that share an image may differ in their policy, so each policy pulls.
+            let policy = service["pull_policy"].as_str().unwrap_or_default();
+            if !pulled.insert((image.name.clone(), image.platform.clone(), policy))
+                && let Some(same) = wanted.iter_mut().find(|other| other.image == image)
+            {
+                same.services.push(name.clone());
+                continue;
+            }
             let failed = |error| cannot_pack(&image, &error);
-            let warning = image.pull(service["pull_policy"].as_str().unwrap_or_default()).map_err(failed)?;
+            let warning = image.pull(policy).map_err(failed)?;
             let reference = Some(image.reference().map_err(failed)?);
             if let Some(same) = wanted.iter_mut().find(|other| other.image == image) {
                 same.services.push(name.clone());
@@ -98,14 +115,8 @@ impl Project<'_> {
     }
 
     /// Returns the selected services that nobody builds, with the names that a worker would give their images.
-    fn services_to_pull(&self, selected: &PackImages) -> Result<Value, String> {
+    pub(super) fn services_to_pull(&self, selected: &PackImages) -> Result<Value, String> {
         let all = &self.model["services"];
-        if let PackImages::Services(names) = selected
-            && let Some(name) = names.iter().find(|it| all[it].is_null())
-        {
-            let known = Vec::from_iter(entries(all).map(|(name, _)| name.as_str())).join(", ");
-            return Err(format!("`pack_images` names '{name}', which is not a service; the project has {known}"));
-        }
         let is_built = |image: &Value| entries(all).any(|(_, it)| !it["build"].is_null() && it["image"] == *image);
         let Some(model) = self.partial_model(|name, it| selected.contains(name) && !is_built(&it["image"])) else {
             return Ok(Value::Null);
@@ -144,8 +155,10 @@ impl Project<'_> {
         let mut model = json!({});
         for (name, service) in entries(&self.model["services"]).filter(|(name, service)| is_wanted(name, service)) {
             for key in ["build", "image", "platform", "profiles", "pull_policy"] {
-                let is_ignored =
-                    (key == "profiles" && ignores_profiles) || (key == "pull_policy" && !service["build"].is_null());
+                let is_built = !service["build"].is_null();
+                // Images are built once, and a site may turn a profile on.
+                let is_for_all = ignores_profiles || (is_built && self.settings.site_dir.is_some());
+                let is_ignored = (key == "profiles" && is_for_all) || (key == "pull_policy" && is_built);
                 if !service[key].is_null() && !is_ignored {
                     model["services"][name][key] = service[key].clone();
                 }
@@ -174,7 +187,7 @@ impl Project<'_> {
             file.rewind().map(|()| file)
         };
         let input = write().map_err(|error| format!("cannot write a temporary file: {error}"))?;
-        let mut command = self.compose.project_command(&self.name, &self.selection.root.join(&self.dir), variables);
+        let mut command = self.compose.project_command(&self.name, &self.root.join(&self.dir), variables);
         command.args(["--project-directory=.", "--file=-"]).stdin(input);
         Ok(command)
     }

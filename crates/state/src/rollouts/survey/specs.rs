@@ -74,8 +74,10 @@ impl Survey<'_> {
             let is_starting = task.state() == TaskState::Starting && !task.is_on_schedule();
             (has_failed || is_starting) && !is_kept_since(task, rollout.first_revision)
         };
-        let keeps_process =
-            || task.runs_desired_spec() && !self.state.flows.process_differs(self.instance, task.spec(), self.to);
+        let keeps_process = || {
+            task.runs_desired_spec()
+                && !self.state.flows.process_differs_on(self.instance, task.node, task.spec(), self.to)
+        };
         let is_refused = rollout.is_retry && task.has_newer_data();
         if rollout.is_rollback && (task.is_hand_run() || task.is_adopting()) {
             Need::Nothing

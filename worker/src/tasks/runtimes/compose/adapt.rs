@@ -28,23 +28,55 @@ pub(super) struct Adapted {
     pub(super) rules: BTreeMap<String, Rules>,
     pub(super) mounts: Mounts,
     pub(super) images: images::Images,
+    pub(super) pulls: images::Pulls,
+    /// Describes the variables that are not set.
+    unset: Option<String>,
     /// Set if the project adopts another one, or has done so.
     pub(super) origin: Option<Origin>,
     /// How it differs from what its files say.
     pub(super) warnings: Vec<String>,
 }
 
+impl Adapted {
+    pub(super) fn check_variables(&self) -> Result<(), ProjectError> {
+        self.unset.clone().map_or(Ok(()), |unset| Err(ProjectError::Compose(unset)))
+    }
+}
+
 impl Project {
     /// Interpolates the files, provides their images, and adapts the model. Writes nothing to the task's directory.
     pub(super) async fn load(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, ProjectError> {
+        let adapted = self.load_leniently(plan, progress).await?;
+        adapted.check_variables().map(|()| adapted)
+    }
+
+    /// Like [`Project::load`], but takes unset variables as empty if there is a project to adopt, which may have values
+    /// for them. Such a model can be compared, but must not run.
+    pub(super) async fn load_leniently(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, ProjectError> {
+        let (model, unset) = self.interpolate(&plan.launch).await?;
+        let Some(unset) = unset else { return self.adapt(plan, model, progress).await };
+        if self.find_adoptee(&plan.launch).await?.is_some()
+            && let Ok(adapted) = self.adapt(plan, model, progress).await
+        {
+            return Ok(Adapted { unset: Some(unset), ..adapted });
+        }
+        Err(ProjectError::Compose(unset))
+    }
+
+    pub(super) async fn adapt(
+        &self,
+        plan: &RunPlan,
+        mut model: Model,
+        progress: &AtomicU64,
+    ) -> Result<Adapted, ProjectError> {
         let launch = &plan.launch;
-        let (info, model) = tokio::join!(self.engine.info(), self.interpolate(launch));
-        let (info, mut model) = (info.map_err(ProjectError::UnsuitableEngine)?, model?);
+        let info = self.engine.info().await.map_err(ProjectError::UnsuitableEngine)?;
         info.check_project().map_err(ProjectError::UnsuitableEngine)?;
         self.check_not_exported(launch).await?;
         checks::check_services(&model, &plan.endpoints)?;
         let rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
-        let (images, mut warnings) = images::provide(&mut model, self, launch, progress).await?;
+        let images::Provided { images, pulls, mut warnings } =
+            images::provide(&mut model, self, launch, progress).await?;
         let origin = self.origin(launch, &model).await?;
         if let Some(origin) = &origin {
             self.keep_names(origin, &mut model).await?;
@@ -59,7 +91,7 @@ impl Project {
             warnings.extend(project.shared_name_warnings(&mounts.volumes.names, &containers));
             warnings.extend(mounts.conflicts.iter().map(|conflicts| format!("{conflicts}, so the worker's stays")));
             project.finish(&mut model, &mounts, &launch, &info);
-            Ok(Adapted { model, rules, mounts, images, origin, warnings })
+            Ok(Adapted { model, rules, mounts, images, pulls, origin, warnings, unset: None })
         };
         longshore_spawn::spawn_blocking(adapt)
             .await

@@ -11,6 +11,9 @@
 mod compare;
 pub(super) mod copy;
 mod files;
+mod import;
+mod keys;
+mod leftovers;
 mod record;
 mod settings;
 mod undo;
@@ -44,8 +47,19 @@ pub(super) struct Plan {
     copies: Copies,
     /// Of the copies, in bytes.
     size: u64,
-    /// Lists what the app changes, if anything.
-    pub(super) changes: Option<String>,
+    /// Lists what `app.toml` changes, if anything.
+    changes: Option<String>,
+    leftovers: Vec<String>,
+}
+
+impl Plan {
+    /// Returns the task's note while the adoption is prepared, if there is anything to say.
+    pub(super) fn describe(&self, project: &str) -> Option<String> {
+        let changes = self.changes.as_ref().map(|changes| format!(", and change {changes}"));
+        let details = changes.into_iter().chain(self.leftovers.iter().map(|clause| format!("; {clause}")));
+        let details: String = details.collect();
+        (!details.is_empty()).then(|| format!("will adopt project '{project}'{details}"))
+    }
 }
 
 /// Whether a data directory is missing or empty. A new file system counts as empty. Blocks.
@@ -105,8 +119,7 @@ impl Project {
             if !rustix::process::geteuid().is_root() {
                 return Err(ProjectError::NeedsRoot("keep the owners of the files"));
             }
-            self.check_subnets_beside(&new.model, &old.name).await?;
-            let copies = old.plan_copies(new, self.project_dir())?;
+            let copies = old.find_copies(new, self.project_dir())?;
             let changes = match Adoption::read(&self.dir).map_err(unrecorded)? {
                 // The old project no longer runs as it did.
                 Some(begun) => begun.changes,
@@ -116,10 +129,16 @@ impl Project {
                     .judge(&self.adopt_accept)
                     .map_err(ProjectError::Refused)?,
             };
+            old.check_nothing_is_left(new, &copies)?;
+            self.check_subnets_beside(&new.model, &old.name).await?;
             let size = copy::check_room(&copies, &new.mounts.data).await?;
-            Ok(Plan { copies, size, changes })
+            let leftovers = self.describe_leftovers(launch, old, (new, &copies)).await;
+            Ok(Plan { copies, size, changes, leftovers })
         };
-        check.await.map_err(|reason| ProjectError::Adoption { project: old.name.clone(), source: Box::new(reason) })
+        check.await.map_err(|reason| match reason {
+            ProjectError::Refused(_) => reason,
+            _ => ProjectError::Adoption { project: old.name.clone(), source: Box::new(reason) },
+        })
     }
 
     /// Begins or continues an adoption, up to its trial. Returns false if there is none.
@@ -153,8 +172,8 @@ impl Project {
             return Err(ProjectError::OriginalStarted(project.clone()));
         }
         report(AdoptionStep::Checking);
+        let Plan { copies, size, changes, leftovers } = self.check_adoption(&plan.launch, &old, new).await?;
         self.check_start(plan, new, Predecessor::Project).await?;
-        let Plan { copies, size, changes } = self.check_adoption(&plan.launch, &old, new).await?;
         let first = || Adoption {
             project: project.clone(),
             stage: Stage::Copying,
@@ -162,6 +181,7 @@ impl Project {
             containers: Default::default(),
             has_run: false,
             changes,
+            leftovers,
             problem: None,
         };
         let mut adoption = earlier.unwrap_or_else(first);
@@ -210,9 +230,10 @@ impl Project {
 
     /// Returns the task's note on an adoption that is about to be completed. Blocks.
     pub(super) fn describe_adoption(&self) -> Option<String> {
-        let Adoption { project, changes, .. } = Adoption::read(&self.dir).ok()??;
+        let Adoption { project, changes, leftovers, .. } = Adoption::read(&self.dir).ok()??;
         let changes = changes.map(|changes| format!(", and changed {changes}"));
-        Some(format!("has adopted project '{project}'{}", changes.unwrap_or_default()))
+        let leftovers: String = leftovers.iter().map(|clause| format!("; {clause}")).collect();
+        Some(format!("has adopted project '{project}'{}{leftovers}", changes.unwrap_or_default()))
     }
 
     /// Ends a trial that the new project has passed. Only a failure to record that is an error.

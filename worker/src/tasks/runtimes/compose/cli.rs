@@ -8,10 +8,9 @@ use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::RegistryLogin;
 use crate::tasks::runtimes::plan::{RUN_ID_VAR, RunPlan};
 use longshore_archive::compose::{Config, check};
-use serde_json::Value;
 use std::ffi::OsString;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -24,11 +23,14 @@ const CONFIG_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_REDACTED_PART_BYTES: usize = 5;
 
 impl Project {
-    /// Returns the model of the project's files with this run's variables.
-    pub(super) async fn interpolate(&self, launch: &LaunchSpec) -> Result<Model, ProjectError> {
+    /// Returns the model of the project's files with this run's variables, and describes those that are not set.
+    pub(super) async fn interpolate(&self, launch: &LaunchSpec) -> Result<(Model, Option<String>), ProjectError> {
         let print_model = |extra_variables: Vec<(String, String)>| async move {
             let mut command = self.command(launch);
-            command.envs(extra_variables).args(Config::args(&self.files));
+            command
+                .envs(extra_variables)
+                .args(self.has_all_profiles.then_some("--profile=*"))
+                .args(Config::args(&self.files));
             let output = timeout(CONFIG_TIMEOUT, run(command, String::new())).await;
             Config::parse(output.unwrap_or_else(|elapsed| Err(elapsed.into())))
         };
@@ -41,22 +43,8 @@ impl Project {
                 return Err(ProjectError::DollarInRenderedFile);
             }
         }
-        config.describe_unset().map_or_else(|| Model::parse(config.model), |unset| Err(ProjectError::Compose(unset)))
-    }
-
-    /// Returns the model of a hand-run project's files without its variables, if they can still be read.
-    pub(super) async fn read_uninterpolated(
-        &self,
-        launch: &LaunchSpec,
-        dir: &Path,
-        files: &[PathBuf],
-    ) -> Option<Value> {
-        let basic = launch.env.iter().filter(|(name, _)| name == "PATH" || name == "HOME");
-        let basic = Vec::from_iter(basic.map(|(name, value)| (name.into(), value.clone())));
-        let mut command = Command::from(self.compose.project_command(&self.name, dir, &basic));
-        command.args(files.iter().flat_map(|file| ["--file".as_ref(), file.as_os_str()]));
-        command.args(Config::args(&[])).arg("--no-interpolate");
-        Some(Config::parse(timeout(CONFIG_TIMEOUT, run(command, String::new())).await.ok()?).ok()?.model)
+        let unset = config.describe_unset();
+        Ok((Model::parse(config.model)?, unset))
     }
 
     /// Runs a Compose command on the adapted model. Dropping the future kills it.

@@ -4,6 +4,11 @@ use longshore_wire::adoption::ACCEPT_ALL;
 use std::collections::BTreeSet;
 use std::fmt;
 
+/// A refusal describes this many differences, so that its advice is not cut off.
+const MAX_DESCRIBED: usize = 15;
+/// The name of the setting that says which image a service runs.
+pub(super) const IMAGE: &str = "image";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     /// A container of another project would lose its access.
@@ -26,44 +31,59 @@ pub(super) enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Difference {
     pub(super) kind: Kind,
-    /// What `adopt_accept` calls it.
     pub(super) name: String,
     /// The service that has it, or what a neighbour uses.
-    context: String,
+    pub(super) context: String,
 }
 
-/// The differences that nobody has asked for.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
+    /// What nobody has asked for.
     pub(super) differences: BTreeSet<Difference>,
-    /// The machine's own `.env`, `env_file`s and further Compose files.
-    pub(super) own_files: BTreeSet<String>,
+    /// The variables and files that change because `app.toml` sets them.
+    pub(super) intended: BTreeSet<Difference>,
 }
 
-/// An adoption would lose what is the machine's own.
+/// The differences that `adopt_accept` does not name.
 #[derive(Debug)]
-pub(crate) struct Refusal(Comparison);
+pub(crate) struct Refusal(BTreeSet<Difference>);
 
 impl Difference {
     pub(super) fn new(kind: Kind, name: &str, context: &str) -> Self {
         Self { kind, name: name.to_owned(), context: context.to_owned() }
     }
+
+    /// Whether `adopt_accept` names it, for all services or as `SERVICE:NAME`.
+    pub(super) fn is_accepted(&self, accepted: &[String]) -> bool {
+        let of_service = format!("{}:{}", self.context, self.name);
+        accepted.iter().any(|entry| entry == ACCEPT_ALL || *entry == self.name || *entry == of_service)
+    }
+
+    /// Returns the entry of `adopt_accept` to suggest. Every service has settings such as `image`, so those are narrow.
+    pub(super) fn accept_entry(&self) -> String {
+        if self.kind == Kind::Setting { format!("{}:{}", self.context, self.name) } else { self.name.clone() }
+    }
+
+    /// Whether a site directory can make the app equal to the old project here. Later versions must still reach a site,
+    /// so it keeps no image.
+    pub(super) fn is_importable(&self) -> bool {
+        !matches!(self.kind, Kind::Neighbour | Kind::Disk) && (self.kind, self.name.as_str()) != (Kind::Setting, IMAGE)
+    }
 }
 
 impl Comparison {
-    /// Describes the differences that the app may well mean, if there are any.
+    /// Describes the intended changes, if there are any.
     pub(super) fn judge(mut self, accepted: &[String]) -> Result<Option<String>, Refusal> {
-        self.differences.retain(|it| !accepted.iter().any(|name| name == ACCEPT_ALL || *name == it.name));
-        let is_own = |it: &Difference| !self.own_files.is_empty() || matches!(it.kind, Kind::Neighbour | Kind::Disk);
-        if self.differences.iter().any(is_own) {
-            return Err(Refusal(self));
+        self.differences.retain(|it| !it.is_accepted(accepted));
+        if !self.differences.is_empty() {
+            return Err(Refusal(self.differences));
         }
-        Ok((!self.differences.is_empty()).then(|| self.list()))
+        Ok((!self.intended.is_empty()).then(|| list(self.intended.iter())))
     }
+}
 
-    fn list(&self) -> String {
-        Vec::from_iter(self.differences.iter().map(ToString::to_string)).join(", ")
-    }
+fn list<'a>(differences: impl Iterator<Item = &'a Difference>) -> String {
+    Vec::from_iter(differences.map(ToString::to_string)).join(", ")
 }
 
 impl fmt::Display for Difference {
@@ -87,25 +107,23 @@ impl fmt::Display for Difference {
     }
 }
 
+/// The text names neither the worker nor its project, so that the refusals of like sites are equal.
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Comparison { differences, own_files } = &self.0;
-        let first = |kind| differences.iter().find(|it| it.kind == kind).map(|it| &it.name);
-        write!(f, "that would change {}.", self.0.list())?;
-        if !own_files.is_empty() {
-            write!(f, " This machine has its own {}.", Vec::from_iter(own_files.iter().cloned()).join(" and "))?;
+        let differences = &self.0;
+        write!(f, "the adoption is refused, because it would change {}", list(differences.iter().take(MAX_DESCRIBED)))?;
+        if differences.len() > MAX_DESCRIBED {
+            write!(f, " and {} more", differences.len() - MAX_DESCRIBED)?;
         }
-        write!(f, " Nothing was stopped.")?;
-        if let Some(name) = first(Kind::Variable) {
-            let line = format!("env.{name} = \"{{{{ labels.{} }}}}\"", name.to_lowercase());
-            write!(f, " To keep a variable, set it from a label or a secret in app.toml, as in `{line}`,")?;
-            write!(f, " and list it under the service's `environment`.")?;
+        write!(f, ". Nothing was stopped.")?;
+        if differences.iter().any(Difference::is_importable) {
+            write!(f, " To keep the site's settings, run `longshore app import`.")?;
         }
-        if first(Kind::Neighbour).or(first(Kind::Disk)).is_some() {
+        if differences.iter().any(|it| matches!(it.kind, Kind::Neighbour | Kind::Disk)) {
             write!(f, " To leave data or a network where it is, use its absolute path, or declare it `external`.")?;
         }
-        let names: BTreeSet<_> = differences.iter().map(|it| &it.name).collect();
-        write!(f, " To accept the changes, add `adopt_accept = {:?}` to app.toml", Vec::from_iter(names))
+        let entries = BTreeSet::from_iter(differences.iter().map(Difference::accept_entry));
+        write!(f, " To accept the changes, add `adopt_accept = {:?}` to app.toml", Vec::from_iter(entries))
     }
 }
 
@@ -113,17 +131,18 @@ impl fmt::Display for Refusal {
 mod tests {
     use super::*;
 
-    fn judge(kind: Kind, own_files: &[&str], accepted: &str) -> Result<Option<String>, String> {
-        let differences = [Difference::new(kind, "VAT", "web")].into();
-        let comparison = Comparison { differences, own_files: own_files.iter().map(ToString::to_string).collect() };
-        comparison.judge(&[accepted.to_owned()]).map_err(|refusal| refusal.to_string())
-    }
-
     #[test]
-    fn only_what_is_the_machines_own_is_refused_unless_it_is_accepted() {
-        assert_eq!(judge(Kind::Variable, &[], "other"), Ok(Some("variable VAT of 'web'".to_owned())));
-        assert!(judge(Kind::Variable, &[".env"], "other").unwrap_err().contains(r#"adopt_accept = ["VAT"]"#));
-        assert!(judge(Kind::Disk, &[], "other").is_err());
-        assert_eq!([judge(Kind::Variable, &[".env"], "VAT"), judge(Kind::Disk, &[], ACCEPT_ALL)], [Ok(None), Ok(None)]);
+    fn every_difference_is_refused_unless_it_is_accepted_for_its_service_or_for_all() {
+        let judge = |accepted: &[&str]| {
+            let differences = ["web", "db"].map(|service| Difference::new(Kind::Variable, "VAT", service)).into();
+            let intended = [Difference::new(Kind::Variable, "KEY", "db")].into();
+            let accepted = Vec::from_iter(accepted.iter().map(ToString::to_string));
+            Comparison { differences, intended }.judge(&accepted).map_err(|refusal| refusal.to_string())
+        };
+        let refusal = judge(&["web:VAT", "other"]).unwrap_err();
+        assert!(refusal.contains("would change variable VAT of 'db'. ") && refusal.contains("app import"), "{refusal}");
+        for accepted in [&["VAT"][..], &["web:VAT", "db:VAT"], &[ACCEPT_ALL]] {
+            assert_eq!(judge(accepted), Ok(Some("variable KEY of 'db'".to_owned())));
+        }
     }
 }

@@ -98,13 +98,19 @@ pub(crate) enum ProjectError {
 
     #[error("{0}")]
     Refused(super::difference::Refusal),
+    #[error(
+        "{0} is too large to import, because the files of one machine may have 1 MiB; copy it into the site's directory yourself, or name it in `adopt_accept`"
+    )]
+    TooLargeToImport(String),
     #[error("this worker cannot see {0}")]
     InvisibleData(PathBuf),
     #[error("volume {0} has a driver, so it cannot be copied; keep its definition")]
     VolumeWithDriver(String),
     #[error("it has no container that says where './{0}' is; run `docker compose create` in its directory")]
     UnknownDirectory(PathBuf),
-    #[error("the new Compose file lacks {0}; mount it there, or remove it from the old project")]
+    #[error(
+        "the new Compose file lacks {0}; mount it there, as `longshore app import` would, or remove it from the old project"
+    )]
     DataLeftBehind(String),
     #[error("networks.{key}: its network {name} has the subnet {subnet}; set `name: {name}` to keep using that")]
     SubnetTaken { key: String, name: String, subnet: String },

@@ -26,6 +26,7 @@ use crate::tasks::runtimes::plan::RunPlan;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure};
 use serde::Serialize;
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
@@ -36,6 +37,8 @@ use std::sync::atomic::AtomicU64;
 const MODEL_FILE: &str = "compose.yaml";
 const DOTENV_FILE: &str = ".env";
 const FILES_DIR: &str = "files";
+/// Notes the name from which a service's image can be updated. Compose ignores keys with this prefix.
+const ORIGINAL_IMAGE_KEY: &str = "x-original-image";
 
 /// The result of an export.
 #[derive(Debug, Serialize)]
@@ -94,18 +97,20 @@ impl Project {
         if !has_no_data(target) && !target.join(PARTIAL_MODEL_FILE).exists() {
             return Err(ProjectError::ExportOverFiles(target.to_owned()));
         }
-        let Adapted { model: running, mounts, origin, .. } = self.load(plan, &AtomicU64::default()).await?;
-        let name = origin.map_or_else(|| spec.instance.replace('.', "-"), |origin| origin.project);
-        let plain = self.other(&name);
+        let active = self.load(plan, &AtomicU64::default()).await?;
+        let name = active.origin.as_ref().map_or_else(|| spec.instance.replace('.', "-"), |it| it.project.clone());
+        let mut missing = missing_features(spec, &active.model);
+        let complete = self.load_all_profiles(plan, &active.model, &mut missing).await;
+        let Adapted { model: exported, mounts, images, .. } = complete.as_ref().unwrap_or(&active);
+        let plain = Self { has_all_profiles: complete.is_some(), ..self.other(&name) };
         if plain.containers().await?.iter().any(Container::may_run) {
             return Err(ProjectError::ExportBesideProject(name));
         }
-        let mut model = Model::parse(serde_json::to_value(&running).map_err(ProjectError::Model)?)?;
+        let mut model = Model::parse(serde_json::to_value(exported).map_err(ProjectError::Model)?)?;
         model.set_name(&name);
-        model.networks = plain.interpolate(launch).await?.networks;
-        let mut relocation = Relocation { launch, mounts: &mounts, target, files: Copies::new() };
-        relocation.apply(&mut model, &running);
-        let mut missing = missing_features(spec, &model);
+        model.networks = plain.interpolate(launch).await?.0.networks;
+        let mut relocation = Relocation { launch, mounts, target, files: Copies::new() };
+        relocation.apply(&mut model, exported);
         missing.extend(self.remove_worker_mounts(&mut model, launch));
 
         mounts.content.create().map_err(|error| ProjectError::io("copy the mounted files", error))?;
@@ -115,16 +120,61 @@ impl Project {
         let (files, data) = (relocation.files, Copies::from([(target.join(DATA_DIR), mounts.data.clone())]));
         copy::check_room(&files.clone().into_iter().chain(data.clone()).collect(), target).await?;
         for (service_name, service) in &mut model.services {
-            // A worker removes its own tags.
-            let tag = format!("{name}-{}:exported", service_name.to_lowercase());
-            self.engine.tag(&service.image.0, &tag).await?;
-            service.image = Text(tag);
+            let original = &exported.services[service_name];
+            if original.is_inactive {
+                service.set("profiles", json!(original.profiles));
+                // It may never have run, so that its data does not exist yet.
+                let is_data = |source: &Text| source.as_path().starts_with(Path::new(".").join(DATA_DIR));
+                let in_data = service.volumes.iter_mut().filter(|mount| mount.source.as_ref().is_some_and(is_data));
+                in_data.for_each(|mount| mount.bind["create_host_path"] = json!(true));
+            }
+            if images.contains_key(service_name) {
+                // A worker removes its own tags.
+                let tag = format!("{name}-{}:exported", service_name.to_lowercase());
+                self.engine.tag(&service.image.0, &tag).await?;
+                service.image = Text(tag);
+                if !original.named_image.is_empty() {
+                    service.set(ORIGINAL_IMAGE_KEY, json!(original.named_image));
+                }
+            } else if service.pull_policy.is_empty() {
+                service.pull_policy = "missing".to_owned();
+            }
             service.labels.retain(|label, _| !label.starts_with("longshore."));
             service.labels.insert(EXPORTED_LABEL.to_owned(), self.name.clone());
         }
         write_model(target, &model, &self.dotenv(&model, launch)).map_err(unwritable)?;
         copy::copy(&files, target, &|_| {}).await?;
-        Ok((Exported { project: name, missing }, running, data))
+        Ok((Exported { project: name, missing }, active.model, data))
+    }
+
+    /// Loads the project with the services of its inactive profiles, if it has any. Notes those that cannot be exported.
+    async fn load_all_profiles(&self, plan: &RunPlan, active: &Model, missing: &mut Vec<String>) -> Option<Adapted> {
+        let project = Self { has_all_profiles: true, ..self.clone() };
+        let load = async {
+            let (mut model, unset) = project.interpolate(&plan.launch).await?;
+            let mut notes = Vec::from_iter(unset.map(|unset| format!("values for its inactive profiles: {unset}")));
+            model.services.retain(|name, service| {
+                service.is_inactive = !active.services.contains_key(name);
+                let lacks_image =
+                    service.is_inactive && service.build.is_some() && self.image_file(&plan.launch, name).is_none();
+                notes.extend(
+                    lacks_image.then(|| format!("the service '{name}' of an inactive profile, which was never built")),
+                );
+                !lacks_image
+            });
+            missing.extend(notes);
+            if model.services.len() == active.services.len() {
+                return Ok(None);
+            }
+            project.adapt(plan, model, &AtomicU64::default()).await.map(Some)
+        };
+        load.await.unwrap_or_else(|error: ProjectError| {
+            missing.push(format!(
+                "the services of its inactive profiles: {}",
+                self.redact(&plan.launch, error.to_string())
+            ));
+            None
+        })
     }
 
     /// Removes the mounts that still lead to the worker, such as the app socket, and describes them.

@@ -28,8 +28,8 @@ impl Project {
         let moved = images::describe_moved_tags(&self.engine, (&new.model, &new.images), &containers).await;
         Ok(match (self.check_data(plan, new).await?, moved) {
             (note, None) => note,
-            (None, Some(moved)) => Some(DataNote { text: moved.into(), is_loss: false }),
-            (Some(note), Some(moved)) => Some(DataNote { text: format!("{}; it {moved}", note.text).into(), ..note }),
+            (None, Some(moved)) => Some(DataNote::new(moved)),
+            (Some(note), Some(moved)) => Some(DataNote { text: format!("{}; it {moved}", note.text), ..note }),
         })
     }
 
@@ -45,7 +45,7 @@ impl Project {
             new.warnings.push(format!("project '{name}' is not adopted, because the instance has data here; {advice}"));
         }
         let is_loss = new.mounts.volumes.may_be_renamed;
-        Ok(new.mounts.describe_left_behind().map(|text| DataNote { text: text.into(), is_loss }))
+        Ok(new.mounts.describe_left_behind().map(|text| DataNote { is_loss, ..DataNote::new(text) }))
     }
 
     async fn start_empty(&self, plan: &RunPlan, new: &Adapted) -> Result<Option<DataNote>, ProjectError> {
@@ -59,7 +59,7 @@ impl Project {
         if let Some(name) = self.adopt.as_ref().filter(|name| was_adopted(self.tasks_dir(), name)) {
             let advice = "to adopt them again, run `docker compose create` there first";
             let text = format!("started empty, because the volumes of '{name}' are from before its adoption; {advice}");
-            return Ok(Some(DataNote { text: text.into(), is_loss: true }));
+            return Ok(Some(DataNote::loss(text)));
         }
         let variables =
             plan.launch.env.iter().filter(|(name, _)| ["LONGSHORE_APP", "LONGSHORE_INSTANCE"].contains(&name.as_str()));
@@ -71,12 +71,12 @@ impl Project {
                     "started empty beside the data of project '{name}'{}; {advice}",
                     absent.unwrap_or_default()
                 );
-                return Ok(Some(DataNote { text: text.into(), is_loss: true }));
+                return Ok(Some(DataNote::loss(text)));
             }
         }
         let Some(absent) = absent else { return Ok(None) };
         let others = Vec::from_iter(self.engine.hand_run_projects(self.tasks_dir()).await?).join(", ");
         let others = if others.is_empty() { others } else { format!("; it has {others}") };
-        Ok(Some(DataNote { text: format!("started empty{absent} to adopt{others}").into(), is_loss: false }))
+        Ok(Some(DataNote::new(format!("started empty{absent} to adopt{others}"))))
     }
 }

@@ -120,8 +120,8 @@ impl Project {
 
 impl HandRun {
     /// Decides what to copy, so that each service finds at each path what it has there now. `project_dir` is that of the
-    /// new project, relative to its app. Fails if data would be left behind. Blocks.
-    pub(super) fn plan_copies(&self, new: &Adapted, project_dir: &Path) -> Result<Copies, ProjectError> {
+    /// new project, relative to its app. Blocks.
+    pub(super) fn find_copies(&self, new: &Adapted, project_dir: &Path) -> Result<Copies, ProjectError> {
         if self.containers.is_empty()
             && let Some(dir) = self.own_volumes().find_map(|volume| volume.labels.get(EXPORT_DIR_LABEL))
         {
@@ -152,7 +152,6 @@ impl HandRun {
             }
         }
         copies.retain(|_, source| source.is_dir() || source.is_file());
-        self.check_nothing_is_left(new, &copies)?;
         // Copying a directory also copies what is mounted from inside it.
         let all = copies.clone();
         let is_inside = |path: &Path, source: &Path| {
@@ -200,6 +199,17 @@ impl HandRun {
         }
     }
 
+    /// Names the source of a copy as a backup job would know it.
+    pub(super) fn name_source(&self, dir: &Path) -> String {
+        let volume = self.volumes.iter().find(|volume| volume.mountpoint == dir);
+        volume.map_or_else(|| dir.display().to_string(), |volume| format!("volume {:.40}", volume.name))
+    }
+
+    /// Returns the key of a volume in the project's file, if the project has created it.
+    pub(super) fn volume_key(&self, name: &str) -> Option<&str> {
+        self.own_volumes().find(|volume| volume.name == name)?.labels.get(VOLUME_KEY_LABEL).map(String::as_str)
+    }
+
     fn own_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.iter().filter(|volume| volume.hand_run_project() == Some(&self.name))
     }
@@ -228,7 +238,7 @@ impl HandRun {
     }
 
     /// Fails if the project has written a volume, or a path in its directory, that is neither copied nor mounted as it is.
-    fn check_nothing_is_left(&self, new: &Adapted, copies: &Copies) -> Result<(), ProjectError> {
+    pub(super) fn check_nothing_is_left(&self, new: &Adapted, copies: &Copies) -> Result<(), ProjectError> {
         let is_lost = |volume: &str, dir: &Path| {
             let mut sources = new
                 .model

@@ -8,30 +8,52 @@ use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{
     Engine, Pull, PullPolicy, RegistryLogin, is_other_image_of_same_name, load_image,
 };
-use longshore_archive::compose::image_path;
+use longshore_archive::compose::{entries, image_path};
 use longshore_archive::registry::{self, DOCKER_HUB};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
 
+/// What an image gives its containers, besides files and labels. Engines describe it with further keys of their own.
+const IMAGE_CONFIG_KEYS: [&str; 9] =
+    ["Cmd", "Entrypoint", "Env", "ExposedPorts", "Healthcheck", "StopSignal", "User", "Volumes", "WorkingDir"];
+
 /// The engine's description of each service's image.
 pub(super) type Images = BTreeMap<String, Value>;
 
-/// Also returns warnings.
+/// The images that are not in the archive, by name, each with the login for its registry.
+pub(super) type Pulls = BTreeMap<String, Option<RegistryLogin>>;
+
+pub(super) struct Provided {
+    pub(super) images: Images,
+    pub(super) pulls: Pulls,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Project {
+    /// Returns the archive path of a service's image, if the archive has one for this site or for all. Blocks.
+    pub(super) fn image_file(&self, launch: &LaunchSpec, service: &str) -> Option<String> {
+        let of_site = self.site_dir.iter().map(|dir| format!("{dir}/{service}"));
+        let mut paths = of_site.chain([service.to_owned()]).map(|name| image_path(&self.flow, &name));
+        paths.find(|path| launch.archive_dir().join(path).is_file())
+    }
+}
+
 pub(super) async fn provide(
     model: &mut Model,
     project: &Project,
     launch: &LaunchSpec,
     progress: &AtomicU64,
-) -> Result<(Images, Vec<String>), ProjectError> {
-    let (engine, archive) = (&project.engine, &launch.dir);
-    let has_file = |service: &str| archive.join(image_path(&project.flow, service)).is_file();
+) -> Result<Provided, ProjectError> {
+    let (engine, archive) = (&project.engine, &launch.archive_dir());
+    let has_file = |service: &str| project.image_file(launch, service).is_some();
     let carriers = carriers(model, has_file);
     let only_login = RegistryLogin::find(&launch.variables.0, None)
         .map(|login| assign_login(login, model, &carriers))
         .transpose()?;
-    let (mut images, mut warnings) = (Images::new(), BTreeSet::new());
-    for (name, service) in &mut model.services {
+    let (mut images, mut pulls, mut warnings) = (Images::new(), Pulls::new(), BTreeSet::new());
+    // An inactive service must not need the registry.
+    for (name, service) in model.services.iter_mut().filter(|(name, it)| !it.is_inactive || has_file(name)) {
         let policy = match service.pull_policy.as_str() {
             "never" => PullPolicy::Never,
             "missing" | "if_not_present" => PullPolicy::Missing,
@@ -48,9 +70,9 @@ pub(super) async fn provide(
             let is_own = provided.is_empty();
             let carrier = if is_own && has_file(name) { Some(name) } else { carriers.get(&image_key(name, wanted)) };
             let image = match carrier {
-                Some(carrier) if !has_file(carrier) => return Err(ProjectError::NotBuilt(carrier.clone())),
                 Some(carrier) => {
-                    let file = image_path(&project.flow, carrier);
+                    let file =
+                        project.image_file(launch, carrier).ok_or_else(|| ProjectError::NotBuilt(carrier.clone()))?;
                     async { engine.image(&load_image(engine, archive, &file, progress).await?).await }.await
                 }
                 None => {
@@ -58,6 +80,7 @@ pub(super) async fn provide(
                     let own = RegistryLogin::find(&launch.variables.0, Some(&host));
                     let login = own.as_ref().or(only_login.as_ref().filter(|it| it.0 == host).map(|it| &it.1));
                     let platform = platform.as_deref();
+                    pulls.insert(wanted.0.clone(), login.cloned());
                     let pinned =
                         Pull { engine, archive, name: &wanted.0, policy, platform, login, progress }.pin().await;
                     if pinned.as_ref().is_ok_and(|it| it.is_fallback) {
@@ -84,7 +107,19 @@ pub(super) async fn provide(
         service.pull_policy = "never".to_owned();
         images.insert(name.clone(), image);
     }
-    Ok((images, Vec::from_iter(warnings)))
+    Ok(Provided { images, pulls, warnings: Vec::from_iter(warnings) })
+}
+
+/// Whether two images are the same. Their ids do not tell: in the containerd image store, a pulled image has another id than
+/// the same image from an archive, and Compose labels what it builds with the project's name.
+pub(super) fn has_same_content(one: &Value, other: &Value) -> bool {
+    let settings = |image: &Value| {
+        let labels = entries(&image["Config"]["Labels"]).filter(|(name, _)| !name.starts_with("com.docker.compose."));
+        let others = entries(&image["Config"]).filter(|(key, _)| IMAGE_CONFIG_KEYS.contains(&key.as_str()));
+        let set = labels.chain(others).filter(|(_, value)| !value.is_null() && *value != "");
+        BTreeMap::from_iter(set.map(|(key, value)| (key.clone(), value.clone())))
+    };
+    one["RootFS"]["Layers"].is_array() && one["RootFS"] == other["RootFS"] && settings(one) == settings(other)
 }
 
 /// Names the services whose containers are about to be replaced because a tag has moved.
@@ -97,10 +132,7 @@ pub(super) async fn describe_moved_tags(
     for container in containers.iter().filter(|container| container.is_replica()) {
         let (name, old) = (container.service(), &container.config.image);
         let Some(Service { image, moving_tag: Some(tag), .. }) = model.services.get(name) else { continue };
-        // In the containerd image store, a pulled image has another id than the same image from an archive.
-        let is_same = |old: Value| {
-            old["RootFS"]["Layers"].is_array() && ["RootFS", "Config"].iter().all(|key| old[key] == images[name][key])
-        };
+        let is_same = |old: Value| has_same_content(&old, &images[name]);
         if is_other_image_of_same_name(old, &image.0) && !engine.image(old).await.is_ok_and(is_same) {
             moved.insert(format!("{name} ({tag})"));
         }

@@ -34,6 +34,14 @@ pub(super) struct Service {
     /// The image's name in the file, if each version resolves it anew at its registry.
     #[serde(skip)]
     pub(super) moving_tag: Option<String>,
+    /// The image's name in the file.
+    #[serde(skip)]
+    pub(super) named_image: String,
+    /// Set for a service of an inactive profile, which only an export has.
+    #[serde(skip)]
+    pub(super) is_inactive: bool,
+    #[serde(skip_serializing)]
+    pub(super) profiles: Vec<String>,
     /// The image has been built by the time a model is passed to Compose.
     #[serde(skip_serializing)]
     pub(super) build: Option<Value>,
@@ -140,6 +148,7 @@ impl Model {
         let names = Vec::from_iter(model.services.keys().cloned());
         for service in model.services.values_mut() {
             service.repair();
+            service.named_image.clone_from(&service.image.0);
             // The model lacks the services of inactive profiles, but not the optional dependencies on them.
             service.depends_on.retain(|name, _| names.contains(name));
         }
@@ -198,6 +207,11 @@ impl Service {
         self.other.get(key).unwrap_or(&Value::Null)
     }
 
+    /// Sets a key that has no type.
+    pub(super) fn set(&mut self, key: &str, value: Value) {
+        self.other.insert(key.to_owned(), value);
+    }
+
     /// Gives the service further names on each of its networks.
     pub(super) fn add_aliases(&mut self, aliases: &[String]) {
         for (_, network) in self.other.get_mut("networks").and_then(Value::as_object_mut).into_iter().flatten() {
@@ -218,7 +232,7 @@ impl Service {
 
     /// Removes the keys that have had their effect, and rewrites those that Compose prints but cannot read.
     fn repair(&mut self) {
-        self.other.retain(|key, _| !["profiles", "env_file", "label_file", "develop"].contains(&key.as_str()));
+        self.other.retain(|key, _| !["env_file", "label_file", "develop"].contains(&key.as_str()));
         if self.get("memswap_limit") == "-1" {
             self.other.insert("memswap_limit".to_owned(), json!(-1));
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-const NETWORK_KEY_LABEL: &str = "com.docker.compose.network";
+pub(super) const NETWORK_KEY_LABEL: &str = "com.docker.compose.network";
 
 #[derive(Default, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Origin {

@@ -6,9 +6,9 @@ use super::error::ProjectError;
 use super::mounts::{BINDS_DIR, create_dirs};
 use crate::budget::list_dir;
 use longshore_archive::layout::is_empty_marker;
-use longshore_archive::{Hashing, Limits, compose, parse_manifest};
+use longshore_archive::{Hashing, compose, site};
 use longshore_wire::Digest;
-use longshore_wire::app::{FileEntry, MANIFEST_NAME};
+use longshore_wire::app::FileEntry;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
@@ -85,11 +85,7 @@ impl BindFiles {
         if seeds.binds.is_empty() {
             return Ok(seeds);
         }
-        let json = fs::read(app.join(MANIFEST_NAME)).map_err(|error| ProjectError::io("read the app", error))?;
-        for file in parse_manifest(&json, &Limits::default())
-            .map_err(|error| ProjectError::io("read the app", io::Error::other(error)))?
-            .files
-        {
+        for file in site::list_files(app).map_err(|error| ProjectError::io("read the app", error))? {
             let path = PathBuf::from(&file.path);
             if file.path.starts_with(compose::IMAGES_DIR) || seeds.bind_of(&path).is_none() {
                 continue;

@@ -25,6 +25,9 @@ use std::time::Duration;
 /// allows a link of 10 kbit/s.
 const PULL_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// How long a registry may take to say whether it has an image.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// When an image's name is resolved at its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PullPolicy {
@@ -79,6 +82,35 @@ pub(crate) struct Provided {
     pub(crate) image: Value,
     /// Whether it is an earlier one, because the registry was unreachable.
     pub(crate) is_fallback: bool,
+}
+
+impl Engine {
+    /// Asks an image's registry whether this machine could pull it, and says why not. Downloads no layer.
+    pub(crate) async fn find_pull_obstacle(&self, name: &str, login: Option<&RegistryLogin>) -> Option<&'static str> {
+        let ask = async |login: Option<&RegistryLogin>| {
+            let request = self.get(&format!("/distribution/{}/json", with_tag(name))).timeout(LOOKUP_TIMEOUT);
+            login
+                .into_iter()
+                .fold(request, |request, login| request.header("x-registry-auth", &login.header()))
+                .call()
+                .await
+        };
+        let mut error = ask(login.filter(|login| !login.may_be_for_other)).await.err()?;
+        if PullError::of(&error) == PullError::Unauthorized && login.is_some_and(|login| login.may_be_for_other) {
+            error = ask(login).await.err()?;
+        }
+        Some(match PullError::of(&error) {
+            // Only Docker can be asked, and it has this field.
+            _ if self.get("/info").call().await.ok()?["ContainerdCommit"]["ID"].as_str().is_none_or(str::is_empty) => {
+                return None;
+            }
+            _ if matches!(error, Error::NoResponse(_)) => "its registry did not answer",
+            PullError::Unreachable => "its registry did not answer",
+            PullError::Unauthorized if login.is_some() => "its registry refuses the `registry_login`",
+            PullError::Unauthorized => "it needs a `registry_login`, or is in no registry",
+            PullError::Refused | PullError::NoSpace => "its registry does not offer it",
+        })
+    }
 }
 
 impl Pull<'_> {

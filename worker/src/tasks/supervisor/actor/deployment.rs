@@ -96,7 +96,7 @@ impl DeploymentDriver {
             match preparation.result.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => return true,
                 Ok(Ok(note)) => {
-                    self.note = note.map(|text| DataNote { text: text.into(), is_loss: false });
+                    self.note = note.map(DataNote::new);
                     machine.finish_preparation(*id, Ok(()), now);
                 }
                 Ok(Err(PrepareError::Failed(reason))) => {

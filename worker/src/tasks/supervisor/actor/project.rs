@@ -197,7 +197,7 @@ async fn take_down(
     if let Some(text) = blocking(move || context.data.set_aside_undone(&dir, &app)).await? {
         tracing::warn!(dir = %left.project.dir.display(), "the task {text}");
         // A task that leaves takes its note along, so the cluster must record an incident, and needs a moment to see it.
-        note.send_replace(Some(DataNote { text: text.into(), is_loss: purpose == Purpose::Leave }));
+        note.send_replace(Some(DataNote { is_loss: purpose == Purpose::Leave, ..DataNote::new(text) }));
         wakeup.notify_one();
         if purpose == Purpose::Leave {
             tokio::time::sleep(RETRY_DELAY).await;

@@ -7,19 +7,20 @@ use crate::tasks::runtimes::compose::Project;
 use crate::tasks::runtimes::compose::adapt::Adapted;
 use crate::tasks::runtimes::compose::cli::rendered_text;
 use crate::tasks::runtimes::compose::container::Container;
-use crate::tasks::runtimes::compose::difference::{Comparison, Difference, Kind};
+use crate::tasks::runtimes::compose::difference::{Comparison, Difference, IMAGE, Kind};
 use crate::tasks::runtimes::compose::hand_run::{Copies, HandRun};
+use crate::tasks::runtimes::compose::images::has_same_content;
 use crate::tasks::runtimes::engine::{Error, PROJECT_LABEL, elements};
-use longshore_archive::compose::{entries, items};
+use longshore_archive::compose::entries;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
 
-/// Lists the files of a project, separated by commas. Compose 1 leaves them relative.
-const FILES_LABEL: &str = "com.docker.compose.project.config_files";
-/// The same for those of `--env-file`.
-const ENV_FILES_LABEL: &str = "com.docker.compose.project.environment_file";
+/// The engine's whole description of an old container. It holds secrets, and so lacks `Debug`.
+pub(super) struct Inspected {
+    pub(super) container: Value,
+    /// Null if the engine has forgotten the image, as the containerd store does when its tag moves.
+    pub(super) image: Value,
+}
 
 impl Project {
     pub(super) async fn compare(
@@ -28,13 +29,17 @@ impl Project {
         old: &HandRun,
         (new, copies): (&Adapted, &Copies),
     ) -> Result<Comparison, Error> {
-        let new_dir = launch.dir.join(self.project_dir());
         let mut differences = BTreeSet::from_iter(self.find_neighbours(old, new, copies).await?);
+        let mut intended = BTreeSet::new();
         differences.extend(files::find_other_disks(old, copies, &new.mounts.data));
         for container in old.containers.iter().filter(|container| container.is_replica()) {
             if new.model.services.contains_key(container.service()) {
-                differences.extend(self.compare_service(launch, container, new).await?);
-                differences.extend(files::compare_mounts(old, container, new));
+                let of_mounts =
+                    container.mounts.iter().map(|it| files::compare_mount(old, container.service(), it, new));
+                for found in of_mounts.chain([self.compare_service(launch, container, new).await?]) {
+                    differences.extend(found.differences);
+                    intended.extend(found.intended);
+                }
             } else if container.may_run() || !old.is_running() {
                 differences.insert(Difference::new(Kind::Service, container.service(), ""));
             }
@@ -48,31 +53,26 @@ impl Project {
         let added =
             lasting.filter(|(name, _)| old.is_running() && old.containers.iter().all(|it| it.service() != *name));
         differences.extend(added.map(|(name, _)| Difference::new(Kind::Service, name, "")));
-        let mut own_files = self.find_own_files(launch, old, &new_dir).await;
-        let has_other_variables = differences.iter().any(|it| it.kind == Kind::Variable);
-        if own_files.is_empty() && has_other_variables && has_same_inputs(launch, old, &new_dir) {
-            own_files.insert("variables, from the shell that has started the project".to_owned());
-        }
-        Ok(Comparison { differences, own_files })
+        Ok(Comparison { differences, intended })
     }
 
-    async fn compare_service(
-        &self,
-        launch: &LaunchSpec,
-        old: &Container,
-        new: &Adapted,
-    ) -> Result<Vec<Difference>, Error> {
+    pub(super) async fn inspect(&self, old: &Container) -> Result<Inspected, Error> {
+        let container = self.engine.get(&format!("/containers/{}/json", old.id)).call().await?;
+        let mut image = match self.engine.image(container["Image"].as_str().unwrap_or_default()).await {
+            Err(error) if error.is_not_found() => return Ok(Inspected { container, image: Value::Null }),
+            image => image?,
+        };
+        image["Config"] = self.engine.image_config(&image).await?;
+        Ok(Inspected { container, image })
+    }
+
+    async fn compare_service(&self, launch: &LaunchSpec, old: &Container, new: &Adapted) -> Result<Comparison, Error> {
         let name = old.service();
         let (service, new_image) = (&new.model.services[name], &new.images[name]);
-        let inspected = self.engine.get(&format!("/containers/{}/json", old.id)).call().await?;
-        let old_image = match self.engine.image(inspected["Image"].as_str().unwrap_or_default()).await {
-            // The containerd store forgets an image whose tag has moved.
-            Err(error) if error.is_not_found() => Value::Null,
-            image => self.engine.image_config(&image?).await?,
-        };
+        let Inspected { container, image } = self.inspect(old).await?;
         let settings = Settings::of_service(service, &new_image["Config"]);
-        let mut differences = Settings::of_container(&inspected, &old_image).differences(&settings, name);
-        differences.retain(|it| !(old_image.is_null() && settings.is_of_image(it)));
+        let mut found = Settings::of_container(&container, &image["Config"]).differences(&settings, name);
+        found.retain(|it| !(image.is_null() && settings.is_of_image(it)));
         let rendered = rendered_text(launch);
         let is_deliberate = |name: &str| {
             let Some(value) = settings.variable(name) else { return false };
@@ -80,18 +80,16 @@ impl Project {
             launch.variables.0.get(name) == Some(value)
                 || lines.any(|(key, text)| key.trim() == name && text.contains(value))
         };
-        differences.retain(|it| it.kind != Kind::Variable || !is_deliberate(&it.name));
-
-        let is_same_image =
-            inspected["Image"] == new_image["Id"] || inspected["Config"]["Image"] == new.rules[name].image;
-        if !is_same_image && service.build.is_none() {
-            differences.push(Difference::new(Kind::Setting, "image", name));
+        let (intended, mut differences): (BTreeSet<_>, BTreeSet<_>) =
+            found.into_iter().partition(|it| it.kind == Kind::Variable && is_deliberate(&it.name));
+        if container["Image"] != new_image["Id"] && !has_same_content(&image, new_image) {
+            differences.insert(Difference::new(Kind::Setting, IMAGE, name));
         }
         let joined = entries(service.get("networks")).filter_map(|(key, _)| new.model.networks.get(key));
         let joined = Vec::from_iter(joined.map(|network| &network.name.0).chain(&service.network_mode));
         let left = old.network_settings.networks.keys().filter(|network| !joined.contains(network));
         differences.extend(left.map(|network| Difference::new(Kind::Network, network, name)));
-        Ok(differences)
+        Ok(Comparison { differences, intended })
     }
 
     /// Finds the other containers that would stay behind on the project's data, networks or namespaces.
@@ -123,39 +121,4 @@ impl Project {
         }
         Ok(differences)
     }
-
-    /// Names the files, besides its first Compose file, from which the old project has settings that the app lacks.
-    async fn find_own_files(&self, launch: &LaunchSpec, old: &HandRun, new_dir: &Path) -> BTreeSet<String> {
-        let Some(dir) = old.working_dir() else { return BTreeSet::new() };
-        let compose_files = labelled_files(old, FILES_LABEL);
-        let mut files = labelled_files(old, ENV_FILES_LABEL);
-        files.push(dir.join(".env"));
-        let mut unknown = None;
-        if let Some(model) = self.read_uninterpolated(launch, dir, &compose_files).await {
-            let env_files = entries(&model["services"]).flat_map(|(_, service)| items(&service["env_file"]));
-            files.extend(env_files.filter_map(|file| file["path"].as_str().or(file.as_str())).map(|it| dir.join(it)));
-        } else {
-            let may_have_one = |file: &&PathBuf| fs::read_to_string(file).is_ok_and(|text| text.contains("env_file"));
-            unknown = compose_files.iter().find(may_have_one).map(|_| "`env_file`".to_owned());
-        }
-        files.retain(|file| file.exists() || file.to_string_lossy().contains('$'));
-        files.extend(compose_files.into_iter().skip(1));
-        let is_own = |file: &&PathBuf| !file.strip_prefix(dir).is_ok_and(|it| files::is_equal(file, &new_dir.join(it)));
-        files.iter().filter(is_own).map(|file| old.name_path(file)).chain(unknown).collect()
-    }
-}
-
-fn labelled_files(old: &HandRun, label: &str) -> Vec<PathBuf> {
-    let lists = old.containers.iter().filter_map(|container| container.label(label));
-    let longest = lists.max_by_key(|list| list.len()).unwrap_or_default();
-    longest.split(',').filter(|file| !file.is_empty()).filter_map(|file| Some(old.working_dir()?.join(file))).collect()
-}
-
-/// Whether the app has the old project's Compose file and `.env`, and sets none of that file's variables. Blocks.
-fn has_same_inputs(launch: &LaunchSpec, old: &HandRun, new_dir: &Path) -> bool {
-    let Some(file) = labelled_files(old, FILES_LABEL).into_iter().next() else { return false };
-    let is_same = |old: &Path| fs::read(old).ok() == old.file_name().and_then(|it| fs::read(new_dir.join(it)).ok());
-    is_same(&file)
-        && is_same(&file.with_file_name(".env"))
-        && fs::read_to_string(file).is_ok_and(|text| !launch.variables.0.keys().any(|name| text.contains(name)))
 }

@@ -2,9 +2,9 @@
 
 use crate::budget::list_dir;
 use crate::tasks::runtimes::compose::adapt::Adapted;
-use crate::tasks::runtimes::compose::container::{Container, MountPoint};
+use crate::tasks::runtimes::compose::container::MountPoint;
 use crate::tasks::runtimes::compose::content::Method;
-use crate::tasks::runtimes::compose::difference::{Difference, Kind};
+use crate::tasks::runtimes::compose::difference::{Comparison, Difference, Kind};
 use crate::tasks::runtimes::compose::hand_run::{Copies, HandRun};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,44 +14,52 @@ use std::path::{Path, PathBuf};
 const MAX_NAMED_FILES: usize = 3;
 const NETWORK_FILE_SYSTEMS: [&str; 5] = ["nfs", "nfs4", "cifs", "smb3", "fuse.sshfs"];
 
-/// Lists the mounts of an old container that its service would lack, or would find with other content.
-pub(super) fn compare_mounts(old: &HandRun, container: &Container, new: &Adapted) -> Vec<Difference> {
-    let service = container.service();
-    let mut differences = Vec::new();
-    let targets = || new.model.services[service].volumes.iter().map(|mount| mount.target.as_path());
-    let inherits = !new.model.services[service].get("volumes_from").is_null();
-    for mount in container.mounts.iter().filter(|mount| !mount.name.is_empty() && !inherits) {
-        if targets().all(|target| target != mount.destination) {
+/// Says whether a service would lack a mount of its old container, or would find other content in it.
+pub(super) fn compare_mount(old: &HandRun, service: &str, mount: &MountPoint, new: &Adapted) -> Comparison {
+    let mut found = Comparison::default();
+    let of_app = new.model.services.get(service);
+    let inherits = of_app.is_some_and(|it| !it.get("volumes_from").is_null());
+    let named = |kind, path: &Path| Difference::new(kind, &old.name_path(path), service);
+    if !mount.name.is_empty() {
+        if !inherits && of_app.iter().flat_map(|it| &it.volumes).all(|it| it.target.as_path() != mount.destination) {
             let kind = if old.dir_of(mount).is_some() { Kind::Mount } else { Kind::Disk };
-            differences.push(Difference::new(kind, &mount.destination.display().to_string(), service));
+            found.differences.insert(Difference::new(kind, &mount.destination.display().to_string(), service));
         }
+        return found;
     }
-    for mount in container.mounts.iter().filter(|mount| mount.name.is_empty() && mount.source.exists()) {
-        let Some(source) = new.model.source_at(service, &mount.destination) else {
-            if !inherits {
-                differences.push(Difference::new(Kind::Mount, &old.name_path(&mount.source), service));
+    let Ok(metadata) = mount.source.metadata() else { return found };
+    let Some(source) = new.model.source_at(service, &mount.destination) else {
+        found.differences.extend((!inherits).then(|| named(Kind::Mount, &mount.source)));
+        return found;
+    };
+    match new.mounts.content.source_of(source) {
+        Some((file, Method::Link)) => {
+            if is_private(&metadata) && new.mounts.content.permissions_in(file).next().is_none() {
+                found.differences.insert(named(Kind::Permissions, &mount.source));
             }
-            continue;
-        };
-        match new.mounts.content.source_of(source) {
-            Some((file, Method::Link)) => {
-                let is_private = mount.source.metadata().is_ok_and(|it| it.is_file() && it.mode() & 0o044 == 0);
-                if is_private && new.mounts.content.permissions_in(file).next().is_none() {
-                    differences.push(Difference::new(Kind::Permissions, &old.name_path(&mount.source), service));
-                }
-                let mut unequal = find_unequal(&mount.source, file);
-                if unequal.len() > MAX_NAMED_FILES {
-                    unequal = vec![mount.source.clone()];
-                }
-                differences.extend(unequal.iter().map(|it| Difference::new(Kind::File, &old.name_path(it), service)));
+            let mut unequal = find_unequal(&mount.source, file);
+            // Another mount may cover a file, as one that is rendered from a secret does.
+            unequal.retain(|path| {
+                let target = mount.destination.join(path.strip_prefix(&mount.source).unwrap_or(path));
+                let cover = new.model.source_at(service, &target).and_then(|it| new.mounts.content.source_of(it));
+                cover.is_none_or(|(cover, _)| !find_unequal(path, cover).is_empty())
+            });
+            if unequal.len() > MAX_NAMED_FILES {
+                unequal = vec![mount.source.clone()];
             }
-            // A file that app.toml renders is deliberate.
-            Some((_, Method::Copy)) => {}
-            None if source.starts_with(&new.mounts.data) || resolve(source) == resolve(&mount.source) => {}
-            None => differences.push(Difference::new(Kind::Mount, &old.name_path(&mount.source), service)),
+            found.differences.extend(unequal.iter().map(|path| named(Kind::File, path)));
         }
+        Some((file, Method::Copy)) if find_unequal(&mount.source, file).is_empty() => {}
+        Some((_, Method::Copy)) => drop(found.intended.insert(named(Kind::File, &mount.source))),
+        None if source.starts_with(&new.mounts.data) || resolve(source) == resolve(&mount.source) => {}
+        None => drop(found.differences.insert(named(Kind::Mount, &mount.source))),
     }
-    differences
+    found
+}
+
+/// Whether only its owner may read a file.
+pub(super) fn is_private(metadata: &fs::Metadata) -> bool {
+    metadata.is_file() && metadata.mode() & 0o044 == 0
 }
 
 /// Lists the copied directories that someone has put on a disk of their own, or on a file server.
@@ -83,12 +91,8 @@ pub(super) fn is_left_behind(old: &HandRun, mount: &MountPoint, copies: &Copies,
     copies.values().any(|source| mounted.starts_with(resolve(source)) || contains(source))
 }
 
-pub(super) fn is_equal(old: &Path, new: &Path) -> bool {
-    find_unequal(old, new).is_empty()
-}
-
 /// Returns the paths at or below `old` that `new` lacks, or has with other content.
-fn find_unequal(old: &Path, new: &Path) -> Vec<PathBuf> {
+pub(super) fn find_unequal(old: &Path, new: &Path) -> Vec<PathBuf> {
     let is_equal = match (old.metadata(), new.metadata()) {
         _ if old.ends_with(".git") => true,
         _ if new.is_symlink() => fs::read_link(old).ok() == fs::read_link(new).ok(),

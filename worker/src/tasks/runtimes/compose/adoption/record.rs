@@ -37,6 +37,9 @@ pub(crate) struct Adoption {
     /// What of the old project has no equal in the new one.
     #[serde(rename = "omitted")]
     pub(super) changes: Option<String>,
+    /// Clauses about what the adoption leaves behind.
+    #[serde(default)]
+    pub(super) leftovers: Vec<String>,
     /// Why the old project does not run again.
     pub(super) problem: Option<String>,
 }

@@ -1,29 +1,14 @@
 //! Compares the settings of an old container with those of the service that replaces it. Does no IO.
 
-use crate::tasks::runtimes::compose::container::SERVICE_LABEL;
+use super::keys::{self, IMAGE_KEYS, text};
 use crate::tasks::runtimes::compose::difference::{Difference, Kind};
 use crate::tasks::runtimes::compose::model::{Service, Text};
 use longshore_archive::compose::{entries, items};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Compose's keys that have a default in the image, each with its name in the engine's `Config`.
-const IMAGE_KEYS: [(&str, &str); 4] =
-    [("command", "Cmd"), ("entrypoint", "Entrypoint"), ("user", "User"), ("working_dir", "WorkingDir")];
-/// Further keys, each with its name in the engine's `HostConfig`.
-const HOST_KEYS: [(&str, &str); 7] = [
-    ("cap_add", "CapAdd"),
-    ("dns", "Dns"),
-    ("extra_hosts", "ExtraHosts"),
-    ("group_add", "GroupAdd"),
-    ("mem_limit", "Memory"),
-    ("privileged", "Privileged"),
-    ("sysctls", "Sysctls"),
-];
 /// Docker and Longshore set the labels with these prefixes.
 const OWN_LABELS: [&str; 3] = ["com.docker.", "desktop.docker.io/", "longshore."];
-/// Podman gives this as the runtime of every container, whereas Docker names a program such as `runc`.
-const PODMAN_RUNTIME: &str = "oci";
 /// The `PATH` of a container whose image sets none.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -42,21 +27,12 @@ impl Settings {
         let mut settings = Self { own: read_config(&container["Config"]), of_image: engine_defaults(container) };
         settings.of_image.extend(read_config(image));
         settings.own.retain(|key, value| settings.of_image.get(key) != Some(value));
-        let host = &container["HostConfig"];
-        for (target, bindings) in entries(&host["PortBindings"]) {
-            for binding in items(bindings) {
-                settings.add_port(&text(&binding["HostIp"]), &text(&binding["HostPort"]), target);
-            }
+        settings.add_ports_and_devices(keys::ports(container), keys::devices(container));
+        keys::host_settings(container).iter().for_each(|(key, value)| settings.add_host_key(key, value));
+        for (_, endpoint) in entries(&container["NetworkSettings"]["Networks"]).filter(|(name, _)| *name != "host") {
+            entries(&keys::attachment(container, endpoint)).for_each(|(key, value)| settings.add_host_key(key, value));
         }
-        for device in items(&host["Devices"]) {
-            settings.add(Kind::Device, &text(&device["PathOnHost"]), text(&device["PathInContainer"]));
-        }
-        HOST_KEYS.iter().for_each(|(key, name)| settings.add_host_key(key, &host[name]));
-        settings.add_network_names(container);
-        if !items(&host["DeviceRequests"]).is_empty() {
-            settings.add(Kind::Setting, "gpus", String::new());
-        }
-        if host["NetworkMode"] == "host" {
+        if container["HostConfig"]["NetworkMode"] == "host" {
             settings.add(Kind::Setting, "network_mode", String::new());
         }
         settings
@@ -71,43 +47,42 @@ impl Settings {
             let values = entries(&service[key]).filter(|(name, value)| !value.is_null() && !is_own_label(name));
             values.for_each(|(name, value)| settings.add(kind, name, unescaped(value)));
         }
-        for (key, _) in IMAGE_KEYS.iter().filter(|(key, _)| !text(&service[key]).is_empty()) {
-            settings.add(Kind::Setting, key, unescaped(&service[key]));
-        }
-        for port in items(&service["ports"]) {
-            let target = format!("{}/{}", text(&port["target"]), port["protocol"].as_str().unwrap_or("tcp"));
-            settings.add_port(&text(&port["host_ip"]), &text(&port["published"]), &target);
-        }
-        for device in items(&service["devices"]) {
-            // Older releases of Compose keep the short syntax.
-            let short = device
-                .as_str()
-                .map_or_else(|| [text(&device["source"]), text(&device["target"])].join(":"), str::to_owned);
-            let mut paths = short.split(':').filter(|part| part.starts_with('/'));
-            if let Some(source) = paths.next() {
-                settings.add(Kind::Device, source, paths.next().unwrap_or(source).to_owned());
+        for (key, value) in entries(&service) {
+            let path = keys::path_in(&service, key);
+            let value =
+                if value["disable"] == true { &json!("NONE") } else { path.iter().fold(&service, |it, key| &it[key]) };
+            if IMAGE_KEYS.iter().all(|(of_image, _)| of_image != key) {
+                settings.add_host_key(key, value);
+            } else if !text(value).is_empty() {
+                settings.add_image_key(key, &unescaped(value));
             }
         }
-        HOST_KEYS.iter().for_each(|(key, _)| settings.add_host_key(key, &service[key]));
-        settings.add_host_key("mem_limit", &service["deploy"]["resources"]["limits"]["memory"]);
-        settings.add_host_key("hostname", &service["hostname"]);
+        settings.add_ports_and_devices(keys::ports_of(&service), keys::devices_of(&service));
+        let limits = &service["deploy"]["resources"]["limits"];
+        [("mem_limit", "memory"), ("cpus", "cpus")]
+            .iter()
+            .for_each(|(key, it)| settings.add_host_key(key, &limits[it]));
         for (_, network) in entries(&service["networks"]) {
             ["aliases", "ipv4_address"].iter().for_each(|key| settings.add_host_key(key, &network[key]));
         }
         // A device that is not a path is requested in the same way.
         let requests = [&service["gpus"], &service["deploy"]["resources"]["reservations"]["devices"]];
-        if requests.iter().any(|it| !it.is_null()) || service["devices"].to_string().contains('=') {
-            settings.add(Kind::Setting, "gpus", String::new());
-        }
+        let has_request = requests.iter().any(|it| !it.is_null()) || service["devices"].to_string().contains('=');
+        settings.add_host_key("gpus", &json!(has_request));
         if service["network_mode"] == "host" {
             settings.add(Kind::Setting, "network_mode", String::new());
         }
         settings
     }
 
-    /// Lists what `new` lacks or changes, and the variables and ports that it adds. Other additions take nothing away.
+    /// Lists what `new` lacks or changes, and what it adds in place of a default. Other additions, such as a label or a
+    /// health check, take nothing away.
     pub(super) fn differences(&self, new: &Self, service: &str) -> Vec<Difference> {
-        let added = new.own.keys().filter(|(kind, _)| matches!(kind, Kind::Variable | Kind::Port));
+        let replaces_default = |name: &str| matches!(name, "command" | "entrypoint" | "user" | "working_dir");
+        let added = new.own.keys().filter(|(kind, name)| match kind {
+            Kind::Setting => replaces_default(name),
+            _ => *kind != Kind::Label,
+        });
         let keys: BTreeSet<_> = self.own.keys().chain(added).collect();
         let is_kept = |key| self.get(key).zip(new.get(key)).is_some_and(|(old, new)| old.is_subset(new));
         keys.into_iter().filter(|key| !is_kept(key)).map(|(kind, name)| Difference::new(*kind, name, service)).collect()
@@ -123,25 +98,6 @@ impl Settings {
         self.of_image.contains_key(&key) && !self.own.contains_key(&key)
     }
 
-    /// Adds the names and addresses of a container that neither the engine nor Compose has chosen.
-    fn add_network_names(&mut self, container: &Value) {
-        let is_chosen = |name: &&Value| {
-            let is_id =
-                name.as_str().is_some_and(|it| it.len() == 12 && it.bytes().all(|digit| digit.is_ascii_hexdigit()));
-            let is_service = **name == container["Config"]["Labels"][SERVICE_LABEL];
-            !is_id && !is_service && **name != text(&container["Name"]).trim_start_matches('/')
-        };
-        let hostname = &container["Config"]["Hostname"];
-        for (_, network) in entries(&container["NetworkSettings"]["Networks"]).filter(|(name, _)| *name != "host") {
-            let aliases = items(&network["Aliases"]).iter().filter(is_chosen).filter(|alias| *alias != hostname);
-            aliases.for_each(|alias| self.add_host_key("aliases", alias));
-            self.add_host_key("ipv4_address", &network["IPAMConfig"]["IPv4Address"]);
-            if is_chosen(&hostname) && container["HostConfig"]["UTSMode"] != "host" {
-                self.add_host_key("hostname", hostname);
-            }
-        }
-    }
-
     fn get(&self, key: &(Kind, String)) -> Option<&BTreeSet<String>> {
         self.own.get(key).or(self.of_image.get(key))
     }
@@ -150,39 +106,54 @@ impl Settings {
         self.own.entry((kind, name.to_owned())).or_default().insert(value);
     }
 
-    /// No client can rely on a port that the engine chooses.
-    fn add_port(&mut self, address: &str, published: &str, target: &str) {
-        if !matches!(published, "" | "0") {
-            self.add(Kind::Port, published, format!("{} {target}", address.trim_start_matches("0.0.0.0")));
+    fn add_ports_and_devices(&mut self, ports: Vec<String>, devices: Vec<String>) {
+        for port in ports {
+            // No client can rely on a port that the engine chooses.
+            if let Some(published) = port.rsplit(':').nth(1).filter(|published| !published.is_empty()) {
+                self.add(Kind::Port, published, port.clone());
+            }
+        }
+        for (source, target) in devices.iter().filter_map(|device| device.split_once(':')) {
+            self.add(Kind::Device, source, target.to_owned());
         }
     }
 
+    fn add_image_key(&mut self, key: &str, value: &str) {
+        // Podman splits the words of a health check anew.
+        let value = if key == "healthcheck" { value.replace('\0', " ") } else { value.to_owned() };
+        self.add(Kind::Setting, key, value);
+    }
+
+    /// Adds a setting in one spelling, because the engine and Compose each have their own.
     fn add_host_key(&mut self, key: &str, value: &Value) {
         let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-        for value in values.iter().map(text).filter(|value| !matches!(value.as_str(), "" | "0" | "false" | "{}")) {
-            // The engine and Compose spell hosts and capabilities differently.
-            self.add(Kind::Setting, key, value.to_uppercase().trim_start_matches("CAP_").replace('=', ":"));
+        for value in values.iter().filter(|value| keys::is_set(value)).map(text) {
+            let value = match key {
+                "gpus" => String::new(),
+                "cpus" => format!("{:.2}", value.parse::<f64>().unwrap_or_default()),
+                "stop_grace_period" => humantime::parse_duration(&value).unwrap_or_default().as_secs().to_string(),
+                _ => value.to_uppercase().trim_start_matches("CAP_").replace('=', ":"),
+            };
+            self.add(Kind::Setting, key, value);
         }
     }
 }
 
 fn read_config(config: &Value) -> Values {
     let mut settings = Settings::default();
-    for (name, value) in items(&config["Env"]).iter().filter_map(|entry| entry.as_str()?.split_once('=')) {
+    for (name, value) in keys::variables(config) {
         settings.add(Kind::Variable, name, value.to_owned());
     }
     for (name, value) in entries(&config["Labels"]).filter(|(name, _)| !is_own_label(name)) {
         settings.add(Kind::Label, name, text(value));
     }
-    for (key, name) in IMAGE_KEYS.iter().filter(|(_, name)| !text(&config[name]).is_empty()) {
-        settings.add(Kind::Setting, key, text(&config[name]));
-    }
+    keys::image_settings(config).for_each(|(key, value)| settings.add_image_key(key, &text(&value)));
     settings.own
 }
 
 /// What the engine has added to a container's `Config`. Docker has such defaults too, but only Podman lists them.
 fn engine_defaults(container: &Value) -> Values {
-    if container["HostConfig"]["Runtime"] != PODMAN_RUNTIME {
+    if !keys::is_on_podman(container) {
         return Values::new();
     }
     let config = &container["Config"];
@@ -194,15 +165,6 @@ fn engine_defaults(container: &Value) -> Values {
 
 fn is_own_label(name: &str) -> bool {
     OWN_LABELS.iter().any(|prefix| name.starts_with(prefix))
-}
-
-fn text(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        Value::Array(words) => Vec::from_iter(words.iter().map(text)).join("\0"),
-        other => other.to_string(),
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,277 @@
+//! Turns what a worker has found into a site's files and secrets. Does no IO but look at the app.
+//!
+//! A worker may have been stolen, so its answer is checked here: it can name only files in the site's directory, and only
+//! keys that make Compose read nothing else.
+
+use super::yaml;
+use crate::error::CliError;
+use anyhow::{Context as _, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use longshore_api::tasks::{ComposeEdit, Differences, MountedFile};
+use longshore_archive::AppDir;
+use longshore_archive::credential::{contains_credential, is_credential, is_credential_name};
+use longshore_archive::site::SITE_FILE;
+use longshore_wire::secret::check_value;
+use longshore_wire::settings::FilePermissions;
+use serde_json::{Value, json};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The keys of a service whose texts may be secrets.
+const TEXT_KEYS: [&str; 5] = ["command", "entrypoint", "environment", "healthcheck", "labels"];
+/// The other keys that a worker describes.
+const OTHER_KEYS: &str = "cap_add cap_drop container_name cpus depends_on deploy devices dns dns_search extra_hosts gpus \
+    group_add hostname image init mem_limit network_mode networks pid ports privileged read_only restart shm_size \
+    stop_grace_period sysctls tmpfs user volumes working_dir";
+/// A shorter password would be found in ordinary words.
+const MIN_SOUGHT_BYTES: usize = 4;
+/// The value of a secret at the sites that do not use it. A flow needs a value of each secret on every worker.
+pub(super) const UNUSED_VALUE: &str = "unset";
+
+/// The user's `--secret` and `--plain`.
+pub(super) struct Choices {
+    is_secret: BTreeMap<String, bool>,
+    used: RefCell<BTreeSet<String>>,
+}
+
+impl Choices {
+    pub(super) fn new(secret: &[String], plain: &[String]) -> Result<Self, CliError> {
+        if let Some(name) = secret.iter().find(|name| plain.contains(name)) {
+            return Err(CliError::usage(format!("'{name}' is given to both --secret and --plain")));
+        }
+        let choices = secret.iter().map(|name| (name, true)).chain(plain.iter().map(|name| (name, false)));
+        let is_secret = choices.map(|(name, it)| (name.trim_start_matches("./").to_owned(), it)).collect();
+        Ok(Self { is_secret, used: RefCell::default() })
+    }
+
+    fn is_secret(&self, name: &str) -> Option<bool> {
+        self.used.borrow_mut().insert(name.to_owned());
+        self.is_secret.get(name).copied()
+    }
+
+    pub(super) fn unused(&self) -> impl Iterator<Item = String> {
+        let unused = self.is_secret.iter().filter(|(name, _)| !self.used.borrow().contains(*name));
+        unused.map(|(name, is_secret)| format!("{} {name}", if *is_secret { "--secret" } else { "--plain" }))
+    }
+}
+
+/// What one site gets. It holds passwords, and so lacks `Debug`.
+#[derive(Default)]
+pub(super) struct SiteFiles {
+    /// By their path in the site's directory.
+    pub(super) files: BTreeMap<String, File>,
+    pub(super) secrets: BTreeMap<String, Secret>,
+    /// By the path of a file in the app.
+    pub(super) permissions: BTreeMap<String, FilePermissions>,
+    /// What the site's Compose file changes, as `SERVICE:NAME`.
+    pub(super) settings: BTreeSet<String>,
+    /// The entries that `adopt_accept` needs.
+    pub(super) left: Vec<String>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct File {
+    pub(super) content: Vec<u8>,
+    pub(super) executable: bool,
+}
+
+#[derive(PartialEq)]
+pub(super) struct Secret {
+    pub(super) value: String,
+    pub(super) form: Form,
+}
+
+/// How a secret reaches its container.
+#[derive(PartialEq)]
+pub(super) enum Form {
+    Variable,
+    File(Option<FilePermissions>),
+}
+
+/// Returns the variable through which a site's Compose file reads a secret.
+pub(super) fn variable_of(secret: &str) -> String {
+    secret.replacen("site_", "site_secret_", 1).to_uppercase()
+}
+
+impl SiteFiles {
+    pub(super) fn new(found: &Differences, app: &AppDir, flow: &str, choices: &Choices) -> anyhow::Result<Self> {
+        let site = Self { left: found.left.clone(), ..Self::default() };
+        let mut builder = Builder { site, app, choices, passwords: Vec::new(), edits: Vec::new() };
+        found.edits.iter().try_for_each(check_keys)?;
+        // A password that one variable gives away must not be written as part of another value.
+        for edit in &found.edits {
+            let texts = texts(edit).into_iter().filter(|(text, flag)| builder.is_secret(name_of(edit), flag, text));
+            let passwords = Vec::from_iter(texts.map(|(text, _)| text.to_owned()));
+            builder.passwords.extend(passwords.into_iter().filter(|text| text.len() >= MIN_SOUGHT_BYTES));
+        }
+        found.edits.iter().try_for_each(|edit| builder.add_edit(edit))?;
+        for file in &found.files {
+            builder.add_file(file, flow).with_context(|| format!("cannot import {:.200}", file.name))?;
+        }
+        let Builder { mut site, edits, .. } = builder;
+        if !edits.is_empty() {
+            site.files
+                .insert(SITE_FILE.to_owned(), File { content: yaml::write(&edits)?.into_bytes(), executable: false });
+        }
+        Ok(site)
+    }
+}
+
+struct Builder<'a> {
+    site: SiteFiles,
+    app: &'a AppDir,
+    choices: &'a Choices,
+    passwords: Vec<String>,
+    /// Their texts are as Compose reads them.
+    edits: Vec<ComposeEdit>,
+}
+
+impl Builder<'_> {
+    /// `flag` is the word before the text in a command.
+    fn is_secret(&self, name: &str, flag: &str, text: &str) -> bool {
+        let follows_flag = flag.starts_with('-') && !flag.contains('=') && is_credential_name(flag);
+        let guess = follows_flag || is_credential(name, text) || self.has_password(text);
+        self.choices.is_secret(name).unwrap_or(guess) && !text.is_empty()
+    }
+
+    fn has_password(&self, text: &str) -> bool {
+        self.passwords.iter().any(|password| text.contains(password))
+    }
+
+    fn add_edit(&mut self, edit: &ComposeEdit) -> anyhow::Result<()> {
+        let (name, owner) = (name_of(edit), &edit.path[1]);
+        let mut value = escape(&edit.value);
+        for (index, (text, flag)) in texts(edit).into_iter().enumerate() {
+            if self.is_secret(name, flag, text) {
+                let subject = if edit.value.is_array() { format!("{owner}_{name}") } else { name.to_owned() };
+                let secret = Secret { value: text.to_owned(), form: Form::Variable };
+                let reference = json!(
+                    self.add_secret(&subject, owner, secret).with_context(|| format!("cannot import {name:.200}"))?
+                );
+                *if value.is_array() { &mut value[index] } else { &mut value } = reference;
+            }
+        }
+        self.site.settings.insert(if edit.path.len() == 2 { edit.path.join(".") } else { format!("{owner}:{name}") });
+        self.edits.push(ComposeEdit { value, ..edit.clone() });
+        Ok(())
+    }
+
+    /// Names a secret after its subject, and returns what the Compose file writes for its variable.
+    fn add_secret(&mut self, subject: &str, service: &str, secret: Secret) -> anyhow::Result<String> {
+        check_value(secret.value.as_bytes()).map_err(anyhow::Error::msg)?;
+        ensure!(secret.value != UNUSED_VALUE, "its value stands for no value; use --plain");
+        let word = |text: &str| text.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        let numbered = (2..).map(|number| format!("{:.50}_{number}", word(subject)));
+        let names = [word(subject), word(&format!("{service}_{subject}"))].into_iter().chain(numbered);
+        let is_free = |name: &String| self.site.secrets.get(name).is_none_or(|other| *other == secret);
+        let name = names.map(|name| format!("site_{name:.59}")).find(is_free).expect("the numbers do not end");
+        let reference =
+            format!("${{{}:?this site has no value of the secret {}/{name}}}", variable_of(&name), self.app.name);
+        self.site.secrets.insert(name, secret);
+        Ok(reference)
+    }
+
+    fn add_file(&mut self, file: &MountedFile, flow: &str) -> anyhow::Result<()> {
+        let MountedFile { service, target, path, name, executable, .. } = file;
+        let private = file.private.as_ref().map(|api| {
+            let mode = api.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok());
+            FilePermissions { mode: mode.map(|mode| mode & 0o700), uid: api.uid, gid: api.gid }
+        });
+        longshore_archive::site::check_path(path)?;
+        if self.app.is_definition(flow, path) {
+            self.site.left.push(name.clone());
+            return Ok(());
+        }
+        let Some(content) = &file.content else {
+            ensure!(self.app.has_file(path), "the deployed version has this file, but the app's directory does not");
+            self.site.permissions.extend(private.map(|permissions| (path.clone(), permissions)));
+            return Ok(());
+        };
+        let content = BASE64_STANDARD.decode(content)?;
+        let text = longshore_input::decode(&content).ok();
+        let file_name = path.rsplit('/').next().unwrap_or(path);
+        let has_secret_name = is_credential_name(file_name) && file_name != ".gitkeep"
+            || [".p12", ".pfx", ".jks"].iter().any(|extension| file_name.ends_with(extension))
+            || target.starts_with("/run/secrets/");
+        let has_secret_text = text.as_ref().is_some_and(|text| contains_credential(text) || self.has_password(text));
+        let guess = private.is_some() || has_secret_name || has_secret_text;
+        if content.is_empty() || !self.choices.is_secret(path).unwrap_or(guess) {
+            self.site.files.insert(path.clone(), File { content, executable: *executable });
+            self.site.permissions.extend(private.map(|permissions| (path.clone(), permissions)));
+            return Ok(());
+        }
+        let Some(value) = String::from_utf8(content).ok().filter(|text| check_value(text.as_bytes()).is_ok()) else {
+            bail!(
+                "it looks private, but a secret is text of up to 64 KiB; use `--plain {path}` if every site may have it, or mount it by an absolute path"
+            );
+        };
+        let executable = executable.then(|| FilePermissions { mode: Some(0o555), ..FilePermissions::default() });
+        let secret = Secret { value, form: Form::File(private.or(executable)) };
+        let source =
+            format!("${{LONGSHORE_CONFIG}}/{}", self.add_secret(&format!("file_{file_name}"), service, secret)?);
+        // Inside a read-only directory, the engine cannot create a place for the mount.
+        if !self.app.has_file(path) {
+            self.site.files.insert(path.clone(), File::default());
+        }
+        self.mount(
+            service,
+            json!({"type": "bind", "source": source, "target": escape(&json!(target)), "read_only": true}),
+        );
+        Ok(())
+    }
+
+    /// Adds a mount to a service, in place of one at the same target.
+    fn mount(&mut self, service: &str, mount: Value) {
+        let path = ["services", service, "volumes"].map(str::to_owned).to_vec();
+        let earlier = self.edits.extract_if(.., |edit| edit.path == path).next().map(|edit| edit.value);
+        let mut mounts = earlier.and_then(|list| list.as_array().cloned()).unwrap_or_default();
+        mounts.retain(|other| other["target"] != mount["target"]);
+        mounts.push(mount);
+        self.edits.push(ComposeEdit { path, value: mounts.into(), replaces: false });
+    }
+}
+
+fn check_keys(edit: &ComposeEdit) -> anyhow::Result<()> {
+    let is_known = match &Vec::from_iter(edit.path.iter().map(String::as_str))[..] {
+        ["services", _] => edit.value.is_null(),
+        ["services", _, key, ..] => TEXT_KEYS.contains(key) || OTHER_KEYS.split(' ').any(|known| known == *key),
+        ["networks" | "volumes", _] => true,
+        _ => false,
+    };
+    ensure!(is_known, "the worker has sent the key {:.200}, which this release cannot import", edit.path.join("."));
+    Ok(())
+}
+
+/// Returns the name by which `--secret` and `--plain` know an edit: that of its variable, its label or its key.
+fn name_of(edit: &ComposeEdit) -> &str {
+    match &edit.path[..] {
+        [_, _, key, name] if key == "environment" || key == "labels" => name,
+        [_, _, key, ..] | [_, key] => key,
+        _ => "",
+    }
+}
+
+/// Returns the texts of an edit that may be secrets, each with the word before it.
+fn texts(edit: &ComposeEdit) -> Vec<(&str, &str)> {
+    let words = edit.value.as_array().map_or(std::slice::from_ref(&edit.value), Vec::as_slice);
+    let words = Vec::from_iter(words.iter().map(|word| word.as_str().unwrap_or_default()));
+    let may_be_secret = edit.path.get(2).is_some_and(|key| TEXT_KEYS.contains(&key.as_str()));
+    if may_be_secret {
+        words.iter().copied().zip([""].into_iter().chain(words.iter().copied())).collect()
+    } else {
+        Vec::new()
+    }
+}
+
+/// Doubles each `$`, so that Compose takes all texts literally.
+fn escape(value: &Value) -> Value {
+    match value {
+        Value::String(text) => text.replace('$', "$$").into(),
+        Value::Array(items) => items.iter().map(escape).collect(),
+        Value::Object(map) => Value::Object(map.iter().map(|(key, it)| (key.clone(), escape(it))).collect()),
+        other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

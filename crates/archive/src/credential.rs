@@ -1,0 +1,159 @@
+//! Guesses whether a value is a password or a key. A wrong yes costs a secret or a warning, and a wrong no puts a
+//! password into git, so the guess leans to yes.
+
+/// A name that contains one of these is that of a credential.
+const NAME_PARTS: [&str; 14] = [
+    "pass",
+    "pwd",
+    "secret",
+    "token",
+    "key",
+    "credential",
+    "auth",
+    "private",
+    "salt",
+    "pepper",
+    "licen",
+    "signing",
+    "kennwort",
+    "webhook",
+];
+/// These are too short to be looked for inside other words.
+const NAME_WORDS: [&str; 9] = ["pw", "pin", "psk", "dsn", "jwt", "otp", "sig", "cred", "creds"];
+/// Words that only happen to contain one of [`NAME_PARTS`].
+const HARMLESS_WORDS: [&str; 6] = ["keyboard", "keymap", "author", "passive", "bypass", "passthrough"];
+/// The values of switches, such as `AUTH_ENABLED`.
+const SWITCHES: [&str; 6] = ["true", "false", "yes", "no", "on", "off"];
+/// Generated keys are at least this long.
+const MIN_RANDOM_CHARS: usize = 16;
+
+/// Whether a value looks like a password, by its name or by its form.
+pub fn is_credential(name: &str, value: &str) -> bool {
+    let is_switch = value.is_empty() || SWITCHES.contains(&value.to_lowercase().as_str());
+    !is_switch && (is_credential_name(name) || contains_credential(value))
+}
+
+/// Whether a variable, a key or an option has the name of a credential.
+pub fn is_credential_name(name: &str) -> bool {
+    let name = name.to_lowercase();
+    let mut words = name.split(|letter: char| !letter.is_ascii_alphabetic()).filter(|it| !HARMLESS_WORDS.contains(it));
+    words.any(|word| NAME_WORDS.contains(&word) || NAME_PARTS.iter().any(|part| word.contains(part)))
+}
+
+/// Whether a text has a credential somewhere in it.
+pub fn contains_credential(text: &str) -> bool {
+    text.lines().any(line_has_credential)
+}
+
+/// Returns the number of the first line of a file that seems to hold a credential.
+pub(crate) fn find_line(text: &str) -> Option<usize> {
+    text.lines().position(line_has_credential).map(|index| index + 1)
+}
+
+fn line_has_credential(line: &str) -> bool {
+    // What follows in `${NAME:?message}` is no value.
+    let line = line.split_once(":?").filter(|(head, _)| head.contains("${")).map_or(line, |(head, _)| head);
+    let is_separator = |letter: char| letter.is_whitespace() || "\"'`,;&?<>()[]".contains(letter);
+    let words = Vec::from_iter(line.split(is_separator).filter(|word| !word.is_empty()));
+    // As in `password = x`, `"password": "x"`, `--password x`, `requirepass x` and `<password>x`.
+    let is_comment = line.trim_start().starts_with('#');
+    let is_named = |index: usize| {
+        let (name, rest) = words[index].split_once(['=', ':']).unwrap_or((words[index], ""));
+        let mut following = [rest].into_iter().chain(words[index + 1..].iter().map(|it| it.trim_matches(['=', ':'])));
+        let is_assigned =
+            words[index].contains(['=', ':']) || words.get(index + 1).is_some_and(|it| it.starts_with(['=', ':']));
+        let is_key = is_assigned
+            || (!is_comment && (name.starts_with('-') || index == 0 || line.contains(&format!("<{name}>"))));
+        is_key && is_credential_name(name) && following.find(|it| !it.is_empty()).is_some_and(is_literal)
+    };
+    line.contains("PRIVATE KEY") || (0..words.len()).any(is_named) || words.iter().any(|word| has_credential_form(word))
+}
+
+/// Whether a word is a value, and neither a switch nor a reference to a value.
+fn is_literal(word: &str) -> bool {
+    let is_variable =
+        word.strip_prefix('$').is_some_and(|name| name.bytes().all(|it| it.is_ascii_uppercase() || it == b'_'));
+    !is_variable
+        && !word.starts_with("${")
+        && !word.starts_with("{{")
+        && !SWITCHES.contains(&word.to_lowercase().as_str())
+}
+
+/// Whether a word is a URL with a password, a password's hash, or a generated key.
+fn has_credential_form(word: &str) -> bool {
+    let user_info = word.rsplit_once("://").map_or(word, |(_, rest)| rest).rsplit_once('@').map(|(info, _)| info);
+    let has_password =
+        user_info.and_then(|info| info.split_once(':')).is_some_and(|(_, it)| !it.is_empty() && is_literal(it));
+    if word.contains("@sha256:") {
+        return false;
+    }
+    let is_hash = ["$2a$", "$2b$", "$2y$", "$apr1$", "$argon2", "$5$", "$6$"].iter().any(|mark| word.contains(mark));
+    has_password || is_hash || word.split(['=', ':', '.']).any(is_random)
+}
+
+/// Generated text keeps changing between letters and digits, or between the cases. Words and numbers do not.
+fn is_random(text: &str) -> bool {
+    let classes = Vec::from_iter(
+        text.bytes().filter(u8::is_ascii_alphanumeric).map(|it| (it.is_ascii_digit(), it.is_ascii_uppercase())),
+    );
+    let changes = classes.windows(2).filter(|pair| pair[0] != pair[1]).count();
+    classes.len() >= MIN_RANDOM_CHARS && changes * 10 >= classes.len() * 3
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_a_credential_by_its_name_or_its_form() {
+        for (name, value) in [
+            ("DB_PASSWORD", "1234"),
+            ("PGPASS", "a"),
+            ("db.pw", "a"),
+            ("TILL_KEY", "own"),
+            ("ApiToken", "a"),
+            ("DATABASE_URL", "postgres://shop:hunter2@db/shop"),
+            ("MYSQL", "shop:hunter2@tcp(db)/shop"),
+            ("URL", "https://pay.example/hook?id=1&token=abc"),
+            ("DB", "Host=db;Password=abc"),
+            ("OPTIONS", "-Xmx1g -Ddb.password=abc"),
+            ("TERMINAL", "9f86d081884c7d659a2feaa0c55ad015"),
+            ("STRIPE", "sk_live_4eC39HqLyjWDarjtT1zdp7dc"),
+            ("USERS", "admin:$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"),
+            ("PEM", "-----BEGIN EC PRIVATE KEY-----\nabc"),
+        ] {
+            assert!(is_credential(name, value), "{name}");
+        }
+        for (name, value) in [
+            ("VAT", "7"),
+            ("NAME", "Ulm, Marktplatz"),
+            ("GREETING", "it's \"$5\"\n{{ off }}"),
+            ("KEYBOARD_LAYOUT", "de"),
+            ("AUTH_ENABLED", "true"),
+            ("DB_PASSWORD", ""),
+            ("DATABASE_URL", "postgres://shop@db:5432/shop"),
+            ("MAIL", "ulm@example.com"),
+            ("PRINTER", "/dev/serial/by-id/usb-receipt-printer-if00"),
+            ("TZ", "America/Argentina/Buenos_Aires"),
+            ("IMAGE", "web:1@sha256:9f86d081884c7d659a2feaa0c55ad015"),
+        ] {
+            assert!(!is_credential(name, value), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_file_has_a_credential_only_where_it_has_a_value() {
+        for text in ["password = a", "  \"apiKey\": \"a\",", "requirepass a", "<pin>1</pin>", "- PW=a", "# pass=old"] {
+            assert_eq!(find_line(&format!("a=1\n{text}")), Some(2), "{text}");
+        }
+        for text in [
+            "PASSWORD=",
+            "PW: \"${SITE_SECRET_PW:?put the secret a/b}\"",
+            "key = {{ secrets.a }}",
+            "# the key is on the left",
+            "secrets:",
+        ] {
+            assert_eq!(find_line(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Checks the project that each site directory makes of the app.
+
+use super::{Project, interpolate};
+use crate::app_toml::PackImages;
+use crate::compose::{self, entries};
+use crate::site::SITE_FILE;
+use longshore_wire::site_dir::SiteDir;
+use serde_json::{Map, Value};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::{fs, io, thread};
+
+/// Each site costs two or three runs of Compose, of about 0.1 s each. More sites than this are checked in groups.
+const MAX_SINGLE_SITES: usize = 100;
+const SITES_PER_GROUP: usize = 25;
+/// A Compose file without any of these words leaves the images as they are.
+const IMAGE_KEYS: [&str; 6] = ["image", "profiles", "platform", "pull_policy", "extends", "include"];
+/// The names of the site's Compose file that people try, and that would be ignored.
+const MISSPELLED_FILES: [&str; 3] = ["compose.site.yml", "docker-compose.site.yaml", "docker-compose.site.yml"];
+/// The variables that a worker gives every task, and that a Compose file may use.
+const WORKER_PREFIX: &str = "LONGSHORE_";
+
+/// What the site directories add to their flow.
+#[derive(Default)]
+pub(super) struct Sites {
+    /// The archive paths that their projects refer to.
+    pub(super) paths: BTreeSet<String>,
+    /// The names of their services.
+    pub(super) services: BTreeSet<String>,
+    /// What to pull for `pack_images`, by `DIR/SERVICE`.
+    pub(super) images: Map<String, Value>,
+    /// The directories of which each warning is true.
+    warnings: BTreeMap<String, Vec<String>>,
+}
+
+/// What the rest of packing needs to know of the sites.
+#[derive(Clone, Copy)]
+pub(super) struct Needs<'a> {
+    pub(super) images: Option<&'a PackImages>,
+    /// Whether the flow has `watch`, so that no path may be missed.
+    pub(super) paths: bool,
+}
+
+impl Sites {
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.warnings.iter().map(|(warning, dirs)| match &dirs[..] {
+            [] => warning.clone(),
+            [dir] => format!("{dir}: {warning}"),
+            [dir, more @ ..] => format!("{dir} and {} more: {warning}", more.len()),
+        })
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.paths.extend(other.paths);
+        self.services.extend(other.services);
+        self.images.extend(other.images);
+        other.warnings.into_iter().for_each(|(text, dirs)| self.warnings.entry(text).or_default().extend(dirs));
+    }
+}
+
+impl Project<'_> {
+    /// Lists the site directories that are packed.
+    pub(super) fn site_dirs(&self, pattern: &SiteDir) -> Result<Vec<String>, String> {
+        let parent = pattern.parent();
+        if self.root.join(parent).exists() && !self.selection.includes(parent.as_ref()) {
+            return Err(format!("the site directories in '{parent}' are not packed; add it to `include`"));
+        }
+        let mut dirs = vec![parent.to_owned()];
+        for _ in 1..pattern.depth() {
+            let children =
+                |dir: &String| Vec::from_iter(list(&self.root.join(dir)).map(|it| format!("{dir}/{}", it.display())));
+            dirs = dirs.iter().flat_map(children).collect();
+        }
+        dirs.retain(|dir| pattern.dir_of(dir).is_some() && self.root.join(dir).is_dir());
+        match dirs.iter().find(|dir| !self.selection.includes(dir.as_ref())) {
+            Some(dir) => Err(format!("the site directory '{dir}' is not packed; add '{parent}' to `include`")),
+            None => Ok(dirs),
+        }
+    }
+
+    pub(super) fn check_sites(&self, dirs: &[String], needs: Needs<'_>) -> Result<Sites, String> {
+        let mut sites = Sites::default();
+        let mut single = Vec::from_iter(dirs.iter().map(String::as_str));
+        dirs.iter().try_for_each(|dir| self.check_file_names(dir))?;
+        if dirs.len() > MAX_SINGLE_SITES && !needs.paths {
+            let mut grouped: Vec<&str>;
+            (single, grouped) = single.iter().partition(|dir| needs.images.is_some() && self.may_change_images(dir));
+            grouped.retain(|dir| self.root.join(dir).join(SITE_FILE).is_file());
+            // One site's file may also fail only because of another's.
+            let groups = Vec::from_iter(grouped.chunks(SITES_PER_GROUP));
+            let failed = in_parallel(&groups, |group| Ok(self.check_group(group).map_or(*group, |()| &[])))?;
+            single.extend(failed.into_iter().flatten());
+            let note = format!(
+                "with more than {MAX_SINGLE_SITES} site directories, packing checks their {SITE_FILE} in groups, and only each site's worker checks its other files and its variables"
+            );
+            sites.warnings.insert(note, Vec::new());
+        }
+        let check =
+            |dir: &&str| self.check_site(dir, needs.images, None).map_err(|error| self.locate(dir, needs, &error));
+        in_parallel(&single, check)?.into_iter().for_each(|site| sites.merge(site));
+        Ok(sites)
+    }
+
+    fn check_file_names(&self, dir: &str) -> Result<(), String> {
+        let has = |name: &str| self.root.join(dir).join(name).exists();
+        if let Some(name) = MISSPELLED_FILES.iter().find(|name| has(name)) {
+            return Err(format!("{dir}/{name} would be ignored; rename it to {SITE_FILE}"));
+        }
+        // Compose ignores that variable once it is given a file.
+        let dotenv = fs::read_to_string(self.root.join(if has(".env") { dir } else { "" }).join(".env"));
+        let sets_files = |line: &str| line.trim_start_matches("export").trim_start().starts_with("COMPOSE_FILE");
+        let has_variable =
+            self.settings.env.contains_key("COMPOSE_FILE") || dotenv.is_ok_and(|it| it.lines().any(sets_files));
+        if has(SITE_FILE) && has_variable && self.settings.compose.is_empty() {
+            return Err(format!(
+                "{dir}/{SITE_FILE} cannot be combined with COMPOSE_FILE; name the files in `compose` in app.toml"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether a site may need other images than the app.
+    fn may_change_images(&self, dir: &str) -> bool {
+        let dir = self.root.join(dir);
+        let own = fs::read(dir.join(SITE_FILE)).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let replaces = |file: &String| dir.join(file).exists();
+        let reads_variables = |(_, service): (_, &Value)| {
+            IMAGE_KEYS.iter().any(|key| service[key].to_string().contains('$')) || !service["profiles"].is_null()
+        };
+        own.is_ok_and(|text| IMAGE_KEYS.iter().any(|key| text.contains(key)))
+            || self.files.iter().cloned().chain(compose::default_files()).any(|file| replaces(&file))
+            || (dir.join(&self.dir).join(".env").exists() && entries(&self.model["services"]).any(reads_variables))
+    }
+
+    /// Checks the Compose files of several sites, merged into one project.
+    fn check_group(&self, dirs: &[&str]) -> Result<(), String> {
+        let mut files = compose::explicit_files(&self.root, &self.settings.compose);
+        files.extend(dirs.iter().map(|dir| format!("{dir}/{SITE_FILE}")));
+        let merged = Self { files, ..self.clone() }.with_model()?;
+        merged.check_builds(self).and_then(|()| merged.check_samples()).map(drop)
+    }
+
+    /// Checks one site in a temporary view of the app. `text` stands in for its Compose file.
+    fn check_site(&self, dir: &str, images: Option<&PackImages>, text: Option<&str>) -> Result<Sites, String> {
+        let unwritable = |error: io::Error| format!("cannot write a temporary file: {error}");
+        let temp = tempfile::tempdir().map_err(unwritable)?;
+        let root = temp.path().canonicalize().map_err(unwritable)?.join("app");
+        link_view(&self.root, &self.root.join(dir), &root).map_err(unwritable)?;
+        if let Some(text) = text {
+            fs::remove_file(root.join(SITE_FILE))
+                .and_then(|()| fs::write(root.join(SITE_FILE), text))
+                .map_err(unwritable)?;
+        }
+        let check = || -> Result<Sites, String> {
+            let files = compose::files_of_site(&root, &self.settings.compose);
+            let site = Project { root: root.clone(), site: Some(dir), files, ..self.clone() }.with_model()?;
+            site.check_builds(self).and_then(|()| site.check_env_files())?;
+            let paths = site.packed_paths()?.into_iter().collect();
+            let warnings = site.check_samples()?.into_iter().chain(site.grace_period_warnings(self));
+            let pulled = images.map(|selected| site.services_to_pull(selected)).transpose()?.unwrap_or_default();
+            Ok(Sites {
+                paths,
+                services: entries(&site.model["services"]).map(|(name, _)| name.clone()).collect(),
+                images: entries(&pulled).map(|(name, it)| (format!("{dir}/{name}"), it.clone())).collect(),
+                warnings: warnings.map(|warning| (warning, vec![dir.to_owned()])).collect(),
+            })
+        };
+        check().map_err(|error| error.replace(&root.display().to_string(), "."))
+    }
+
+    /// Puts the place of a site's error before it. Compose names no line for most errors, so this searches for the
+    /// shortest start of the site's file that has the same error.
+    fn locate(&self, dir: &str, needs: Needs<'_>, error: &str) -> String {
+        let text = longshore_input::read_text(&self.root.join(dir).join(SITE_FILE)).unwrap_or_default();
+        let mut ends = vec![0];
+        ends.extend(text.split_inclusive('\n').scan(0, |end, line| Some(*end + line.len()).inspect(|new| *end = *new)));
+        let fails = |end: usize| self.check_site(dir, needs.images, Some(&text[..end])).is_err_and(|it| it == error);
+        let error = error.replace(&format!("./{SITE_FILE}"), "it");
+        if text.is_empty() || fails(0) {
+            return format!("{dir}: {error}");
+        }
+        let line = ends.partition_point(|end| !fails(*end)).min(ends.len() - 1);
+        format!("{dir}/{SITE_FILE}:{line}: {error}")
+    }
+
+    /// Images are built once, for all sites.
+    fn check_builds(&self, app: &Project<'_>) -> Result<(), String> {
+        let mut services = entries(&self.model["services"]);
+        match services.find(|(name, service)| service["build"] != app.model["services"][name]["build"]) {
+            Some((name, _)) => Err(format!(
+                "service '{name}' has a `build` of its own, which a site cannot have; build it in the app's Compose file, under a profile that the site turns on"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Has Compose check the interpolated project, with samples for the values that only a worker knows. An error counts
+    /// only if it is the same for a number and for a path. Returns a warning.
+    fn check_samples(&self) -> Result<Option<String>, String> {
+        if self.reads_worker_file() {
+            return Ok(None);
+        }
+        let model = self.model.to_string();
+        let of_worker = model.match_indices(WORKER_PREFIX).filter_map(|(start, _)| {
+            model[start..].split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_').next()
+        });
+        let literal = BTreeMap::from_iter(self.literal_variables());
+        let templates =
+            self.settings.env.keys().map(String::as_str).filter(|it| !literal.contains_key(&OsString::from(it)));
+        let unknown = Vec::from_iter(templates.chain(of_worker));
+        let check = |sample: &str| {
+            interpolate(&|| {
+                let mut command = self.config_command();
+                command.envs(unknown.iter().map(|name| (name, sample)));
+                Ok(command)
+            })
+        };
+        match check("1").or_else(|first| check("/a").map_err(|second| (first == second).then_some(first))) {
+            Ok(config) => Ok(config.describe_unset()),
+            Err(error) => error.map_or(Ok(None), Err),
+        }
+    }
+}
+
+/// Creates a tree of symbolic links that shows the files of `site` in place of those of `app`.
+fn link_view(app: &Path, site: &Path, view: &Path) -> io::Result<()> {
+    fs::create_dir(view)?;
+    for name in BTreeSet::from_iter(list(app).chain(list(site))) {
+        let [of_app, of_site, target] = [app, site, view].map(|dir| dir.join(&name));
+        if of_site.is_dir() && of_app.is_dir() && !of_app.is_symlink() {
+            link_view(&of_app, &of_site, &target)?;
+        } else {
+            symlink(if of_site.exists() { of_site } else { of_app }, target)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the names in a directory, sorted.
+fn list(dir: &Path) -> impl Iterator<Item = OsString> + use<> {
+    let names = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    BTreeSet::from_iter(names.filter(|name| !crate::is_metadata(name))).into_iter()
+}
+
+/// Maps items on all cores. Returns the first error in their order.
+fn in_parallel<T: Sync, R: Send>(items: &[T], map: impl Fn(&T) -> Result<R, String> + Sync) -> Result<Vec<R>, String> {
+    let share = items.len().div_ceil(thread::available_parallelism().map_or(1, usize::from)).max(1);
+    thread::scope(|scope| {
+        let map = &map;
+        let threads =
+            items.chunks(share).map(|items| scope.spawn(move || items.iter().map(map).collect::<Result<Vec<_>, _>>()));
+        let mut results = Vec::new();
+        for thread in Vec::from_iter(threads) {
+            results.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        }
+        Ok(results)
+    })
+}

@@ -1,0 +1,152 @@
+//! `app import`, beside refusals, offline shops, edits and other tokens.
+
+use crate::harness::compose::{Fleet, assert_applied};
+use crate::harness::process::{stderr, wait_for};
+use crate::harness::secrets::{assert_nowhere, wait_task};
+use std::fs;
+
+const APP: (&str, &str) =
+    ("app.toml", "# our shops\nruntime = 'compose'\n\n[flows.main]\nadopt = '{{ node.name }}' # by machine\n");
+/// It has no default for its password or its port.
+const PROJECT: &str = r#"services:
+  web:
+    image: box:1
+    init: true
+    command: sleep 900
+    environment: ["VAT=${VAT:-19}", "DB_PASSWORD=${DB_PASSWORD}"]
+    ports: ["${PORT}:80"]
+    volumes: [./till.ini:/till.ini:ro]
+"#;
+
+impl Fleet {
+    fn start_shop(&self, name: &str, dotenv: &str) {
+        self.write(name, &[("compose.yaml", PROJECT), ("till.ini", "left"), (".env", dotenv)]);
+        self.engine.compose(name, "up -d");
+    }
+
+    fn read_shop(&self, port: u16) -> String {
+        let id = format!("$(docker ps -q --filter publish={port})");
+        self.engine.shell(&format!("docker exec {id} sh -c 'echo $VAT $DB_PASSWORD $(cat /till.ini)'"))
+    }
+
+    fn read_app(&self, path: &str) -> String {
+        fs::read_to_string(self.engine.dir.path().join("stack").join(path)).unwrap()
+    }
+}
+
+#[test]
+fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_password() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.drain_first_worker();
+    fleet.start_shop("ulm", "VAT=7\nPORT=8001\nDB_PASSWORD='of$ulm'");
+    fleet.start_shop("kiel", "VAT=7\nPORT=8002\nDB_PASSWORD=of-kiel");
+    let [_ulm, mut kiel] = ["ulm", "kiel"].map(|site| fleet.join(site, &format!("site={site}")));
+    kiel.terminate();
+    fleet.wait_node("kiel", "not_connected");
+    let refused = assert_applied(fleet.apply(&[APP, ("compose.yaml", PROJECT), ("till.ini", "left")], &[]), false, &[]);
+    assert_eq!(refused.matches("`longshore app import`").count(), 1, "{refused}");
+    let problems = fleet.cli.get("/v1/problems").unwrap();
+    let refusal = problems["problems"].as_array().unwrap().iter().find(|it| it["kind"] == "change_failed").unwrap();
+    assert_eq!(refusal["severity"], "warning");
+
+    assert_applied(fleet.import(&["--dry-run"]), true, &["would write sites/ulm/compose.site.yaml"]);
+    assert_eq!(
+        (fleet.read_app("app.toml").as_str(), fleet.cli.json(&["secret", "list"])),
+        (APP.1, serde_json::json!([]))
+    );
+    assert_applied(fleet.import(&[]), true, &["stack/site_db_password for site=ulm", "not connected: kiel"]);
+    assert!(fleet.read_app("app.toml").starts_with(APP.1));
+    let edited = fleet.read_app("sites/ulm/compose.site.yaml").replace("\"7\"", "\"7\" # reduced");
+    fleet.write("stack", &[("sites/ulm/compose.site.yaml", &edited)]);
+    assert_applied(fleet.import(&[]), true, &["kept sites/ulm/compose.site.yaml"]);
+    assert_applied(fleet.apply(&[], &[]), true, &["has adopted project 'ulm'"]);
+
+    // The secret that the app now declares must not pass for this shop's.
+    kiel.start(&[]);
+    wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("variable DB_PASSWORD of 'web'"));
+    let ulm = fleet.engine.shell("docker ps -q --filter publish=8001");
+    assert_applied(fleet.import(&["--secret", "VTA"]), true, &["wrote sites/kiel", "--secret VTA matches nothing"]);
+    assert_applied(fleet.apply(&[], &[]), true, &["restarts 1 task: kiel", "has adopted project 'kiel'"]);
+    assert_eq!([8001, 8002].map(|port| fleet.read_shop(port)), ["7 of$ulm left", "7 of-kiel left"]);
+    assert_eq!(
+        (fleet.engine.shell("docker ps -q --filter publish=8001"), fleet.read_app("sites/ulm/compose.site.yaml")),
+        (ulm, edited)
+    );
+    assert_nowhere(&fleet.engine.dir.path().join("stack"), b"of-kiel");
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn a_site_that_cannot_be_imported_gets_an_error_and_nothing_else() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.wait_node("worker-1", "ready");
+    fleet.cli.text(&["node", "label", "worker-1", "site=bonn"]);
+    let _workers =
+        [("ulm-a", "site=ulm"), ("ulm-b", "site=ulm"), ("kiel", "site=kiel")].map(|(name, it)| fleet.join(name, it));
+    for (index, name) in ["worker-1", "ulm-a", "ulm-b", "kiel"].into_iter().enumerate() {
+        fleet.start_shop(name, &format!("PORT=800{index}\nDB_PASSWORD=of-{name}"));
+    }
+    fleet.engine.shell("head -c 2000000 /dev/zero > kiel/till.ini");
+    let refused = assert_applied(fleet.apply(&[APP, ("compose.yaml", PROJECT), ("till.ini", "left")], &[]), false, &[]);
+    assert!(
+        ["worker-1", "ulm-a", "ulm-b", "kiel"].iter().all(|name| refused.contains(&format!("on {name}: the adoption"))),
+        "{refused}"
+    );
+    wait_for("a problem for each refusal", || {
+        let status = String::from_utf8_lossy(&fleet.cli.run(&["status"]).stdout).into_owned();
+        if status.matches("the adoption is refused").count() == 4 { Ok(()) } else { Err(status) }
+    });
+
+    let errors = [
+        "lacks its own credential",
+        "ulm-a, ulm-b have different settings",
+        "./till.ini is too large",
+        "cannot import 3 sites",
+    ];
+    assert_applied(fleet.import(&[]), false, &errors);
+    assert_applied(fleet.import(&["--where", "name=ulm-a"]), false, &[errors[1]]);
+    assert_eq!(fleet.engine.shell("ls -A stack"), "app.toml\ncompose.yaml\ntill.ini");
+    assert_eq!(
+        (fleet.read_app("app.toml").as_str(), fleet.cli.json(&["secret", "list"])),
+        (APP.1, serde_json::json!([]))
+    );
+
+    let dir = fleet.engine.dir.path().join("stack");
+    for (name, scope) in [("reader", &["read"][..]), ("desk", &["operate", "--where", "site=bonn"])] {
+        let token = fleet.cli.json(&[&["token", "create", name, "--scope"], scope].concat());
+        let mut import =
+            crate::harness::process::longshore(&["--api", &fleet.cli.api, "app", "import", "--plain=DB_PASSWORD"]);
+        let refused = import.arg(&dir).env("LONGSHORE_TOKEN", token["token"].as_str().unwrap()).output().unwrap();
+        assert!(!refused.status.success() && refused.stdout.is_empty(), "{}", stderr(&refused));
+    }
+    assert_applied(fleet.import(&["--where", "site=bonn", "--plain", "DB_PASSWORD"]), true, &["wrote sites/bonn"]);
+    assert_applied(
+        fleet.apply(&[], &["--dry-run"]),
+        true,
+        &["sites/bonn/compose.site.yaml:4 seems to hold a password"],
+    );
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn an_image_is_compared_by_content_and_an_intended_variable_is_named() {
+    let Some(fleet) = Fleet::start() else { return };
+    let project = "services:\n  db: {image: 'db:latest', pull_policy: missing, init: true, command: sleep 900, environment: [STORE]}\n";
+    fleet.engine.shell("docker tag box:1 db:latest");
+    fleet.write("by-hand/stack", &[(".env", "STORE=17")]);
+    fleet.start_by_hand(project);
+    fleet.engine.shell("docker commit -c 'ENV RELEASE=17' $(docker create box:1 sh) db:latest");
+    let app = format!("{}env.STORE = '71'\n", super::ADOPT.1);
+    let packed = format!("{app}pack_images = true\n");
+    assert_applied(
+        fleet.apply(&[("app.toml", &packed), ("compose.yaml", project)], &[]),
+        false,
+        &["the `image` of 'db'"],
+    );
+    assert_applied(fleet.import(&[]), true, &["left for adopt_accept: db:image"]);
+    let named = ["and changed variable STORE of 'db'", "a spare could not pull db:latest"];
+    let named =
+        if std::env::var("LONGSHORE_TEST_ENGINE").is_ok_and(|it| it != "installed") { &named[..1] } else { &named };
+    assert_applied(fleet.apply(&[("app.toml", &format!("{app}adopt_accept = ['db:image']"))], &[]), true, named);
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}

@@ -1,0 +1,160 @@
+//! Site directories.
+
+use crate::harness::compose::{Fleet, assert_applied};
+use crate::harness::process::{BINARY, stderr};
+use crate::harness::scale::record_time;
+use crate::harness::secrets::wait_task;
+use longshore_archive::compose::Compose;
+use longshore_testkit::or_skip;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+const APP: &str =
+    "runtime = 'compose'\n[flows.main]\nsite_dir = 'sites/{{ labels.site }}'\nenv.SITE = '{{ labels.site }}'\n";
+/// The job counts its runs, which a `compose up` would repeat.
+const PROJECT: &str = r#"services:
+  web:
+    image: box:1
+    pull_policy: missing
+    init: true
+    command: sleep 900
+    labels: {site: "${SITE}"}
+    environment: {VAT: "${VAT}"}
+    volumes: [./conf:/conf:ro, ./prices:/prices, runs:/runs]
+  job: {image: "box:1", pull_policy: missing, command: sh -c 'echo x >> /runs/count', volumes: [runs:/runs]}
+volumes:
+  runs:
+"#;
+
+impl Fleet {
+    fn exec_at(&self, site: &str, line: &str) -> String {
+        self.engine.shell(&format!("docker exec $(docker ps -q --filter label=site={site}) sh -c '{line}'"))
+    }
+}
+
+#[test]
+fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    fleet.wait_node("worker-1", "ready");
+    fleet.cli.text(&["node", "label", "worker-1", "site=ulm"]);
+    let _kiel = fleet.join("kiel", "site=kiel");
+    fleet.engine.shell("docker commit -c 'ENV MODEL=old' $(docker create box:1 sh) old:1");
+    let app = format!("{APP}pack_images = true\npermissions.'conf/key' = {{ mode = '400', owner = '7' }}\n");
+    let files = [
+        ("app.toml", app.as_str()),
+        ("compose.yaml", PROJECT),
+        ("compose.override.yaml", "services: {web: {hostname: till}}"),
+        (".env", "VAT=19"),
+        ("conf/drawer", "left"),
+        ("prices/list", "low"),
+        ("sites/ulm/.env", "VAT=7"),
+        ("sites/ulm/conf/key", "k"),
+        ("sites/ulm/prices/list", "high"),
+        ("sites/ulm/compose.site.yaml", "services: {web: {image: 'old:1'}}"),
+        ("sites/jean/.env", "VAT=0"),
+    ];
+    assert_applied(fleet.apply(&files, &[]), true, &["no task of 'stack' uses sites/jean"]);
+    fleet.engine.shell(
+        "docker rmi old:1 >/dev/null; docker tag $(docker ps --filter label=site=ulm --format '{{.Image}}') old:1",
+    );
+    let read =
+        "echo $VAT $MODEL $(hostname; cat /conf/drawer /prices/list; stat -c %a:%u /conf/key; wc -l < /runs/count)";
+    assert_eq!(
+        [fleet.exec_at("ulm", read), fleet.exec_at("kiel", read)],
+        ["7 old till lefthigh 400:7 1", "19 till leftlow 1"]
+    );
+
+    let plan = ["restarts 1 task: worker-1\n", "changes the files of sites/ulm\n", "leaves 1 task untouched"];
+    assert_applied(fleet.apply(&[("sites/ulm/.env", "VAT=5"), ("sites/ulm/prices/list", "new")], &[]), true, &plan);
+    assert_eq!(fleet.exec_at("ulm", "echo $VAT $(cat /prices/list)"), "5 new");
+    let rollback = fleet.cli.text(&["flow", "rollback", "stack", "--dry-run"]);
+    assert!(plan.iter().all(|line| rollback.contains(line)), "{rollback}");
+    fleet.cli.text(&["flow", "rollback", "stack", "--wait"]);
+    assert_eq!(
+        [fleet.exec_at("ulm", "echo $VAT $(cat /prices/list)"), fleet.exec_at("kiel", read)],
+        ["7 high", "19 till leftlow 1"]
+    );
+
+    let lost = "loses its site directory, and runs the plain app, on worker-1 (sites/ulm)";
+    assert!(stderr(&fleet.cli.run(&["node", "label", "worker-1", "site=uml", "--dry-run"])).contains(lost));
+    fleet
+        .engine
+        .shell("mv stack/sites/ulm stack/sites/uml; mkdir stack/sites/kiel; cp stack/sites/jean/.env stack/sites/kiel");
+    assert_applied(fleet.apply(&[], &["--dry-run"]), true, &[lost]);
+    fleet.cli.text(&["node", "label", "kiel", "site=.."]);
+    wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("as the name of a directory"));
+    fleet.cli.text(&["node", "label", "kiel", "site=jean"]);
+    fleet.engine.wait_output("docker exec $(docker ps -q --filter label=site=jean) env", "VAT=0");
+
+    // A restarted worker keeps the view that its run uses.
+    fleet.worker.kill();
+    fleet.worker.start(&[]);
+    fleet.wait_node("worker-1", "ready");
+    fleet.worker.kill();
+    let target = fleet.engine.dir.path().join("plain");
+    let exported = fleet.worker.command(&["local", "export", "stack", target.to_str().unwrap()]);
+    assert!(exported.status.success(), "{exported:?}");
+    fleet.engine.compose("plain", "up -d web");
+    assert_eq!(fleet.exec_at("ulm", "echo $VAT $MODEL $(cat /conf/key /prices/list)"), "7 old khigh");
+}
+
+/// Packs an app with these further files. Returns whether that has succeeded, and its messages.
+fn pack(files: &[(String, String)]) -> (bool, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let base =
+        [("app.toml", APP), ("compose.yaml", PROJECT), (".env", "VAT=19")].map(|(path, it)| (path.into(), it.into()));
+    for (path, content) in base.iter().chain(files) {
+        let path = dir.path().join("app").join(path);
+        fs::create_dir_all(path.parent().unwrap_or(Path::new("."))).unwrap();
+        fs::write(path, content).unwrap();
+    }
+    let output = Command::new(BINARY).args(["app", "pack", "app"]).current_dir(&dir).output().unwrap();
+    (output.status.success(), stderr(&output))
+}
+
+fn sites(count: usize) -> Vec<(String, String)> {
+    let file =
+        |index| (format!("sites/s{index}/compose.site.yaml"), format!("services:\n  web:\n    hostname: s{index}\n"));
+    (0..count).map(file).collect()
+}
+
+#[test]
+fn packing_names_the_file_and_line_of_a_sites_mistake() {
+    if or_skip(Compose::find()).is_none() {
+        return;
+    }
+    let with = |path: &str, text: &str| pack(&[(format!("sites/ulm/{path}"), text.to_owned())]);
+    for (line, error) in [
+        ("    prots: [80]", "prots"),
+        ("    ports: ['80x:80']", "80x"),
+        ("    build: .", "a `build` of its own"),
+        ("    env_file: till.env", "needs the env_file"),
+        ("    volumes: [../x:/x]", "outside the app"),
+        ("  wbe: {init: true}", "wbe"),
+    ] {
+        let text = format!("services:\n  web:\n    hostname: ulm\n{line}\n# end\n");
+        assert_applied(with("compose.site.yaml", &text), false, &["sites/ulm/compose.site.yaml:4: ", error]);
+    }
+    assert_applied(with("compose.site.yml", ""), false, &["rename it to compose.site.yaml"]);
+    assert_applied(with(".env", "VAT=7\nDB_PASSWORD=x"), true, &["sites/ulm/.env:2 seems to hold a password"]);
+    assert_eq!(with(".env", "VAT=7"), (true, String::new()));
+    let outside = ("app.toml".to_owned(), APP.replace("'sites/", "'../"));
+    assert_applied(pack(&[outside]), false, &["app.toml:3", "inside the app"]);
+
+    let mut many = sites(120);
+    assert_applied(pack(&many), true, &["only each site's worker checks"]);
+    many[77].1 += "    build: .\n";
+    assert_applied(pack(&many), false, &["sites/s77/compose.site.yaml:4: "]);
+}
+
+#[test]
+#[ignore = "measures; run `just bench timed sites::`"]
+fn packing_many_sites_stays_quick() {
+    for (count, limit_secs) in [(0, 10), (40, 10), (1000, 60)] {
+        let (files, start) = (sites(count), Instant::now());
+        assert_applied(pack(&files), true, &[]);
+        record_time(&format!("packing {count} sites"), start.elapsed(), Duration::from_secs(limit_secs));
+    }
+}
