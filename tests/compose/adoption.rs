@@ -45,14 +45,15 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     let files = [("compose.yaml", PROJECT), ("acme.json", ""), ("conf/a", ""), ("uploads/of-laptop", "no\n")];
     assert_applied(fleet.apply(&files, &[]), false, &["of project 'stack'", "set adopt = \"stack\""]);
     let lacking = PROJECT.replace("rows:/db, ", "");
-    assert_applied(fleet.apply(&[ADOPT, ("compose.yaml", &lacking)], &["--detach"]), true, &[]);
+    let accepting = format!("{}adopt_accept = true", ADOPT.1);
+    assert_applied(fleet.apply(&[("app.toml", &accepting), ("compose.yaml", &lacking)], &["--detach"]), true, &[]);
     fleet.wait_task(|task| {
         task["reason"].to_string().contains("lacks volume stack_rows, which service 'db' has at /db")
     });
     assert_eq!(fleet.process("db"), process);
 
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
-    let bad = [("compose.yaml", PROJECT), ("conf/bad", "")];
+    let bad = [ADOPT, ("compose.yaml", PROJECT), ("conf/bad", "")];
     assert_applied(fleet.apply(&bad, &["--dry-run"]), true, &["would adopt the project 'stack' on 1 worker: worker-1"]);
     assert_applied(fleet.apply(&[], &[]), false, &["project 'stack' runs again", "service 'db' exited with code 1"]);
     assert_eq!((fleet.engine.shell(OLD_STATE), fleet.exec("db", READ)), (old, DATA.to_owned()));

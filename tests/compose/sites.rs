@@ -59,8 +59,7 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
     fleet.engine.shell(
         "docker rmi old:1 >/dev/null; docker tag $(docker ps --filter label=site=ulm --format '{{.Image}}') old:1",
     );
-    let read =
-        "echo $VAT $MODEL $(hostname; cat /conf/drawer /prices/list; stat -c %a:%u /conf/key; wc -l < /runs/count)";
+    let read = "echo $VAT $MODEL $(hostname; cat /conf/drawer /prices/list; echo; stat -c %a:%u /conf/key; wc -l < /runs/count)";
     assert_eq!(
         [fleet.exec_at("ulm", read), fleet.exec_at("kiel", read)],
         ["7 old till lefthigh 400:7 1", "19 till leftlow 1"]
@@ -86,7 +85,7 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
     fleet.cli.text(&["node", "label", "kiel", "site=.."]);
     wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("as the name of a directory"));
     fleet.cli.text(&["node", "label", "kiel", "site=jean"]);
-    fleet.engine.wait_output("docker exec $(docker ps -q --filter label=site=jean) env", "VAT=0");
+    fleet.engine.wait_output("docker exec $(docker ps -q --filter label=site=jean) env | grep VAT", "VAT=0");
 
     // A restarted worker keeps the view that its run uses.
     fleet.worker.kill();

@@ -1,7 +1,7 @@
 //! `app import`, beside refusals, offline shops, edits and other tokens.
 
 use crate::harness::compose::{Fleet, assert_applied};
-use crate::harness::process::{stderr, wait_for};
+use crate::harness::process::{Cli, stderr, wait_for};
 use crate::harness::secrets::{assert_nowhere, wait_task};
 use std::fs;
 
@@ -112,12 +112,14 @@ fn a_site_that_cannot_be_imported_gets_an_error_and_nothing_else() {
     );
 
     let dir = fleet.engine.dir.path().join("stack");
+    let remote = Cli::new(&format!("http://{}:8138", fleet.single.subnet.host(1)));
     for (name, scope) in [("reader", &["read"][..]), ("desk", &["operate", "--where", "site=bonn"])] {
         let token = fleet.cli.json(&[&["token", "create", name, "--scope"], scope].concat());
-        let mut import =
-            crate::harness::process::longshore(&["--api", &fleet.cli.api, "app", "import", "--plain=DB_PASSWORD"]);
-        let refused = import.arg(&dir).env("LONGSHORE_TOKEN", token["token"].as_str().unwrap()).output().unwrap();
-        assert!(!refused.status.success() && refused.stdout.is_empty(), "{}", stderr(&refused));
+        let file = fleet.write(".", &[("token", token["token"].as_str().unwrap())]).join("token");
+        let options = ["--token-file", file.to_str().unwrap(), "--plain=DB_PASSWORD"];
+        let refused = remote.run(&[&["app", "import", dir.to_str().unwrap()], &options[..]].concat());
+        assert!(refused.stdout.is_empty() && stderr(&refused).contains("token"), "{refused:?}");
+        assert_eq!(fleet.engine.shell("ls -A stack"), "app.toml\ncompose.yaml\ntill.ini");
     }
     assert_applied(fleet.import(&["--where", "site=bonn", "--plain", "DB_PASSWORD"]), true, &["wrote sites/bonn"]);
     assert_applied(
@@ -131,11 +133,11 @@ fn a_site_that_cannot_be_imported_gets_an_error_and_nothing_else() {
 #[test]
 fn an_image_is_compared_by_content_and_an_intended_variable_is_named() {
     let Some(fleet) = Fleet::start() else { return };
-    let project = "services:\n  db: {image: 'db:latest', pull_policy: missing, init: true, command: sleep 900, environment: [STORE]}\n";
-    fleet.engine.shell("docker tag box:1 db:latest");
+    let project = "services:\n  db: {image: '127.0.0.1:1/db:latest', pull_policy: missing, init: true, command: sleep 900, environment: [STORE]}\n";
+    fleet.engine.shell("docker tag box:1 127.0.0.1:1/db:latest");
     fleet.write("by-hand/stack", &[(".env", "STORE=17")]);
     fleet.start_by_hand(project);
-    fleet.engine.shell("docker commit -c 'ENV RELEASE=17' $(docker create box:1 sh) db:latest");
+    fleet.engine.shell("docker commit -c 'ENV RELEASE=17' $(docker create box:1 sh) 127.0.0.1:1/db:latest");
     let app = format!("{}env.STORE = '71'\n", super::ADOPT.1);
     let packed = format!("{app}pack_images = true\n");
     assert_applied(
@@ -144,7 +146,7 @@ fn an_image_is_compared_by_content_and_an_intended_variable_is_named() {
         &["the `image` of 'db'"],
     );
     assert_applied(fleet.import(&[]), true, &["left for adopt_accept: db:image"]);
-    let named = ["and changed variable STORE of 'db'", "a spare could not pull db:latest"];
+    let named = ["and changed variable STORE of 'db'", "a spare could not pull 127.0.0.1:1/db:latest"];
     let named =
         if std::env::var("LONGSHORE_TEST_ENGINE").is_ok_and(|it| it != "installed") { &named[..1] } else { &named };
     assert_applied(fleet.apply(&[("app.toml", &format!("{app}adopt_accept = ['db:image']"))], &[]), true, named);

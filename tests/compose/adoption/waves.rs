@@ -61,7 +61,8 @@ fn a_new_secret_does_not_repeat_a_failed_adoption_but_a_restart_does() {
     let Some(fleet) = Fleet::start() else { return };
     fleet.start_by_hand(PROJECT);
     fleet.write("stack", &FILES);
-    let app = format!("{}secrets = ['key']\nenv.KEY = '{{{{ secrets.key }}}}'\n", ADOPT.1);
+    let app =
+        format!("{}adopt_accept = ['db:command']\nsecrets = ['key']\nenv.KEY = '{{{{ secrets.key }}}}'\n", ADOPT.1);
     let project = PROJECT.replace("test ! -e /conf/bad", "test ${KEY} = right");
     secrets::put(&fleet.cli, &["stack/key"], "wrong");
     assert_applied(fleet.apply(&[("app.toml", &app), ("compose.yaml", &project)], &[]), false, &["runs again"]);
@@ -85,7 +86,7 @@ fn a_project_that_does_not_return_leaves_its_neighbour_as_the_last_of_the_site()
         fleet.cli.text(&["node", "label", worker, "site=ulm", label]);
     }
     fleet.start_by_hand(project);
-    let app = "runtime = 'compose'\n[flows.main]\nadopt = '{{ labels.project }}'\n";
+    let app = "runtime = 'compose'\n[flows.main]\nadopt = '{{ labels.project }}'\nadopt_accept = ['db:command']\n";
     let fragile = project.replace("sleep 900", "sh -c 'until test -e /crash; do sleep 0.1; done; exit 1'");
     assert!(
         fleet.deploy(&[("app.toml", app), ("compose.yaml", &fragile), ("acme.json", "keys\n")], &[]).status.success()

@@ -99,11 +99,12 @@ impl Engine {
         if PullError::of(&error) == PullError::Unauthorized && login.is_some_and(|login| login.may_be_for_other) {
             error = ask(login).await.err()?;
         }
+        // Podman does not have that route.
+        let version = self.get("/version").call().await.ok()?;
+        if elements(&version["Components"]).iter().any(|it| it["Name"] == "Podman Engine") {
+            return None;
+        }
         Some(match PullError::of(&error) {
-            // Only Docker can be asked, and it has this field.
-            _ if self.get("/info").call().await.ok()?["ContainerdCommit"]["ID"].as_str().is_none_or(str::is_empty) => {
-                return None;
-            }
             _ if matches!(error, Error::NoResponse(_)) => "its registry did not answer",
             PullError::Unreachable => "its registry did not answer",
             PullError::Unauthorized if login.is_some() => "its registry refuses the `registry_login`",

@@ -44,12 +44,8 @@ impl Project {
                 differences.insert(Difference::new(Kind::Service, container.service(), ""));
             }
         }
-        // An override may have turned these off. The container of a job may just have been pruned.
-        let lasting = new
-            .model
-            .services
-            .iter()
-            .filter(|(_, it)| it.replicas() > 0 && it.restart.as_ref().is_some_and(|it| it != "no"));
+        // The shop may have turned these off. The container of a job that others wait for may just have been pruned.
+        let lasting = new.model.services.iter().filter(|(name, it)| it.replicas() > 0 && !new.model.is_awaited(name));
         let added =
             lasting.filter(|(name, _)| old.is_running() && old.containers.iter().all(|it| it.service() != *name));
         differences.extend(added.map(|(name, _)| Difference::new(Kind::Service, name, "")));
