@@ -18,6 +18,7 @@ services:
         condition: service_healthy
     environment:
       GREETING: ${GREETING:-Hello}
+      VAT: ${VAT:-19}
     ports:
       - 127.0.0.1:${PORT:-8080}:80
 

@@ -13,15 +13,18 @@ fn start() -> Option<(Engine, Machine)> {
 
 #[test]
 fn the_guide_from_docker_compose_works_as_written() {
-    if !has_executables(&["redis-server", "redis-cli"]) {
+    if !has_executables(&["redis-server", "redis-cli", "git"]) {
         return;
     }
     let Some((engine, mut machine)) = start() else { return };
     engine.import("redis:7.4", &["redis-server", "redis-cli"]);
     engine.shell("docker tag box:1 busybox:1.37");
+    machine.retry("git config --global user.name test");
+    machine.retry("git config --global user.email test@example.com");
     machine.follow_blocks(&code_blocks("guides/from-docker-compose.md"));
-    assert_eq!(machine.retry("curl -fs http://127.0.0.1:8080/"), "Servus, visitor 4");
-    assert_eq!(machine.retry("curl -fs http://127.0.0.1:8081/"), "Moin, visitor 1");
+    assert_eq!(machine.retry("curl -fs http://127.0.0.1:8080/"), "Servus, visitor 5. VAT is 5%.");
+    assert_eq!(machine.retry("curl -fs http://127.0.0.1:8081/"), "Moin, visitor 1. VAT is 19%.");
+    machine.retry("curl -fs http://127.0.0.1:9000/");
     machine.retry("longshore flow stop shop --wait");
 }
 
