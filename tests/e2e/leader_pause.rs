@@ -33,7 +33,7 @@ fn a_suspended_leader_becomes_a_follower_again() {
     // The other nodes keep accepting writes during the suspension.
     let suspension = Duration::from_secs(scaled(4, 10));
     let mut written = 0;
-    while start.elapsed() < suspension {
+    while written == 0 || start.elapsed() < suspension {
         written += 1;
         group.cli(others[written % 2]).text(&["kv", "put", "key", &format!("value {written}")]);
     }
