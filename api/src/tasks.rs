@@ -1,5 +1,9 @@
 //! Tasks. A task is one copy of an instance on one worker.
 
+mod differences;
+
+pub use differences::{ComposeEdit, Differences, MountedFile};
+
 use crate::apps::VersionSource;
 use crate::nodes::NodeState;
 use crate::topics::OutboxBacklog;
@@ -111,51 +115,6 @@ requests! {
 }
 
 responses! {
-    /// What a site directory must have for a task's app to equal the hand-run project on its worker. All of it comes from
-    /// the worker, except `has_own_credential`.
-    pub struct Differences {
-        /// The name of the project. `null` if the task has nothing to adopt.
-        pub project: Option<String>,
-        /// Whether that is because the task has adopted its project already.
-        pub has_adopted: bool,
-        /// The keys of the site's Compose file.
-        pub edits: Vec<ComposeEdit>,
-        /// The mounted files that differ.
-        pub files: Vec<MountedFile>,
-        /// The differences that no site directory can keep, as entries of `adopt_accept`.
-        pub left: Vec<String>,
-        /// Whether the worker can get a secret's value for its site.
-        pub has_own_credential: bool,
-    }
-
-    /// One key of a site's Compose file.
-    pub struct ComposeEdit {
-        /// The keys that lead to it, such as `services`, `web` and `ports`.
-        pub path: Vec<String>,
-        /// Its value. Texts are literal: a `$` is not doubled.
-        pub value: serde_json::Value,
-        /// Whether the value takes the place of the app's, instead of being merged with it.
-        pub replaces: bool,
-    }
-
-    /// A file that a hand-run container has mounted, and that differs from the app's.
-    pub struct MountedFile {
-        /// The service that mounts it.
-        pub service: String,
-        /// Its path in the container.
-        pub target: String,
-        /// Its path in the app.
-        pub path: String,
-        /// Its entry in `adopt_accept`.
-        pub name: String,
-        /// Its content in base64. `null` if only its permissions differ.
-        pub content: Option<String>,
-        /// Whether it is executable.
-        pub executable: bool,
-        /// Its mode and owner, if only the owner may read it.
-        pub private: Option<crate::apps::FilePermissions>,
-    }
-
     /// One copy of an instance on one worker.
     pub struct Task {
         /// The task's id.

@@ -53,7 +53,7 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     assert_eq!(fleet.process("db"), process);
 
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
-    let bad = [ADOPT, ("compose.yaml", PROJECT), ("conf/bad", "")];
+    let bad = [("compose.yaml", PROJECT), ("conf/bad", "")];
     assert_applied(fleet.apply(&bad, &["--dry-run"]), true, &["would adopt the project 'stack' on 1 worker: worker-1"]);
     assert_applied(fleet.apply(&[], &[]), false, &["project 'stack' runs again", "service 'db' exited with code 1"]);
     assert_eq!((fleet.engine.shell(OLD_STATE), fleet.exec("db", READ)), (old, DATA.to_owned()));

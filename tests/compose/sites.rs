@@ -99,6 +99,26 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
     assert_eq!(fleet.exec_at("ulm", "echo $VAT $MODEL $(cat /conf/key /prices/list)"), "7 old khigh");
 }
 
+#[test]
+fn a_sites_change_concerns_neither_another_flow_nor_a_canary_elsewhere() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.wait_node("worker-1", "ready");
+    fleet.cli.text(&["node", "label", "worker-1", "site=ulm"]);
+    let _kiel = fleet.join("kiel", "site=kiel");
+    let app = format!("{APP}[flows.backup]\nruntime = 'exec'\nentry = ['/bin/sleep', '900']\n");
+    fleet.write("stack", &[("app.toml", &app), ("compose.yaml", PROJECT), (".env", "VAT=19")]);
+    let flows = "[flows.stack]\napp = './stack'\nflow = 'main'\nrollout = { min_ready = '1s', canary = 'site=kiel' }\n\
+        [flows.backup]\napp = './stack'\nflow = 'backup'\n";
+    let file = fleet.write(".", &[("fleet.toml", flows)]).join("fleet.toml");
+    fleet.cli.text(&["apply", "-f", file.to_str().unwrap()]);
+    let backups = || fleet.cli.text(&["events", "--kind", "task.started"]).matches("backup").count();
+    let starts = backups();
+    fleet.write("stack", &[("sites/ulm/.env", "VAT=5")]);
+    fleet.cli.text(&["apply", "-f", file.to_str().unwrap()]);
+    assert_eq!((fleet.exec_at("ulm", "echo $VAT").as_str(), backups()), ("5", starts));
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
 /// Packs an app with these further files. Returns whether that has succeeded, and its messages.
 fn pack(files: &[(String, String)]) -> (bool, String) {
     let dir = tempfile::tempdir().unwrap();

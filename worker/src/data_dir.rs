@@ -5,7 +5,7 @@
 //! trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  ports.json  served-ports.json
 //! tasks/<task>/log/<position>  config/  data/<app>/  data-<app>.json
-//! instances/<instance>  aside/<instance>-<id>/data/<app>/  staging/<id>/data/<app>/  exports/<id>  reserve/  known-keys/  outbox/<app>/<topic>/
+//! instances/<instance>  refused/<project>/<digest>  aside/<instance>-<id>/data/<app>/  staging/<id>/data/<app>/  exports/<id>  reserve/  known-keys/  outbox/<app>/<topic>/
 //! ```
 //!
 //! The worker writes nothing outside this directory. Names that come from the cluster are validated before they become

@@ -110,7 +110,7 @@ pub struct Import {
     /// Directory of the app, which gets the site directories
     pub dir: PathBuf,
     /// Only the sites of the workers that match this selector
-    #[arg(long = "where", value_name = "SELECTOR")]
+    #[arg(long = "where", value_name = "SELECTOR", value_parser = crate::args::parse_selector)]
     pub selector: Option<String>,
     /// Store this variable or mounted file as a secret, although it does not look like one
     #[arg(long, value_name = "NAME")]

@@ -16,12 +16,30 @@ const NAME_PARTS: [&str; 14] = [
     "licen",
     "signing",
     "kennwort",
-    "webhook",
+    "hook",
 ];
 /// These are too short to be looked for inside other words.
 const NAME_WORDS: [&str; 9] = ["pw", "pin", "psk", "dsn", "jwt", "otp", "sig", "cred", "creds"];
 /// Words that only happen to contain one of [`NAME_PARTS`].
-const HARMLESS_WORDS: [&str; 6] = ["keyboard", "keymap", "author", "passive", "bypass", "passthrough"];
+const HARMLESS_WORDS: [&str; 7] = ["keyboard", "keycloak", "keymap", "author", "passive", "bypass", "passthrough"];
+/// A name that ends with one of these says something about a credential, as `TOKEN_TTL` does, or is a directive of nginx.
+const HARMLESS_ENDINGS: [&str; 13] = [
+    "_dir",
+    "_file",
+    "_host",
+    "_length",
+    "_method",
+    "_mode",
+    "_path",
+    "_port",
+    "_timeout",
+    "_ttl",
+    "cgi_pass",
+    "proxy_pass",
+    "sgi_pass",
+];
+/// These announce a password anywhere in a line, as in SQL, PHP or a `.netrc`.
+const ANNOUNCING_ENDINGS: [&str; 4] = ["password", "passwd", "passphrase", "authorization"];
 /// The values of switches, such as `AUTH_ENABLED`.
 const SWITCHES: [&str; 6] = ["true", "false", "yes", "no", "on", "off"];
 /// Generated keys are at least this long.
@@ -38,6 +56,29 @@ pub fn is_credential_name(name: &str) -> bool {
     let name = name.to_lowercase();
     let mut words = name.split(|letter: char| !letter.is_ascii_alphabetic()).filter(|it| !HARMLESS_WORDS.contains(it));
     words.any(|word| NAME_WORDS.contains(&word) || NAME_PARTS.iter().any(|part| word.contains(part)))
+        && !HARMLESS_ENDINGS.iter().any(|ending| name.replace('-', "_").ends_with(ending))
+}
+
+/// Whether a word of a command is a password, by the words before it.
+pub fn is_credential_argument(earlier: &[&str], word: &str) -> bool {
+    let runs = |programs: &[&str]| earlier.iter().any(|it| programs.iter().any(|program| it.contains(program)));
+    let is_password = match earlier.last().copied().unwrap_or_default() {
+        _ if word.starts_with("-p") => word.len() > 2 && runs(&["mysql", "mariadb"]),
+        "-a" => runs(&["redis", "valkey"]),
+        "-P" => runs(&["mosquitto"]),
+        "-p" => runs(&["mongo", "sshpass"]),
+        "-u" | "--user" => word.contains(':') && runs(&["curl"]),
+        flag => flag.starts_with('-') && !flag.contains('=') && is_credential_name(flag),
+    };
+    is_password && is_literal(word.strip_prefix("-p").unwrap_or(word))
+}
+
+/// Returns what can be searched of a file. A password is in ASCII even if the file is in an old encoding.
+pub fn readable_text(content: &[u8]) -> String {
+    longshore_input::decode(content).unwrap_or_else(|_| {
+        let is_binary = content.contains(&0);
+        if is_binary { String::new() } else { String::from_utf8_lossy(content).into_owned() }
+    })
 }
 
 /// Whether a text has a credential somewhere in it.
@@ -62,18 +103,28 @@ fn line_has_credential(line: &str) -> bool {
         let mut following = [rest].into_iter().chain(words[index + 1..].iter().map(|it| it.trim_matches(['=', ':'])));
         let is_assigned =
             words[index].contains(['=', ':']) || words.get(index + 1).is_some_and(|it| it.starts_with(['=', ':']));
-        let is_key = is_assigned
-            || (!is_comment && (name.starts_with('-') || index == 0 || line.contains(&format!("<{name}>"))));
+        let is_announced = ANNOUNCING_ENDINGS.iter().any(|ending| name.to_lowercase().ends_with(ending));
+        let is_key =
+            is_assigned || (!is_comment && (is_announced || index == 0 || line.contains(&format!("<{name}>"))));
         is_key && is_credential_name(name) && following.find(|it| !it.is_empty()).is_some_and(is_literal)
     };
-    line.contains("PRIVATE KEY") || (0..words.len()).any(is_named) || words.iter().any(|word| has_credential_form(word))
+    let is_argument = |index: usize| !is_comment && is_credential_argument(&words[..index], words[index]);
+    line.contains("PRIVATE KEY")
+        || line.to_lowercase().contains("identified by")
+        || (0..words.len()).any(|index| is_named(index) || is_argument(index))
+        || words.iter().any(|word| has_credential_form(word))
+        // The password in a URL may have separators.
+        || line.split_whitespace().any(|word| word.contains("://") && has_user_password(word))
 }
 
-/// Whether a word is a value, and neither a switch nor a reference to a value.
+/// Whether a word is a value, and neither a switch nor a reference to a value, such as the path of a key.
 fn is_literal(word: &str) -> bool {
     let is_variable =
         word.strip_prefix('$').is_some_and(|name| name.bytes().all(|it| it.is_ascii_uppercase() || it == b'_'));
+    let is_path =
+        word.starts_with('/') && word[1..].contains('/') && !word.contains(|it: char| it.is_ascii_uppercase());
     !is_variable
+        && !is_path
         && !word.starts_with("${")
         && !word.starts_with("{{")
         && !SWITCHES.contains(&word.to_lowercase().as_str())
@@ -81,14 +132,17 @@ fn is_literal(word: &str) -> bool {
 
 /// Whether a word is a URL with a password, a password's hash, or a generated key.
 fn has_credential_form(word: &str) -> bool {
-    let user_info = word.rsplit_once("://").map_or(word, |(_, rest)| rest).rsplit_once('@').map(|(info, _)| info);
-    let has_password =
-        user_info.and_then(|info| info.split_once(':')).is_some_and(|(_, it)| !it.is_empty() && is_literal(it));
     if word.contains("@sha256:") {
         return false;
     }
     let is_hash = ["$2a$", "$2b$", "$2y$", "$apr1$", "$argon2", "$5$", "$6$"].iter().any(|mark| word.contains(mark));
-    has_password || is_hash || word.split(['=', ':', '.']).any(is_random)
+    has_user_password(word) || is_hash || word.split(['=', ':', '.']).any(is_random)
+}
+
+/// Whether a word has `USER:PASSWORD@`.
+fn has_user_password(word: &str) -> bool {
+    let user_info = word.rsplit_once("://").map_or(word, |(_, rest)| rest).rsplit_once('@').map(|(info, _)| info);
+    user_info.and_then(|info| info.split_once(':')).is_some_and(|(_, it)| !it.is_empty() && is_literal(it))
 }
 
 /// Generated text keeps changing between letters and digits, or between the cases. Words and numbers do not.
@@ -113,6 +167,10 @@ mod tests {
             ("TILL_KEY", "own"),
             ("ApiToken", "a"),
             ("DATABASE_URL", "postgres://shop:hunter2@db/shop"),
+            ("QUEUE", "amqp://shop:a(1)&b@mq/"),
+            ("CHECK", "mysqladmin ping -uroot -pabc"),
+            ("CHECK", "redis-cli -a abc ping"),
+            ("CHECK", "curl -u shop:abc http://web"),
             ("MYSQL", "shop:hunter2@tcp(db)/shop"),
             ("URL", "https://pay.example/hook?id=1&token=abc"),
             ("DB", "Host=db;Password=abc"),
@@ -130,6 +188,10 @@ mod tests {
             ("GREETING", "it's \"$5\"\n{{ off }}"),
             ("KEYBOARD_LAYOUT", "de"),
             ("AUTH_ENABLED", "true"),
+            ("AUTH_MODE", "ldap"),
+            ("TOKEN_TTL", "3600"),
+            ("KEYCLOAK_URL", "https://login.example"),
+            ("POSTGRES_PASSWORD_FILE", "/run/secrets/db"),
             ("DB_PASSWORD", ""),
             ("DATABASE_URL", "postgres://shop@db:5432/shop"),
             ("MAIL", "ulm@example.com"),
@@ -143,7 +205,19 @@ mod tests {
 
     #[test]
     fn a_file_has_a_credential_only_where_it_has_a_value() {
-        for text in ["password = a", "  \"apiKey\": \"a\",", "requirepass a", "<pin>1</pin>", "- PW=a", "# pass=old"] {
+        for text in [
+            "password = a",
+            "  \"apiKey\": \"a\",",
+            "requirepass a",
+            "<pin>1</pin>",
+            "- PW=a",
+            "# pass=old",
+            "define('DB_PASSWORD', 'a');",
+            "CREATE USER a WITH PASSWORD 'a';",
+            "CREATE USER a IDENTIFIED BY 'a';",
+            "machine a login b password c",
+            "proxy_set_header Authorization \"Basic a\";",
+        ] {
             assert_eq!(find_line(&format!("a=1\n{text}")), Some(2), "{text}");
         }
         for text in [
@@ -152,6 +226,8 @@ mod tests {
             "key = {{ secrets.a }}",
             "# the key is on the left",
             "secrets:",
+            "proxy_pass http://web:80;",
+            "ssl_certificate_key /etc/nginx/tls.key;",
         ] {
             assert_eq!(find_line(text), None, "{text}");
         }

@@ -36,7 +36,7 @@ impl Fleet {
 
 #[test]
 fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_password() {
-    let Some(fleet) = Fleet::start() else { return };
+    let Some(mut fleet) = Fleet::start() else { return };
     fleet.drain_first_worker();
     fleet.start_shop("ulm", "VAT=7\nPORT=8001\nDB_PASSWORD='of$ulm'");
     fleet.start_shop("kiel", "VAT=7\nPORT=8002\nDB_PASSWORD=of-kiel");
@@ -65,6 +65,8 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
     kiel.start(&[]);
     wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("variable DB_PASSWORD of 'web'"));
     let ulm = fleet.engine.shell("docker ps -q --filter publish=8001");
+    let snapshot = fleet.single.dir.path().join("before.snap");
+    fleet.cli.text(&["snapshot", "save", snapshot.to_str().unwrap()]);
     assert_applied(fleet.import(&["--secret", "VTA"]), true, &["wrote sites/kiel", "--secret VTA matches nothing"]);
     assert_applied(fleet.apply(&[], &[]), true, &["restarts 1 task: kiel", "has adopted project 'kiel'"]);
     assert_eq!([8001, 8002].map(|port| fleet.read_shop(port)), ["7 of$ulm left", "7 of-kiel left"]);
@@ -73,6 +75,17 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
         (ulm, edited)
     );
     assert_nowhere(&fleet.engine.dir.path().join("stack"), b"of-kiel");
+
+    // The earlier version would give Kiel the app's own values, by a rollback or by a restore.
+    let kiel = fleet.engine.shell("docker ps -q --filter publish=8002");
+    let rollback = fleet.cli.run(&["flow", "rollback", "stack", "--wait"]);
+    assert!(!rollback.status.success() && stderr(&rollback).contains("lacks the settings"), "{rollback:?}");
+    let restored = fleet.single.dir.path().join("restored");
+    fleet.cli.text(&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", restored.to_str().unwrap()]);
+    fleet.single.restart_on(&restored);
+    fleet.cli = fleet.single.cli();
+    wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("lacks the settings"));
+    assert_eq!(fleet.engine.shell("docker ps -q --filter publish=8002"), kiel);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
 
@@ -150,5 +163,55 @@ fn an_image_is_compared_by_content_and_an_intended_variable_is_named() {
     let named =
         if std::env::var("LONGSHORE_TEST_ENGINE").is_ok_and(|it| it != "installed") { &named[..1] } else { &named };
     assert_applied(fleet.apply(&[("app.toml", &format!("{app}adopt_accept = ['db:image']"))], &[]), true, named);
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
+fn what_one_shop_has_changed_stays_with_that_shop() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.drain_first_worker();
+    let _workers = ["ulm", "kiel"].map(|site| fleet.join(site, &format!("site={site}")));
+    let project = r#"services:
+  web:
+    image: box:1
+    init: true
+    command: sleep 900
+    env_file: .env
+    ports: ["${PORT}:80"]
+    volumes: [./till.ini:/till.ini:ro, ./conf:/conf:ro, ./menu:/menu:ro, ./gone:/gone:ro]
+    read_only: true
+  job: {image: "box:1", command: "true"}
+"#;
+    let shared = [("till.ini", "left"), ("conf/a", ""), ("menu/a", ""), ("gone/a", "")];
+    let edited = project
+        .replace("/conf:ro", "/conf")
+        .replace(", ./gone:/gone:ro", ", 'nas:/nas'")
+        .replace("    read_only: true\n", "")
+        + "  scale: {image: 'box:1', init: true, command: sleep 900, deploy: {replicas: 2}, stop_signal: SIGINT}\n"
+        + "volumes:\n  nas: {driver_opts: {type: tmpfs, device: tmpfs}}\n";
+    for (site, project, dotenv) in [("ulm", edited.as_str(), "PORT=8001"), ("kiel", project, "PORT=8002\nNEW=1")] {
+        fleet.write(site, &[&shared[..], &[("compose.yaml", project), (".env", dotenv)]].concat());
+        fleet.engine.compose(site, "up -d");
+    }
+    fleet.write("kiel", &[("menu/b", "")]);
+    fleet.engine.shell("chmod 600 ulm/till.ini; chown 1000 ulm/till.ini; docker rm -f ulm-job-1");
+    fleet.write("stack", &shared);
+    let files = [APP, ("compose.yaml", project), (".env", "PORT=8002\nNEW=1"), ("menu/b", "")];
+    assert_applied(fleet.apply(&files, &[]), false, &["mount ./conf of 'web'", "`read_only` of 'web'"]);
+    assert_applied(fleet.import(&[]), true, &["left for adopt_accept: ./menu/b, /gone, job, web:NEW"]);
+    fleet.engine.shell(r#"echo 'adopt_accept = ["./menu/b", "/gone", "job", "web:NEW"]' >> stack/app.toml"#);
+    assert_applied(fleet.apply(&[], &[]), true, &["has adopted project 'ulm'"]);
+
+    let read = "stat -c %a:%u /till.ini; touch /conf/b /root-is-writable; ls /conf/b /root-is-writable; grep -c /nas /proc/mounts";
+    let read = |port| {
+        fleet
+            .engine
+            .shell(&format!("docker exec $(docker ps -q --filter publish={port}) sh -c '{read}' 2>/dev/null | xargs"))
+    };
+    assert_eq!(read(8001), "600:1000 /conf/b /root-is-writable 1");
+    assert!(read(8002).ends_with("4:0 0"), "{}", read(8002));
+    let scales =
+        "docker inspect -f '{{.Config.StopSignal}}' $(docker ps -q --filter label=com.docker.compose.service=scale)";
+    assert_eq!(fleet.engine.shell(scales), "SIGINT\nSIGINT");
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }

@@ -14,7 +14,8 @@ const PROJECT: &str = r#"services:
     environment: {VAT: "${VAT:-19}", CARD_TOKEN: "${CARD_TOKEN:-none}", CITY: "${CITY:-none}", DRAWER: left}
     env_file: till.env
     volumes: [rows:/db, ./conf:/conf:ro]
-  clock: {image: "box:1", init: true, command: sleep 900}
+  clock: {image: "box:1", init: true, restart: always, command: sleep 900}
+  printer: {image: "box:1", init: true, command: sleep 900, profiles: [printer]}
 volumes:
   rows:
 "#;
@@ -24,13 +25,13 @@ override() { test -e compose.override.yaml || printf 'services:\\n  web:\\n' > c
 neighbour() { docker run -d --init --name \"$@\" box:1 sleep 900; }";
 
 /// Starts the project as a tool would, from files that the worker cannot read afterwards.
-const UP: &str = "touch .env shell; cat .env > all.env; test ! -e tool.env || cat tool.env >> all.env
-env $(cat shell) docker compose --env-file all.env up -d --remove-orphans; rm -f all.env tool.env shell";
+const UP: &str = "touch .env shell profile; cat .env > all.env; test ! -e tool.env || cat tool.env >> all.env
+env $(cat shell profile) docker compose --env-file all.env up -d --remove-orphans; rm -f all.env tool.env shell";
 /// Every password contains this.
 const PASSWORD: &str = "confidential";
 
 /// The name by which each may be refused, the command that gives it to the shop, and the one that observes it.
-const PECULIARITIES: [(&str, &str, &str); 17] = [
+const PECULIARITIES: [(&str, &str, &str); 19] = [
     ("VAT", "echo VAT=7 > .env", "docker exec $web env | grep VAT"),
     ("KEY", "echo KEY=confidential > till.env", "docker exec $web env | grep ^KEY"),
     ("CARD_TOKEN", "echo 'CARD_TOKEN=$confidential{{' > shell", "docker exec $web env | grep TOKEN"),
@@ -48,6 +49,16 @@ const PECULIARITIES: [(&str, &str, &str); 17] = [
         "docker exec $web sh -c 'cat /conf/key; stat -c %a /conf/key'",
     ),
     ("web:shm_size", "override 'shm_size: 96m'", "docker exec $web grep -o 'size=98304k' /proc/mounts"),
+    (
+        "web:security_opt",
+        "override 'security_opt: [no-new-privileges]'",
+        "docker exec $web grep NoNewPrivs /proc/1/status",
+    ),
+    (
+        "printer",
+        "echo COMPOSE_PROFILES=printer >> profile",
+        "docker ps -q --filter label=com.docker.compose.service=printer | wc -l",
+    ),
     ("web:user", "override 'user: \"0:7\"'", "docker exec $web id -g"),
     ("8081", "override 'ports: [8081:80]'", "docker port $web"),
     ("/dev/zero", "override 'devices: [/dev/zero:/dev/scale]'", "docker exec $web ls /dev/scale"),

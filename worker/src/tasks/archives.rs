@@ -12,12 +12,12 @@ mod fetch;
 use crate::background::Background;
 use crate::budget::{Kind, list_dir};
 use crate::download::{DigestLocks, Downloader};
-use crate::tasks::runtimes::engine::short_hash;
 use longshore_archive::compose::IMAGES_DIR;
 use longshore_archive::{ArchiveError, Fingerprint, Limits, verify, verify_except_images};
 use longshore_spawn::spawn_blocking;
 use longshore_wire::Digest;
 use longshore_wire::app::MANIFEST_NAME;
+use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -44,7 +44,7 @@ pub(crate) struct Archives {
 
 /// Returns the directory of a site's [view](longshore_archive::site) of an unpacked archive.
 pub(crate) fn site_view(archive: &Path, site_dir: &str) -> PathBuf {
-    archive.with_extension(short_hash(site_dir.as_ref()))
+    archive.with_extension(String::from_iter(Sha256::digest(site_dir).iter().take(6).map(|byte| format!("{byte:02x}"))))
 }
 
 /// The mutable state of the archive cache: usage, verification results and downloads.

@@ -33,6 +33,7 @@ pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
     }
     let found = collect::collect(&remote.api, &app, args.selector.as_deref()).await?;
     let mut report = Report::new(&app.name, args.dry_run, found.offline);
+    report.sites.extend(found.unresolved.into_iter().map(|(worker, error)| SiteReport::unresolved(worker, error)));
     let mut app_toml = AppToml::read(&args.dir)?;
     let mut store = Store::open(&remote.api, &app.name, &args.dir).await?;
     for site in found.sites {

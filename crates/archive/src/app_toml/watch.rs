@@ -9,17 +9,20 @@ use std::collections::BTreeMap;
 use toml::Spanned;
 
 impl AppToml {
-    /// Sets the watch digest of each flow that declares `watch` or `site_dir`. `files` are those of the archive.
+    /// Sets the watch digest of each flow that declares `watch`. In an app with site directories, the other flows watch
+    /// everything else. `files` are those of the archive.
     pub(crate) fn set_watch_digests(&mut self, files: &[FileEntry]) -> Result<(), ArchiveError> {
+        let patterns = Vec::from_iter(self.flows.values().filter_map(|flow| flow.settings.site_pattern()));
         for (name, flow) in &mut self.flows {
             let (mut files, mut paths) = (Cow::Borrowed(files), self.watch.get(name).cloned());
-            if let Some(pattern) = flow.settings.site_pattern() {
-                // Each task watches its own site's files instead.
-                let sites = Sites::new(&pattern, &files);
-                if let Some(link) = sites.find_unusable_link() {
-                    let reason = format!("the link '{link}' must lead to a file, because it is in a site directory");
-                    return Err(self.file.error_in_flow(name, "site_dir", &reason));
-                }
+            let own = flow.settings.site_pattern();
+            if let Some(link) = own.as_ref().and_then(|pattern| Sites::new(pattern, &files).find_unusable_link()) {
+                let reason = format!("the link '{link}' must lead to a file, because it is in a site directory");
+                return Err(self.file.error_in_flow(name, "site_dir", &reason));
+            }
+            // Each task watches its own site's files instead.
+            for pattern in if paths.is_none() { &patterns[..] } else { own.as_slice() } {
+                let sites = Sites::new(pattern, &files);
                 files = files.iter().filter(|file| sites.dir_of(&file.path).is_none()).cloned().collect();
                 let paths = paths.get_or_insert_with(|| vec![String::new()]);
                 paths.retain(|path| {

@@ -109,7 +109,7 @@ fn private_file_warnings(
 /// Warns about the files of sites that seem to hold a password or a key.
 fn credential_warnings(root: &Path, files: &[&FileEntry]) -> Vec<String> {
     let warning = |file: &&FileEntry| {
-        let text = longshore_input::decode(&read_head(&root.join(&file.path), MAX_SCANNED_BYTES)).ok()?;
+        let text = credential::readable_text(&read_head(&root.join(&file.path), MAX_SCANNED_BYTES));
         let line = credential::find_line(&text)?;
         Some(format!(
             "{}:{line} seems to hold a password or a key, and every site downloads this file; store the value with `longshore secret put --where`",

@@ -76,7 +76,10 @@ pub(super) fn resolve_canary(
     let mut workers = matching().filter(|node| !freeze.matches(node)).peekable();
     let is_promoted = inherited.is_none()
         && instance.running_rollout().is_some_and(|running| !flows.process_differs(instance, running.spec(), to));
-    let refusal = if given.is_none() && (!is_testable || is_promoted) {
+    // As when only another site's directory changes.
+    let spares_canary = matching().next().is_some()
+        && !matching().any(|node| flows.process_differs_on(instance, node.id, instance.spec(), to));
+    let refusal = if given.is_none() && (!is_testable || is_promoted || spares_canary) {
         return Ok(None);
     } else if !is_testable && flows.moves().moves_tasks(instance, to) {
         "`--canary` cannot apply to a change of placement alone; omit it, and limit the waves with `--batch`".to_owned()

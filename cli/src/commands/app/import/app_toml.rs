@@ -43,22 +43,21 @@ impl AppToml {
     /// Returns a copy that declares what a site needs. Fails if the app could then not be packed.
     pub(super) fn with_site(&self, site: &Site, files: &SiteFiles) -> anyhow::Result<Self> {
         let (mut new, flow) = (self.clone(), site.flow.as_str());
-        if !files.files.is_empty() {
+        if !files.files.is_empty() || !files.permissions.is_empty() {
             new.set(&["flows", flow, "site_dir"], site.template.as_str().into())?;
+        }
+        if !files.files.is_empty() {
             new.include(site.dir.split('/').next().unwrap_or_default())?;
         }
         for (path, permissions) in &files.permissions {
-            new.set(&["flows", flow, "permissions", path], describe(permissions))?;
+            new.set(&["flows", flow, "permissions", &format!("{}/{path}", site.dir)], describe(permissions))?;
         }
         for (name, secret) in &files.secrets {
             new.append(&["flows", flow, "secrets"], name)?;
             let mut value = format!("secrets.{name}");
-            if let Form::File(permissions) = &secret.form {
+            if secret.form == Form::File {
                 let template = format!("{TEMPLATES_DIR}/{name}");
                 new.set(&["flows", flow, "files", name], template.as_str().into())?;
-                if let Some(permissions) = permissions {
-                    new.set(&["flows", flow, "permissions", name], describe(permissions))?;
-                }
                 new.templates.insert(template, format!("{{{{ {value} }}}}"));
                 new.include(TEMPLATES_DIR)?;
                 value = format!("'{name}'");

@@ -3,7 +3,7 @@
 use crate::common::{sites, task};
 use crate::error::{CliError, Exit};
 use crate::output::{self, format_names};
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{bail, ensure};
 use futures_util::{StreamExt as _, stream};
 use longshore_api::instances::{self, Instance, InstanceState, SkipReason};
 use longshore_api::nodes::{self, Node, NodeQuery};
@@ -28,6 +28,8 @@ pub(super) struct Found {
     pub(super) sites: Vec<Site>,
     /// The workers that are not connected, and may still have a project to adopt.
     pub(super) offline: BTreeSet<String>,
+    /// The workers for which `site_dir` yields no directory, each with the reason.
+    pub(super) unresolved: Vec<(String, String)>,
 }
 
 /// The workers that share a site directory.
@@ -129,11 +131,13 @@ pub(super) async fn collect(client: &Client, app: &AppDir, selector: Option<&str
         for (task, node) in
             instance.tasks.iter().filter(|it| it.assigned).filter_map(|it| Some((it, nodes.get(&it.node)?)))
         {
-            placed.push((
-                task,
-                node,
-                sites::resolve(&pattern, node).with_context(|| format!("cannot import {}", node.name))?,
-            ));
+            match sites::resolve(&pattern, node) {
+                Ok(dir) => placed.push((task, node, dir)),
+                Err(error) if selected.contains(&node.name) => {
+                    found.unresolved.push((node.name.clone(), error.to_string()))
+                }
+                Err(_) => {}
+            }
         }
         let wanted =
             BTreeSet::from_iter(placed.iter().filter(|(_, node, _)| selected.contains(&node.name)).map(|it| &it.2));

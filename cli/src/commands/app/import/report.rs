@@ -43,6 +43,11 @@ impl SiteReport {
         Self { dir: site.dir.clone(), workers: site.workers(), ..Self::default() }
     }
 
+    /// Reports a worker that has no site directory.
+    pub(super) fn unresolved(worker: String, error: String) -> Self {
+        Self { workers: vec![worker], error: Some(error), ..Self::default() }
+    }
+
     pub(super) fn record(&mut self, writes: &Writes, site: &SiteFiles) {
         self.files = writes.files.iter().map(|(path, _)| path.clone()).collect();
         self.secrets = writes.secrets.iter().map(|(name, _)| name.clone()).collect();
@@ -76,7 +81,8 @@ impl Report {
 
     pub(super) fn print(&self) -> anyhow::Result<()> {
         for site in &self.sites {
-            output::line(&sanitize(&format!("{} ({})", site.dir, format_names(&site.workers))))?;
+            let dir = if site.dir.is_empty() { "no directory" } else { &site.dir };
+            output::line(&sanitize(&format!("{dir} ({})", format_names(&site.workers))))?;
             site.describe(&self.app, self.dry_run)
                 .iter()
                 .try_for_each(|it| output::line(&format!("    {}", sanitize(it))))?;
@@ -106,6 +112,11 @@ impl Report {
             warn(Some(&format!(
                 "some differences cannot be imported; change the app to match, or accept them with `adopt_accept = {left:?}` in app.toml"
             )));
+        }
+        if self.sites.iter().any(|site| !site.secrets.is_empty()) {
+            output::message(
+                "only the imported sites use the new secrets; any other site gets the values in the app's files",
+            );
         }
         if has_new_key {
             output::message(

@@ -9,7 +9,9 @@ use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::tasks::{ComposeEdit, Differences, MountedFile};
 use longshore_archive::AppDir;
-use longshore_archive::credential::{contains_credential, is_credential, is_credential_name};
+use longshore_archive::credential::{
+    contains_credential, is_credential, is_credential_argument, is_credential_name, readable_text,
+};
 use longshore_archive::site::SITE_FILE;
 use longshore_wire::secret::check_value;
 use longshore_wire::settings::FilePermissions;
@@ -20,9 +22,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The keys of a service whose texts may be secrets.
 const TEXT_KEYS: [&str; 5] = ["command", "entrypoint", "environment", "healthcheck", "labels"];
 /// The other keys that a worker describes.
-const OTHER_KEYS: &str = "cap_add cap_drop container_name cpus depends_on deploy devices dns dns_search extra_hosts gpus \
-    group_add hostname image init mem_limit network_mode networks pid ports privileged read_only restart shm_size \
-    stop_grace_period sysctls tmpfs user volumes working_dir";
+const OTHER_KEYS: &str = "cap_add cap_drop container_name cpus depends_on deploy device_cgroup_rules devices dns \
+    dns_search extra_hosts gpus group_add hostname image init ipc mem_limit network_mode networks pid ports privileged \
+    profiles read_only restart scale security_opt shm_size stop_grace_period stop_signal sysctls tmpfs tty ulimits user \
+    volumes working_dir";
 /// A shorter password would be found in ordinary words.
 const MIN_SOUGHT_BYTES: usize = 4;
 /// The value of a secret at the sites that do not use it. A flow needs a value of each secret on every worker.
@@ -61,7 +64,7 @@ pub(super) struct SiteFiles {
     /// By their path in the site's directory.
     pub(super) files: BTreeMap<String, File>,
     pub(super) secrets: BTreeMap<String, Secret>,
-    /// By the path of a file in the app.
+    /// By the path of a file in the app, or the name of a rendered one.
     pub(super) permissions: BTreeMap<String, FilePermissions>,
     /// What the site's Compose file changes, as `SERVICE:NAME`.
     pub(super) settings: BTreeSet<String>,
@@ -85,7 +88,7 @@ pub(super) struct Secret {
 #[derive(PartialEq)]
 pub(super) enum Form {
     Variable,
-    File(Option<FilePermissions>),
+    File,
 }
 
 /// Returns the variable through which a site's Compose file reads a secret.
@@ -100,8 +103,12 @@ impl SiteFiles {
         found.edits.iter().try_for_each(check_keys)?;
         // A password that one variable gives away must not be written as part of another value.
         for edit in &found.edits {
-            let texts = texts(edit).into_iter().filter(|(text, flag)| builder.is_secret(name_of(edit), flag, text));
-            let passwords = Vec::from_iter(texts.map(|(text, _)| text.to_owned()));
+            let texts = texts(edit);
+            let secrets = texts
+                .iter()
+                .enumerate()
+                .filter(|(index, text)| builder.is_secret(name_of(edit), &texts[..*index], text));
+            let passwords = Vec::from_iter(secrets.map(|(_, text)| (*text).to_owned()));
             builder.passwords.extend(passwords.into_iter().filter(|text| text.len() >= MIN_SOUGHT_BYTES));
         }
         found.edits.iter().try_for_each(|edit| builder.add_edit(edit))?;
@@ -127,10 +134,9 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    /// `flag` is the word before the text in a command.
-    fn is_secret(&self, name: &str, flag: &str, text: &str) -> bool {
-        let follows_flag = flag.starts_with('-') && !flag.contains('=') && is_credential_name(flag);
-        let guess = follows_flag || is_credential(name, text) || self.has_password(text);
+    /// `earlier` are the words before the text in a command.
+    fn is_secret(&self, name: &str, earlier: &[&str], text: &str) -> bool {
+        let guess = is_credential_argument(earlier, text) || is_credential(name, text) || self.has_password(text);
         self.choices.is_secret(name).unwrap_or(guess) && !text.is_empty()
     }
 
@@ -141,22 +147,23 @@ impl Builder<'_> {
     fn add_edit(&mut self, edit: &ComposeEdit) -> anyhow::Result<()> {
         let (name, owner) = (name_of(edit), &edit.path[1]);
         let mut value = escape(&edit.value);
-        for (index, (text, flag)) in texts(edit).into_iter().enumerate() {
-            if self.is_secret(name, flag, text) {
+        let texts = texts(edit);
+        for (index, &text) in texts.iter().enumerate() {
+            if self.is_secret(name, &texts[..index], text) {
                 let subject = if edit.value.is_array() { format!("{owner}_{name}") } else { name.to_owned() };
                 let secret = Secret { value: text.to_owned(), form: Form::Variable };
-                let reference = json!(
-                    self.add_secret(&subject, owner, secret).with_context(|| format!("cannot import {name:.200}"))?
-                );
+                let secret =
+                    self.add_secret(&subject, owner, secret).with_context(|| format!("cannot import {name:.200}"))?;
+                let reference = json!(self.reference(&secret));
                 *if value.is_array() { &mut value[index] } else { &mut value } = reference;
             }
         }
-        self.site.settings.insert(if edit.path.len() == 2 { edit.path.join(".") } else { format!("{owner}:{name}") });
+        self.site.settings.insert(if edit.path.len() == 2 { describe_whole(edit) } else { format!("{owner}:{name}") });
         self.edits.push(ComposeEdit { value, ..edit.clone() });
         Ok(())
     }
 
-    /// Names a secret after its subject, and returns what the Compose file writes for its variable.
+    /// Names a secret after its subject, and returns that name.
     fn add_secret(&mut self, subject: &str, service: &str, secret: Secret) -> anyhow::Result<String> {
         check_value(secret.value.as_bytes()).map_err(anyhow::Error::msg)?;
         ensure!(secret.value != UNUSED_VALUE, "its value stands for no value; use --plain");
@@ -165,10 +172,13 @@ impl Builder<'_> {
         let names = [word(subject), word(&format!("{service}_{subject}"))].into_iter().chain(numbered);
         let is_free = |name: &String| self.site.secrets.get(name).is_none_or(|other| *other == secret);
         let name = names.map(|name| format!("site_{name:.59}")).find(is_free).expect("the numbers do not end");
-        let reference =
-            format!("${{{}:?this site has no value of the secret {}/{name}}}", variable_of(&name), self.app.name);
-        self.site.secrets.insert(name, secret);
-        Ok(reference)
+        self.site.secrets.insert(name.clone(), secret);
+        Ok(name)
+    }
+
+    /// Returns what the Compose file writes for the variable of a secret.
+    fn reference(&self, secret: &str) -> String {
+        format!("${{{}:?this site has no value of the secret {}/{secret}}}", variable_of(secret), self.app.name)
     }
 
     fn add_file(&mut self, file: &MountedFile, flow: &str) -> anyhow::Result<()> {
@@ -188,12 +198,12 @@ impl Builder<'_> {
             return Ok(());
         };
         let content = BASE64_STANDARD.decode(content)?;
-        let text = longshore_input::decode(&content).ok();
+        let text = readable_text(&content);
         let file_name = path.rsplit('/').next().unwrap_or(path);
         let has_secret_name = is_credential_name(file_name) && file_name != ".gitkeep"
             || [".p12", ".pfx", ".jks"].iter().any(|extension| file_name.ends_with(extension))
             || target.starts_with("/run/secrets/");
-        let has_secret_text = text.as_ref().is_some_and(|text| contains_credential(text) || self.has_password(text));
+        let has_secret_text = contains_credential(&text) || self.has_password(&text);
         let guess = private.is_some() || has_secret_name || has_secret_text;
         if content.is_empty() || !self.choices.is_secret(path).unwrap_or(guess) {
             self.site.files.insert(path.clone(), File { content, executable: *executable });
@@ -202,17 +212,19 @@ impl Builder<'_> {
         }
         let Some(value) = String::from_utf8(content).ok().filter(|text| check_value(text.as_bytes()).is_ok()) else {
             bail!(
-                "it looks private, but a secret is text of up to 64 KiB; use `--plain {path}` if every site may have it, or mount it by an absolute path"
+                "it looks private, but a secret is UTF-8 text of up to 64 KiB; use `--plain {path}` if every site may have it, or mount it by an absolute path"
             );
         };
         let executable = executable.then(|| FilePermissions { mode: Some(0o555), ..FilePermissions::default() });
-        let secret = Secret { value, form: Form::File(private.or(executable)) };
-        let source =
-            format!("${{LONGSHORE_CONFIG}}/{}", self.add_secret(&format!("file_{file_name}"), service, secret)?);
+        let secret = self.add_secret(&format!("file_{file_name}"), service, Secret { value, form: Form::File })?;
+        let source = format!("${{LONGSHORE_CONFIG}}/{}", self.reference(&secret));
         // Inside a read-only directory, the engine cannot create a place for the mount.
         if !self.app.has_file(path) {
-            self.site.files.insert(path.clone(), File::default());
+            let content =
+                format!("# Longshore mounts {}/{secret} in place of this file.\n", self.app.name).into_bytes();
+            self.site.files.insert(path.clone(), File { content, executable: false });
         }
+        self.site.permissions.extend(private.or(executable).map(|permissions| (secret, permissions)));
         self.mount(
             service,
             json!({"type": "bind", "source": source, "target": escape(&json!(target)), "read_only": true}),
@@ -251,16 +263,21 @@ fn name_of(edit: &ComposeEdit) -> &str {
     }
 }
 
-/// Returns the texts of an edit that may be secrets, each with the word before it.
-fn texts(edit: &ComposeEdit) -> Vec<(&str, &str)> {
+/// Describes an edit of a whole service, volume or network.
+fn describe_whole(edit: &ComposeEdit) -> String {
+    format!(
+        "{}{} {}",
+        if edit.value.is_null() { "the removal of " } else { "" },
+        edit.path[0].trim_end_matches('s'),
+        edit.path[1]
+    )
+}
+
+/// Returns the texts of an edit that may be secrets.
+fn texts(edit: &ComposeEdit) -> Vec<&str> {
     let words = edit.value.as_array().map_or(std::slice::from_ref(&edit.value), Vec::as_slice);
-    let words = Vec::from_iter(words.iter().map(|word| word.as_str().unwrap_or_default()));
     let may_be_secret = edit.path.get(2).is_some_and(|key| TEXT_KEYS.contains(&key.as_str()));
-    if may_be_secret {
-        words.iter().copied().zip([""].into_iter().chain(words.iter().copied())).collect()
-    } else {
-        Vec::new()
-    }
+    words.iter().filter(|_| may_be_secret).map(|word| word.as_str().unwrap_or_default()).collect()
 }
 
 /// Doubles each `$`, so that Compose takes all texts literally.

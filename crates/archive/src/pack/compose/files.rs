@@ -36,9 +36,13 @@ impl Project<'_> {
         let mounts = || entries(&self.model["services"]).flat_map(|(_, service)| items(&service["volumes"]));
         let has_variable_mount = mounts().any(|mount| mount.to_string().contains('$'));
         let is_mounted = |path: &Path| has_variable_mount || self.mounted_paths().any(|dir| path.starts_with(dir));
-        for name in self.settings.permissions.keys().filter(|name| !self.settings.files.contains_key(*name)) {
-            let is_of_site = site_dirs.iter().any(|dir| self.root.join(dir).join(name).is_file());
-            if !is_of_site && (!self.root.join(name).is_file() || !is_mounted(name.as_ref())) {
+        let pattern = self.settings.site_pattern();
+        for name in self.settings.permissions.keys() {
+            let site = pattern.as_ref().and_then(|pattern| pattern.dir_of(name));
+            let path = site.and_then(|dir| name.get(dir.len() + 1..)).unwrap_or(name);
+            let is_of_site = site_dirs.iter().any(|dir| self.root.join(dir).join(path).is_file());
+            let is_of_app = self.root.join(path).is_file() && (site.is_some() || is_mounted(path.as_ref()));
+            if !is_of_site && !is_of_app && !self.settings.files.contains_key(path) {
                 return Err(format!(
                     "`permissions` names '{name}', which is neither a file that the project mounts, nor in `files`"
                 ));

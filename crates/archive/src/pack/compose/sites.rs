@@ -173,7 +173,10 @@ impl Project<'_> {
     /// Puts the place of a site's error before it. Compose names no line for most errors, so this searches for the
     /// shortest start of the site's file that has the same error.
     fn locate(&self, dir: &str, needs: Needs<'_>, error: &str) -> String {
-        let text = longshore_input::read_text(&self.root.join(dir).join(SITE_FILE)).unwrap_or_default();
+        let text = match longshore_input::read_text(self.root.join(dir).join(SITE_FILE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return format!("{dir}/{SITE_FILE}: {error}"),
+            text => text.unwrap_or_default(),
+        };
         let mut ends = vec![0];
         ends.extend(text.split_inclusive('\n').scan(0, |end, line| Some(*end + line.len()).inspect(|new| *end = *new)));
         let fails = |end: usize| self.check_site(dir, needs.images, Some(&text[..end])).is_err_and(|it| it == error);

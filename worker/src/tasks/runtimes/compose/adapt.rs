@@ -53,6 +53,7 @@ impl Project {
     /// Like [`Project::load`], but takes unset variables as empty if there is a project to adopt, which may have values
     /// for them. Such a model can be compared, but must not run.
     pub(super) async fn load_leniently(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, ProjectError> {
+        self.check_not_refused(&plan.launch)?;
         let (model, unset) = self.interpolate(&plan.launch).await?;
         let Some(unset) = unset else { return self.adapt(plan, model, progress).await };
         if self.find_adoptee(&plan.launch).await?.is_some()
@@ -85,7 +86,8 @@ impl Project {
         let (project, launch) = (self.clone(), launch.clone());
         // Hashing the mounted content may take a while.
         let adapt = move || {
-            let content = project.content().with_permissions(&launch, &project.permissions);
+            let content =
+                project.content().with_permissions(&launch, &project.permissions, project.site_dir.as_deref());
             let earlier_keys = volumes::earlier_keys(&model, &project.name, &containers);
             let mounts = Mounts::redirect(&mut model, &images, (&project.name, &earlier_keys), &launch, content)?;
             warnings.extend(project.shared_name_warnings(&mounts.volumes.names, &containers));

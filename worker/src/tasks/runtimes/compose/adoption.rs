@@ -15,6 +15,7 @@ mod import;
 mod keys;
 mod leftovers;
 mod record;
+mod refusals;
 mod settings;
 mod undo;
 
@@ -123,11 +124,11 @@ impl Project {
             let changes = match Adoption::read(&self.dir).map_err(unrecorded)? {
                 // The old project no longer runs as it did.
                 Some(begun) => begun.changes,
-                None => self
-                    .compare(launch, old, (new, &copies))
-                    .await?
-                    .judge(&self.adopt_accept)
-                    .map_err(ProjectError::Refused)?,
+                None => {
+                    let verdict = self.compare(launch, old, (new, &copies)).await?.judge(&self.adopt_accept);
+                    self.record_refusal(launch, verdict.is_err())?;
+                    verdict.map_err(ProjectError::Refused)?
+                }
             };
             old.check_nothing_is_left(new, &copies)?;
             self.check_subnets_beside(&new.model, &old.name).await?;

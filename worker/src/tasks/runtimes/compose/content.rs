@@ -47,15 +47,19 @@ impl Content {
         }
     }
 
-    /// A name in `permissions` is that of a rendered file, or a path in the app.
+    /// A name in `permissions` is that of a rendered file, or a path in the app. After a site's directory, it applies only
+    /// to that site, and takes precedence there.
     pub(super) fn with_permissions(
         mut self,
         launch: &LaunchSpec,
         permissions: &BTreeMap<String, FilePermissions>,
+        site_dir: Option<&str>,
     ) -> Self {
+        let of_app = permissions.iter().map(|(name, it)| (Path::new(name), *it));
+        let of_site = of_app.clone().filter_map(|(name, it)| Some((name.strip_prefix(site_dir?).ok()?, it)));
         for dir in launch.path_in("LONGSHORE_CONFIG").into_iter().chain([launch.dir.as_path()]) {
-            let existing = permissions.iter().filter_map(|(name, it)| Some((dir.join(name).canonicalize().ok()?, *it)));
-            self.permissions.extend(existing);
+            let named = of_app.clone().chain(of_site.clone());
+            self.permissions.extend(named.filter_map(|(name, it)| Some((dir.join(name).canonicalize().ok()?, it))));
         }
         self
     }

@@ -8,6 +8,8 @@ use std::fmt;
 const MAX_DESCRIBED: usize = 15;
 /// The name of the setting that says which image a service runs.
 pub(super) const IMAGE: &str = "image";
+/// The name of the setting that says how many containers a service has.
+pub(super) const REPLICAS: &str = "replicas";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
@@ -23,6 +25,8 @@ pub(super) enum Kind {
     File,
     /// A private file would become readable.
     Permissions,
+    /// A mount or a mounted file that only the app has.
+    Addition,
     Network,
     Label,
     Setting,
@@ -65,9 +69,13 @@ impl Difference {
     }
 
     /// Whether a site directory can make the app equal to the old project here. Later versions must still reach a site,
-    /// so it keeps no image.
+    /// so it keeps no image. The options of a log driver cannot be told from the engine's, and may hold a token.
     pub(super) fn is_importable(&self) -> bool {
-        !matches!(self.kind, Kind::Neighbour | Kind::Disk) && (self.kind, self.name.as_str()) != (Kind::Setting, IMAGE)
+        match self.kind {
+            Kind::Neighbour | Kind::Disk | Kind::Addition => false,
+            Kind::Setting => ![IMAGE, "logging"].contains(&self.name.as_str()),
+            _ => true,
+        }
     }
 }
 
@@ -94,6 +102,7 @@ impl fmt::Display for Difference {
             Kind::Disk => return write!(f, "the disk on which {name} is stored"),
             Kind::Service => return write!(f, "service '{name}'"),
             Kind::Setting => return write!(f, "the `{name}` of '{context}'"),
+            Kind::Addition => return write!(f, "the absence of {name} in '{context}'"),
             Kind::Variable => "variable",
             Kind::Port => "port",
             Kind::Device => "device",

@@ -102,6 +102,10 @@ pub(crate) enum ProjectError {
         "{0} is too large to import, because the files of one machine may have 1 MiB; copy it into the site's directory yourself, or name it in `adopt_accept`"
     )]
     TooLargeToImport(String),
+    #[error(
+        "this version lacks the settings of the project that the task has adopted, and was refused for that; apply a version with this site's directory, or add `adopt_accept = true` to app.toml"
+    )]
+    BeforeImport,
     #[error("this worker cannot see {0}")]
     InvisibleData(PathBuf),
     #[error("volume {0} has a driver, so it cannot be copied; keep its definition")]

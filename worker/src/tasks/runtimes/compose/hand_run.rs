@@ -178,6 +178,15 @@ impl HandRun {
         self.volumes.iter().find(|volume| volume.name == name)
     }
 
+    pub(super) fn count_replicas(&self, service: &str) -> u64 {
+        self.containers.iter().filter(|it| it.is_replica() && it.service() == service).count() as u64
+    }
+
+    /// Whether a volume is stored elsewhere than the engine would store it.
+    pub(super) fn has_options(&self, name: &str) -> bool {
+        self.volume(name).is_some_and(|volume| volume.driver != "local" || !volume.options.is_empty())
+    }
+
     pub(super) fn is_running(&self) -> bool {
         self.containers.iter().any(Container::may_run)
     }

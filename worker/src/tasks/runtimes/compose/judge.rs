@@ -55,6 +55,11 @@ pub(super) struct Rules {
 }
 
 impl Rules {
+    /// Whether its definition shows that it keeps running, unlike a job.
+    pub(super) const fn is_lasting(&self) -> bool {
+        self.is_server || self.has_policy
+    }
+
     pub(super) fn of(model: &Model, name: &str) -> Self {
         let service = &model.services[name];
         let check = service.get("healthcheck");

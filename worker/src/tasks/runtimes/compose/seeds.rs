@@ -17,7 +17,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 /// Files that only keep a directory in git.
-const PLACEHOLDERS: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
+pub(super) const PLACEHOLDERS: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
 
 /// Who must be able to write to a seeded directory. On the author's machine that often works only by a matching uid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

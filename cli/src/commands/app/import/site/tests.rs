@@ -1,3 +1,5 @@
+//! Tests of what a worker's answer becomes.
+
 use super::*;
 use std::fs;
 
@@ -55,11 +57,12 @@ fn a_password_reaches_no_file_wherever_it_occurs() {
     let names = Vec::from_iter(site.secrets.keys().map(String::as_str));
     assert_eq!(names, ["site_file_till_ini", "site_login", "site_password", "site_web_command", "site_web_password"]);
     assert!(["hunter2", "another", "third"].iter().all(|password| !compose_file(&site).contains(password)));
-    assert!(site.files["till.ini"].content.is_empty());
+    assert!(site.files["till.ini"].content.starts_with(b"# Longshore mounts shop/site_file_till_ini"));
 
     let site = import(edits, json!([file("till.ini", b"left")]), (&["./till.ini"], &["PASSWORD", "command"])).unwrap();
     assert_eq!(Vec::from_iter(site.secrets.keys()), ["site_file_till_ini"]);
     assert!(import(json!([]), json!([file("till.p12", b"\xff")]), (&[], &[])).is_err());
+    assert!(import(json!([]), json!([file("till.ini", b"; B\xfcro\npassword=a")]), (&[], &[])).is_err());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::tasks::runtimes::compose::Project;
 use crate::tasks::runtimes::compose::adapt::Adapted;
 use crate::tasks::runtimes::compose::cli::rendered_text;
 use crate::tasks::runtimes::compose::container::Container;
-use crate::tasks::runtimes::compose::difference::{Comparison, Difference, IMAGE, Kind};
+use crate::tasks::runtimes::compose::difference::{Comparison, Difference, IMAGE, Kind, REPLICAS};
 use crate::tasks::runtimes::compose::hand_run::{Copies, HandRun};
 use crate::tasks::runtimes::compose::images::has_same_content;
 use crate::tasks::runtimes::engine::{Error, PROJECT_LABEL, elements};
@@ -33,12 +33,16 @@ impl Project {
         let mut intended = BTreeSet::new();
         differences.extend(files::find_other_disks(old, copies, &new.mounts.data));
         for container in old.containers.iter().filter(|container| container.is_replica()) {
-            if new.model.services.contains_key(container.service()) {
+            if let Some(service) = new.model.services.get(container.service()) {
                 let of_mounts =
                     container.mounts.iter().map(|it| files::compare_mount(old, container.service(), it, new));
                 for found in of_mounts.chain([self.compare_service(launch, container, new).await?]) {
                     differences.extend(found.differences);
                     intended.extend(found.intended);
+                }
+                differences.extend(files::find_added_mounts(container, new, launch));
+                if old.is_running() && old.count_replicas(container.service()) != service.replicas() {
+                    differences.insert(Difference::new(Kind::Setting, REPLICAS, container.service()));
                 }
             } else if container.may_run() || !old.is_running() {
                 differences.insert(Difference::new(Kind::Service, container.service(), ""));

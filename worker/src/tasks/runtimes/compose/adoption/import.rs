@@ -7,7 +7,7 @@ use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::compose::Project;
 use crate::tasks::runtimes::compose::adapt::Adapted;
 use crate::tasks::runtimes::compose::container::{Container, MountPoint};
-use crate::tasks::runtimes::compose::difference::{Difference, Kind};
+use crate::tasks::runtimes::compose::difference::{Difference, Kind, REPLICAS};
 use crate::tasks::runtimes::compose::error::ProjectError;
 use crate::tasks::runtimes::compose::hand_run::HandRun;
 use crate::tasks::runtimes::compose::origin::NETWORK_KEY_LABEL;
@@ -18,7 +18,7 @@ use longshore_archive::site::SITE_FILE;
 use longshore_wire::adoption::{Edit, Import, MAX_IMPORT_BYTES, MountedFile};
 use longshore_wire::settings::FilePermissions;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -40,10 +40,42 @@ impl Project {
             let Some(old) = self.find_adoptee(&plan.launch).await?.filter(|_| !is_adopting) else {
                 return Ok(Import { has_adopted: is_adopting || self.has_adopted(), ..Import::default() });
             };
-            let new = plain.load_leniently(plan, &AtomicU64::default()).await?;
-            plain.describe_site(&plan.launch, &old, &new).await
+            let (new, activated) = plain.load_as_run(plan, &old).await?;
+            let mut import = plain.describe_site(&plan.launch, &old, &new).await?;
+            let path = |service: String| vec!["services".to_owned(), service, "profiles".to_owned()];
+            import.edits.extend(activated.into_iter().map(|it| Edit {
+                path: path(it),
+                value: Value::Null,
+                replaces: true,
+            }));
+            Ok::<_, ProjectError>(import)
         };
         Box::pin(import).await.map_err(|error| self.redact(&plan.launch, error.to_string()))
+    }
+
+    /// Loads the project with those services of inactive profiles that the old project runs, and names them.
+    async fn load_as_run(&self, plan: &RunPlan, old: &HandRun) -> Result<(Adapted, Vec<String>), ProjectError> {
+        let progress = AtomicU64::default();
+        let active = self.load_leniently(plan, &progress).await?;
+        let runs = old.containers.iter().filter(|it| it.is_replica() && (it.may_run() || !old.is_running()));
+        let others = Vec::from_iter(runs.filter(|it| !active.model.services.contains_key(it.service())));
+        if others.is_empty() {
+            return Ok((active, Vec::new()));
+        }
+        let (mut model, _) = Self { has_all_profiles: true, ..self.clone() }.interpolate(&plan.launch).await?;
+        let mut activated = Vec::new();
+        model.services.retain(|name, service| {
+            let Some(container) = others.iter().find(|it| it.service() == name) else {
+                return active.model.services.contains_key(name);
+            };
+            // An app without site directories builds only the active services.
+            if service.build.take().is_some() && self.image_file(&plan.launch, name).is_none() {
+                (service.image.0, service.pull_policy) = (container.config.image.clone(), "never".to_owned());
+            }
+            activated.push(name.clone());
+            true
+        });
+        Ok((self.adapt(plan, model, &progress).await?, activated))
     }
 
     async fn describe_site(&self, launch: &LaunchSpec, old: &HandRun, new: &Adapted) -> Result<Import, ProjectError> {
@@ -58,8 +90,11 @@ impl Project {
             services.entry(container.service()).or_insert(container);
         }
         for difference in differences.iter().filter(|it| it.kind == Kind::Service) {
-            if !services.contains_key(difference.name.as_str()) {
-                site.remove_service(&difference.name);
+            match new.rules.get(&difference.name) {
+                Some(rules) if rules.is_lasting() => site.remove_service(&difference.name),
+                // A job whose container was pruned must still run with later versions.
+                Some(_) => drop(site.import.left.insert(difference.accept_entry())),
+                None => {}
             }
         }
         for (name, container) in services {
@@ -71,6 +106,8 @@ impl Project {
                 own = Settings::of_container(&inspected.container, &inspected.image["Config"])
                     .differences(&Settings::default(), name);
                 own.push(Difference::new(Kind::Network, "", name));
+                own.extend((old.count_replicas(name) > 1).then(|| Difference::new(Kind::Setting, REPLICAS, name)));
+                site.import.left.extend(own.extract_if(.., |it| !it.is_importable()).map(|it| it.accept_entry()));
             } else if !new.model.services.contains_key(name) {
                 continue;
             }
@@ -117,10 +154,18 @@ impl Site<'_> {
         let is_default_name =
             ["-", "_"].iter().any(|it| container.name().starts_with(&format!("{}{it}{name}{it}", self.old.name)));
         let is_kept = |service: &&str| container.depends_on(service);
-        let dependencies = BTreeSet::from_iter(self.old.containers.iter().map(Container::service).filter(is_kept));
+        let condition = |service| {
+            let condition = if container.awaits_health_of(service) { "service_healthy" } else { "service_started" };
+            (service, json!({"condition": condition}))
+        };
+        let dependencies =
+            BTreeMap::from_iter(self.old.containers.iter().map(Container::service).filter(is_kept).map(condition));
+        let limit = |it: &Value| (keys::text(&it["Name"]), json!({"soft": it["Soft"], "hard": it["Hard"]}));
+        let ulimits =
+            BTreeMap::from_iter(items(&host["Ulimits"]).iter().filter(|_| !keys::is_on_podman(inspected)).map(limit));
         for (key, value) in [
+            ("ulimits", json!((!ulimits.is_empty()).then_some(ulimits))),
             ("image", inspected["Config"]["Image"].clone()),
-            ("restart", json!(host["RestartPolicy"]["Name"].as_str().filter(|it| !matches!(*it, "" | "no")))),
             ("init", json!((host["Init"] == true).then_some(true))),
             ("container_name", json!((!is_default_name).then(|| container.name()))),
             ("depends_on", json!((!dependencies.is_empty()).then_some(dependencies))),
@@ -139,15 +184,19 @@ impl Site<'_> {
         differences: &[Difference],
     ) -> Result<(), ProjectError> {
         let (service, container) = (self.service(name), &old.container);
-        let old_values = BTreeMap::from_iter(keys::settings(container));
+        let mut old_values = BTreeMap::from_iter(keys::settings(container));
+        old_values.insert(REPLICAS, json!(self.old.count_replicas(name)));
         let mut keeps_networks = false;
         for Difference { kind, name: key, .. } in differences {
             match (kind, key.as_str()) {
                 (Kind::Variable, _) => {
                     let value = keys::variables(&container["Config"]).find(|(it, _)| it == key).map(|(_, it)| it);
-                    // Compose ignores `!reset` in a list of variables, and takes a bare name's value from `.env`.
-                    let replaces = value.is_none() && self.dotenv_mentions(key);
-                    self.edit(&["services", name, "environment", key], json!(value), replaces);
+                    // A variable without a value is unset, unless `.env` has one.
+                    if value.is_none() && self.is_in_dotenv(key) {
+                        self.import.left.insert(format!("{name}:{key}"));
+                    } else {
+                        self.edit(&["services", name, "environment", key], json!(value), false);
+                    }
                 }
                 (Kind::Label, _) => {
                     self.edit(&["services", name, "labels", key], container["Config"]["Labels"][key].clone(), false);
@@ -176,9 +225,13 @@ impl Site<'_> {
         if keeps_networks { self.keep_networks(name, container).await } else { Ok(()) }
     }
 
-    fn dotenv_mentions(&self, variable: &str) -> bool {
+    fn is_in_dotenv(&self, variable: &str) -> bool {
         let dotenv = fs::read_to_string(self.launch.dir.join(self.project.project_dir()).join(".env"));
-        dotenv.is_ok_and(|text| text.contains(&format!("{variable}=")))
+        let names =
+            |line: &str| line.split(['=', ':']).next().and_then(|it| it.split_whitespace().last()) == Some(variable);
+        dotenv.is_ok_and(|text| {
+            text.trim_start_matches('\u{feff}').lines().any(|line| !line.starts_with('#') && names(line))
+        })
     }
 
     /// Adds to the app's list if that is enough, so that the site also gets what later versions add.
@@ -267,7 +320,9 @@ impl Site<'_> {
                 item["source"] = json!(key.unwrap_or(&mount.name));
             }
             if !is_anonymous && !self.new.model.volumes.contains_key(key.unwrap_or(&mount.name)) {
-                let definition = if key.is_some() { json!({}) } else { json!({"external": true}) };
+                // Its options may hold a password, so it stays as it is.
+                let is_plain = key.is_some() && !self.old.has_options(&mount.name);
+                let definition = if is_plain { json!({}) } else { json!({"external": true, "name": mount.name}) };
                 self.edit(&["volumes", key.unwrap_or(&mount.name)], definition, false);
             }
         } else if let Some(relative) = source.strip_prefix("./") {

@@ -1,14 +1,17 @@
 //! Spells the settings of a container, as the engine describes it, like the keys of a Compose file. Does no IO.
 
 use crate::tasks::runtimes::compose::container::SERVICE_LABEL;
+use crate::tasks::runtimes::compose::difference::REPLICAS;
+use crate::tasks::runtimes::engine::NO_SELINUX_LABEL;
 use longshore_archive::compose::{entries, items};
 use serde_json::{Value, json};
 
 /// Compose's keys that have a default in the image, each with its place in the engine's `Config`.
-pub(super) const IMAGE_KEYS: [(&str, &str); 5] = [
+pub(super) const IMAGE_KEYS: [(&str, &str); 6] = [
     ("command", "/Cmd"),
     ("entrypoint", "/Entrypoint"),
     ("healthcheck", "/Healthcheck/Test"),
+    ("stop_signal", "/StopSignal"),
     ("user", "/User"),
     ("working_dir", "/WorkingDir"),
 ];
@@ -23,8 +26,18 @@ const HOST_KEYS: [(&str, &str); 7] = [
     ("sysctls", "Sysctls"),
 ];
 /// Podman fills these with defaults of its own.
-const DOCKER_HOST_KEYS: [(&str, &str); 4] =
-    [("cap_drop", "CapDrop"), ("dns_search", "DnsSearch"), ("pid", "PidMode"), ("read_only", "ReadonlyRootfs")];
+const DOCKER_HOST_KEYS: [(&str, &str); 8] = [
+    ("cap_drop", "CapDrop"),
+    ("device_cgroup_rules", "DeviceCgroupRules"),
+    ("dns_search", "DnsSearch"),
+    ("ipc", "IpcMode"),
+    ("pid", "PidMode"),
+    ("read_only", "ReadonlyRootfs"),
+    ("security_opt", "SecurityOpt"),
+    ("shm_size", "ShmSize"),
+];
+/// These keep the log on the machine, as Longshore's default does.
+const LOCAL_LOG_DRIVERS: [&str; 2] = ["json-file", "local"];
 const DEFAULT_SHM_BYTES: u64 = 64 << 20;
 /// Podman gives this as the runtime of every container, whereas Docker names a program such as `runc`.
 const PODMAN_RUNTIME: &str = "oci";
@@ -43,6 +56,8 @@ pub(super) fn path_in<'a>(service: &Value, key: &'a str) -> Vec<&'a str> {
     let limit = if key == "mem_limit" { "memory" } else { key };
     match key {
         "healthcheck" => vec![key, "test"],
+        REPLICAS if service["scale"].is_null() => vec!["deploy", key],
+        REPLICAS => vec!["scale"],
         "mem_limit" | "cpus" if !service["deploy"]["resources"]["limits"][limit].is_null() => {
             vec!["deploy", "resources", "limits", limit]
         }
@@ -50,9 +65,17 @@ pub(super) fn path_in<'a>(service: &Value, key: &'a str) -> Vec<&'a str> {
     }
 }
 
+/// Returns a container's `restart`, or null.
+pub(super) fn restart(container: &Value) -> Value {
+    json!(container["HostConfig"]["RestartPolicy"]["Name"].as_str().filter(|it| !matches!(*it, "" | "no")))
+}
+
 /// Returns the settings that an image can have too, and then the others.
 pub(super) fn settings(container: &Value) -> Vec<(&'static str, Value)> {
-    image_settings(&container["Config"]).chain(host_settings(container)).collect()
+    image_settings(&container["Config"])
+        .chain(host_settings(container))
+        .chain([("restart", restart(container))])
+        .collect()
 }
 
 pub(super) fn image_settings(config: &Value) -> impl Iterator<Item = (&'static str, Value)> {
@@ -60,6 +83,7 @@ pub(super) fn image_settings(config: &Value) -> impl Iterator<Item = (&'static s
     values.filter(|(_, value)| is_set(value))
 }
 
+/// Returns each compared key that no image has, with null if the container does not set it.
 pub(super) fn host_settings(container: &Value) -> Vec<(&'static str, Value)> {
     let (config, host) = (&container["Config"], &container["HostConfig"]);
     let mut settings = Vec::from_iter(HOST_KEYS.map(|(key, name)| (key, host[name].clone())));
@@ -71,16 +95,40 @@ pub(super) fn host_settings(container: &Value) -> Vec<(&'static str, Value)> {
     if !is_on_podman(container) {
         let tmpfs = entries(&host["Tmpfs"]).map(|(path, options)| format!("{path}:{}", text(options)));
         settings.extend(DOCKER_HOST_KEYS.map(|(key, name)| (key, host[name].clone())));
-        settings.retain(|(key, value)| *key != "pid" || value == "host");
         settings.extend([
             ("cpus", json!(host["NanoCpus"].as_f64().map(|nanos| (nanos / 1e6).round() / 1e3))),
-            ("shm_size", json!(host["ShmSize"].as_u64().filter(|bytes| *bytes != DEFAULT_SHM_BYTES))),
+            ("logging", json!({"driver": host["LogConfig"]["Type"]})),
             ("stop_grace_period", json!(config["StopTimeout"].as_u64().map(|secs| format!("{secs}s")))),
             ("tmpfs", tmpfs.map(|item| item.trim_end_matches(':').to_owned()).collect()),
+            ("tty", config["Tty"].clone()),
         ]);
     }
-    settings.retain(|(_, value)| is_set(value));
-    settings
+    settings.iter().map(|(key, value)| (*key, chosen_part(key, value))).collect()
+}
+
+/// Returns a setting without what the engine or Longshore adds, and without what only one side can spell. That may be null.
+pub(super) fn chosen_part(key: &str, value: &Value) -> Value {
+    let value = match key {
+        "ipc" | "pid" if value != "host" => Value::Null,
+        "restart" => json!(text(value).split(':').next()),
+        "shm_size" if text(value) == DEFAULT_SHM_BYTES.to_string() => Value::Null,
+        "logging" => json!(
+            value["driver"]
+                .as_str()
+                .filter(|driver| !LOCAL_LOG_DRIVERS.contains(driver))
+                .map(|it| json!({"driver": it}))
+        ),
+        "security_opt" => {
+            // Compose gives the engine the content of a seccomp profile in place of its path.
+            let is_profile = |option: &str| option.starts_with("seccomp") && !option.ends_with("unconfined");
+            let is_own = |option: &&Value| {
+                option.as_str().is_some_and(|it| it.replace(':', "=") != NO_SELINUX_LABEL && !is_profile(it))
+            };
+            items(value).iter().filter(is_own).cloned().collect()
+        }
+        _ => value.clone(),
+    };
+    if is_set(&value) { value } else { Value::Null }
 }
 
 /// Returns the keys of a container's `healthcheck` besides `test`. The engine's defaults would delay the first check.

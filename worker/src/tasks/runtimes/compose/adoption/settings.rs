@@ -17,6 +17,8 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 pub(super) struct Settings {
     own: Values,
     of_image: Values,
+    /// The keys of which the engine tells exactly, so that an addition is known to be one.
+    exact: BTreeSet<&'static str>,
 }
 
 type Values = BTreeMap<(Kind, String), BTreeSet<String>>;
@@ -24,14 +26,19 @@ type Values = BTreeMap<(Kind, String), BTreeSet<String>>;
 impl Settings {
     /// Reads the engine's description of a container, and the `Config` of its image.
     pub(super) fn of_container(container: &Value, image: &Value) -> Self {
-        let mut settings = Self { own: read_config(&container["Config"]), of_image: engine_defaults(container) };
+        let mut settings =
+            Self { own: read_config(&container["Config"]), of_image: engine_defaults(container), ..Self::default() };
         settings.of_image.extend(read_config(image));
         settings.own.retain(|key, value| settings.of_image.get(key) != Some(value));
         settings.add_ports_and_devices(keys::ports(container), keys::devices(container));
-        keys::host_settings(container).iter().for_each(|(key, value)| settings.add_host_key(key, value));
+        for (key, value) in keys::host_settings(container) {
+            settings.add_host_key(key, &value);
+            settings.exact.extend((!keys::is_on_podman(container)).then_some(key));
+        }
         for (_, endpoint) in entries(&container["NetworkSettings"]["Networks"]).filter(|(name, _)| *name != "host") {
             entries(&keys::attachment(container, endpoint)).for_each(|(key, value)| settings.add_host_key(key, value));
         }
+        settings.add_host_key("restart", &keys::restart(container));
         if container["HostConfig"]["NetworkMode"] == "host" {
             settings.add(Kind::Setting, "network_mode", String::new());
         }
@@ -52,12 +59,15 @@ impl Settings {
             let value =
                 if value["disable"] == true { &json!("NONE") } else { path.iter().fold(&service, |it, key| &it[key]) };
             if IMAGE_KEYS.iter().all(|(of_image, _)| of_image != key) {
-                settings.add_host_key(key, value);
+                settings.add_host_key(key, &keys::chosen_part(key, value));
             } else if !text(value).is_empty() {
                 settings.add_image_key(key, &unescaped(value));
             }
         }
         settings.add_ports_and_devices(keys::ports_of(&service), keys::devices_of(&service));
+        if let Some(condition) = service["deploy"]["restart_policy"]["condition"].as_str() {
+            settings.add_host_key("restart", &json!(if condition == "any" { "always" } else { condition }));
+        }
         let limits = &service["deploy"]["resources"]["limits"];
         [("mem_limit", "memory"), ("cpus", "cpus")]
             .iter()
@@ -75,16 +85,19 @@ impl Settings {
         settings
     }
 
-    /// Lists what `new` lacks or changes, and what it adds in place of a default. Other additions, such as a label or a
-    /// health check, take nothing away.
+    /// Lists what `new` lacks, changes or adds. An added label, alias, health check or `restart` takes nothing away.
     pub(super) fn differences(&self, new: &Self, service: &str) -> Vec<Difference> {
-        let replaces_default = |name: &str| matches!(name, "command" | "entrypoint" | "user" | "working_dir");
-        let added = new.own.keys().filter(|(kind, name)| match kind {
-            Kind::Setting => replaces_default(name),
-            _ => *kind != Kind::Label,
-        });
-        let keys: BTreeSet<_> = self.own.keys().chain(added).collect();
-        let is_kept = |key| self.get(key).zip(new.get(key)).is_some_and(|(old, new)| old.is_subset(new));
+        let is_exact = |name: &str| {
+            self.exact.contains(name)
+                || matches!(name, "command" | "entrypoint" | "network_mode" | "user" | "working_dir")
+        };
+        let counts_addition =
+            |(kind, name): &(Kind, String)| *kind != Kind::Label && (*kind != Kind::Setting || is_exact(name));
+        let keys: BTreeSet<_> = self.own.keys().chain(new.own.keys().filter(|key| counts_addition(key))).collect();
+        let is_kept = |key| {
+            let values = self.get(key).zip(new.get(key));
+            values.is_some_and(|(old, new)| if counts_addition(key) { old == new } else { old.is_subset(new) })
+        };
         keys.into_iter().filter(|key| !is_kept(key)).map(|(kind, name)| Difference::new(*kind, name, service)).collect()
     }
 
@@ -160,7 +173,9 @@ fn engine_defaults(container: &Value) -> Values {
     // Its default is in the image's /etc/passwd, which the engine does not describe.
     let home = items(&config["Env"]).iter().find(|it| text(it).starts_with("HOME="));
     let (path, hostname) = (format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={}", text(&config["Hostname"])));
-    read_config(&json!({"Env": [home, path, hostname, "TERM=xterm", "container=podman"], "WorkingDir": "/"}))
+    read_config(
+        &json!({"Env": [home, path, hostname, "TERM=xterm", "container=podman"], "WorkingDir": "/", "StopSignal": config["StopSignal"]}),
+    )
 }
 
 fn is_own_label(name: &str) -> bool {
@@ -195,6 +210,15 @@ mod tests {
         assert_eq!(names(&container, equal), [""; 0]);
         let other = json!({"environment": {"KEY": "x", "DEBUG": "1"}, "ports": [{"published": "8081", "target": 81}]});
         assert_eq!(names(&container, other), ["DEBUG", "KEY", "8081", "/dev/lp0", "route", "cap_add", "extra_hosts"]);
+    }
+
+    #[test]
+    fn a_limit_that_the_shop_has_removed_is_a_difference_and_a_default_is_none() {
+        let host = json!({"ShmSize": 64 << 20, "SecurityOpt": ["label=disable"], "IpcMode": "private", "LogConfig": {"Type": "json-file"}});
+        let container = json!({"HostConfig": host});
+        assert_eq!(names(&container, json!({"shm_size": "67108864", "logging": {"driver": "local"}})), [""; 0]);
+        let limited = json!({"read_only": true, "mem_limit": "1000", "security_opt": ["no-new-privileges"]});
+        assert_eq!(names(&container, limited), ["mem_limit", "read_only", "security_opt"]);
     }
 
     #[test]
