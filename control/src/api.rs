@@ -1,60 +1,23 @@
 //! The HTTP API: JSON routes under `/v1`, served by every control node.
 //!
-//! `longshore_api` declares the routes, and each submodule registers the handlers for one resource.
+//! `longshore_api` declares the routes, and each module in `routes` registers the handlers for one resource.
 //!
 //! Reads are linearizable unless `?consistency=local` is given; `/v1/cluster` always returns this node's local view.
 //! Any node accepts writes and forwards them to the leader. Every error is `application/problem+json`.
 //!
 //! A handler parses the request, calls a lower module, and encodes the response. It contains no cluster logic.
 
-mod access;
-mod admissions;
-mod apps;
-mod audit;
-mod browsers;
-mod changes;
-mod cluster;
-mod containers;
-mod credentials;
-mod dashboard;
-mod delivery;
-mod events;
-mod health;
-mod idempotency;
-mod instances;
-mod leases;
-mod login;
-mod logs;
-mod metrics;
-mod nodes;
-mod outbox;
-mod read;
-mod requests;
-mod search;
-mod secret_key;
-mod secrets;
+mod middleware;
+mod routes;
 mod serve;
-mod services;
-mod shell;
-mod site;
-mod snapshot;
-mod status;
-mod streams;
-mod summary;
-mod tasks;
-mod tokens;
-mod topics;
-mod usage;
-mod verdicts;
-mod watch;
-mod webhooks;
+mod views;
 
-pub(crate) use dashboard::Dashboard;
-pub(crate) use events::EventReaders;
-pub(crate) use metrics::{ApiMetrics, RequestMetrics};
+pub(crate) use routes::dashboard::Dashboard;
+pub(crate) use routes::events::EventReaders;
+pub(crate) use routes::metrics::{ApiMetrics, RequestMetrics};
+pub(crate) use routes::watch::LargeEventCache;
 pub use serve::ApiError;
 pub(crate) use serve::ApiListener;
-pub(crate) use watch::LargeEventCache;
 
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
@@ -71,13 +34,14 @@ use crate::secret_keys::SecretKeys;
 use crate::services::Services;
 use crate::sessions::{CredentialUsage, WorkerDialer};
 use crate::workers::{FanOut, Logs, Proxies, UsageCollector, WorkerRequests, WorkerRouter};
-use access::AccessRule;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::IntoResponse as _;
 use longshore_api::Access;
 use longshore_http::Problem;
 use longshore_wire::{Code, Failure, NodeId};
+use middleware::access::{self, AccessRule};
+use middleware::idempotency;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 
@@ -147,38 +111,7 @@ type Routes = longshore_http::Routes<Arc<Context>>;
 
 /// Builds the router for a listener whose requests are authorized as `auth_mode` specifies.
 pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Router {
-    let routes = Routes::new(Arc::clone(&context))
-        .with_openapi()
-        .merge(longshore_http::kv::routes(context.kv.clone()))
-        .with(admissions::routes)
-        .with(apps::routes)
-        .with(cluster::routes)
-        .with(credentials::routes)
-        .with(dashboard::routes)
-        .with(events::routes)
-        .with(health::routes)
-        .with(instances::routes)
-        .with(leases::routes)
-        .with(login::routes)
-        .with(logs::routes)
-        .with(metrics::routes)
-        .with(nodes::routes)
-        .with(requests::routes)
-        .with(search::routes)
-        .with(secrets::routes)
-        .with(secret_key::routes)
-        .with(services::routes)
-        .with(snapshot::routes)
-        .with(status::routes)
-        .with(streams::routes)
-        .with(shell::routes)
-        .with(tasks::routes)
-        .with(tokens::routes)
-        .with(topics::routes)
-        .merge(longshore_http::topics::routes(context.topics.clone(), context.lifecycle.stop_token().clone()))
-        .with(usage::routes)
-        .with(watch::routes)
-        .with(webhooks::routes);
+    let routes = routes::all(&context);
     // Requests that match no route are authorized too, before they get their error.
     let error_handler = |problem: fn() -> Problem| {
         let context = Arc::clone(&context);
@@ -205,5 +138,5 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
             .await
         }
     });
-    router.merge(dashboard::files()).fallback(not_found).method_not_allowed_fallback(method_not_allowed)
+    router.merge(routes::dashboard::files::router()).fallback(not_found).method_not_allowed_fallback(method_not_allowed)
 }

@@ -2,7 +2,7 @@
 //!
 //! The Unix socket's file mode is set before it starts listening, so that no other user can connect.
 
-use super::access::AuthMode;
+use super::middleware::access::AuthMode;
 use crate::options::ApiListen;
 use axum::Router;
 use longshore_http::{Server, Socket};

@@ -1,0 +1,137 @@
+//! `/v1/apps`: deploys, lists, describes and removes apps.
+
+use crate::api::middleware::access::CallerName;
+use crate::api::routes::requests::data::{announce_removal, expiry_warning};
+use crate::api::routes::topics::abandoned_group_warnings;
+use crate::api::views::outbox;
+use crate::api::{Api, Routes, views};
+use crate::resources::upload::UPLOAD_MEMORY_BYTES;
+use axum::body::Body;
+use futures_util::TryStreamExt;
+use longshore_api::apps::{self, App, AppDetails, AppRemoved, DeployQuery, Deployed, RemoveAppQuery, RemovedData};
+use longshore_api::{Consistency, ReadQuery};
+use longshore_http::{ClientConnection, Input, Problem};
+use longshore_state::{Command, Reply};
+use longshore_wire::app::LARGE_FORMAT;
+use longshore_wire::data::RETENTION_DAYS;
+use longshore_wire::level::{IMAGES, SAFE_CHANGES};
+use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails};
+use longshore_wire::{Code, Failure};
+use std::io;
+use tokio_util::io::StreamReader;
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .add(apps::LIST, list)
+        .add(apps::DEPLOY, deploy)
+        .add(apps::SHOW, show)
+        .add(apps::PROJECTS, crate::api::routes::containers::list_projects)
+        .add(apps::REMOVE, remove)
+}
+
+/// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
+async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed, Problem> {
+    let connection = input.extension::<ClientConnection>();
+    let mut details = parse_details(input.query).map_err(Problem::invalid)?;
+    let body = input.body;
+    connection.reserve(UPLOAD_MEMORY_BYTES)?;
+    let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
+    let inspection = api.blobs.store(std::pin::pin!(reader)).await?;
+    let digest = inspection.digest;
+    let size = inspection.size;
+    let mut manifest = inspection.manifest;
+    if api.group.state().level() >= IMAGES {
+        details.images = longshore_archive::compose::image_digests(&manifest.files);
+    }
+    details.sites = longshore_archive::site::digests(&manifest);
+    // Below the level, a large app is rejected, so its list is not needed either.
+    if api.group.state().level() >= SAFE_CHANGES || manifest.format >= LARGE_FORMAT {
+        manifest.omit_files();
+    }
+    let install = Command::InstallApp { manifest, digest, size, details };
+    // Check the feature level before replicating: an older control node would reject the archive as invalid.
+    if api.group.state().check_command(&install).is_err()
+        && let Err(failure) = api.read_best_effort().await.check_command(&install)
+        && failure.code == Code::Unsupported
+    {
+        return Err(failure.into());
+    }
+    api.replication.replicate(digest).await?;
+    match api.group.propose_one(install).await? {
+        Reply::Installed { app, version } => {
+            tracing::info!(app, version, sha256 = %digest, size, "app installed");
+            Ok(Deployed { app, version, sha256: digest.to_string(), size })
+        }
+        other => {
+            Err(Failure::unknown(Code::Internal, format!("unexpected reply to an app installation: {other:?}")).into())
+        }
+    }
+}
+
+fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Result<VersionDetails, String> {
+    let mounts = match mounts {
+        Some(json) if json.len() > MAX_MOUNTS_BYTES => {
+            return Err(format!("mounts: more than {MAX_MOUNTS_BYTES} bytes"));
+        }
+        Some(json) => serde_json::from_str(&json).map_err(|error| format!("mounts: {error}"))?,
+        None => Default::default(),
+    };
+    let details = VersionDetails { commit, dirty, note, mounts, ..VersionDetails::default() };
+    details.check().map(|()| details)
+}
+
+async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<App>, Problem> {
+    Ok(api.read(input.query.consistency).await?.flows().apps().filter_map(views::apps::app).collect())
+}
+
+/// Describes an app. A missing archive costs only the list of files, because starting a flow needs the rest.
+async fn show(api: Api, Input { path: [app], query, parts, .. }: Input<1, ReadQuery>) -> Result<AppDetails, Problem> {
+    let state = api.read(query.consistency).await?;
+    let mut details = state.flows().app(&app).and_then(views::apps::details).ok_or_else(|| not_found(&app))?;
+    let newest = state.flows().app(&app).and_then(|app| app.newest()).cloned().ok_or_else(|| not_found(&app))?;
+    drop(state);
+    if parts.headers.get_all("prefer").iter().any(|preference| preference == "return=minimal") {
+        return Ok(details);
+    }
+    let files = if newest.manifest.files.is_empty() {
+        api.replication.file_list(newest.digest).await
+    } else {
+        Some(newest.manifest.files.clone())
+    };
+    if let Some(files) = files {
+        details.files = files.into_iter().map(views::apps::file).collect();
+    } else {
+        let message = "no control node could supply the archive; deploy the app again if this persists";
+        details.files_error = Some(message.to_owned());
+    }
+    Ok(details)
+}
+
+/// Removes an app. Its data on workers is set aside, or deleted if `purge` is set.
+async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved, Problem> {
+    let CallerName(caller) = input.extension();
+    let [app] = input.path;
+    let state = api.read(Consistency::Linearizable).await?;
+    let group_warnings = abandoned_group_warnings(&state, &app);
+    let mut response = AppRemoved { app: app.clone(), removed: true, group_warnings, ..AppRemoved::default() };
+    response.outbox_warning = outbox::app_warning(&state, &app);
+    response.backlog_bytes = state.flows().last_backlog_bytes(&app);
+    if input.query.purge {
+        api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;
+        let state = api.read_after_write().await;
+        response.data = Some(RemovedData::Purged);
+        response.workers_pending = Some(announce_removal(&api, &state, &app, caller).await);
+    } else {
+        state.flows().app(&app).ok_or_else(|| not_found(&app))?;
+        api.group.propose_one(Command::RemoveApp { app }).await?;
+        response.data = Some(RemovedData::SetAside);
+        response.retention_days = state.flows().tracks_data().then_some(RETENTION_DAYS);
+        response.data_warning = expiry_warning(state.nodes().workers());
+    }
+    Ok(response)
+}
+
+/// Builds the error for an app that does not exist.
+fn not_found(app: &str) -> Failure {
+    Failure::new(Code::NotFound, format!("there is no app '{app}'; see `longshore app list`"))
+}

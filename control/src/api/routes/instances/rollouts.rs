@@ -1,0 +1,154 @@
+//! The routes that start or continue a rollout: upgrade, update, rollback and promote.
+
+use super::{describe_after_commit, parse_argument, parse_when_lost, placement_text};
+use crate::api::views::changes;
+use crate::api::views::instances::options;
+use crate::api::views::read::parse_selector;
+use crate::api::{Api, Context, views};
+use crate::consensus::audit::mark_audited;
+use longshore_api::Consistency;
+use longshore_api::instances::{self as api, InstancePlan, PromoteRollout, StartRollout, UpdateInstance};
+use longshore_http::{Input, Problem};
+use longshore_state::{
+    ChangeKind, Command, Instance, Rollout, RolloutDefaults, RolloutState, State, Update, UpgradeTarget, WindowChange,
+    resolve_options,
+};
+use longshore_wire::level::SAFE_CHANGES;
+
+/// Starts a rollout to the requested app version, by default the newest.
+pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
+    start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Newest).await
+}
+
+/// Starts a rollback. By default it uses the batch size of the last rollout.
+pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
+    let mut request = input.body;
+    if request.auto_rollback == Some(true) {
+        return Err(Problem::invalid("auto_rollback: a rollback cannot be rolled back automatically"));
+    }
+    request.auto_rollback = Some(false);
+    if request.to.is_some() {
+        // The cluster treats this as an upgrade, which would wait for the stored canary and window.
+        request.canary.get_or_insert_default();
+        request.now = true;
+    } else if request.canary.as_ref().is_some_and(|canary| !canary.is_empty()) {
+        return Err(Problem::invalid(
+            "canary: a rollback has no canary; to try an earlier version on some workers first, upgrade to it",
+        ));
+    }
+    start_rollout(&api, &input.path[0], request, UpgradeTarget::Previous).await
+}
+
+/// Continues a rollout that has changed its first tasks (the canaries) and waits for an operator's approval.
+pub(super) async fn promote(api: Api, input: Input<1, (), PromoteRollout>) -> Result<api::Instance, Problem> {
+    let Input { path: [name], body: PromoteRollout { force, dry_run }, .. } = input;
+    let state = api.read(Consistency::Linearizable).await?;
+    let command = Command::Promote { instance: name.clone(), force };
+    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
+}
+
+/// Changes an instance's specification and rolls out the change.
+pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Result<api::Instance, Problem> {
+    let Input { path: [name], body: request, .. } = input;
+    if request.rollout.to.is_some() {
+        return Err(Problem::invalid("rollout.to: not allowed in an update; use `version` instead"));
+    }
+    let dry_run = request.dry_run || request.rollout.dry_run;
+    let state = api.read(Consistency::Linearizable).await?;
+    let command = Command::Update(Box::new(parse_update(&state, state.flows().find_instance(&name)?, request)?));
+    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
+}
+
+/// Validates a request to change an instance, and converts it to the `Update` that is committed.
+fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> Result<Update, Problem> {
+    // A request that changes neither the stored options nor the window must also work below their feature level.
+    let has_stored_settings = state.level() >= SAFE_CHANGES;
+    let window = match (request.window, request.no_window) {
+        (Some(_), true) => return Err(Problem::invalid("send either window or no_window, not both")),
+        (Some(window), false) => Some(WindowChange::Set(options::parse_window(window, instance.window.as_ref())?)),
+        (None, no_window) => (no_window && has_stored_settings).then_some(WindowChange::Remove),
+    };
+    let stored = request.rollout_options.map(|stored| options::parse_stored(stored, state)).transpose()?;
+    let stored = stored.filter(|stored| has_stored_settings || *stored != RolloutDefaults::default());
+    let mut gates = options::parse_gates(&request.rollout, state)?;
+    if gates.canary.is_none() && running_rollout(instance).is_some_and(|rollout| rollout.pending_canary().is_some()) {
+        // A newly stored canary replaces that of the unpromoted rollout, as the other new options do.
+        let new_canary = stored.as_ref().and_then(|stored| stored.canary.clone());
+        gates.canary = new_canary.filter(|canary| instance.rollout_defaults.canary.as_ref() != Some(canary));
+    }
+    let selector = request.selector.map(|text| parse_selector(&text, state)).transpose()?;
+    Ok(Update {
+        instance: instance.name.clone(),
+        expected: request.expected_revision,
+        version: request.version,
+        args: request.args.into_iter().map(parse_argument).collect::<Result<_, _>>()?,
+        unset_args: request.unset_args,
+        on: request.on.map(placement_text),
+        per: request.per,
+        selector: selector.map(|selector| selector.to_string()),
+        when_lost: request.when_lost.map(parse_when_lost).transpose()?,
+        managed_by: request.owner,
+        options: resolve_options(
+            state.flows(),
+            instance,
+            ChangeKind::Update(stored.as_ref()),
+            &options::parse_given(&request.rollout)?,
+        ),
+        gates,
+        rollout_defaults: stored,
+        window,
+    })
+}
+
+/// Starts an upgrade or a rollback of the instance `name`. `to` is the target unless the request names a version.
+async fn start_rollout(
+    api: &Context,
+    name: &str,
+    request: StartRollout,
+    to: UpgradeTarget,
+) -> Result<api::Instance, Problem> {
+    let state = api.read(Consistency::Linearizable).await?;
+    let instance = state.flows().find_instance(name)?;
+    let to = request.to.map_or(to, UpgradeTarget::Version);
+    let command = Command::Upgrade {
+        instance: name.to_owned(),
+        to,
+        options: resolve_options(state.flows(), instance, ChangeKind::Upgrade(to), &options::parse_given(&request)?),
+        gates: options::parse_gates(&request, &state)?,
+    };
+    if request.dry_run { simulate(api, &state, name, &command) } else { commit(api, &state, name, command).await }
+}
+
+/// Returns the instance's rollout of a specification, if it is running or waits for promotion after its canary tasks.
+fn running_rollout(instance: &Instance) -> Option<&Rollout> {
+    instance.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
+}
+
+/// Returns the instance as it would be right after the command, with the command's plan.
+fn simulate(api: &Context, state: &State, name: &str, command: &Command) -> Result<api::Instance, Problem> {
+    mark_audited();
+    let (after, plans) = changes::plan(state, command)?;
+    let described = views::instances::instance(api, &after, after.flows().find_instance(name)?);
+    Ok(api::Instance { dry_run: true, plan: plan_for(state, name, plans), ..described })
+}
+
+/// Commits the command, and returns the instance with the command's plan.
+async fn commit(api: &Context, state: &State, name: &str, command: Command) -> Result<api::Instance, Problem> {
+    let plan = plan_for(state, name, changes::plan_before_commit(state, &command));
+    changes::commit(api, &command).await?;
+    Ok(api::Instance { plan, ..describe_after_commit(api, name).await? })
+}
+
+/// Picks from `plans` the predicted effect of a command on the instance `name`. If there is none, the command leaves
+/// all of its tasks unchanged.
+fn plan_for(state: &State, name: &str, plans: Vec<InstancePlan>) -> Option<InstancePlan> {
+    let instance = state.flows().instance(name)?;
+    let unchanged = || InstancePlan {
+        instance: name.to_owned(),
+        from_version: instance.version,
+        to_version: instance.version,
+        unchanged: state.flows().placed_tasks(instance).count(),
+        ..InstancePlan::default()
+    };
+    Some(plans.into_iter().find(|plan| plan.instance == name).unwrap_or_else(unchanged))
+}

@@ -1,0 +1,116 @@
+//! `/v1/topics`: topic administration. The routes for records and offsets are in `longshore_http`.
+
+use crate::api::views::capacity;
+use crate::api::{Api, Routes};
+use longshore_api::topics::{
+    self, GroupName, NewTopic, Retention, TopicName, TopicQuota, TopicSummary, TopicUsage, TopicsQuery,
+};
+use longshore_api::{Empty, Json, ReadQuery};
+use longshore_http::topics::{format_retention, parse_retention};
+use longshore_http::{Input, Problem, Reply, paginate};
+use longshore_state::{Command, State, Topic, TopicCommand};
+use std::collections::BTreeSet;
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .add(topics::LIST, list)
+        .add(topics::CREATE, create)
+        .add(topics::DELETE, delete)
+        .add(topics::SET_RETENTION, set_retention)
+        .add(topics::DELETE_GROUP, delete_group)
+        .add(topics::QUOTA, quota)
+        .add(topics::SET_QUOTA, set_quota)
+}
+
+async fn list(api: Api, Input { query, .. }: Input<0, TopicsQuery>) -> Result<Reply<Json<Vec<TopicSummary>>>, Problem> {
+    let state = api.read(query.consistency).await?;
+    let describe = |topic: &Topic| TopicSummary {
+        name: topic.name().to_owned(),
+        partitions: topic.partitions(),
+        keep: format_retention(topic.name(), topic.retention()),
+        records: topic.records(),
+        bytes: topic.bytes(),
+        lag: topic.info().groups.iter().map(|group| group.offsets.iter().map(|(_, lag)| lag).sum()).max(),
+    };
+    paginate(state.topics().iter(), (query.limit, query.after), |topic| topic.name().to_owned(), describe)
+}
+
+async fn create(api: Api, Input { path: [name], body, .. }: Input<1, Empty, NewTopic>) -> Result<TopicName, Problem> {
+    let keep = body.keep.as_deref().map(parse_retention).transpose()?;
+    commit(&api, TopicCommand::Create { topic: name.clone(), partitions: body.partitions, keep }).await?;
+    Ok(TopicName { name })
+}
+
+async fn delete(api: Api, Input { path: [name], .. }: Input<1, Empty>) -> Result<TopicName, Problem> {
+    commit(&api, TopicCommand::Delete { topic: name.clone() }).await?;
+    Ok(TopicName { name })
+}
+
+async fn set_retention(
+    api: Api,
+    Input { path: [name], body, .. }: Input<1, (), Retention>,
+) -> Result<TopicName, Problem> {
+    commit(&api, TopicCommand::SetRetention { topic: name.clone(), keep: parse_retention(&body.keep)? }).await?;
+    Ok(TopicName { name })
+}
+
+async fn delete_group(api: Api, Input { path: [topic, group], .. }: Input<2>) -> Result<GroupName, Problem> {
+    commit(&api, TopicCommand::DeleteGroup { topic: topic.clone(), group: group.clone() }).await?;
+    Ok(GroupName { topic, group })
+}
+
+/// Returns the total size of all topics and their quota.
+async fn quota(api: Api, input: Input<0, ReadQuery>) -> Result<TopicUsage, Problem> {
+    let (_, quota) = api.read(input.query.consistency).await?.topics().usage();
+    Ok(describe_usage(&api, quota).await)
+}
+
+async fn set_quota(api: Api, Input { body, .. }: Input<0, (), TopicQuota>) -> Result<TopicUsage, Problem> {
+    commit(&api, TopicCommand::SetQuota { bytes: Some(body.bytes) }).await?;
+    Ok(describe_usage(&api, body.bytes).await)
+}
+
+async fn describe_usage(api: &Api, quota: u64) -> TopicUsage {
+    let (bytes, _) = api.group.state().topics().usage();
+    let (key_bytes, _) = api.group.state().kv_usage();
+    TopicUsage { bytes, quota, warning: capacity::check_quota(api, quota, key_bytes).await }
+}
+
+/// Returns a warning for each consumer group of an app that keeps a topic from dropping records. The groups outlive the
+/// app, so that it resumes where it stopped if it is deployed again.
+pub(super) fn abandoned_group_warnings(state: &State, app: &str) -> Vec<String> {
+    let versions = state.flows().app(app).into_iter().flat_map(|app| app.versions.values());
+    let declared: BTreeSet<&String> =
+        versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).collect();
+    let is_own_instance = |name: &str| state.flows().instance(name).map(|instance| instance.app == app);
+    // A group is named after an instance, or after one of its tasks: `INSTANCE-SHORTID`.
+    let is_own_group = |group: &&str| {
+        let of_task = || is_own_instance(group.rsplit_once('-').filter(|(_, id)| id.parse::<u32>().is_ok())?.0);
+        is_own_instance(group).or_else(of_task) == Some(true)
+    };
+    let mut warnings = Vec::new();
+    for topic in declared.into_iter().filter_map(|name| state.topics().get(name)) {
+        if topic.retention() != longshore_wire::topic::Retention::Consumed {
+            continue;
+        }
+        let name = topic.name();
+        let remedy = |group| match topic.group_names().count() {
+            1 => format!("topic update {name} --keep …"),
+            _ => format!("topic delete-group {name} {group}"),
+        };
+        warnings.extend(topic.group_names().filter(is_own_group).map(|group| {
+            format!(
+                "topic '{name}' retains its records for the app's consumer group '{group}', and can fill the quota of \
+                 all topics; unless you deploy the app again, run `longshore {}`",
+                remedy(group)
+            )
+        }));
+    }
+    warnings
+}
+
+/// Commits a topic command through Raft.
+async fn commit(api: &Api, command: TopicCommand) -> Result<(), Problem> {
+    api.group.propose_one(Command::Topic(command)).await?;
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! Builds list summaries: counts items by a grouping value, and within each value by state.
+
+use longshore_api::Summary;
+use longshore_http::Problem;
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
+
+/// States that need an operator's attention. With `limit`, the values with the most items in these states are kept.
+const UNHEALTHY_STATES: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
+
+/// Counts how often each of a few distinct values occurs. Each is formatted only once, at the end.
+pub(crate) struct Tally<T>(Vec<(T, u64)>);
+
+impl<T> Default for Tally<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T: PartialEq + Display> Tally<T> {
+    pub(crate) fn add(&mut self, value: T, amount: u64) {
+        match self.0.iter_mut().find(|(known, _)| *known == value) {
+            Some((_, count)) => *count += amount,
+            None => self.0.push((value, amount)),
+        }
+    }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.0.iter().map(|(_, count)| count).sum()
+    }
+
+    pub(crate) fn into_map(self) -> BTreeMap<String, u64> {
+        self.0.into_iter().map(|(value, count)| (value.to_string(), count)).collect()
+    }
+}
+
+/// Counts items, each given as its grouping value and, if the client or [`limit`] needs states, its state.
+pub(crate) fn count<'a, S: PartialEq + Display>(items: impl Iterator<Item = (Cow<'a, str>, Option<S>)>) -> Summary {
+    let mut groups = HashMap::<_, (u64, Tally<S>)>::new();
+    for (value, state) in items {
+        let (count, states) = groups.entry(value).or_default();
+        *count += 1;
+        if let Some(state) = state {
+            states.add(state, 1);
+        }
+    }
+    let mut summary = Summary::default();
+    for (value, (count, states)) in groups {
+        summary.total += count;
+        if states.total() > 0 {
+            summary.states.insert(value.to_string(), states.into_map());
+        }
+        summary.counts.insert(value.into_owned(), count);
+    }
+    summary
+}
+
+/// Applies the query parameter `limit`, which ranks values by their states. Only `with_states` keeps those.
+pub(crate) fn limit(mut summary: Summary, limit: Option<u32>, with_states: bool) -> Result<Summary, Problem> {
+    match limit {
+        Some(0) => return Err(Problem::invalid("limit: must be at least 1")),
+        Some(limit) => truncate(&mut summary, limit as usize),
+        None => (),
+    }
+    if !with_states {
+        summary.states.clear();
+        summary.problems.clear();
+        summary.blocked.clear();
+    }
+    Ok(summary)
+}
+
+/// Keeps only `limit` values: those with the most unhealthy items first, and then those with the most items.
+fn truncate(summary: &mut Summary, limit: usize) {
+    let unhealthy_count = |value: &String| -> u64 {
+        let by_state = summary.states.get(value).into_iter();
+        let unhealthy = by_state.flat_map(|states| UNHEALTHY_STATES.iter().filter_map(|state| states.get(*state)));
+        unhealthy.chain(summary.problems.get(value)).chain(summary.blocked.get(value)).sum()
+    };
+    let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
+    values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
+    summary.omitted = values.len().saturating_sub(limit) as u64;
+    summary.counts = values.into_iter().take(limit).collect();
+    summary.states.retain(|value, _| summary.counts.contains_key(value));
+    summary.problems.retain(|value, _| summary.counts.contains_key(value));
+    summary.affected.retain(|value, _| summary.counts.contains_key(value));
+    summary.blocked.retain(|value, _| summary.counts.contains_key(value));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn limit_keeps_unhealthy_values_first_then_the_largest() {
+        let items = [("a", "ready"), ("b", "ready"), ("b", "stopped"), ("z", "not_connected")];
+        let summary = limit(count(items.into_iter().map(|(value, state)| (value.into(), Some(state)))), Some(2), true);
+        let states = json!({"b": {"ready": 1, "stopped": 1}, "z": {"not_connected": 1}});
+        let expected = json!({"total": 4, "counts": {"b": 2, "z": 1}, "states": states, "omitted": 1});
+        assert_eq!(json!(summary.unwrap()), expected);
+    }
+}
