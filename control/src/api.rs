@@ -12,8 +12,8 @@ mod routes;
 mod serve;
 mod views;
 
+pub(crate) use middleware::readers::EventReaders;
 pub(crate) use routes::dashboard::Dashboard;
-pub(crate) use routes::events::EventReaders;
 pub(crate) use routes::metrics::{ApiMetrics, RequestMetrics};
 pub(crate) use routes::watch::LargeEventCache;
 pub use serve::ApiError;

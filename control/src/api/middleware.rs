@@ -4,5 +4,6 @@ pub(super) mod access;
 mod audit;
 mod browsers;
 pub(super) mod idempotency;
+pub(super) mod readers;
 pub(super) mod session;
 pub(super) mod site;

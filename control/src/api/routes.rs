@@ -1,34 +1,34 @@
-//! The handlers, one module for each resource.
+//! The handlers, one module for each resource. No route imports another: what they share is in `views`.
 
-pub(super) mod admissions;
-pub(super) mod apps;
-pub(super) mod cluster;
-pub(super) mod containers;
-pub(super) mod credentials;
+mod admissions;
+mod apps;
+mod cluster;
+mod containers;
+mod credentials;
 pub(super) mod dashboard;
-pub(super) mod events;
-pub(super) mod health;
-pub(super) mod instances;
-pub(super) mod leases;
-pub(super) mod login;
-pub(super) mod logs;
+mod events;
+mod health;
+mod instances;
+mod leases;
+mod login;
+mod logs;
 pub(super) mod metrics;
-pub(super) mod nodes;
-pub(super) mod requests;
-pub(super) mod search;
-pub(super) mod secret_key;
-pub(super) mod secrets;
-pub(super) mod services;
-pub(super) mod shell;
-pub(super) mod snapshot;
-pub(super) mod status;
-pub(super) mod streams;
-pub(super) mod tasks;
-pub(super) mod tokens;
-pub(super) mod topics;
-pub(super) mod usage;
+mod nodes;
+mod requests;
+mod search;
+mod secret_key;
+mod secrets;
+mod services;
+mod shell;
+mod snapshot;
+mod status;
+mod streams;
+mod tasks;
+mod tokens;
+mod topics;
+mod usage;
 pub(super) mod watch;
-pub(super) mod webhooks;
+mod webhooks;
 
 use super::{Context, Routes};
 use std::sync::Arc;
@@ -41,6 +41,7 @@ pub(super) fn all(context: &Arc<Context>) -> Routes {
         .with(admissions::routes)
         .with(apps::routes)
         .with(cluster::routes)
+        .with(containers::routes)
         .with(credentials::routes)
         .with(dashboard::routes)
         .with(events::routes)

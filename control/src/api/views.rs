@@ -3,6 +3,7 @@
 pub(super) mod apps;
 pub(super) mod capacity;
 pub(super) mod changes;
+pub(super) mod data;
 pub(super) mod delivery;
 pub(super) mod instances;
 pub(super) mod lines;
@@ -14,4 +15,7 @@ pub(super) mod services;
 pub(super) mod status;
 pub(super) mod summary;
 pub(super) mod targets;
+pub(super) mod tasks;
+pub(super) mod tokens;
+pub(super) mod usage;
 pub(super) mod verdicts;

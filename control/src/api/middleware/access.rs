@@ -13,6 +13,7 @@ use super::site::Site;
 use crate::api::Context;
 use crate::clock::now_ms;
 use crate::consensus::Group;
+use crate::login::random_text;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
@@ -23,7 +24,7 @@ use longshore_api::route::Spec;
 use longshore_http::{ClientConnection, Problem, convert_rejection};
 use longshore_state::{Scope, Token};
 use longshore_transport::LogLimit;
-use longshore_wire::{ClusterUri, Code, Digest, Failure};
+use longshore_wire::{ClusterUri, Code, Digest, Failure, NodeId};
 use sha2::{Digest as _, Sha256};
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -55,6 +56,9 @@ impl AccessRule {
 
 /// How often the token of a long-running response is checked for revocation and expiry.
 pub(crate) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The prefix of every API token, so that secret scanners can recognize a leaked one.
+const TOKEN_PREFIX: &str = "lst_";
 
 /// The caller name for public routes. Anyone can call them, so their requests are not logged.
 const ANONYMOUS_CALLER: &str = "probe";
@@ -327,4 +331,25 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 /// Returns the SHA-256 of a token. The cluster stores only this hash.
 pub(crate) fn hash_token(token: &str) -> Digest {
     Digest(Sha256::digest(token).into())
+}
+
+/// Generates the secret of an API token.
+pub(crate) fn generate_token() -> String {
+    format!("{TOKEN_PREFIX}{}", random_text())
+}
+
+/// Resolves when the caller loses access to the worker: its token becomes invalid, or the worker leaves its site.
+pub(crate) async fn access_revoked(group: Group, token: CallerToken, site: Site, worker: NodeId) -> Failure {
+    tokio::select! {
+        failure = token.invalidated(group.clone()) => failure,
+        failure = left_site(&group, &site, worker) => failure,
+    }
+}
+
+/// Resolves when the worker no longer belongs to the caller's site.
+pub(crate) async fn left_site(group: &Group, site: &Site, worker: NodeId) -> Failure {
+    while site.contains(&group.state(), worker) {
+        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
+    }
+    Failure::new(Code::Forbidden, "the worker no longer matches the token's selector")
 }

@@ -1,8 +1,7 @@
 //! `/v1/apps`: deploys, lists, describes and removes apps.
 
 use crate::api::middleware::access::CallerName;
-use crate::api::routes::requests::data::{announce_removal, expiry_warning};
-use crate::api::routes::topics::abandoned_group_warnings;
+use crate::api::views::data::{announce_removal, expiry_warning};
 use crate::api::views::outbox;
 use crate::api::{Api, Routes, views};
 use crate::resources::upload::UPLOAD_MEMORY_BYTES;
@@ -11,22 +10,18 @@ use futures_util::TryStreamExt;
 use longshore_api::apps::{self, App, AppDetails, AppRemoved, DeployQuery, Deployed, RemoveAppQuery, RemovedData};
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{ClientConnection, Input, Problem};
-use longshore_state::{Command, Reply};
+use longshore_state::{Command, Reply, State};
 use longshore_wire::app::LARGE_FORMAT;
 use longshore_wire::data::RETENTION_DAYS;
 use longshore_wire::level::{IMAGES, SAFE_CHANGES};
 use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails};
 use longshore_wire::{Code, Failure};
+use std::collections::BTreeSet;
 use std::io;
 use tokio_util::io::StreamReader;
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes
-        .add(apps::LIST, list)
-        .add(apps::DEPLOY, deploy)
-        .add(apps::SHOW, show)
-        .add(apps::PROJECTS, crate::api::routes::containers::list_projects)
-        .add(apps::REMOVE, remove)
+    routes.add(apps::LIST, list).add(apps::DEPLOY, deploy).add(apps::SHOW, show).add(apps::REMOVE, remove)
 }
 
 /// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
@@ -134,4 +129,37 @@ async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved,
 /// Builds the error for an app that does not exist.
 fn not_found(app: &str) -> Failure {
     Failure::new(Code::NotFound, format!("there is no app '{app}'; see `longshore app list`"))
+}
+
+/// Returns a warning for each consumer group of an app that keeps a topic from dropping records. The groups outlive the
+/// app, so that it resumes where it stopped if it is deployed again.
+fn abandoned_group_warnings(state: &State, app: &str) -> Vec<String> {
+    let versions = state.flows().app(app).into_iter().flat_map(|app| app.versions.values());
+    let declared: BTreeSet<&String> =
+        versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).collect();
+    let is_own_instance = |name: &str| state.flows().instance(name).map(|instance| instance.app == app);
+    // A group is named after an instance, or after one of its tasks: `INSTANCE-SHORTID`.
+    let is_own_group = |group: &&str| {
+        let of_task = || is_own_instance(group.rsplit_once('-').filter(|(_, id)| id.parse::<u32>().is_ok())?.0);
+        is_own_instance(group).or_else(of_task) == Some(true)
+    };
+    let mut warnings = Vec::new();
+    for topic in declared.into_iter().filter_map(|name| state.topics().get(name)) {
+        if topic.retention() != longshore_wire::topic::Retention::Consumed {
+            continue;
+        }
+        let name = topic.name();
+        let remedy = |group| match topic.group_names().count() {
+            1 => format!("topic update {name} --keep …"),
+            _ => format!("topic delete-group {name} {group}"),
+        };
+        warnings.extend(topic.group_names().filter(is_own_group).map(|group| {
+            format!(
+                "topic '{name}' retains its records for the app's consumer group '{group}', and can fill the quota of \
+                 all topics; unless you deploy the app again, run `longshore {}`",
+                remedy(group)
+            )
+        }));
+    }
+    warnings
 }

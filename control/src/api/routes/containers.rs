@@ -1,14 +1,15 @@
 //! The containers and projects of a worker's engine. Only that worker knows them.
 
-use crate::api::Api;
 use crate::api::middleware::access::CallerName;
 use crate::api::middleware::site::Site;
 use crate::api::views::apps::describe_permissions;
 use crate::api::views::read::parse_selector;
+use crate::api::views::usage::explain;
+use crate::api::{Api, Routes};
 use crate::workers::{Hop, WorkerRequest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use longshore_api::apps::{ProjectQuery, WorkerProjects};
-use longshore_api::tasks::{ComposeEdit, Differences, MountedFile, ServiceRestart};
+use longshore_api::apps::{self, ProjectQuery, WorkerProjects};
+use longshore_api::tasks::{self, ComposeEdit, Differences, MountedFile, ServiceRestart};
 use longshore_http::{Input, Problem};
 use longshore_state::NewEvent;
 use longshore_wire::adoption::{self, Edit, Import, ProjectsReply, ProjectsRequest};
@@ -22,7 +23,14 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 /// The worker may have to pull images first, and then send a mebibyte over a thin line.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(super) async fn restart_service(api: Api, input: Input<2>) -> Result<ServiceRestart, Problem> {
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .add(apps::PROJECTS, list_projects)
+        .add(tasks::DIFFERENCES, differences)
+        .add(tasks::RESTART_SERVICE, restart_service)
+}
+
+async fn restart_service(api: Api, input: Input<2>) -> Result<ServiceRestart, Problem> {
     let state = input.extension::<Site>().view(api.read_best_effort().await);
     let [task, service] = input.path;
     let task = state.nodes().resolve_task(&task)?;
@@ -44,7 +52,7 @@ pub(super) async fn restart_service(api: Api, input: Input<2>) -> Result<Service
 }
 
 /// This is a GET, so that the passwords in the response are never stored for a replay.
-pub(super) async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> {
+async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> {
     let CallerName(caller) = input.extension();
     let state = api.read_best_effort().await;
     let [task] = input.path;
@@ -86,7 +94,7 @@ pub(super) async fn differences(api: Api, input: Input<1>) -> Result<Differences
     })
 }
 
-pub(super) async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Result<Vec<WorkerProjects>, Problem> {
+async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Result<Vec<WorkerProjects>, Problem> {
     let ([app], ProjectQuery { instance, selector }) = (input.path, input.query);
     let state = api.read_best_effort().await;
     let selector = selector.map(|text| parse_selector(&text, &state)).transpose()?;
@@ -97,7 +105,7 @@ pub(super) async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Re
     let describe = |(node, reply): (longshore_wire::NodeId, Result<ProjectsReply, Failure>)| {
         let error = reply.as_ref().err().map(|failure| match failure.code {
             Code::NotFound | Code::Unsupported => "the worker needs release 0.7.0 or later".to_owned(),
-            _ => crate::api::routes::usage::explain(failure).1,
+            _ => explain(failure).1,
         });
         let ProjectsReply { projects, has_data } = reply.unwrap_or_default();
         WorkerProjects { node: node.to_string(), projects: Vec::from_iter(projects), has_data, error }

@@ -4,8 +4,8 @@ mod defaults;
 mod rollouts;
 
 use crate::api::middleware::site::Site;
-use crate::api::routes::requests::data::expiry_warning;
 use crate::api::views::changes;
+use crate::api::views::data::expiry_warning;
 use crate::api::views::instances::options;
 use crate::api::views::instances::progress::rollout_state;
 use crate::api::views::read::parse_selector;

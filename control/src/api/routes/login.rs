@@ -1,7 +1,7 @@
 //! `/v1/login`: turns an ID token into an ordinary token that expires.
 
-use crate::api::middleware::access::hash_token;
-use crate::api::routes::tokens::{cancelled_entries, describe, generate_token};
+use crate::api::middleware::access::{generate_token, hash_token};
+use crate::api::views::tokens::{cancelled_entries, describe};
 use crate::api::{Api, Context, Routes};
 use crate::clock::now_ms;
 use crate::consensus::audit::{mark_audited, with_actor};

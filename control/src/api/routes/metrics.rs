@@ -4,7 +4,7 @@ mod cluster;
 mod outbox;
 mod services;
 
-use crate::api::routes::events::EventReaders;
+use crate::api::middleware::readers::EventReaders;
 use crate::api::{Api, Routes};
 use crate::clock::now_ms;
 use crate::consensus::Group;

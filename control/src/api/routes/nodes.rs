@@ -5,9 +5,8 @@ mod remove;
 mod settings;
 
 use crate::api::middleware::site::Site;
-use crate::api::routes::status;
 use crate::api::views::read::parse_selector;
-use crate::api::views::summary;
+use crate::api::views::{status, summary};
 use crate::api::{Api, Routes, views};
 use crate::clock::now_ms;
 use crate::workers;
@@ -21,9 +20,6 @@ use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::sync::Arc;
-
-/// Maximum number of tasks listed in an error message, and of same-named nodes listed for a node.
-pub(crate) const MAX_LISTED: usize = 10;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes

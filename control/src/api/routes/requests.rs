@@ -3,7 +3,7 @@
 //!
 //! Responses from many workers are streamed as JSON lines as they arrive. Forwarding a request needs no quorum.
 
-pub(super) mod data;
+mod data;
 mod data_transfer;
 mod exec;
 mod files;
@@ -14,6 +14,7 @@ mod upgrade;
 use crate::api::middleware::access::CallerName;
 use crate::api::middleware::site::Site;
 use crate::api::views::lines::{LinesResponse, node_error, stream_lines};
+use crate::api::views::read::parse_field;
 use crate::api::views::targets::{self, Targets, find_worker};
 use crate::api::{Api, Routes};
 use crate::workers::FanOutRequest;
@@ -28,8 +29,6 @@ use longshore_wire::json::ExactJson;
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, encode};
 use serde_json::value::{RawValue, to_raw_value};
 use std::collections::HashMap;
-use std::fmt::Display;
-use std::str::FromStr;
 use std::time::Duration;
 use ulid::Ulid;
 
@@ -215,11 +214,6 @@ fn decode_body(body: Option<Box<RawValue>>, base64: Option<String>) -> Result<Ve
 fn encode_reply(reply: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
     let Ok(text) = str::from_utf8(reply) else { return (None, Some(BASE64_STANDARD.encode(reply))) };
     (ExactJson::parse(reply).and_then(|json| to_raw_value(&json)).or_else(|_| to_raw_value(text)).ok(), None)
-}
-
-/// Parses a request field. An error message starts with the field's name.
-pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Problem> {
-    text.parse().map_err(|error| Problem::invalid(format!("{field}: {error}")))
 }
 
 /// Returns the error for a fan-out that ended without a response from the worker.

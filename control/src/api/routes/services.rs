@@ -4,21 +4,16 @@ mod streams;
 
 use crate::api::middleware::site::Site;
 use crate::api::views::read::parse_selector;
-use crate::api::views::services::Report;
-use crate::api::{Api, Context, Routes};
+use crate::api::views::services::{Report, WorkerFilter, collect_usage};
+use crate::api::{Api, Routes};
 use longshore_api::Json;
 use longshore_api::services::{self as api, Service, ServiceDetails, ServiceListQuery, ServiceQuery};
 use longshore_http::{Input, Problem, Reply, paginate};
-use longshore_state::{Node, Selector, State};
-use longshore_wire::service::{Reach, ServedPort, Upstream, UpstreamUsage, full_name};
-use longshore_wire::{Code, Failure, NodeId};
-use std::collections::HashMap;
+use longshore_wire::service::full_name;
+use longshore_wire::{Code, Failure};
 
 /// The number of providers, and of users, that a description lists if the client sets no limit.
 const DEFAULT_LIMIT: u32 = 50;
-
-/// What each connected worker has reported about its tasks' connections.
-pub(crate) type UsageByWorker = HashMap<NodeId, Vec<UpstreamUsage>>;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(api::LIST, list).add(api::SHOW, show).add(api::STREAMS, streams::open)
@@ -56,49 +51,6 @@ async fn show(api: Api, input: Input<2, ServiceQuery>) -> Result<ServiceDetails,
     Ok(report.details(limit.unwrap_or(DEFAULT_LIMIT) as usize))
 }
 
-/// Gathers the workers' reports from all control nodes, unless the cluster has no services.
-pub(crate) async fn collect_usage(api: &Context, state: &State) -> UsageByWorker {
-    if state.has_services() { api.services.usage().await } else { UsageByWorker::new() }
-}
-
-/// Selects the workers whose tasks a response covers.
-#[derive(Debug, Default)]
-pub(crate) struct WorkerFilter {
-    pub(crate) site: Site,
-    /// The query parameter `where`.
-    selector: Option<Selector>,
-}
-
-impl WorkerFilter {
-    /// Whether the filter selects all workers.
-    fn is_empty(&self) -> bool {
-        self.site.selector().is_none() && self.selector.is_none()
-    }
-
-    pub(crate) fn matches(&self, state: &State, node: &Node) -> bool {
-        self.site.contains(state, node.id)
-            && self.selector.as_ref().is_none_or(|selector| selector.matches(node, state.nodes().node_state(node)))
-    }
-}
-
 fn not_found(service: &str) -> Failure {
     Failure::new(Code::NotFound, format!("there is no service '{service}'; see `longshore service list`"))
-}
-
-/// Converts a flow's `serves.NAME` to the API's type.
-pub(crate) fn describe_served_port(ServedPort { port, allow }: ServedPort) -> api::ServedPort {
-    api::ServedPort { port, allow: allow.into_iter().collect() }
-}
-
-/// Converts a flow's `uses.NAME` to the API's type.
-pub(crate) fn describe_upstream(Upstream { service, reach, instance }: Upstream) -> api::Upstream {
-    api::Upstream { service, reach: describe_reach(reach), instance }
-}
-
-pub(crate) fn describe_reach(reach: Reach) -> api::Reach {
-    match reach {
-        Reach::Machine => api::Reach::Machine,
-        Reach::Site => api::Reach::Site,
-        Reach::Cluster => api::Reach::Cluster,
-    }
 }

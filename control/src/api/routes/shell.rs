@@ -1,9 +1,8 @@
 //! The routes of `longshore shell` and `longshore task exec`. Each upgrades the HTTP connection to a session with one
 //! stream, and relays that stream to the worker.
 
-use crate::api::middleware::access::{CallerName, CallerToken};
+use crate::api::middleware::access::{CallerName, CallerToken, access_revoked};
 use crate::api::middleware::site::Site;
-use crate::api::routes::streams::access_revoked;
 use crate::api::views::targets::find_worker;
 use crate::api::{Api, Routes};
 use crate::consensus::audit::mark_audited;

@@ -5,15 +5,12 @@ use crate::api::views::read::parse_selector;
 use crate::api::views::status::Viewer;
 use crate::api::{Api, Context, Routes};
 use longshore_api::Consistency;
-use longshore_api::status::{
-    self, Acknowledge, Acknowledged, Affected, ProblemKind, Status, StatusQuery, WorstProblem,
-};
+use longshore_api::status::{self, Acknowledge, Acknowledged, ProblemKind, Status, StatusQuery};
 use longshore_http::{Input, Problem};
-use longshore_problems::{Finding, Scan};
+use longshore_problems::Scan;
 use longshore_spawn::spawn_blocking;
-use longshore_state::{Command, MAX_INCIDENTS_PER_COMMAND, State};
+use longshore_state::{Command, MAX_INCIDENTS_PER_COMMAND};
 use longshore_wire::{Code, Failure};
-use std::fmt::Display;
 use std::sync::Arc;
 
 const DEFAULT_LIMIT: u32 = 100;
@@ -70,19 +67,4 @@ async fn acknowledge(api: Api, input: Input<0, (), Acknowledge>) -> Result<Ackno
 async fn current_scan(api: &Context) -> Result<Arc<Scan>, Failure> {
     let applied = api.read_best_effort().await.applied();
     Ok(api.problems.scan(applied).await?.scan)
-}
-
-/// Returns the problems of a state that a handler has read, if its caller has asked for them.
-pub(super) async fn scan_if(is_requested: bool, api: &Context, state: &State) -> Result<Option<Arc<Scan>>, Failure> {
-    Ok(if is_requested { Some(api.problems.scan(state.applied()).await?.scan) } else { None })
-}
-
-pub(super) const fn describe_worst(finding: &Finding) -> WorstProblem {
-    WorstProblem { kind: finding.kind, severity: finding.severity }
-}
-
-/// Counts a node or a task in this state under its worst finding.
-pub(crate) fn count_affected(affected: &mut Affected, worst: &Finding, state: &dyn Display) {
-    let counts = if worst.is_critical() { &mut affected.critical } else { &mut affected.warning };
-    *counts.entry(state.to_string()).or_default() += 1;
 }

@@ -1,18 +1,16 @@
 //! `/v1/nodes/N/streams`: upgrades the HTTP connection to a session that carries byte streams to one worker.
 //! `longshore forward` and `longshore file fetch` use it.
 
-use crate::api::middleware::access::{CallerName, CallerToken, TOKEN_CHECK_INTERVAL};
+use crate::api::middleware::access::{CallerName, CallerToken, access_revoked};
 use crate::api::middleware::site::Site;
 use crate::api::views::targets::find_worker;
 use crate::api::{Api, Routes};
-use crate::consensus::Group;
 use crate::sessions::WorkerStreams;
 use axum::body::Body;
 use axum::extract::Request;
 use longshore_api::{Raw, nodes};
 use longshore_http::{ClientConnection, Input, Problem, Reply, upgrade};
 use longshore_wire::client::UPGRADE_PROTOCOL;
-use longshore_wire::{Code, Failure, NodeId};
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(nodes::STREAMS, open)
@@ -54,20 +52,4 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
         }
     });
     Ok(Reply::stream(response))
-}
-
-/// Resolves when the caller loses access to the worker: its token becomes invalid, or the worker leaves its site.
-pub(super) async fn access_revoked(group: Group, token: CallerToken, site: Site, worker: NodeId) -> Failure {
-    tokio::select! {
-        failure = token.invalidated(group.clone()) => failure,
-        failure = left_site(&group, &site, worker) => failure,
-    }
-}
-
-/// Resolves when the worker no longer belongs to the caller's site.
-pub(super) async fn left_site(group: &Group, site: &Site, worker: NodeId) -> Failure {
-    while site.contains(&group.state(), worker) {
-        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-    }
-    Failure::new(Code::Forbidden, "the worker no longer matches the token's selector")
 }

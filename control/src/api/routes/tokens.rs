@@ -1,22 +1,19 @@
 //! `/v1/tokens`. A token is generated here and returned once. The cluster stores only its hash or verifier.
 
-use crate::api::middleware::access::{CallerName, CallerToken, hash_token};
+use crate::api::middleware::access::{CallerName, CallerToken, generate_token, hash_token};
 use crate::api::views::outbox;
+use crate::api::views::tokens::{cancelled_entries, describe};
 use crate::api::{Api, Context, Routes};
 use crate::clock::now_ms;
 use crate::login::{account_name, random_text};
-use longshore_api::tokens::{self, CancelledEntry, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
+use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
-use longshore_state::queue::TargetState;
-use longshore_state::{Command, JoinGrant, Login, Maker, Scope, Selector, State, Token};
+use longshore_state::{Command, JoinGrant, Login, Maker, Scope, Selector, Token};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::level::IDENTITY;
 use longshore_wire::{ClusterUri, Code, Failure, Labels, Role};
-
-/// The prefix of every API token, so that secret scanners can recognize a leaked one.
-const TOKEN_PREFIX: &str = "lst_";
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(tokens::LIST, list).add(tokens::CREATE, create).add(tokens::REVOKE, revoke)
@@ -88,11 +85,6 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     Ok(TokenCreated { info: describe(&state, &token), token: secret, uris, outbox_warning })
 }
 
-/// Generates the secret of an API token.
-pub(super) fn generate_token() -> String {
-    format!("{TOKEN_PREFIX}{}", random_text())
-}
-
 fn stored_scope(scope: tokens::Scope) -> Result<Scope, Problem> {
     Ok(match scope {
         tokens::Scope::Join => Scope::Join,
@@ -159,50 +151,4 @@ async fn revoke(api: Api, input: Input<1, RevokeQuery>) -> Result<TokenRevoked, 
         created_tokens,
         cascade,
     })
-}
-
-/// Lists the entries of the queue that have lost their token since `before`.
-pub(super) async fn cancelled_entries(api: &Context, before: &State) -> Vec<CancelledEntry> {
-    let after = api.read_after_write().await;
-    let mut cancelled = Vec::new();
-    for entry in before.queue().entries().filter(|entry| entry.finished_ms.is_none() && !entry.must_stop) {
-        let request = &entry.request;
-        if request.token.is_some_and(|digest| after.auth().token_by_digest(digest).is_none()) {
-            cancelled.push(CancelledEntry {
-                id: request.id.to_string(),
-                name: format!("{:.256}", request.action.name()),
-                keys: request.action.keys().into_iter().map(str::to_owned).collect(),
-                waiting: entry.counts[TargetState::Waiting] as u64,
-                started: entry.counts[TargetState::Started] as u64,
-            });
-        }
-    }
-    cancelled
-}
-
-pub(super) fn describe(state: &State, token: &Token) -> tokens::Token {
-    let replaces = token.join.as_ref().and_then(|grant| grant.replaces);
-    tokens::Token {
-        name: token.name.clone(),
-        scope: match token.scope {
-            Scope::Join => tokens::Scope::Join,
-            Scope::Forward => tokens::Scope::Forward,
-            Scope::Metrics => tokens::Scope::Metrics,
-            Scope::Read => tokens::Scope::Read,
-            Scope::Operate => tokens::Scope::Operate,
-            Scope::Admin => tokens::Scope::Admin,
-        },
-        selector: token.selector.clone(),
-        replaces: replaces.map(|old| {
-            state.auth().replaced_worker(old).map_or_else(|| state.nodes().node_name(old), |it| it.name.clone())
-        }),
-        hold: token.join.as_ref().is_some_and(|grant| grant.hold),
-        created: token.created_ms,
-        created_by: token.maker.as_ref().map(|maker| maker.name.clone()),
-        expires: token.expires_ms,
-        expired: token.expires_ms.is_some_and(|expires| expires <= now_ms()),
-        uses: token.join.as_ref().map(|grant| grant.uses),
-        used: token.join.as_ref().map(|grant| grant.used),
-        labels: token.join.as_ref().map(|grant| grant.labels.to_string()).filter(|labels| !labels.is_empty()),
-    }
 }

@@ -8,8 +8,7 @@ use longshore_api::topics::{
 use longshore_api::{Empty, Json, ReadQuery};
 use longshore_http::topics::{format_retention, parse_retention};
 use longshore_http::{Input, Problem, Reply, paginate};
-use longshore_state::{Command, State, Topic, TopicCommand};
-use std::collections::BTreeSet;
+use longshore_state::{Command, Topic, TopicCommand};
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -74,39 +73,6 @@ async fn describe_usage(api: &Api, quota: u64) -> TopicUsage {
     let (bytes, _) = api.group.state().topics().usage();
     let (key_bytes, _) = api.group.state().kv_usage();
     TopicUsage { bytes, quota, warning: capacity::check_quota(api, quota, key_bytes).await }
-}
-
-/// Returns a warning for each consumer group of an app that keeps a topic from dropping records. The groups outlive the
-/// app, so that it resumes where it stopped if it is deployed again.
-pub(super) fn abandoned_group_warnings(state: &State, app: &str) -> Vec<String> {
-    let versions = state.flows().app(app).into_iter().flat_map(|app| app.versions.values());
-    let declared: BTreeSet<&String> =
-        versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).collect();
-    let is_own_instance = |name: &str| state.flows().instance(name).map(|instance| instance.app == app);
-    // A group is named after an instance, or after one of its tasks: `INSTANCE-SHORTID`.
-    let is_own_group = |group: &&str| {
-        let of_task = || is_own_instance(group.rsplit_once('-').filter(|(_, id)| id.parse::<u32>().is_ok())?.0);
-        is_own_instance(group).or_else(of_task) == Some(true)
-    };
-    let mut warnings = Vec::new();
-    for topic in declared.into_iter().filter_map(|name| state.topics().get(name)) {
-        if topic.retention() != longshore_wire::topic::Retention::Consumed {
-            continue;
-        }
-        let name = topic.name();
-        let remedy = |group| match topic.group_names().count() {
-            1 => format!("topic update {name} --keep …"),
-            _ => format!("topic delete-group {name} {group}"),
-        };
-        warnings.extend(topic.group_names().filter(is_own_group).map(|group| {
-            format!(
-                "topic '{name}' retains its records for the app's consumer group '{group}', and can fill the quota of \
-                 all topics; unless you deploy the app again, run `longshore {}`",
-                remedy(group)
-            )
-        }));
-    }
-    warnings
 }
 
 /// Commits a topic command through Raft.

@@ -1,14 +1,15 @@
 //! `/v1/usage/tasks`: the CPU and memory usage of tasks, as their workers measure it now. Works without a quorum.
 
 use crate::api::middleware::site::Site;
-use crate::api::routes::tasks::{effective_state, filter_by_instance_and_node, sorted};
 use crate::api::views::read::parse_selector;
-use crate::api::{Api, Context, Routes};
-use longshore_api::usage::{self, TaskUsage, UnansweredCause, UnansweredWorker, UsageOrder, UsageQuery, UsageReport};
+use crate::api::views::tasks::{filter_by_instance_and_node, sorted};
+use crate::api::views::usage::{describe, explain};
+use crate::api::{Api, Routes};
+use longshore_api::usage::{self, TaskUsage, UnansweredWorker, UsageOrder, UsageQuery, UsageReport};
 use longshore_http::{Input, Problem};
 use longshore_state::{State, Task};
 use longshore_wire::usage::UsageSample;
-use longshore_wire::{Code, Failure, NodeId, TaskId};
+use longshore_wire::{NodeId, TaskId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,36 +82,5 @@ fn sorter(order: UsageOrder) -> Result<fn(&mut [TaskUsage]), Problem> {
         UsageOrder::Restarts => Ok(|tasks| tasks.sort_by_key(|task| Reverse(task.restarts))),
         UsageOrder::Name => Ok(|_| {}),
         UsageOrder::Other => Err(Problem::invalid("sort: expected `cpu`, `memory`, `restarts` or `name`")),
-    }
-}
-
-/// Classifies and describes a worker's failure. The usual texts omit its name, so that clients can group by them.
-pub(super) fn explain(failure: &Failure) -> (UnansweredCause, String) {
-    let (cause, detail) = match failure.code {
-        Code::NotConnected => (UnansweredCause::Offline, "the worker is not connected"),
-        Code::Timeout => (UnansweredCause::Timeout, "the worker did not respond in time"),
-        // A worker rejects an unknown request class with `NotFound`.
-        Code::NotFound | Code::Unsupported => (UnansweredCause::Unsupported, "the worker needs release 0.5.0 or later"),
-        _ => (UnansweredCause::Failed, failure.message.as_str()),
-    };
-    (cause, format!("{detail:.200}"))
-}
-
-fn describe(api: &Context, state: &State, task: &Task, sample: UsageSample) -> TaskUsage {
-    let cpus = |millicores: u32| f64::from(millicores) / 1000.0;
-    TaskUsage {
-        task: task.id.to_string(),
-        instance: task.instance.clone(),
-        node: task.node.to_string(),
-        node_name: state.nodes().node_name(task.node),
-        state: longshore_http::convert::task_state(effective_state(api, state, task)),
-        restarts: task.current_status().map_or(0, |status| status.restarts),
-        pid: sample.pid,
-        processes: sample.processes,
-        cpu: sample.cpu.map(cpus),
-        cpu_limit: sample.limits.cpu.map(cpus),
-        memory_bytes: sample.memory,
-        memory_limit_bytes: sample.limits.memory,
-        error: sample.error,
     }
 }

@@ -1,6 +1,6 @@
 //! Converts stored apps to the API's types.
 
-use crate::api::routes::services::{describe_served_port, describe_upstream};
+use super::services::{describe_served_port, describe_upstream};
 use longshore_api::apps as api;
 use longshore_archive::workload_digest;
 use longshore_state::{App, AppVersion, VersionWarning};

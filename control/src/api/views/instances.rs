@@ -5,11 +5,10 @@ pub(crate) mod progress;
 mod safety;
 
 use super::apps::{data_policy, reservation, version_source, version_warning};
-use super::delivery;
 use super::read::scan;
+use super::{delivery, tasks};
 use crate::api::Context;
 use crate::api::middleware::site::Site;
-use crate::api::routes::tasks;
 use crate::clock::now_ms;
 use longshore_api::instances as api;
 use longshore_problems::Inputs;

@@ -1,13 +1,15 @@
 //! Converts stored nodes to the API's types.
 
 use crate::api::Context;
-use crate::api::routes::nodes::MAX_LISTED;
 use crate::clock::now_ms;
 use longshore_api::nodes::{self, CloneAlarm, MachineSummary, OtherRole, Role};
 use longshore_http::convert;
 use longshore_state::{Node, State};
 use longshore_wire::info::NodeSummary;
 use longshore_wire::task::{DesiredNodeState, NodeState};
+
+/// Maximum number of tasks listed in an error message, and of same-named nodes listed for a node.
+pub(crate) const MAX_LISTED: usize = 10;
 
 /// `state` must be unfiltered: a site's view lacks the instances that have no task there yet.
 pub(crate) fn missing_data(state: &State, node: &Node) -> Vec<String> {

@@ -1,9 +1,11 @@
-//! Helpers shared by handlers: reading the state with a given consistency, and parsing selectors.
+//! Helpers shared by handlers: reading the state with a given consistency, and parsing selectors and fields.
 
 use crate::api::Context;
 use longshore_api::Consistency;
 use longshore_http::Problem;
 use longshore_state::{Selector, State};
+use std::fmt::Display;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -49,4 +51,9 @@ pub(crate) fn parse_selector(text: &str, state: &State) -> Result<Selector, Prob
 /// Runs work that reads every task of an instance. In a large fleet that would stall this thread's sessions and writes.
 pub(crate) fn scan<T>(work: impl FnOnce() -> T) -> T {
     if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread { block_in_place(work) } else { work() }
+}
+
+/// Parses a request field. An error message starts with the field's name.
+pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Problem> {
+    text.parse().map_err(|error| Problem::invalid(format!("{field}: {error}")))
 }

@@ -1,15 +1,19 @@
 //! Joins a service's tasks with what their workers report, and converts them to the API's types.
 
-use crate::api::routes::services::{UsageByWorker, WorkerFilter, describe_reach};
+use crate::api::Context;
+use crate::api::middleware::site::Site;
 use longshore_api::requests::NodeError;
 use longshore_api::services::{
     self as api, ProviderTask, Service, ServiceDetails, ServiceTraffic, ServiceUsage, UserTask, UsingInstance,
 };
 use longshore_http::convert;
-use longshore_state::Outlook;
-use longshore_state::{ServiceProvider, ServiceUser, State};
-use longshore_wire::service::{ServicePath, UpstreamUsage, split_name};
-use std::collections::{BTreeMap, HashSet};
+use longshore_state::{Node, Outlook, Selector, ServiceProvider, ServiceUser, State};
+use longshore_wire::NodeId;
+use longshore_wire::service::{Reach, ServedPort, ServicePath, Upstream, UpstreamUsage, split_name};
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+/// What each connected worker has reported about its tasks' connections.
+pub(crate) type UsageByWorker = HashMap<NodeId, Vec<UpstreamUsage>>;
 
 /// One service, with the tasks that the caller has selected and may see.
 #[derive(Debug)]
@@ -159,4 +163,47 @@ fn add_user(totals: &mut ServiceUsage, user: &UserTask) {
     sum.failures = sum.failures.saturating_add(user.traffic.failures);
     sum.bytes_sent = sum.bytes_sent.saturating_add(user.traffic.bytes_sent);
     sum.bytes_received = sum.bytes_received.saturating_add(user.traffic.bytes_received);
+}
+
+/// Gathers the workers' reports from all control nodes, unless the cluster has no services.
+pub(crate) async fn collect_usage(api: &Context, state: &State) -> UsageByWorker {
+    if state.has_services() { api.services.usage().await } else { UsageByWorker::new() }
+}
+
+/// Selects the workers whose tasks a response covers.
+#[derive(Debug, Default)]
+pub(crate) struct WorkerFilter {
+    pub(crate) site: Site,
+    /// The query parameter `where`.
+    pub(crate) selector: Option<Selector>,
+}
+
+impl WorkerFilter {
+    /// Whether the filter selects all workers.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.site.selector().is_none() && self.selector.is_none()
+    }
+
+    fn matches(&self, state: &State, node: &Node) -> bool {
+        self.site.contains(state, node.id)
+            && self.selector.as_ref().is_none_or(|selector| selector.matches(node, state.nodes().node_state(node)))
+    }
+}
+
+/// Converts a flow's `serves.NAME` to the API's type.
+pub(crate) fn describe_served_port(ServedPort { port, allow }: ServedPort) -> api::ServedPort {
+    api::ServedPort { port, allow: allow.into_iter().collect() }
+}
+
+/// Converts a flow's `uses.NAME` to the API's type.
+pub(crate) fn describe_upstream(Upstream { service, reach, instance }: Upstream) -> api::Upstream {
+    api::Upstream { service, reach: describe_reach(reach), instance }
+}
+
+fn describe_reach(reach: Reach) -> api::Reach {
+    match reach {
+        Reach::Machine => api::Reach::Machine,
+        Reach::Site => api::Reach::Site,
+        Reach::Cluster => api::Reach::Cluster,
+    }
 }

@@ -1,20 +1,21 @@
 //! Turns the shared findings into one caller's response: filters them, and counts them by label.
 
 use super::summary::Tally;
+use crate::api::Context;
 use crate::api::middleware::site::Site;
-use crate::api::routes::status::count_affected;
 use longshore_api::nodes::NodeState;
 use longshore_api::status::{
-    Acknowledged, Affected, DashboardUrl, ProblemKind, Severity, Status, StatusGroup, StatusProblem,
+    Acknowledged, Affected, DashboardUrl, ProblemKind, Severity, Status, StatusGroup, StatusProblem, WorstProblem,
 };
 use longshore_http::convert;
 use longshore_problems::summary::{self, merge};
 use longshore_problems::{Finding, Occurrence, Scan, Scope};
-use longshore_state::{IncidentKey, Node, Selector};
-use longshore_wire::NodeId;
+use longshore_state::{IncidentKey, Node, Selector, State};
+use longshore_wire::{Failure, NodeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
+use std::sync::Arc;
 
 const MAX_GROUPS: usize = 200;
 
@@ -203,4 +204,19 @@ fn tally<T: PartialEq + Display>(values: impl Iterator<Item = T>) -> BTreeMap<St
         tally.add(value, 1);
     }
     tally.into_map()
+}
+
+/// Returns the problems of a state that a handler has read, if its caller has asked for them.
+pub(crate) async fn scan_if(is_requested: bool, api: &Context, state: &State) -> Result<Option<Arc<Scan>>, Failure> {
+    Ok(if is_requested { Some(api.problems.scan(state.applied()).await?.scan) } else { None })
+}
+
+pub(crate) const fn describe_worst(finding: &Finding) -> WorstProblem {
+    WorstProblem { kind: finding.kind, severity: finding.severity }
+}
+
+/// Counts a node or a task in this state under its worst finding.
+pub(crate) fn count_affected(affected: &mut Affected, worst: &Finding, state: &dyn Display) {
+    let counts = if worst.is_critical() { &mut affected.critical } else { &mut affected.warning };
+    *counts.entry(state.to_string()).or_default() += 1;
 }

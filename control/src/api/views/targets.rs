@@ -1,6 +1,6 @@
 //! Parses the parameters common to requests to workers: the target workers, the batch size and the timeout.
 
-use crate::api::routes::requests::parse_field;
+use super::read::parse_field;
 use longshore_api::requests::{self, Timeout};
 use longshore_http::Problem;
 use longshore_state::{Batch, Node, State};

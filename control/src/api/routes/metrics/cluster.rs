@@ -1,8 +1,8 @@
 //! Metrics derived from the replicated state. They are the same on every control node.
 
-use crate::api::routes::tasks::health as health_of;
 use crate::api::views::delivery::Totals;
 use crate::api::views::instances::progress::rollout_state;
+use crate::api::views::tasks::health as health_of;
 use crate::metrics::{write_family, write_gauges};
 use longshore_api::instances::RolloutState;
 use longshore_api::tasks::TaskHealth;

@@ -1,8 +1,7 @@
 //! The metrics of services. They include the reports of all workers, so every control node exports the same values.
 
 use crate::api::Context;
-use crate::api::routes::services::{WorkerFilter, collect_usage};
-use crate::api::views::services::Report;
+use crate::api::views::services::{Report, WorkerFilter, collect_usage};
 use crate::metrics::{write_family, write_gauges};
 use longshore_api::services::{Service, ServiceUsage};
 use longshore_wire::service::ServicePath;

@@ -1,6 +1,6 @@
 //! `DELETE /v1/nodes/{node}`: removes a node that is gone, or locks a stolen one out.
 
-use super::MAX_LISTED;
+use crate::api::views::nodes::MAX_LISTED;
 use crate::api::views::outbox;
 use crate::api::{Api, Context};
 use crate::clock::now_ms;

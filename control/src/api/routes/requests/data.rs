@@ -2,6 +2,7 @@
 
 use crate::api::middleware::access::CallerName;
 use crate::api::middleware::site::Site;
+use crate::api::views::data::fan_out_request;
 use crate::api::views::lines::{LinesResponse, done, failed, pending, stream_lines};
 use crate::api::views::targets::{self, Targets};
 use crate::api::{Api, Context};
@@ -13,22 +14,16 @@ use longshore_api::Consistency;
 use longshore_api::data::{DataFolder, DataLine, DataQuery, DataSelection};
 use longshore_api::requests::Timeout;
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, Node, State};
+use longshore_state::{Command, State};
 use longshore_wire::app::check_name;
 use longshore_wire::data::{DataCopy, DataFilter, DataPolicy, DataRequest};
-use longshore_wire::job::handler;
 use longshore_wire::outbox::parse_data_name;
-use longshore_wire::{Code, Failure, NodeId, decode, encode};
+use longshore_wire::{Code, Failure, NodeId, decode};
 use std::collections::HashMap;
-use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Maximum number of worker responses whose data locations are committed concurrently.
 const MAX_CONCURRENT_COMMITS: usize = 16;
-/// How long `app remove --purge` waits for workers. Workers that miss it delete the data when they next poll for
-/// removals.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists the apps' data directories on the selected workers.
 pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> LinesResponse<DataLine> {
@@ -76,21 +71,6 @@ async fn send_data_change(
         FanOutRequest { max_concurrency: batch, ..fan_out_request(&request, caller.0, timeout) },
         request,
     )
-}
-
-/// Builds a fan-out request for the workers' data handler. The caller fills in the workers.
-pub(super) fn fan_out_request(request: &DataRequest, caller: String, timeout: Duration) -> FanOutRequest {
-    let service = handler::DATA;
-    let body = encode(request);
-    FanOutRequest {
-        workers: Vec::new(),
-        handler: service,
-        body,
-        caller,
-        timeout,
-        max_concurrency: None,
-        disconnect_timeout: None,
-    }
 }
 
 /// Sends a request to the targets and streams one line per worker, after recording what that worker has changed.
@@ -181,22 +161,4 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
         }
         _ => Vec::new(),
     }
-}
-
-/// Notifies the connected workers that an app was removed, so that they act on its data. Returns the number of workers
-/// that have not confirmed it.
-pub(in crate::api) async fn announce_removal(api: &Context, state: &State, app: &str, caller: String) -> usize {
-    let worker_count = state.nodes().workers().count();
-    let Some(removal) = state.flows().removals(app, now_ms()).pop() else { return worker_count };
-    let workers = state.nodes().workers().filter(|node| !node.is_disconnected()).map(|node| node.id).collect();
-    let request = FanOutRequest { workers, ..fan_out_request(&DataRequest::Apply(removal), caller, PURGE_TIMEOUT) };
-    let Ok(responses) = api.fan_out.collect_responses(request) else { return worker_count };
-    let confirmations =
-        responses.take_until(tokio::time::sleep(PURGE_TIMEOUT)).filter(|(_, reply)| ready(reply.is_ok()));
-    worker_count - confirmations.count().await
-}
-
-/// Returns a warning if any of these workers runs an old release that deletes unused data after a timeout.
-pub(in crate::api) fn expiry_warning<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
-    longshore_wire::data::expiry_warning(nodes.map(|node| (node.name.as_str(), node.release.as_str())))
 }

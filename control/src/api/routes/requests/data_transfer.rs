@@ -3,10 +3,10 @@
 mod exports;
 mod workload;
 
-use super::parse_field;
 use crate::api::middleware::access::CallerName;
 use crate::api::middleware::site::Site;
 use crate::api::views::lines::{LinesResponse, done, failed, pending, stream_lines};
+use crate::api::views::read::parse_field;
 use crate::api::views::targets::{self, find_worker};
 use crate::api::{Api, Context, Routes};
 use crate::workers::{FanOutRequest, ResponseEvent};

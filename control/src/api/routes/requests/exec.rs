@@ -1,10 +1,10 @@
 //! `/v1/exec`: runs a command on workers.
 
-use super::parse_field;
 use crate::api::Api;
 use crate::api::middleware::access::CallerName;
 use crate::api::middleware::site::Site;
 use crate::api::views::lines::{LinesResponse, done, failed, pending, stream_lines};
+use crate::api::views::read::parse_field;
 use crate::api::views::targets::{self, Targets};
 use crate::workers::{FanOutRequest, ResponseEvent, WorkerResponse as Part};
 use base64::prelude::{BASE64_STANDARD, Engine as _};

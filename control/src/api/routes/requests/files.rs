@@ -1,10 +1,10 @@
 //! `/v1/files`: `PUT` uploads a file to this control node, and `POST` makes workers write it into a directory.
 
-use super::parse_field;
 use crate::api::Api;
 use crate::api::middleware::access::CallerName;
 use crate::api::middleware::site::Site;
 use crate::api::views::lines::{LinesResponse, done, failed, pending, stream_lines};
+use crate::api::views::read::parse_field;
 use crate::api::views::targets::{self, Targets};
 use crate::resources::upload::UPLOAD_MEMORY_BYTES;
 use crate::workers::{FanOutRequest, ResponseEvent, WorkerResponse as Part};

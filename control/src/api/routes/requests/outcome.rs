@@ -1,10 +1,11 @@
 //! `GET /v1/nodes/{node}/requests/{id}`: looks up the outcome of a request whose reply was lost.
 
-use super::{encode_reply, missing_response, parse_field};
+use super::{encode_reply, missing_response};
 use crate::api::Api;
 use crate::api::middleware::access::CallerName;
 use crate::api::middleware::site::Site;
 use crate::api::views::lines::node_error;
+use crate::api::views::read::parse_field;
 use crate::api::views::targets::find_worker;
 use crate::workers::FanOutRequest;
 use futures_util::StreamExt as _;

@@ -3,8 +3,8 @@
 mod add;
 mod maintenance;
 
-use super::parse_field;
 use crate::api::views::queue::{Viewer, target_state};
+use crate::api::views::read::parse_field;
 use crate::api::{Api, Routes};
 use longshore_api::queue::{self, CancelQueueQuery, QueueDetails, QueueEntry, QueueQuery, QueueTargetState};
 use longshore_api::{Consistency, ReadQuery};

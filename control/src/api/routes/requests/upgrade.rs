@@ -1,9 +1,9 @@
 //! `/v1/upgrades`: sends a new binary to nodes, and restarts them with it.
 
-use super::parse_field;
 use crate::api::Api;
 use crate::api::middleware::access::CallerName;
 use crate::api::views::lines::{LinesResponse, done, failed, pending, stream_lines};
+use crate::api::views::read::parse_field;
 use crate::workers::{FanOutRequest, ResponseEvent, WorkerResponse as Part};
 use futures_util::{StreamExt as _, stream};
 use longshore_api::upgrades::{NodeUpgrade, UpgradeLine, UpgradePhase};

@@ -2,9 +2,8 @@
 //! --service` uses it.
 
 use super::not_found;
-use crate::api::middleware::access::{CallerName, CallerToken};
+use crate::api::middleware::access::{CallerName, CallerToken, left_site};
 use crate::api::middleware::site::Site;
-use crate::api::routes::streams::left_site;
 use crate::api::views::targets::find_worker;
 use crate::api::{Api, Context};
 use crate::consensus::audit::mark_audited;

@@ -1,8 +1,7 @@
 //! Describes where changes have not taken effect, which workers lack protections, and what a rollback would change.
 
 use super::{MAX_LISTED_WORKERS, specification};
-use crate::api::routes::tasks;
-use crate::api::views::changes;
+use crate::api::views::{changes, tasks};
 use longshore_api::instances as api;
 use longshore_state::{
     Command, DesiredInstanceState, Instance, RolloutGates, RolloutState, SecretRolloutKind, State, UpgradeOptions,

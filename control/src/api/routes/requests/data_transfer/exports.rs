@@ -2,11 +2,11 @@
 
 use super::{find_transfer_worker, job_request};
 use crate::api::Api;
-use crate::api::middleware::access::CallerName;
+use crate::api::middleware::access::{CallerName, left_site};
 use crate::api::middleware::site::Site;
-use crate::api::routes::requests::{missing_response, parse_field};
-use crate::api::routes::streams::left_site;
+use crate::api::routes::requests::missing_response;
 use crate::api::views::lines::{done, pending};
+use crate::api::views::read::parse_field;
 use crate::workers::{FanOutRequest, Hop};
 use axum::body::Body;
 use axum::http::header;

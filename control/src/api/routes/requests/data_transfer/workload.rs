@@ -3,8 +3,8 @@
 //! Data is usually saved and loaded while its instance is stopped, and the cluster has no record of a stopped instance.
 
 use crate::api::Context;
-use crate::api::routes::requests::data::fan_out_request;
 use crate::api::routes::requests::missing_response;
+use crate::api::views::data::fan_out_request;
 use crate::workers::FanOutRequest;
 use futures_util::StreamExt as _;
 use longshore_http::Problem;

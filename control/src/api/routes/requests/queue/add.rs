@@ -3,7 +3,8 @@
 use super::{MAX_LISTED_COMMAND_BYTES, maintenance};
 use crate::api::middleware::access::{CallerName, CallerToken};
 use crate::api::middleware::site::Site;
-use crate::api::routes::requests::{exec, files, parse_field};
+use crate::api::routes::requests::{exec, files};
+use crate::api::views::read::parse_field;
 use crate::api::views::targets::{self, Targets};
 use crate::api::{Api, Context, views};
 use crate::clock::now_ms;
