@@ -231,19 +231,36 @@ fn modules_import_only_lower_layers() {
 
 #[test]
 fn no_command_imports_another() {
-    const PREFIX: &str = "crate::commands::";
-    let dir = root().join("cli/src/commands");
+    let violations = sibling_imports("cli/src/commands", "crate::commands::");
+    assert!(violations.is_empty(), "move what commands share to cli/src/common: {violations:#?}");
+}
+
+#[test]
+fn no_route_imports_another() {
+    const PREFIX: &str = "crate::api::routes::";
+    let mut violations = sibling_imports("control/src/api/routes", PREFIX);
+    for file in ["views", "middleware"].iter().flat_map(|dir| sources(&root().join("control/src/api").join(dir))) {
+        let text = std::fs::read_to_string(&file).expect("a source file is readable");
+        violations
+            .extend(imports(&text, "routes::").iter().map(|it| format!("{} imports {PREFIX}{it}", file.display())));
+    }
+    assert!(violations.is_empty(), "move what routes share to control/src/api/views: {violations:#?}");
+}
+
+/// Describes each import of one module in `dir` by another. `prefix` is the path of their parent module.
+fn sibling_imports(dir: &str, prefix: &str) -> Vec<String> {
+    let dir = root().join(dir);
     let mut violations = Vec::new();
     for file in sources(&dir) {
         let module_path = file.strip_prefix(&dir).expect("the file is in the directory").with_extension("");
-        let command = module_path.iter().next().expect("a file has a name");
+        let module = module_path.iter().next().expect("a file has a name");
         let text = std::fs::read_to_string(&file).expect("a source file is readable");
-        let text = text.replace(&"super::".repeat(module_path.iter().count()), PREFIX);
-        for import in imports(&text, PREFIX).into_iter().filter(|import| command != import.as_str()) {
-            violations.push(format!("{}.rs imports {PREFIX}{import}", module_path.display()));
+        let text = text.replace(&"super::".repeat(module_path.iter().count()), prefix);
+        for import in imports(&text, prefix).into_iter().filter(|import| module != import.as_str()) {
+            violations.push(format!("{}.rs imports {prefix}{import}", module_path.display()));
         }
     }
-    assert!(violations.is_empty(), "move what commands share to cli/src/common: {violations:#?}");
+    violations
 }
 
 /// Returns the top-level modules that a source file references: the names after `prefix`, up to the first
