@@ -208,12 +208,7 @@ pub async fn derive_verifier(
         longshore_spawn::spawn_blocking(move || make(&secret))
             .await
             .context("cannot derive the credential's verifier: the task was cancelled")?;
-    let role = match role {
-        Role::Control => CredentialRole::Control,
-        Role::Worker => CredentialRole::Worker,
-        Role::Client => CredentialRole::Client,
-        Role::Joiner => CredentialRole::Other,
-    };
+    let role = longshore_http::convert::credential_role(role);
     Ok(credentials::Verifier { credential, role, salt, iterations, stored_key, server_key })
 }
 

@@ -2,43 +2,41 @@
 
 use longshore_api as api;
 use longshore_api::tasks::{self, Container, TaskHealth};
-use longshore_wire::task::TaskState;
 use longshore_wire::usage::{ContainerHealth, ContainerState, ContainerStatus};
 use longshore_wire::{self as wire, kv};
 
-/// Converts an error code of the node-to-node protocol to that of the HTTP API.
-pub const fn code(value: wire::Code) -> api::Code {
-    match value {
-        wire::Code::Invalid => api::Code::Invalid,
-        wire::Code::NotFound => api::Code::NotFound,
-        wire::Code::Conflict => api::Code::Conflict,
-        wire::Code::TooLarge => api::Code::TooLarge,
-        wire::Code::Unsupported => api::Code::Unsupported,
-        wire::Code::NotReady => api::Code::NotReady,
-        wire::Code::NotConnected => api::Code::NotConnected,
-        wire::Code::StaleEpoch => api::Code::StaleEpoch,
-        wire::Code::NotOwner => api::Code::NotOwner,
-        wire::Code::NoQuorum => api::Code::NoQuorum,
-        wire::Code::Unavailable => api::Code::Unavailable,
-        wire::Code::Busy => api::Code::Busy,
-        wire::Code::Timeout => api::Code::Timeout,
-        wire::Code::Unauthenticated => api::Code::Unauthenticated,
-        wire::Code::Forbidden => api::Code::Forbidden,
-        wire::Code::Corrupt => api::Code::Corrupt,
-        wire::Code::NoSpace => api::Code::NoSpace,
-        wire::Code::Forgotten => api::Code::Forgotten,
-        wire::Code::Internal => api::Code::Internal,
-        wire::Code::Other => api::Code::Other,
-    }
+/// Defines functions that convert an enum to one with the same variants. Those after `;` are renamed, and the fields of
+/// a variant are dropped. The match is exhaustive, so a new variant does not compile until it is listed.
+#[macro_export]
+macro_rules! mirror_enums {
+    ($($vis:vis fn $name:ident($from:ty) -> $to:ty { $($same:ident),+ $(; $($old:ident => $new:ident),+)? })*) => {$(
+        $vis fn $name(value: $from) -> $to {
+            type Source = $from;
+            match value {
+                $(Source::$same { .. } => <$to>::$same,)+
+                $($(Source::$old { .. } => <$to>::$new,)+)?
+            }
+        }
+    )*};
 }
 
-/// Converts a request outcome (done, not done or unknown) from the node-to-node protocol to the HTTP API's type.
-pub const fn outcome(value: wire::Outcome) -> api::Outcome {
-    match value {
-        wire::Outcome::Done => api::Outcome::Done,
-        wire::Outcome::NotDone => api::Outcome::NotDone,
-        wire::Outcome::Unknown => api::Outcome::Unknown,
+mirror_enums! {
+    pub fn code(wire::Code) -> api::Code {
+        Invalid, NotFound, Conflict, TooLarge, Unsupported, NotReady, NotConnected, StaleEpoch, NotOwner, NoQuorum,
+        Unavailable, Busy, Timeout, Unauthenticated, Forbidden, Corrupt, NoSpace, Forgotten, Internal, Other
     }
+    pub fn outcome(wire::Outcome) -> api::Outcome { Done, NotDone, Unknown }
+    pub fn task_state(wire::task::TaskState) -> tasks::TaskState {
+        Pending, Fetching, Starting, Running, Paused, Stopping, Complete, Stopped, Failed, Unknown, Lost, Scheduled
+    }
+    pub fn node_state(wire::task::NodeState) -> api::nodes::NodeState {
+        Launching, Connecting, Ready, Standby, Stopping, Stopped, NotConnected
+    }
+    pub fn credential_role(wire::Role) -> api::credentials::CredentialRole { Control, Worker, Client; Joiner => Other }
+    fn container_state(ContainerState) -> tasks::ContainerState {
+        Created, Running, Paused, Restarting, Exited, Stopped, Missing; Unknown => Other
+    }
+    fn container_health(ContainerHealth) -> TaskHealth { Starting, Healthy, Unhealthy }
 }
 
 /// Converts the HTTP API's read consistency to that of the node-to-node protocol. `Cached` is handled on the worker,
@@ -50,58 +48,10 @@ pub const fn consistency(value: api::Consistency) -> kv::Consistency {
     }
 }
 
-/// Converts a task's state to that of the HTTP API.
-pub const fn task_state(state: TaskState) -> tasks::TaskState {
-    match state {
-        TaskState::Pending => tasks::TaskState::Pending,
-        TaskState::Fetching => tasks::TaskState::Fetching,
-        TaskState::Starting => tasks::TaskState::Starting,
-        TaskState::Running => tasks::TaskState::Running,
-        TaskState::Paused => tasks::TaskState::Paused,
-        TaskState::Stopping => tasks::TaskState::Stopping,
-        TaskState::Complete => tasks::TaskState::Complete,
-        TaskState::Stopped => tasks::TaskState::Stopped,
-        TaskState::Failed => tasks::TaskState::Failed,
-        TaskState::Unknown => tasks::TaskState::Unknown,
-        TaskState::Lost => tasks::TaskState::Lost,
-        TaskState::Scheduled => tasks::TaskState::Scheduled,
-    }
-}
-
 /// Converts the status of a project's container to the HTTP API's type.
 pub fn container(container: ContainerStatus) -> Container {
     let ContainerStatus { name, state, health, image, restarts, exit_code } = container;
-    let state = match state {
-        ContainerState::Created => tasks::ContainerState::Created,
-        ContainerState::Running => tasks::ContainerState::Running,
-        ContainerState::Paused => tasks::ContainerState::Paused,
-        ContainerState::Restarting => tasks::ContainerState::Restarting,
-        ContainerState::Exited => tasks::ContainerState::Exited,
-        ContainerState::Stopped => tasks::ContainerState::Stopped,
-        ContainerState::Missing => tasks::ContainerState::Missing,
-        ContainerState::Unknown => tasks::ContainerState::Other,
-    };
-    let health = health.map(|health| match health {
-        ContainerHealth::Starting => TaskHealth::Starting,
-        ContainerHealth::Healthy => TaskHealth::Healthy,
-        ContainerHealth::Unhealthy => TaskHealth::Unhealthy,
-    });
-    Container { name, state, health, image, restarts, exit_code }
-}
-
-/// Converts a node state of the node-to-node protocol to that of the HTTP API.
-pub const fn node_state(state: longshore_wire::task::NodeState) -> longshore_api::nodes::NodeState {
-    use longshore_api::nodes::NodeState as Api;
-    use longshore_wire::task::NodeState as Wire;
-    match state {
-        Wire::Launching => Api::Launching,
-        Wire::Connecting => Api::Connecting,
-        Wire::Ready => Api::Ready,
-        Wire::Standby => Api::Standby,
-        Wire::Stopping => Api::Stopping,
-        Wire::Stopped => Api::Stopped,
-        Wire::NotConnected => Api::NotConnected,
-    }
+    Container { name, state: container_state(state), health: health.map(container_health), image, restarts, exit_code }
 }
 
 /// Converts the description of an instance that no other worker can take over to the API's type.

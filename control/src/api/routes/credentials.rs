@@ -8,7 +8,7 @@ use longshore_api::credentials::{
     NewCredential, Rotate, RotationFinished, RotationStarted, SecretUsers,
 };
 use longshore_api::{Consistency, ReadQuery};
-use longshore_http::{Input, Problem};
+use longshore_http::{Input, Problem, convert};
 use longshore_state::{self as stored, Command, Holder, State};
 use longshore_wire::credential::Verifier;
 use longshore_wire::{Code, Failure, NodeId, Role};
@@ -152,12 +152,7 @@ fn describe(state: &State, credential: &stored::Credential, report: &UsageReport
     let secrets: Vec<_> = secrets.collect();
     Credential {
         credential: name.clone(),
-        role: match credential.role {
-            Role::Control => CredentialRole::Control,
-            Role::Worker => CredentialRole::Worker,
-            Role::Client => CredentialRole::Client,
-            Role::Joiner => CredentialRole::Other,
-        },
+        role: convert::credential_role(credential.role),
         node: node.map(|node| node.to_string()),
         node_name: node.and_then(|node| state.nodes().node(node)).map(|node| node.name.clone()),
         awaits: awaits.cloned(),

@@ -1,9 +1,10 @@
 //! Converts stored apps to the API's types.
 
+use super::enums;
 use super::services::{describe_served_port, describe_upstream};
 use longshore_api::apps as api;
 use longshore_archive::workload_digest;
-use longshore_state::{App, AppVersion, VersionWarning};
+use longshore_state::{App, AppVersion};
 use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::health::{HealthCheck, Probe};
@@ -13,7 +14,7 @@ use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::FilePermissions;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::site_dir::SiteDigests;
-use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
+use longshore_wire::task::{Limits, Ready, StopSignal};
 use longshore_wire::version::VersionDetails;
 
 /// Describes the newest version of an app for the app list. Returns `None` if the app has no versions.
@@ -41,23 +42,6 @@ pub(crate) fn details(app: &App) -> Option<api::AppDetails> {
     })
 }
 
-/// Converts a data policy, which says what happens to a task's data while no task uses it, to the API's type.
-pub(crate) fn data_policy(policy: DataPolicy) -> api::DataPolicy {
-    match policy {
-        DataPolicy::Keep => api::DataPolicy::Keep,
-        DataPolicy::Scratch => api::DataPolicy::Scratch,
-        DataPolicy::Pinned => api::DataPolicy::Pinned,
-    }
-}
-
-/// Converts the warning that an app version failed a rollout or was rolled back to the API's type.
-pub(crate) fn version_warning(warning: VersionWarning) -> api::VersionWarning {
-    match warning {
-        VersionWarning::UpgradeFailed => api::VersionWarning::UpgradeFailed,
-        VersionWarning::RolledBack => api::VersionWarning::RolledBack,
-    }
-}
-
 /// Converts a stored app version to the API's type.
 fn app_version(version: &AppVersion) -> api::AppVersion {
     let workload = |name: &String| Some((name.clone(), workload_digest(&version.manifest, name)?.to_string()));
@@ -72,7 +56,7 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
         installed: version.installed_ms,
         args: version.manifest.flows.iter().map(|(name, flow)| (name.clone(), flow.args.clone())).collect(),
         workloads: version.manifest.flows.keys().filter_map(workload).collect(),
-        warning: version.warning.map(version_warning),
+        warning: version.warning.map(enums::version_warning),
         source: version_source(&version.details),
         images: version.details.images.clone(),
         mounts: version.details.mounts.clone(),
@@ -124,7 +108,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         Ready::After(millis) => api::ReadyWhen::After(millis),
         Ready::Socket => api::ReadyWhen::Socket,
     };
-    let data = (data != DataPolicy::Keep).then(|| data_policy(data));
+    let data = (data != DataPolicy::Keep).then(|| enums::data_policy(data));
     api::Flow {
         runtime,
         compose,
@@ -137,7 +121,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         registry_logins,
         entry,
         args,
-        restart: restart_policy(restart),
+        restart: enums::restart_policy(restart),
         limits: api::TaskLimits { memory, cpu, open_files },
         reserve: reservation(reserve),
         ready,
@@ -161,14 +145,6 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         watch_digest: watch_digest.map(|digest| digest.to_string()),
         serves: serves.into_iter().map(|(name, port)| (name, describe_served_port(port))).collect(),
         uses: uses.into_iter().map(|(name, upstream)| (name, describe_upstream(upstream))).collect(),
-    }
-}
-
-const fn restart_policy(policy: RestartPolicy) -> api::RestartPolicy {
-    match policy {
-        RestartPolicy::Always => api::RestartPolicy::Always,
-        RestartPolicy::OnFailure => api::RestartPolicy::OnFailure,
-        RestartPolicy::Never => api::RestartPolicy::Never,
     }
 }
 

@@ -6,7 +6,6 @@ use crate::clock::now_ms;
 use longshore_api::Consistency;
 use longshore_api::instances as api;
 use longshore_http::Problem;
-use longshore_state::gate::{Wait, WaitReason};
 use longshore_state::{Command, InstancePlan, Reply, RolloutState, State, Task};
 use longshore_wire::version::changed_keys;
 use longshore_wire::{Code, Failure, NodeId};
@@ -40,16 +39,6 @@ pub(crate) fn plan(state: &State, command: &Command) -> Result<(State, Vec<api::
 /// the command is invalid, and the commit reports the error.
 pub(crate) fn plan_before_commit(state: &State, command: &Command) -> Vec<api::InstancePlan> {
     plan(state, command).map(|(_, plans)| plans).unwrap_or_default()
-}
-
-pub(crate) const fn wait_reason(wait: &Wait) -> api::GateReason {
-    match wait.reason {
-        WaitReason::Change => api::GateReason::Change,
-        WaitReason::Reboot => api::GateReason::Reboot,
-        WaitReason::ScheduledRun => api::GateReason::ScheduledRun,
-        WaitReason::NotReady => api::GateReason::NotReady,
-        WaitReason::NotConnected => api::GateReason::NotConnected,
-    }
 }
 
 /// Whether a task runs its wanted specification with the newest secret values, or has ended.

@@ -4,16 +4,16 @@ pub(crate) mod options;
 pub(crate) mod progress;
 mod safety;
 
-use super::apps::{data_policy, reservation, version_source, version_warning};
+use super::apps::{reservation, version_source};
 use super::read::scan;
-use super::{delivery, tasks};
+use super::{delivery, enums, tasks};
 use crate::api::Context;
 use crate::api::middleware::site::Site;
 use crate::clock::now_ms;
 use longshore_api::instances as api;
 use longshore_problems::Inputs;
-use longshore_state::placement::{UnplacedCause, UnplacedGroup};
-use longshore_state::{DesiredInstanceState, Instance, Node, SkipReason, State, WhenLost};
+use longshore_state::placement::UnplacedGroup;
+use longshore_state::{Instance, Node, SkipReason, State, WhenLost};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -56,9 +56,9 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
         reserve: reservation(state.flows().declared_reservation(instance, instance.version)),
         selector: instance.selector.clone(),
         args: state.flows().args_of(instance),
-        when_lost: when_lost(instance.when_lost),
+        when_lost: enums::when_lost(instance.when_lost),
         lease_ms: (instance.when_lost == WhenLost::Replace).then_some(instance.lease.term_ms()),
-        data: Some(data_policy(state.flows().data_policy(instance))),
+        data: Some(enums::data_policy(state.flows().data_policy(instance))),
         previous_version: instance.previous,
         revision: instance.spec_revision(),
         specification: Some(instance.spec()),
@@ -89,17 +89,13 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
         plan: None,
         completed: instance.completed,
         pending: unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
-        reason_code: unplaced.as_ref().map(|unplaced| pending_reason(unplaced.cause)),
+        reason_code: unplaced.as_ref().map(|unplaced| enums::pending_reason(unplaced.cause)),
         pending_groups: pending_groups(unplaced.iter().flat_map(|unplaced| &unplaced.groups)),
         reason: unplaced.map(|unplaced| unplaced.reason),
         runtime: state.runtime_of(instance).cloned(),
         skipped: state.skipped_workers(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
-        version_warning: state.flows().version_warning(instance).map(version_warning),
-        wanted: match instance.desired_state {
-            DesiredInstanceState::Running => api::InstanceState::Running,
-            DesiredInstanceState::Paused => api::InstanceState::Paused,
-            DesiredInstanceState::Stopped => api::InstanceState::Stopped,
-        },
+        version_warning: state.flows().version_warning(instance).map(enums::version_warning),
+        wanted: enums::instance_state(instance.desired_state),
         convergence: None,
         started: instance.started_ms,
         tasks: Vec::new(),
@@ -153,7 +149,7 @@ fn pending_groups<'a>(groups: impl Iterator<Item = &'a UnplacedGroup>) -> Vec<ap
     let describe = |group: &UnplacedGroup| api::PendingGroup {
         value: group.value.clone(),
         pending: group.count,
-        reason_code: pending_reason(group.cause),
+        reason_code: enums::pending_reason(group.cause),
         reason: group.reason.clone(),
     };
     groups.take(MAX_LISTED_GROUPS).map(describe).collect()
@@ -179,29 +175,6 @@ fn redact_rollout(rollout: api::Rollout) -> api::Rollout {
     api::Rollout { reason: None, waits: None, undoes: None, canary: None, ..rollout }
 }
 
-/// Converts the reason why a task has no worker to the API's type.
-const fn pending_reason(cause: UnplacedCause) -> api::PendingReason {
-    match cause {
-        UnplacedCause::Placing => api::PendingReason::Placing,
-        UnplacedCause::NoWorker => api::PendingReason::NoWorker,
-        UnplacedCause::WorkerTooOld => api::PendingReason::WorkerTooOld,
-        UnplacedCause::PreviousTask => api::PendingReason::PreviousTask,
-        UnplacedCause::PinnedData => api::PendingReason::PinnedData,
-        UnplacedCause::Restored => api::PendingReason::Restored,
-        UnplacedCause::InsufficientResources => api::PendingReason::InsufficientResources,
-        UnplacedCause::MissingLabel => api::PendingReason::MissingLabel,
-        UnplacedCause::NotConnected => api::PendingReason::NotConnected,
-    }
-}
-
-/// Converts the policy for tasks on a lost worker to the API's type.
-const fn when_lost(when_lost: WhenLost) -> api::WhenLost {
-    match when_lost {
-        WhenLost::Replace => api::WhenLost::Replace,
-        WhenLost::Wait => api::WhenLost::Wait,
-    }
-}
-
 /// Describes the instance's specification with the given number.
 pub(crate) fn specification(state: &State, instance: &Instance, number: u32) -> api::Specification {
     let spec = instance.specification(number).into_owned();
@@ -212,7 +185,7 @@ pub(crate) fn specification(state: &State, instance: &Instance, number: u32) -> 
         on: spec.on.describe(instance.topic.as_deref()),
         per: spec.per,
         selector: spec.selector,
-        when_lost: when_lost(spec.when_lost),
+        when_lost: enums::when_lost(spec.when_lost),
         secrets: spec.secrets,
         failed: state.flows().has_spec_failed(instance, number),
     }
@@ -220,14 +193,6 @@ pub(crate) fn specification(state: &State, instance: &Instance, number: u32) -> 
 
 /// Describes the workers that placement skipped for one reason.
 fn skipped(reason: SkipReason, nodes: &[&Node]) -> api::SkippedWorkers {
-    let reason = match reason {
-        SkipReason::NoRuntime => api::SkipReason::NoRuntime,
-        SkipReason::Drained => api::SkipReason::Drained,
-        SkipReason::Standby => api::SkipReason::Standby,
-        SkipReason::NotConnected => api::SkipReason::NotConnected,
-        SkipReason::InsufficientResources => api::SkipReason::InsufficientResources,
-        SkipReason::MissingLabel => api::SkipReason::MissingLabel,
-    };
     let names = nodes.iter().take(MAX_LISTED_WORKERS).map(|node| node.name.clone()).collect();
-    api::SkippedWorkers { reason, count: nodes.len(), nodes: names }
+    api::SkippedWorkers { reason: enums::skip_reason(reason), count: nodes.len(), nodes: names }
 }

@@ -1,12 +1,13 @@
 //! Converts stored nodes to the API's types.
 
+use super::enums;
 use crate::api::Context;
 use crate::clock::now_ms;
 use longshore_api::nodes::{self, CloneAlarm, MachineSummary, OtherRole, Role};
 use longshore_http::convert;
 use longshore_state::{Node, State};
 use longshore_wire::info::NodeSummary;
-use longshore_wire::task::{DesiredNodeState, NodeState};
+use longshore_wire::task::NodeState;
 
 /// Maximum number of tasks listed in an error message, and of same-named nodes listed for a node.
 pub(crate) const MAX_LISTED: usize = 10;
@@ -60,7 +61,7 @@ impl Context {
             generation: node.generation.0,
             roles: roles.into_iter().flatten().collect(),
             state: api_state,
-            wanted: node.is_worker().then_some(desired_state(node.desired_state)),
+            wanted: node.is_worker().then_some(enums::wanted_state(node.desired_state)),
             reason: longshore_problems::disconnect_reason(state, node, self.node_state(state, node)).map(str::to_owned),
             last_seen,
             alive: node.is_control().then_some(node.alive),
@@ -121,14 +122,5 @@ pub(crate) fn machine(summary: &NodeSummary) -> MachineSummary {
         memory_used: summary.memory,
         disk_used: summary.disk,
         reboot_required: summary.reboot_required,
-    }
-}
-
-/// Converts a worker's desired state to the API's type.
-const fn desired_state(state: DesiredNodeState) -> nodes::WantedState {
-    match state {
-        DesiredNodeState::Ready => nodes::WantedState::Ready,
-        DesiredNodeState::Standby => nodes::WantedState::Standby,
-        DesiredNodeState::Drained => nodes::WantedState::Drained,
     }
 }

@@ -1,12 +1,12 @@
 //! Converts the queue's records to the API's types, without what the caller may not see.
 
-use super::changes::wait_reason;
+use super::enums;
 use super::lines::{done, failed, pending};
 use super::targets::display_name;
 use crate::api::middleware::access::CallerToken;
 use crate::api::middleware::site::Site;
 use crate::clock::now_ms;
-use longshore_api::queue::{QueueCounts, QueueEntry, QueueKind, QueueState, QueueTarget, QueueTargetState};
+use longshore_api::queue::{QueueCounts, QueueEntry, QueueKind, QueueState, QueueTarget};
 use longshore_api::requests::ExecLine;
 use longshore_config::Overlay;
 use longshore_state::gate::{RebootGate, Wait};
@@ -93,7 +93,7 @@ impl Viewer {
             let is_connected = self.state.nodes().node(worker).is_some_and(|node| !node.is_disconnected());
             let is_gated = entry.is_reboot() && target.phase == Phase::Waiting && is_connected;
             let wait = if is_gated { gate.wait(worker, &entry.request.action) } else { None };
-            let waits_for = wait.as_ref().map(wait_reason);
+            let waits_for = wait.as_ref().map(|wait| enums::gate_reason(wait.reason));
             QueueTarget {
                 note: self.note(entry, worker, target, wait),
                 waits_for,
@@ -130,7 +130,7 @@ impl Viewer {
         };
         QueueTarget {
             line,
-            state: target_state(target),
+            state: enums::target_state(target.state()),
             note: None,
             waits_for: None,
             since_ms,
@@ -228,17 +228,6 @@ fn command_line(action: &Action) -> Option<Vec<String>> {
         }
     }
     Some(words)
-}
-
-pub(crate) const fn target_state(target: &Target) -> QueueTargetState {
-    match target.state() {
-        TargetState::Waiting => QueueTargetState::Waiting,
-        TargetState::Started => QueueTargetState::Started,
-        TargetState::Done => QueueTargetState::Done,
-        TargetState::Failed => QueueTargetState::Failed,
-        TargetState::NotDone => QueueTargetState::NotDone,
-        TargetState::Unknown => QueueTargetState::Unknown,
-    }
 }
 
 /// Returns the start of a command. If something is omitted, the last argument ends with an ellipsis.

@@ -1,5 +1,6 @@
 //! Joins a service's tasks with what their workers report, and converts them to the API's types.
 
+use super::enums;
 use crate::api::Context;
 use crate::api::middleware::site::Site;
 use longshore_api::requests::NodeError;
@@ -9,7 +10,7 @@ use longshore_api::services::{
 use longshore_http::convert;
 use longshore_state::{Node, Outlook, Selector, ServiceProvider, ServiceUser, State};
 use longshore_wire::NodeId;
-use longshore_wire::service::{Reach, ServedPort, ServicePath, Upstream, UpstreamUsage, split_name};
+use longshore_wire::service::{ServedPort, ServicePath, Upstream, UpstreamUsage, split_name};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// What each connected worker has reported about its tasks' connections.
@@ -122,9 +123,9 @@ fn describe_user<'a>(user: &ServiceUser<'a>, usage: Option<&UpstreamUsage>, outl
         node: user.node.id.to_string(),
         node_name: user.node.name.clone(),
         site: user.site.map(str::to_owned),
-        reach: describe_reach(user.upstream.reach),
+        reach: enums::reach(user.upstream.reach),
         offline: user.node.is_disconnected(),
-        path: path.map(describe_path),
+        path: path.map(enums::service_path),
         path_reason: (path == Some(ServicePath::Relay)).then(|| outlook.explain_relay(user, direct_error)),
         problem: prediction.err(),
         failure: failure.map(|failure| NodeError {
@@ -133,14 +134,6 @@ fn describe_user<'a>(user: &ServiceUser<'a>, usage: Option<&UpstreamUsage>, outl
             outcome: None,
         }),
         traffic: usage.map(describe_traffic).unwrap_or_default(),
-    }
-}
-
-fn describe_path(path: ServicePath) -> api::ServicePath {
-    match path {
-        ServicePath::Local => api::ServicePath::Local,
-        ServicePath::Direct => api::ServicePath::Direct,
-        ServicePath::Relay => api::ServicePath::Relay,
     }
 }
 
@@ -197,13 +190,5 @@ pub(crate) fn describe_served_port(ServedPort { port, allow }: ServedPort) -> ap
 
 /// Converts a flow's `uses.NAME` to the API's type.
 pub(crate) fn describe_upstream(Upstream { service, reach, instance }: Upstream) -> api::Upstream {
-    api::Upstream { service, reach: describe_reach(reach), instance }
-}
-
-fn describe_reach(reach: Reach) -> api::Reach {
-    match reach {
-        Reach::Machine => api::Reach::Machine,
-        Reach::Site => api::Reach::Site,
-        Reach::Cluster => api::Reach::Cluster,
-    }
+    api::Upstream { service, reach: enums::reach(reach), instance }
 }

@@ -1,17 +1,18 @@
 //! Selects and sorts stored tasks, and converts them to the API's types.
 
 use super::apps::version_source;
-use super::verdicts;
+use super::enums;
 use crate::api::Context;
 use crate::clock::now_ms;
-use longshore_api::tasks::{self, ChangePhase, TaskChange, TaskHealth, TaskRun, TaskSchedule};
+use longshore_api::tasks::{self, TaskChange, TaskHealth, TaskRun, TaskSchedule};
 use longshore_http::convert;
 use longshore_problems::blockage;
 use longshore_state::{State, Task};
 use longshore_wire::Failure;
-use longshore_wire::deployment::{Change, Phase, Waiting};
+use longshore_wire::deployment::{Change, Waiting};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::{TaskState, TaskStatus};
+use longshore_wire::verdict::{Course, Verdict};
 
 pub(crate) fn filter_by_instance_and_node(
     state: &State,
@@ -64,7 +65,7 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         since: view.since_ms,
         reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
         problem: None,
-        waiting: waiting.map(verdicts::wait_reason),
+        waiting: waiting.map(enums::wait_reason),
         frozen: node.zip(state.flows().instance(&task.instance)).is_some_and(|(node, it)| it.freeze().matches(node)),
         data_note: task.data_note.clone().or_else(|| Some(task.reported_data_note()?.text.to_string())),
         hand_run: task.is_hand_run(),
@@ -92,8 +93,8 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         specification: Some(task.spec()),
         change: task.change().map(describe_change),
         change_failure: state.flows().change_failure(task),
-        verdict: Some(verdicts::verdict(state, task, view.state, view.since_ms)),
-        rollout_stage: state.rollouts().stage(task).as_ref().map(verdicts::stage),
+        verdict: Some(verdict(state, task, view.state, view.since_ms)),
+        rollout_stage: state.rollouts().stage(task).map(enums::rollout_stage),
         withdrawn_version: task.withdrawn_version(),
         outdated_secrets: outdated.iter().map(|secret| secret.newest.qualified()).collect(),
         partitions: task.partitions.keys().copied().collect(),
@@ -121,16 +122,7 @@ pub(crate) fn health(task: &Task, state: TaskState) -> Option<TaskHealth> {
 /// Converts the progress of a task's switch to a new specification, such as its download, to the API's type.
 fn describe_change(change: &Change) -> TaskChange {
     TaskChange {
-        phase: match change.phase {
-            Phase::Downloading => ChangePhase::Downloading,
-            Phase::Preparing => ChangePhase::Preparing,
-            Phase::PrepareFailed => ChangePhase::PrepareFailed,
-            Phase::Staged => ChangePhase::Staged,
-            Phase::Due => ChangePhase::Due,
-            Phase::AfterRun => ChangePhase::AfterRun,
-            Phase::Switching => ChangePhase::Switching,
-            Phase::RolledBack => ChangePhase::RolledBack,
-        },
+        phase: enums::change_phase(change.phase),
         reason: change.reason.as_ref().map(ToString::to_string),
         bytes: change.download.map(|download| download.bytes),
         size: change.download.map(|download| download.size),
@@ -161,4 +153,22 @@ fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
         failures: status.failures,
         last_runs: status.results.into_iter().map(run).collect(),
     })
+}
+
+/// `shown` is the task's displayed state, which it has had since `since_ms`.
+fn verdict(state: &State, task: &Task, shown: TaskState, since_ms: Option<u64>) -> tasks::Verdict {
+    let age_ms = since_ms.map_or(0, |since_ms| now_ms().abs_diff(since_ms));
+    match state.flows().verdict_after(task, age_ms) {
+        _ if matches!(shown, TaskState::Lost | TaskState::Unknown) && shown != task.state() => tasks::Verdict::Lost,
+        // The last report is about an earlier attempt.
+        _ if task.current_status().is_none() && shown != TaskState::Running => tasks::Verdict::Pending,
+        Verdict::Pending => tasks::Verdict::Pending,
+        Verdict::Healthy => tasks::Verdict::Healthy,
+        Verdict::Completed => tasks::Verdict::Completed,
+        Verdict::Failed(fault) => match fault.course {
+            Course::Recovered => tasks::Verdict::Recovered,
+            Course::Retrying => tasks::Verdict::Retrying,
+            Course::Persistent => tasks::Verdict::Failed,
+        },
+    }
 }

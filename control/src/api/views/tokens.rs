@@ -1,23 +1,17 @@
 //! Converts stored tokens, and what their revocation has cancelled, to the API's types.
 
+use super::enums;
 use crate::api::Context;
 use crate::clock::now_ms;
 use longshore_api::tokens::{self, CancelledEntry};
 use longshore_state::queue::TargetState;
-use longshore_state::{Scope, State, Token};
+use longshore_state::{State, Token};
 
 pub(crate) fn describe(state: &State, token: &Token) -> tokens::Token {
     let replaces = token.join.as_ref().and_then(|grant| grant.replaces);
     tokens::Token {
         name: token.name.clone(),
-        scope: match token.scope {
-            Scope::Join => tokens::Scope::Join,
-            Scope::Forward => tokens::Scope::Forward,
-            Scope::Metrics => tokens::Scope::Metrics,
-            Scope::Read => tokens::Scope::Read,
-            Scope::Operate => tokens::Scope::Operate,
-            Scope::Admin => tokens::Scope::Admin,
-        },
+        scope: enums::scope(token.scope),
         selector: token.selector.clone(),
         replaces: replaces.map(|old| {
             state.auth().replaced_worker(old).map_or_else(|| state.nodes().node_name(old), |it| it.name.clone())

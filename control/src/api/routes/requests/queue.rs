@@ -3,7 +3,8 @@
 mod add;
 mod maintenance;
 
-use crate::api::views::queue::{Viewer, target_state};
+use crate::api::views::enums;
+use crate::api::views::queue::Viewer;
 use crate::api::views::read::parse_field;
 use crate::api::{Api, Routes};
 use longshore_api::queue::{self, CancelQueueQuery, QueueDetails, QueueEntry, QueueQuery, QueueTargetState};
@@ -40,7 +41,8 @@ async fn show(api: Api, input: Input<1, QueueQuery>) -> Result<QueueDetails, Pro
     let entry = viewer.find(&input.path[0])?;
     let is_selected = |target: &Target| {
         let has_ended_after = |seen| matches!(target.phase, Phase::Ended { index, .. } if index > seen);
-        query.state.is_none_or(|state| state == target_state(target)) && query.ended_after.is_none_or(has_ended_after)
+        query.state.is_none_or(|state| state == enums::target_state(target.state()))
+            && query.ended_after.is_none_or(has_ended_after)
     };
     let mut selected = entry.targets(after).filter(|(worker, target)| is_selected(target) && viewer.sees(*worker));
     let targets = viewer.targets(entry, selected.by_ref().take(limit));

@@ -1,10 +1,10 @@
 //! Describes the progress of rollouts.
 
 use super::options::describe_canary;
-use crate::api::views::changes::wait_reason;
+use crate::api::views::enums;
 use crate::clock::now_ms;
 use longshore_api::instances as api;
-use longshore_state::{Instance, Rollout, RolloutState, SecretRollout, SecretRolloutKind, State, Task};
+use longshore_state::{Instance, Rollout, RolloutState, SecretRollout, State, Task};
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
 
@@ -22,7 +22,7 @@ pub(super) fn waiting(state: &State, instance: &Instance) -> Option<api::Wait> {
     let waits = state.rollouts().waits(instance);
     let (worker, wait) = waits.first()?;
     let message = format!("{} waits {}", state.nodes().node_name(*worker), wait.describe(state));
-    Some(api::Wait { reason: wait_reason(wait), message, count: waits.len() })
+    Some(api::Wait { reason: enums::gate_reason(wait.reason), message, count: waits.len() })
 }
 
 /// Describes a rollout of secret values.
@@ -30,12 +30,7 @@ pub(super) fn secret_rollout(state: &State, instance: &Instance, secrets: &Secre
     api::Rollout {
         kind: Some(api::RolloutKind::Secrets),
         secrets: secrets.secrets.iter().cloned().collect(),
-        secret_operation: Some(match secrets.kind {
-            SecretRolloutKind::Put => api::SecretOperation::Put,
-            SecretRolloutKind::Revoke => api::SecretOperation::Revoke,
-            SecretRolloutKind::Remove => api::SecretOperation::Remove,
-            SecretRolloutKind::Rollback => api::SecretOperation::Rollback,
-        }),
+        secret_operation: Some(enums::secret_operation(secrets.kind)),
         ..describe(state, instance, &secrets.rollout, |task| !state.flows().has_pending_secrets(task))
     }
 }
