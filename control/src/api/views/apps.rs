@@ -108,7 +108,8 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         Ready::After(millis) => api::ReadyWhen::After(millis),
         Ready::Socket => api::ReadyWhen::Socket,
     };
-    let data = (data != DataPolicy::Keep).then(|| enums::data_policy(data));
+    let topic_rights =
+        topic_rights.into_iter().map(|(topic, it)| (topic, it.iter().map(ToString::to_string).collect()));
     api::Flow {
         runtime,
         compose,
@@ -129,16 +130,13 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         schedule: schedule.map(describe_schedule),
         image,
         user,
-        data,
+        data: (data != DataPolicy::Keep).then(|| enums::data_policy(data)),
         stop_timeout_ms,
         stop_signal: (stop_signal != StopSignal::Term).then(|| stop_signal.name().to_owned()),
         env,
         files,
         topics: topics.into_iter().collect(),
-        topic_rights: topic_rights
-            .into_iter()
-            .map(|(topic, rights)| (topic, rights.iter().map(ToString::to_string).collect()))
-            .collect(),
+        topic_rights: topic_rights.collect(),
         keys: (keys == KeyScope::Site).then(|| "site".to_owned()),
         secrets: secrets.into_iter().collect(),
         registry_login,
