@@ -51,6 +51,14 @@ impl Queue {
         targets.rev().find(|target| is_down(nodes, worker, target))
     }
 
+    /// Whether a worker has been given new settings, and the outcome is not known yet.
+    pub(crate) fn is_configuring(&self, worker: NodeId) -> bool {
+        let has_started = |entry: &Entry| entry.target(worker).is_some_and(|it| it.state() == TargetState::Started);
+        self.due(worker)
+            .iter()
+            .any(|entry| entry.request.action.is_maintenance() && !entry.is_reboot() && has_started(entry))
+    }
+
     /// Whether a machine that runs these control nodes must wait until another control node is back.
     pub fn awaits_control_node(&self, nodes: &Nodes, worker: NodeId, controls: &[NodeId]) -> bool {
         let has_control = |target: &Target| target.machine.as_ref().is_some_and(|machine| !machine.controls.is_empty());

@@ -1,12 +1,12 @@
 //! The gate between a rollout and a reboot.
 
 use super::fixture::Fixture;
-use super::{commit, connected, id, start};
-use longshore_state::gate::RebootGate;
-use longshore_state::queue::Action;
+use super::{EPOCH, commit, connected, id, start};
+use longshore_state::gate::{RebootGate, WaitReason};
+use longshore_state::queue::{Action, Job, QueueCommand};
 use longshore_state::{Canary, Command, Deadlines, RolloutGates, State, UpgradeTarget};
-use longshore_wire::Digest;
 use longshore_wire::task::NodeState;
+use longshore_wire::{Digest, RequestId};
 use serde_json::json;
 
 fn upgrade(version: u32, canary: Option<Canary>) -> Command {
@@ -37,4 +37,32 @@ fn reboot_waits_for_a_catch_up_that_was_released_before_the_next_rollout() {
     assert_eq!(obstacle(state), Some(id(1)));
     commit(state, upgrade(3, Some(Canary::Selector("name=w0".into())))).unwrap();
     assert_eq!(obstacle(state), Some(id(1)));
+}
+
+#[test]
+fn a_broken_task_stays_broken_while_its_worker_restarts_for_new_settings() {
+    let mut fixture = Fixture::new("keep");
+    fixture.install(Digest([2; 32]), &json!({"args": {}, "data": "keep", "serves": {"till": {"port": "80", "allow": []}}}));
+    fixture.label(1, "site=ulm");
+    fixture.label(2, "site=ulm");
+    fixture.run(start("a", "all", ""));
+    let state = &mut fixture.state;
+    let task = state.flows().task_at("a", id(1)).unwrap();
+    let failed = json!([{"task": task.id, "revision": task.revision, "state": "failed", "restarts": 0, "since_ms": 0}]);
+    let tasks = serde_json::from_value(failed).unwrap();
+    commit(state, Command::ReportTasks { node: id(1), epoch: EPOCH, tasks, ended: Default::default() }).unwrap();
+
+    let action = json!({"configure": {"set": {"log.level": "debug"}, "unset": []}});
+    let request = json!({"id": RequestId::from_u128(7), "who": "socket", "action": action, "ttl_ms": 60_000});
+    let request = serde_json::from_value(request).unwrap();
+    commit(state, Command::Queue(QueueCommand::Add { request, workers: vec![id(1)] })).unwrap();
+    let job = Job { seq: state.queue().due(id(1))[0].seq, worker: id(1), id: RequestId::from_u128(8) };
+    let (boot, (owner, epoch)) = (RequestId::default(), state.nodes().owner_of(id(1)).unwrap());
+    let start = QueueCommand::Start { job, boot, owner, epoch, needs_release: false, machine: None, clearance: None };
+    commit(state, Command::Queue(start)).unwrap();
+    commit(state, connected(1, NodeState::NotConnected)).unwrap();
+
+    // Unlike an offline task, one that is not ready also holds up a rollout.
+    let reboot = Action::Reboot { options: Default::default(), deadline_ms: 60_000, force: false };
+    assert_eq!(RebootGate::new(state, 0).wait(id(2), &reboot).unwrap().reason, WaitReason::NotReady);
 }
