@@ -42,7 +42,7 @@ requests! {
         pub selector: Option<String>,
         /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only tasks that fail their health check or are blocked, on which the latest change failed, or that keep an
+        /// Only tasks that are down, unhealthy or blocked, on which the latest change failed, or that keep an
         /// old secret value although no rollout of secrets is running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,
@@ -78,7 +78,7 @@ requests! {
         pub selector: Option<String>,
         /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only tasks that fail their health check or are blocked, on which the latest change failed, or that keep an
+        /// Only tasks that are down, unhealthy or blocked, on which the latest change failed, or that keep an
         /// old secret value although no rollout of secrets is running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,

@@ -69,6 +69,48 @@ volumes:
 }
 
 #[test]
+fn a_machine_that_loses_compose_or_docker_says_so_on_site_and_in_the_cluster() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    let project = "services: {db: {image: 'box:1', init: true, restart: always, command: sleep 900}}";
+    let dir = fleet.engine.dir.path().display().to_string();
+    let path = fleet.engine.shell("echo $PATH");
+    let wrapper = format!("#!/bin/sh\ntest ! -e {dir}/uninstalled && PATH={path} exec $(basename $0) \"$@\"\n");
+    fleet.write("wrappers", &[("docker", &wrapper), ("docker-compose", &wrapper)]);
+    fleet.engine.shell("chmod +x wrappers/*");
+    fleet.worker.kill();
+    fleet.worker = fleet.worker.with_env("PATH", &format!("{dir}/wrappers:{path}"));
+    fleet.worker.start(&[]);
+    assert_applied(fleet.apply(&[("compose.yaml", project)], &[]), true, &[]);
+    let wait_problem = |fleet: &Fleet, part: &str| {
+        wait_output(fleet, "longshore local status", 1, &[part]);
+        wait_for(part, || {
+            let status = String::from_utf8_lossy(&fleet.cli.run(&["status"]).stdout).into_owned();
+            if status.contains(part) { Ok(()) } else { Err(status) }
+        });
+    };
+
+    let process = fleet.process("db");
+    fleet.engine.shell("touch uninstalled");
+    wait_problem(&fleet, "could not start again");
+    fleet.engine.shell("rm uninstalled");
+    wait_output(&fleet, "longshore local status", 0, &[]);
+    assert_eq!(fleet.process("db"), process);
+
+    let starts = |fleet: &Fleet| fleet.cli.text(&["events", "--kind", "task.started", "--kind", "task.ready"]);
+    let before = starts(&fleet);
+    fleet.engine.signal(rustix::process::Signal::TERM);
+    wait_problem(&fleet, "Docker is not running");
+    assert!(!wait_output(&fleet, "longshore local status", 1, &[]).contains("box:1"));
+    assert_eq!(fleet.cli.get("/v1/tasks?unhealthy=true").unwrap()[0]["instance"], "stack");
+    fleet.cli.text(&["task", "restart", "stack-2"]);
+    wait_problem(&fleet, "Docker is not running");
+    assert_eq!(starts(&fleet), before);
+    fleet.engine.start_again();
+    wait_output(&fleet, "longshore local status", 0, &[]);
+    fleet.stop();
+}
+
+#[test]
 fn an_adopted_project_is_exported_with_its_newest_data_and_needs_nothing_of_the_worker() {
     let Some(mut fleet) = Fleet::start() else { return };
     let by_hand = r#"volumes:

@@ -12,10 +12,9 @@ use longshore_archive::space::{Space, Usage};
 use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::logs::{parse_filter, parse_line};
 use longshore_http::{Input, Problem, Reply, Routes, convert};
-use longshore_wire::deployment::Waiting;
+use longshore_wire::adoption::AdoptionStage;
 use longshore_wire::log::{LogRequest, MAX_LOG_PAGE_BYTES};
-use longshore_wire::task::{RestartService, TaskState};
-use longshore_wire::verdict::{PENDING_GRACE_MS, STARTING_GRACE_MS};
+use longshore_wire::task::RestartService;
 use longshore_wire::{Code, Failure, TaskId};
 
 /// How long one read of a followed log waits for a line.
@@ -39,8 +38,9 @@ async fn status(State(local): State<Local>, _: Input<0>) -> Result<LocalStatus, 
     let link_error = local.sockets.uplink().sessions().borrow().as_ref().err().cloned();
     let tasks = local.tasks.summaries().await?;
     let mut problems = Vec::from_iter(link_error.iter().map(|error| format!("no link to the cluster: {error}")));
-    problems
-        .extend(tasks.iter().filter_map(|task| Some(format!("{} {}", task.instance, problem_of(task, unix_ms())?))));
+    for task in &tasks {
+        problems.extend(problems_of(task, unix_ms()).map(|problem| format!("{} {problem}", task.instance)));
+    }
 
     let outbox = local.sockets.outbox().list().await;
     problems.extend(outbox.as_ref().err().map(|failure| format!("the outbox: {}", failure.message)));
@@ -66,23 +66,27 @@ async fn status(State(local): State<Local>, _: Input<0>) -> Result<LocalStatus, 
     })
 }
 
-/// Says why a task does not work, by what the worker reports to its owner.
-fn problem_of(TaskSummary { status, startable, .. }: &TaskSummary, now_ms: u64) -> Option<String> {
-    let reported = status.deployment.as_ref();
-    if let Some(verdict) = reported.and_then(|it| it.verdict.as_ref()).filter(|verdict| verdict.is_failing()) {
-        return verdict.fault().map(ToString::to_string);
-    }
-    let age_ms = now_ms.abs_diff(status.since_ms);
-    let start_allowance_ms = startable.first().map_or(0, |spec| spec.settings.start_allowance_ms());
-    let is_stuck = match (status.state, reported.and_then(|it| it.waiting)) {
-        (TaskState::Failed | TaskState::Unknown, _) | (_, Some(Waiting::Runtime | Waiting::Resend)) => true,
-        _ if reported.is_some_and(|it| !it.down_services.is_empty()) => true,
-        (TaskState::Starting, _) => age_ms >= STARTING_GRACE_MS.saturating_add(start_allowance_ms),
-        (TaskState::Pending, Some(reason)) => reason != Waiting::Preparation && age_ms >= PENDING_GRACE_MS,
-        _ => false,
-    };
-    let reason = status.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default();
-    is_stuck.then(|| format!("does not work{reason}"))
+/// Describes a task's outage, its failed change, and whatever else its worker has reported as wrong.
+fn problems_of(task: &TaskSummary, now_ms: u64) -> impl Iterator<Item = String> {
+    let reported = task.status.deployment.as_deref();
+    let condition = task.condition(now_ms);
+    let outage = condition.outage().map(|outage| {
+        let fault = reported.and_then(|it| it.verdict.as_ref()?.fault()?.message.as_ref());
+        match outage.detail.clone().or_else(|| task.status.message.as_ref().or(fault).map(ToString::to_string)) {
+            Some(detail) => format!("does not work ({}): {detail}", outage.cause.predicate()),
+            None => format!("does not work ({})", outage.cause.predicate()),
+        }
+    });
+    let change = reported.and_then(|it| it.change.as_ref()).filter(|change| change.phase.is_failure());
+    let change = change.map(|change| match &change.reason {
+        Some(reason) => format!("has not taken its last change: {reason}"),
+        None => "has not taken its last change".to_owned(),
+    });
+    let is_duplicated = reported.is_some_and(|it| it.adoption == Some(AdoptionStage::Duplicated));
+    let duplicate = is_duplicated.then(|| "has an old Compose project that runs again on outdated data".to_owned());
+    let obstacle = task.missing_runtime.as_ref().filter(|_| outage.is_none());
+    let obstacle = obstacle.map(|cause| format!("could not start again: {cause}"));
+    [outage, change, duplicate, obstacle].into_iter().flatten()
 }
 
 async fn logs(State(local): State<Local>, input: Input<1, LocalLogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
@@ -167,13 +171,20 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn problems(state: &str, more: &serde_json::Value) -> Vec<String> {
+        let mut status = json!({"task": "shop-1", "revision": 1, "state": state, "restarts": 0, "since_ms": 0});
+        status.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        let (instance, app, status) = ("shop".into(), "shop".into(), serde_json::from_value(status).unwrap());
+        let task = TaskSummary { instance, app, version: 1, status, startable: Vec::new(), missing_runtime: None };
+        problems_of(&task, 60_000).collect()
+    }
+
     #[test]
-    fn a_task_that_does_not_become_ready_needs_attention() {
-        let status = json!({"task": "shop-1", "revision": 1, "state": "starting", "restarts": 0, "since_ms": 0});
-        let status = serde_json::from_value(status).unwrap();
-        let task =
-            TaskSummary { instance: "shop".into(), app: "shop".into(), version: 1, status, startable: Vec::new() };
-        assert_eq!(problem_of(&task, 5000), None);
-        assert!(problem_of(&task, STARTING_GRACE_MS).is_some());
+    fn a_slow_start_and_a_failed_change_need_attention() {
+        assert_eq!(problems("starting", &json!({"since_ms": 55_000})), [""; 0]);
+        assert_eq!(problems("starting", &json!({})), ["does not work (still not ready)"]);
+        let change = json!({"phase": "prepare_failed", "reason": "no image"});
+        let deployment = json!({"deployment": {"version": 1, "started_revision": 1, "change": change}});
+        assert_eq!(problems("running", &deployment), ["has not taken its last change: no image"]);
     }
 }

@@ -119,6 +119,9 @@ responses! {
         /// How many of the tasks counted in `ready` are complete.
         #[serde(default)]
         pub complete: usize,
+        /// The number of tasks that have the change, but are not ready now.
+        #[serde(default)]
+        pub not_ready: usize,
         /// The number of tasks that will be updated when their workers reconnect.
         pub away: usize,
         /// The number of tasks that keep another version or other arguments, because they are frozen.

@@ -139,7 +139,12 @@ fn describe_state(instance: &Instance, rollout: &Rollout) -> String {
 fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     let Rollout { state, ready, complete, tasks, away, failures, staged, excused, .. } = *rollout;
     // The API counts complete tasks as ready.
-    let mut text = format!("{} of {tasks} tasks updated", ready.saturating_sub(complete));
+    // A task that goes down after the rollout has still been updated.
+    let down = if state == RolloutState::Complete { rollout.not_ready } else { 0 };
+    let mut text = format!("{} of {tasks} tasks updated", ready.saturating_sub(complete) + down);
+    if down != 0 {
+        text += &format!(", {down} not ready now");
+    }
     if complete != 0 {
         text += &format!(", {complete} complete");
     }

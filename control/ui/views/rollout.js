@@ -59,19 +59,21 @@ function rolloutState({ state, waiting_for_window: isWaiting }) {
 }
 
 /** @param {Rollout} rollout */
-function rolloutCounts({ kind, state, wave, tasks, ready, away, failures, specification, staged = 0, downloading = 0, excused = 0, frozen = 0 }) {
+function rolloutCounts({ kind, state, wave, tasks, ready, away, failures, specification, staged = 0, downloading = 0, excused = 0, frozen = 0, not_ready: notReady = 0 }) {
+  // A task that goes down after the rollout has still been updated.
+  const down = state === "complete" ? notReady : 0;
   /** @type {[number, string][]} */
-  const counts = [[downloading, "downloading"], [staged, "prepared"], [failures, "failed"], [excused, "already failing"], [frozen, "frozen"], [away, "on offline workers"]];
+  const counts = [[downloading, "downloading"], [staged, "prepared"], [failures, "failed"], [down, "not ready now"], [excused, "already failing"], [frozen, "frozen"], [away, "on offline workers"]];
   const parts = [
     `${formatNumber(tasks)} updated`,
     kind !== "secrets" && specification && `specification ${specification}`,
     state !== "complete" && wave > 0 && `wave ${wave}`,
     ...counts.map(([count, text]) => count > 0 && `${formatNumber(count)}\u00a0${text}`),
   ];
-  const remaining = Math.max(0, tasks - ready - away - failures);
+  const remaining = Math.max(0, tasks - ready - down - away - failures);
   return html`
-    <p class="figure"><strong>${formatNumber(ready)}</strong> of ${parts.filter(Boolean).join(" · ")}</p>
-    <${Bar} counts=${{ updated: ready, remaining: remaining + away, failed: failures }} tones=${PROGRESS_TONES} />`;
+    <p class="figure"><strong>${formatNumber(ready + down)}</strong> of ${parts.filter(Boolean).join(" · ")}</p>
+    <${Bar} counts=${{ updated: ready + down, remaining: remaining + away, failed: failures }} tones=${PROGRESS_TONES} />`;
 }
 
 /** @param {{name: string, rollout: Rollout}} props */

@@ -10,7 +10,6 @@ mod tasks;
 mod waits;
 mod workers;
 
-pub(crate) use tasks::check_process;
 pub use workers::disconnect_reason;
 
 use crate::scan::{Inputs, Scan};

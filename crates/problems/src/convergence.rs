@@ -1,11 +1,12 @@
 //! Says whether an instance has reached its desired state, and why it has not. Commands that wait only show this.
 
-use crate::checks::check_process;
+use crate::condition;
 use crate::scan::Inputs;
 use longshore_api::instances::{Convergence, Unsettled, UnsettledReason as Reason};
 use longshore_state::placement::UnplacedCause;
 use longshore_state::{DesiredInstanceState, Distribution, Instance, RolloutState, SkipReason, Task, TaskView};
 use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::condition::OutageCause;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::verdict::Verdict;
@@ -113,7 +114,12 @@ fn process_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &Task
         }
         state if state.is_final() => None,
         state if state != desired => {
-            let has_problem = check_process(inputs, task, view, age_ms).is_some_and(|finding| finding.is_critical());
+            let (_, condition) =
+                condition::of_task(&inputs.state, task, inputs.worker_state(task.node), (inputs.now_ms, 0));
+            // A project may start while a service is down, and a job after a failed run.
+            let is_past =
+                |cause| matches!(cause, OutageCause::ServiceDown | OutageCause::RunFailed) && !verdict.is_failing();
+            let has_problem = condition.outage().is_some_and(|outage| outage.is_critical && !is_past(outage.cause));
             Some(if has_problem { Reason::Problem } else { Reason::Transition })
         }
         TaskState::Running if !is_scheduled && verdict.is_failing() => Some(Reason::Recovering),

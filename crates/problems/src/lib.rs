@@ -13,6 +13,7 @@
 
 pub mod blockage;
 mod checks;
+pub mod condition;
 mod convergence;
 mod finding;
 pub mod maintenance;

@@ -81,8 +81,7 @@ impl Inputs {
     }
 
     pub fn is_worker_connected(&self, worker: NodeId) -> bool {
-        use NodeState::{Connecting, Launching, NotConnected};
-        !matches!(self.worker_state(worker), None | Some(Launching | Connecting | NotConnected))
+        crate::condition::is_connected(self.worker_state(worker))
     }
 
     /// Only a leader marks nodes as down, so without a quorum the replicated flag may be stale.

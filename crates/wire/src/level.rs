@@ -69,6 +69,8 @@ pub const REVOCATIONS: u32 = PROBLEMS;
 pub const COMPOSE_FAILOVER_CHECK: u32 = PROBLEMS;
 /// The feature level that adds `site_dir`, `app import`, and adoptions that refuse every difference.
 pub const SITE_DIRS: u32 = 13;
+/// The feature level from which the stop of a task in an unknown state is not recorded as a start.
+pub const UNKNOWN_STOPS: u32 = SITE_DIRS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_DIRS;
 

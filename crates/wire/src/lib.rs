@@ -8,6 +8,7 @@ pub mod app;
 pub mod class;
 pub mod client;
 pub mod codec;
+pub mod condition;
 pub mod credential;
 pub mod data;
 pub mod data_transfer;

@@ -113,6 +113,8 @@ pub(super) struct TaskMachine {
     adoptable_revision: Option<u64>,
     /// Whether `task restart` has yet to replace all containers of a Compose project.
     must_replace_containers: bool,
+    /// Why the project's launcher could not reach the engine. It holds until a later launcher has reported.
+    engine_error: Option<String>,
     /// Whether the owner sends start commands. Only [`legacy`] looks at this.
     has_legacy_owner: bool,
 }
@@ -230,6 +232,7 @@ impl TaskMachine {
             lease: None,
             adoptable_revision: None,
             must_replace_containers: false,
+            engine_error: None,
             has_legacy_owner: false,
         }
     }

@@ -33,6 +33,8 @@ use tokio::time::{Instant, sleep};
 pub const RUNTIME_NAMES: [&str; 4] = ["exec", "troy", "docker", COMPOSE_RUNTIME];
 /// How often to check whether a missing runtime has become available.
 const DETECT_INTERVAL: Duration = Duration::from_secs(3);
+/// Running Compose costs CPU time, so a Compose that was found is checked only once in this many intervals.
+const RECHECK_ROUNDS: u32 = 15;
 const NO_TROY_BINARY: &str = "longshore-flow is not installed";
 
 /// A runtime that is available on this machine.
@@ -55,7 +57,7 @@ enum Runtime {
 pub(crate) struct Runtimes {
     /// The runtimes that `worker.runtimes` allows, by name. Each cell is set once its runtime has been detected.
     allowed: Arc<[(String, OnceLock<Runtime>)]>,
-    /// What each runtime that has not been detected lacks, by name.
+    /// What each runtime that has not been detected, or has gone since, lacks, by name.
     missing: Arc<Mutex<BTreeMap<String, String>>>,
     /// This binary's path, read at startup because the kernel marks it as deleted once the file is replaced.
     binary: Option<PathBuf>,
@@ -106,11 +108,17 @@ impl Runtimes {
         self.in_use.send_replace(in_use);
         self.offer();
         async move {
-            loop {
+            for round in (0..RECHECK_ROUNDS).cycle() {
                 sleep(DETECT_INTERVAL).await;
                 let is_awaited = self.in_use.borrow().names().any(|name| self.wait_reason(name).is_some());
                 let runtimes = self.clone();
-                let _ = longshore_spawn::spawn_blocking(move || runtimes.detect_missing()).await;
+                let detect = move || {
+                    runtimes.detect_missing();
+                    if round == 0 || runtimes.wait_reason(COMPOSE_RUNTIME).is_some() {
+                        runtimes.recheck_compose();
+                    }
+                };
+                let _ = longshore_spawn::spawn_blocking(detect).await;
                 if self.offer() {
                     let missing = self.offered.borrow().missing.join(",");
                     tracing::info!(runtimes = self.names().join(","), missing, "available runtimes changed");
@@ -144,6 +152,7 @@ impl Runtimes {
             match self.find(name) {
                 Ok(runtime) => {
                     slot.get_or_init(|| runtime);
+                    self.missing.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
                 }
                 Err(cause) => {
                     let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -154,6 +163,18 @@ impl Runtimes {
                     missing.insert(name.clone(), cause);
                 }
             }
+        }
+    }
+
+    /// Notices that Compose has been uninstalled or has returned, which running projects do not show. Blocks.
+    fn recheck_compose(&self) {
+        let was_found = self.allowed.iter().any(|(name, slot)| name == COMPOSE_RUNTIME && slot.get().is_some());
+        let is_needed = self.in_use.borrow().names().any(|name| name == COMPOSE_RUNTIME);
+        if was_found && (is_needed || self.get(COMPOSE_RUNTIME).is_err()) {
+            let found = Compose::find();
+            let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+            missing.remove(COMPOSE_RUNTIME);
+            missing.extend(found.err().map(|cause| (COMPOSE_RUNTIME.to_owned(), cause)));
         }
     }
 
@@ -171,7 +192,7 @@ impl Runtimes {
 
     /// Publishes the current offer. Returns whether it has changed.
     fn offer(&self) -> bool {
-        let allowed = self.allowed.iter().map(|(name, slot)| (name.as_str(), slot.get().is_some()));
+        let allowed = self.allowed.iter().map(|(name, _)| (name.as_str(), self.get(name).is_ok()));
         let offer = Offer::new(allowed, &self.in_use.borrow(), self.started_at.elapsed());
         self.offered.send_if_modified(|current| std::mem::replace(current, offer) != *current)
     }
@@ -244,10 +265,9 @@ impl Runtimes {
     fn get(&self, name: &str) -> Result<&Runtime, SpawnError> {
         let found = self.allowed.iter().find(|(allowed, _)| allowed == name).map(|(_, slot)| slot);
         let slot = found.ok_or_else(|| SpawnError::UnknownRuntime(name.to_owned(), self.names().join(", ")))?;
-        slot.get().ok_or_else(|| {
-            let cause = self.missing.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
-            SpawnError::RuntimeUnavailable(name.to_owned(), cause.unwrap_or_default())
-        })
+        let cause = self.missing.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
+        let runtime = slot.get().filter(|_| cause.is_none());
+        runtime.ok_or_else(|| SpawnError::RuntimeUnavailable(name.to_owned(), cause.unwrap_or_default()))
     }
 }
 

@@ -32,12 +32,14 @@ use crate::tasks::process::clock::ClusterClock;
 use crate::tasks::runtimes::offer::Offer;
 use crate::tasks::setup::Context;
 use crate::uplink_addresses::UplinkAddresses;
+use longshore_wire::condition::{Condition, Expectation, Observation};
 use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::{TaskSpec, TaskStatus};
 use longshore_wire::usage::ContainerStatus;
+use longshore_wire::verdict::{Lifetime, STARTING_GRACE_MS, Verdict};
 use longshore_wire::worker::WorkerCommand;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
 use std::collections::BTreeMap;
@@ -71,6 +73,29 @@ pub(crate) struct TaskSummary {
     pub(crate) status: TaskStatus,
     /// The specifications that it may start, beginning with the active one.
     pub(crate) startable: Vec<TaskSpec>,
+    /// Says what its runtime lacks, if the machine has lost that.
+    pub(crate) missing_runtime: Option<String>,
+}
+
+impl TaskSummary {
+    pub(crate) fn condition(&self, now_ms: u64) -> Condition {
+        let (status, spec) = (&self.status, self.startable.first());
+        let seen = Observation {
+            state: status.state,
+            status: Some(status),
+            is_current: true,
+            verdict: status.deployment.as_ref().and_then(|it| it.verdict.as_ref()).unwrap_or(&Verdict::Pending),
+            down_ms: now_ms.abs_diff(status.since_ms),
+            is_connected: true,
+            is_withheld: false,
+        };
+        let expected = Expectation {
+            keeps_running: spec.is_some_and(|it| it.long_running && Lifetime::of(&it.settings, true) != Lifetime::Job),
+            is_exclusive: spec.is_some_and(|spec| spec.exclusive),
+            start_ms: STARTING_GRACE_MS.saturating_add(spec.map_or(0, |spec| spec.settings.start_allowance_ms())),
+        };
+        Condition::of(&seen, &expected)
+    }
 }
 
 /// A handle to the supervisor. Cheap to clone.

@@ -9,7 +9,7 @@ use crate::clock::now_ms;
 use longshore_api::tasks::{self, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskSummaryQuery};
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, convert, paginate};
-use longshore_problems::blockage;
+use longshore_problems::{blockage, condition};
 use longshore_state::{Command, Selector, State, Task};
 use longshore_wire::TaskId;
 use longshore_wire::task::TaskState;
@@ -106,7 +106,7 @@ struct StatusFilter {
     selector: Option<String>,
     /// Comma-separated task states.
     states: Option<String>,
-    /// Selects only tasks that fail their health check or are blocked, on which a change has failed, or that are stuck
+    /// Selects only tasks that are down, unhealthy or blocked, on which a change has failed, or that are stuck
     /// with an old secret value.
     unhealthy: bool,
     /// Selects only tasks that have not ended and lack their desired specification or the newest value of a secret.
@@ -146,10 +146,16 @@ fn filter_by_status<'a>(
             && (!blocked || is_blocked(api, state, task))
             && (!unhealthy
                 || has_health(TaskHealth::Unhealthy)
+                || is_down(api, state, task)
                 || is_blocked(api, state, task)
                 || changes::is_left_behind(state, task))
             && (!outdated || !changes::is_up_to_date(state, task))
     }))
+}
+
+fn is_down(api: &Context, state: &State, task: &Task) -> bool {
+    let node_state = state.nodes().node(task.node).and_then(|node| api.node_state(state, node));
+    task.should_run() && condition::of_task(state, task, node_state, (now_ms(), 0)).1.outage().is_some()
 }
 
 fn is_blocked(api: &Context, state: &State, task: &Task) -> bool {

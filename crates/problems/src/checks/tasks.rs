@@ -1,14 +1,15 @@
 //! Checks each task: whether it works, and whether changes and secrets have reached it.
 
-use crate::blockage;
 use crate::finding::Finding;
 use crate::scan::Inputs;
+use crate::{blockage, condition};
 use longshore_api::status::ProblemKind as Kind;
 use longshore_state::{DesiredInstanceState, Instance, RolloutState, State, Task, TaskView};
 use longshore_wire::adoption::AdoptionStage;
-use longshore_wire::deployment::{LOCAL_TIME_ZONE, MIN_READY_TIME_MS, Phase, UNKNOWN_TIME_ZONE_REASON, Waiting};
+use longshore_wire::condition::{Outage, OutageCause};
+use longshore_wire::deployment::{LOCAL_TIME_ZONE, Phase, UNKNOWN_TIME_ZONE_REASON};
 use longshore_wire::task::TaskState;
-use longshore_wire::verdict::{Cause, PENDING_GRACE_MS, STARTING_GRACE_MS};
+use longshore_wire::verdict::Cause;
 use std::collections::HashMap;
 
 /// Also returns the displayed state of each task, which saves a second pass.
@@ -18,7 +19,8 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
     let mut states = Vec::new();
     for task in state.flows().tasks() {
         let worker = inputs.worker_state(task.node);
-        let view = state.flows().task_view(task, worker, inputs.now_ms);
+        let skew_ms = skews.get(&task.node).copied().unwrap_or(0);
+        let (view, condition) = condition::of_task(state, task, worker, (inputs.now_ms, skew_ms));
         let blockage = blockage::of_task(state, task, worker, inputs.now_ms);
         states.push(if blockage.is_some() { "blocked".to_owned() } else { view.state.to_string() });
         let Some(instance) = state.flows().instance(&task.instance) else { continue };
@@ -29,13 +31,12 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
             let finding = Finding::for_task(Kind::TaskBlocked, task, "blocked", blockage.advice).critical();
             findings.push(finding.listed_as("blocked").detail(blockage.cause).since(blockage.since));
         }
-        let worker_now_ms = inputs.now_ms.saturating_add_signed(skews.get(&task.node).copied().unwrap_or(0));
-        // A time in the future means that the clock was set back since.
-        let age_ms = view.since_ms.map_or(0, |since_ms| worker_now_ms.abs_diff(since_ms));
-        let of_process = check_process(inputs, task, &view, age_ms).or_else(|| check_history(inputs, task, &view));
+        let of_outage = condition.outage().and_then(|outage| describe_outage(state, task, &view, outage));
+        let of_process = of_outage.or_else(|| check_stability(inputs, task, &view));
         // A service that was down before a change does not count against it, but is down all the same.
         let has_unreported_service =
             !of_process.as_ref().is_some_and(Finding::is_critical) && !task.down_services().is_empty();
+        findings.extend(check_runtime(state, instance, task).filter(|_| of_process.is_none()));
         findings.extend(of_process);
         findings.extend(check_change(state, task, &view));
         findings.extend(check_duplicate(task));
@@ -46,129 +47,56 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
     states
 }
 
-/// `age_ms` is the time for which the task has been in its state.
-pub(crate) fn check_process(inputs: &Inputs, task: &Task, view: &TaskView, age_ms: u64) -> Option<Finding> {
-    let state = &*inputs.state;
-    let verdict = state.flows().verdict_after(task, age_ms);
-    let down_ms = task.down_since_ms().map_or(0, |since_ms| inputs.age_ms(since_ms)).max(age_ms);
-    let fault = verdict.fault().filter(|_| verdict.is_failing());
-    let cause = fault.map(|fault| fault.cause);
-    let message = || Some(fault?.message.as_ref()?.to_string());
-    let finding = |kind, predicate, action: &str, command: &str| {
-        let advice = format!("{action}: `longshore task {command} {}`", task.id);
-        Finding::for_task(kind, task, predicate, advice).detail(view.reason.clone())
+/// Returns `None` for an outage that another check reports with better advice.
+fn describe_outage(state: &State, task: &Task, view: &TaskView, outage: &Outage) -> Option<Finding> {
+    use OutageCause as Is;
+    let (kind, action, command) = match outage.cause {
+        Is::ServiceDown => return None,
+        Is::Waiting if state.flows().resolver().secret_error(task).is_some() => return None,
+        Is::OutOfContact => (Kind::TaskUnknown, "Check its worker", "show"),
+        Is::Lost => (Kind::TaskLost, "Reconnect or replace its worker", "show"),
+        Is::Unknown => (Kind::TaskUnknown, "See why", "show"),
+        Is::Stopped | Is::Exited => (Kind::TaskStopped, "Start it again", "restart"),
+        Is::Restarting => (Kind::TaskPending, "Read its log", "logs"),
+        Is::Failed | Is::RunFailed => (Kind::TaskFailed, "Read its log", "logs"),
+        Is::Crashing => (Kind::TaskCrashing, "Read its log", "logs"),
+        Is::Unhealthy => (Kind::TaskUnhealthy, "Read its log", "logs"),
+        Is::Unprepared | Is::NewerData | Is::Waiting => (Kind::TaskPending, "See why", "show"),
+        Is::NotReady => {
+            (Kind::TaskPending, "If it needs longer, raise its rollout's `deadline`. Otherwise read its log", "logs")
+        }
     };
-    let broken = |kind, predicate| finding(kind, predicate, "Read its log", "logs").critical();
-    let stopped =
-        |predicate| finding(Kind::TaskStopped, predicate, "Start it again", "restart").critical_if(task.exclusive);
-    let found = match view.state {
-        // The hand-run project serves. `check_change` reports an adoption that has failed.
-        TaskState::Pending | TaskState::Failed if task.is_hand_run() => return None,
-        TaskState::Failed => broken(Kind::TaskFailed, "failed"),
-        TaskState::Lost => finding(Kind::TaskLost, "lost", "Reconnect or replace its worker", "show").critical(),
-        TaskState::Unknown if inputs.is_worker_connected(task.node) => {
-            finding(Kind::TaskUnknown, "in an unknown state", "See why", "show").critical()
-        }
-        TaskState::Unknown => finding(Kind::TaskUnknown, "out of contact", "Check its worker", "show"),
-        TaskState::Stopped => stopped("stopped"),
-        TaskState::Complete if fault.is_some() => stopped("exited").critical(),
-        TaskState::Complete if state.flows().has_finished_unexpectedly(task) => stopped("exited")
-            .critical()
-            .detail("it used to keep running; if it is a job, declare restart.policy = \"never\"".to_owned()),
-        TaskState::Complete | TaskState::Paused => return None,
-        _ if cause == Some(Cause::Unhealthy) => {
-            return Some(broken(Kind::TaskUnhealthy, "unhealthy").listed_as("unhealthy").detail(message()));
-        }
-        // A failed run stays a problem while the next one is in progress.
-        _ if cause == Some(Cause::RunFailed) => {
-            let reason = message().map(|error| format!("its last run failed: {error}"));
-            return Some(broken(Kind::TaskFailed, "failed").detail(reason));
-        }
-        _ if cause == Some(Cause::Crashed) || (cause == Some(Cause::Interrupted) && verdict.is_persistent()) => {
-            let last_run = message().map(|message| format!("its last run failed: {message}"));
-            return Some(broken(Kind::TaskCrashing, "crashing").detail(view.reason.clone().or(last_run)));
-        }
-        _ if cause == Some(Cause::Unprepared)
-            && task.deployment_status().is_some_and(|it| matches!(it.waiting, None | Some(Waiting::Backoff)))
-            && view.state != TaskState::Running =>
-        {
-            finding(Kind::TaskPending, "unable to start", "See why", "show").critical()
-        }
-        _ if cause == Some(Cause::NewerData) => {
-            finding(Kind::TaskPending, "waiting, because a newer version has run on the data", "See why", "show")
-                .critical()
-        }
-        TaskState::Pending | TaskState::Fetching if is_stuck(inputs, task, view.state, down_ms) => {
-            // A disconnected worker is a problem of its own, and a process that has ended once is about to start again.
-            let is_down = inputs.is_worker_connected(task.node)
-                && (down_ms >= PENDING_GRACE_MS || task.current_status().is_none() || verdict.is_persistent());
-            finding(Kind::TaskPending, "waiting to start or restart", "See why", "show")
-                .critical_if(is_down || task.exclusive)
-        }
-        TaskState::Starting if is_overdue(state, task, down_ms) => {
-            let action = "If it needs longer, raise its rollout's `deadline`. Otherwise read its log";
-            finding(Kind::TaskPending, "still not ready", action, "logs").critical()
-        }
-        _ if cause == Some(Cause::Exited) => {
-            finding(Kind::TaskPending, "restarting repeatedly", "Read its log", "logs")
-                .critical_if(task.exclusive || verdict.is_persistent())
-        }
-        _ => return None,
+    let advice = format!("{action}: `longshore task {command} {}`", task.id);
+    let finding = |advice| {
+        let finding = Finding::for_task(kind, task, outage.cause.predicate(), advice).critical_if(outage.is_critical);
+        finding.detail(outage.detail.clone().or_else(|| view.reason.clone()))
     };
-    Some(found.listed_as(view.state).since(view.since_ms))
+    Some(match outage.cause {
+        Is::RunFailed => finding(format!("{advice}. After a fix: `longshore flow run {}`", task.instance)),
+        Is::Unhealthy => finding(advice).listed_as("unhealthy"),
+        Is::Crashing if view.reason.is_none() => {
+            let message = state.flows().verdict(task).fault().and_then(|fault| fault.message.clone());
+            finding(advice).detail(message.map(|message| format!("its last run failed: {message}")))
+        }
+        Is::Crashing => finding(advice),
+        _ => finding(advice).listed_as(view.state).since(view.since_ms),
+    })
 }
 
-/// Checks a task that looks fine now.
-fn check_history(inputs: &Inputs, task: &Task, view: &TaskView) -> Option<Finding> {
-    let read_log = format!("Read its log: `longshore task logs {}`", task.id);
-    // A change or a restart clears the worker's verdict, but only a run can show that the job works again.
-    let last_run = inputs.state.flows().schedule_of(task).and(task.schedule_status()).and_then(|it| it.results.last());
-    if let Some(error) = last_run.and_then(|run| run.failure.as_ref()).filter(|_| view.state != TaskState::Paused) {
-        let advice = format!("{read_log}. After a fix: `longshore flow run {}`", task.instance);
-        let finding = Finding::for_task(Kind::TaskFailed, task, "failed", advice).critical();
-        return Some(finding.detail(format!("its last run failed: {error}")));
-    }
+/// Checks a task that works now.
+fn check_stability(inputs: &Inputs, task: &Task, view: &TaskView) -> Option<Finding> {
+    let advice = || format!("Read its log: `longshore task logs {}`", task.id);
     let is_unstable = view.state == TaskState::Running && task.is_in_slow_crash_loop(inputs.now_ms);
-    is_unstable.then(|| Finding::for_task(Kind::TaskCrashing, task, "crashing every few minutes", read_log))
+    is_unstable.then(|| Finding::for_task(Kind::TaskCrashing, task, "crashing every few minutes", advice()))
 }
 
-/// Whether a task has been starting for longer than it may. An adoption takes as long as its copy makes progress.
-fn is_overdue(state: &State, task: &Task, down_ms: u64) -> bool {
-    let flows = state.flows();
-    let Some(instance) = flows.instance(&task.instance) else { return false };
-    let running = instance.rollout.as_ref().filter(|it| it.state == RolloutState::Running && !it.awaits_promotion());
-    let deadline_ms = running.map(|rollout| rollout.options.deadline_ms).or(instance.rollout_defaults.deadline_ms);
-    let allowed_ms = deadline_ms
-        .unwrap_or(0)
-        .max(STARTING_GRACE_MS)
-        .saturating_add(flows.running_settings(task).map_or(0, |settings| settings.start_allowance_ms()));
-    let is_copying = task.change().is_some_and(|change| change.phase == Phase::Preparing && change.pull_progress > 0);
-    let trial_ms = if task.is_adopting() { flows.min_ready_ms(task).unwrap_or(MIN_READY_TIME_MS) } else { 0 };
-    down_ms >= allowed_ms.saturating_add(trial_ms) && !is_copying
-}
-
-/// Whether a pending or fetching task is held up by more than the normal steps of a start.
-fn is_stuck(inputs: &Inputs, task: &Task, displayed_state: TaskState, down_ms: u64) -> bool {
-    let state = &inputs.state;
-    if state.flows().resolver().secret_error(task).is_some() {
-        // `check_secrets` reports this.
-        return false;
-    }
-    let has_obstacle = task.start_error.is_some()
-        || !inputs.is_worker_connected(task.node)
-        || state.flows().worker_too_old_reason(task).is_some()
-        || state.flows().restore_wait_reason(task).is_some();
-    let Some(status) = task.current_status() else { return has_obstacle };
-    let is_slow = down_ms >= PENDING_GRACE_MS;
-    // A download over a thin link, and the wait for a window, may take hours.
-    let is_waiting = match status.deployment.as_ref().and_then(|reported| reported.waiting) {
-        _ if displayed_state == TaskState::Fetching => is_slow && status.message.is_some(),
-        Some(Waiting::Preparation) => false,
-        Some(_) => status.restarts > 1 || is_slow,
-        // Workers before 0.7.0 give no reason.
-        None => status.restarts > 1 || (is_slow && task.change().is_none()),
-    };
-    has_obstacle || is_waiting
+/// Checks that a task could start again.
+fn check_runtime(state: &State, instance: &Instance, task: &Task) -> Option<Finding> {
+    let missing = &state.nodes().node(task.node)?.missing_runtimes;
+    let runtime = missing.iter().find(|it| state.runtime_of(instance) == Some(*it)).filter(|_| !task.is_done())?;
+    let advice = "Install it again; `longshore doctor` on that machine says what is missing";
+    let finding = Finding::for_task(Kind::TaskImpaired, task, "that could not start again", advice);
+    Some(finding.detail(format!("its machine lacks the runtime '{runtime}'")))
 }
 
 fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> {
@@ -231,7 +159,10 @@ fn check_impairment(instance: &Instance, task: &Task) -> Option<Finding> {
         None if needs_time_zone && status.lacks_time_zone => UNKNOWN_TIME_ZONE_REASON.to_owned(),
         None => return None,
     };
-    let advice = format!("Remove the cause; see `longshore task show {}`", task.id);
+    let advice = match task.down_services().first() {
+        Some(service) => format!("Remove the cause, and run `longshore task restart {} --service {service}`", task.id),
+        None => format!("Remove the cause; see `longshore task show {}`", task.id),
+    };
     Some(Finding::for_task(Kind::TaskImpaired, task, "impaired", advice).detail(reason))
 }
 

@@ -6,7 +6,7 @@ use crate::flows::Flows;
 use crate::flows::tasks::Task;
 use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::legacy;
-use longshore_wire::level::SINGLE_END;
+use longshore_wire::level::{SINGLE_END, UNKNOWN_STOPS};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
@@ -199,6 +199,7 @@ fn process_transitions(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -
         Running if old_state == Starting => transitions.push(Transition::Ready),
         Running if old_state != Running => transitions.extend([Transition::Started, Transition::Ready]),
         Starting if old_state != Starting => transitions.push(Transition::Started),
+        Stopping if old_state == TaskState::Unknown && level >= UNKNOWN_STOPS => {}
         Stopping if !is_live(old_state) && old_state != Paused => transitions.push(Transition::Started),
         state if (has_exited(new) && !old.is_some_and(has_exited)) || (state == Pending && is_live(old_state)) => {
             if old_state != Paused && !is_live(old_state) && new.exit_code.is_some() {

@@ -186,6 +186,11 @@ impl Task {
         self.status.as_ref().filter(|status| status.revision == self.revision)
     }
 
+    /// The worker's latest report, which may be about an earlier revision.
+    pub fn last_status(&self) -> Option<&TaskStatus> {
+        self.status.as_ref()
+    }
+
     /// Whether the worker has not reported the task, or still fetches its archive, and nothing runs in its place.
     pub fn has_yet_to_start(&self) -> bool {
         let has_no_process = self.status.as_ref().is_none_or(|status| status.state == TaskState::Fetching);

@@ -146,12 +146,15 @@ impl TaskMachine {
     }
 
     pub(crate) fn containers(&self) -> &[ContainerStatus] {
-        self.run.as_ref().and_then(|run| run.project.as_ref()).map_or(&[], |project| &project.report.containers)
+        // What the engine has last said may no longer be true.
+        let report = self.run.as_ref().and_then(Run::project_report).filter(|report| report.engine_error.is_none());
+        report.map_or(&[], |report| &report.containers)
     }
 
     /// Applies a report of the project's launcher. `has_started` is whether the project has been ready in this run.
     pub(crate) fn record_report(&mut self, report: ProjectReport, has_started: bool, now: u64) {
         self.track_adoption(&report, now);
+        self.engine_error.clone_from(&report.engine_error);
         let baseline = Baseline {
             may_restart: !self.kind().runs_once(),
             excused: &mut self.deployment.excused_services,

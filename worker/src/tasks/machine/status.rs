@@ -3,7 +3,7 @@
 use super::deployment::{RestartReason, Staged, missing_secret};
 use super::preparation::Preparation;
 use super::switch::Gate;
-use super::{Run, State, TaskMachine, Waiting, adoption};
+use super::{Kind, Run, State, TaskMachine, Waiting, adoption};
 use longshore_wire::adoption::MAX_REFUSAL_BYTES;
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::{Change, DeploymentStatus, Phase};
@@ -71,6 +71,9 @@ impl TaskMachine {
 
     fn describe_run(&self, run: &Run) -> (TaskState, Option<String>) {
         match (run.state(), run.adoption(), &self.history.message) {
+            (TaskState::Starting, ..) if self.engine_error.is_some() && matches!(run.kind(), Kind::Project { .. }) => {
+                (TaskState::Unknown, self.engine_error.clone())
+            }
             // Control nodes show a running task as healthy, so report it as unknown. It still receives requests.
             (TaskState::Starting | TaskState::Running, ..) if run.is_health_unknown() => {
                 (TaskState::Unknown, run.health_wait_reason())

@@ -17,6 +17,7 @@ use crate::tasks::machine::{Action, Run, TaskMachine, Waiting};
 use crate::tasks::process::clock::{boot_ms, millis};
 use crate::tasks::process::lifecycle::{Lease, stop_timeout_ms};
 use crate::tasks::process::{blocking, kill_user_processes};
+use crate::tasks::runtimes::Runtimes;
 use crate::tasks::runtimes::compose::ProjectRecord;
 use crate::tasks::runtimes::offer::RuntimeUse;
 use crate::tasks::setup::{Context, secrets};
@@ -226,7 +227,9 @@ impl Actor {
                 }
             }
             Message::KillLeftovers { app } => self.kill_leftovers(&app).await,
-            Message::List { done } => drop(done.send(self.tasks.values().map(summarize).collect())),
+            Message::List { done } => {
+                drop(done.send(self.tasks.values().map(|task| summarize(task, &self.context.runtimes)).collect()))
+            }
             Message::Restart { task, done } => {
                 let _ = done.send(match self.tasks.get_mut(&task) {
                     Some(task) => task.machine.restart_on_site(boot_ms()),
@@ -320,11 +323,12 @@ impl Actor {
     }
 }
 
-fn summarize(task: &Task) -> TaskSummary {
+fn summarize(task: &Task, runtimes: &Runtimes) -> TaskSummary {
     let (spec, status) = (task.machine.own_spec(), task.status(boot_ms()));
     let version = status.deployment.as_ref().map_or(spec.version, |reported| reported.version);
     let startable = task.machine.startable_specs().cloned().collect();
-    TaskSummary { instance: spec.instance.clone(), app: spec.app.clone(), version, status, startable }
+    let missing_runtime = runtimes.wait_reason(&spec.runtime);
+    TaskSummary { instance: spec.instance.clone(), app: spec.app.clone(), version, status, startable, missing_runtime }
 }
 
 /// Stores a value in a watch channel, and notifies the receivers only if it has changed.

@@ -122,7 +122,8 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
         if is_of_spec && state.flows().is_frozen_behind(instance, task, node) {
             described.frozen += 1;
         } else if has_target(task) {
-            described.ready += usize::from(task.is_done() || (is_working && !node.is_disconnected()));
+            let is_ready = task.is_done() || (is_working && !node.is_disconnected());
+            *if is_ready { &mut described.ready } else { &mut described.not_ready } += 1;
             described.complete += usize::from(task.has_completed());
         } else {
             described.away += usize::from(node.is_disconnected());

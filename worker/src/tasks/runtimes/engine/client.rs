@@ -36,7 +36,7 @@ const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
 pub(crate) enum Error {
     #[error("{message}")]
     Rejected { status: u16, message: String },
-    #[error("the Docker engine is not responding ({0})")]
+    #[error("{0}")]
     NoResponse(String),
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -52,7 +52,7 @@ impl Error {
     }
 
     pub(crate) fn no_response(cause: impl ToString) -> Self {
-        Self::NoResponse(cause.to_string())
+        Self::NoResponse(format!("the Docker engine is not responding ({})", cause.to_string()))
     }
 }
 
@@ -144,7 +144,12 @@ impl Request {
     pub(crate) async fn send(self) -> Result<Response, Error> {
         let request = self.head.uri(self.uri).body(self.body).map_err(io::Error::other)?;
         let exchange = async {
-            let unreachable = |error| Error::NoResponse(format!("{}: {error}", self.socket));
+            let unreachable = |error: io::Error| match error.kind() {
+                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
+                    Error::NoResponse(format!("Docker is not running; nothing listens at {}", self.socket))
+                }
+                _ => Error::no_response(format!("{}: {error}", self.socket)),
+            };
             let stream = TokioIo::new(UnixStream::connect(&self.socket).await.map_err(unreachable)?);
             let (mut sender, driver) =
                 hyper::client::conn::http1::handshake(stream).await.map_err(Error::no_response)?;

@@ -152,8 +152,8 @@ fn describe(name: &str, condition: &ServiceCondition) -> Option<String> {
             condition.fault.as_ref().map(|(_, message)| message.clone())
         }
         ServiceState::Waiting => Some("a service waits for those that it depends on".to_owned()),
-        ServiceState::Stopped | ServiceState::LeftStopped => Some(format!(
-            "service '{name}' was stopped through Docker; `longshore task restart` with `--service {name}` starts it"
-        )),
+        ServiceState::Stopped | ServiceState::LeftStopped => {
+            Some(format!("service '{name}' was stopped through Docker"))
+        }
     }
 }
