@@ -386,6 +386,33 @@ class Upgrades(unittest.TestCase):
             cluster.text("flow stop stack --wait")
             self.assertEqual(docker.shell("docker ps -aq"), "")
 
+    @unittest.skipUnless(release(OLD) >= (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
+    def test_an_adoption_that_an_old_worker_has_begun_carries_on(self):
+        with engine.private_engine() as docker, Cluster(NEW) as cluster:
+            cluster.env["DOCKER_HOST"] = docker.host
+            cluster.start([OLD])
+            cluster.add("w1", OLD, settings={"worker.runtimes": ["compose"]})
+            cluster.wait_level(OLD_LEVEL)
+            # Release 0.8.0 does not refuse the added `shm_size`.
+            service = "{image: 'box:1', init: true, command: sleep 900, volumes: [/db], shm_size: 96m}"
+            stack = cluster.dir / "stack"
+            stack.mkdir()
+            (stack / "compose.yaml").write_text(f"services:\n  db: {service}\n")
+            (stack / "app.toml").write_text("runtime = 'compose'\nflows.main.adopt = 'shop'\n")
+            labels = "--label com.docker.compose.project=shop --label com.docker.compose.oneoff=False"
+            docker.shell(f"docker network create {labels} --label com.docker.compose.network=default shop_default")
+            labels += " --label com.docker.compose.service=db"
+            run = f"docker run -d --init --name old --network shop_default -v /db {labels}"
+            docker.shell(f"{run} box:1 sleep 900 && docker exec old touch /db/sale")
+            cluster.text("app deploy stack")
+            cluster.text("flow start stack --min-ready 20s")
+            wait_for("the trial", lambda: "min_ready" in cluster.text("task list"))
+            for node in cluster.nodes.values():
+                node.restart(NEW)
+            cluster.wait_tasks("stack", "running")
+            self.assertEqual(docker.shell("docker exec $(docker ps -aq) ls /db"), "sale")
+            cluster.text("flow stop stack --wait")
+
 
 def closed_window():
     return f"--window '0 {(time.gmtime().tm_hour + 12) % 24} * * *' --window-length 1h"

@@ -35,7 +35,7 @@ pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
     let mut report = Report::new(&app.name, args.dry_run, found.offline);
     report.sites.extend(found.unresolved.into_iter().map(|(worker, error)| SiteReport::unresolved(worker, error)));
     let mut app_toml = AppToml::read(&args.dir)?;
-    let mut store = Store::open(&remote.api, &app.name, &args.dir).await?;
+    let (store, mut pending) = (Store::open(&remote.api, &app.name, &args.dir).await?, Vec::new());
     for site in found.sites {
         let mut entry = SiteReport::new(&site);
         let planned = async {
@@ -47,7 +47,7 @@ pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
             anyhow::ensure!(writes.is_empty() || site.adopted.is_empty(), site.describe_adopted());
             entry.record(&writes, &files);
             app_toml = declared;
-            store.add(writes);
+            pending.push(writes);
             Ok(true)
         };
         match planned.await {
@@ -58,12 +58,10 @@ pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
         report.sites.push(entry);
     }
     report.app_toml = app_toml.additions().to_vec();
-    if !args.dry_run {
-        store.write(&app_toml).await?;
-    }
+    let has_new_key = !args.dry_run && store.write(&pending, &app_toml).await?;
     remote.print(&report, Report::print)?;
     choices.unused().for_each(|option| output::warn(Some(&format!("{option} matches nothing that was imported"))));
-    report.advise(store.has_new_key());
+    report.advise(has_new_key);
     match report.sites.iter().filter(|site| site.error.is_some()).count() {
         0 => Ok(()),
         failed => {

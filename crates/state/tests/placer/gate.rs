@@ -42,7 +42,10 @@ fn reboot_waits_for_a_catch_up_that_was_released_before_the_next_rollout() {
 #[test]
 fn a_broken_task_stays_broken_while_its_worker_restarts_for_new_settings() {
     let mut fixture = Fixture::new("keep");
-    fixture.install(Digest([2; 32]), &json!({"args": {}, "data": "keep", "serves": {"till": {"port": "80", "allow": []}}}));
+    fixture.install(
+        Digest([2; 32]),
+        &json!({"args": {}, "data": "keep", "serves": {"till": {"port": "80", "allow": []}}}),
+    );
     fixture.label(1, "site=ulm");
     fixture.label(2, "site=ulm");
     fixture.run(start("a", "all", ""));

@@ -19,8 +19,6 @@ pub(super) struct Store<'a> {
     root: &'a Path,
     /// The name and the selector of each secret that has a value.
     stored: BTreeSet<(String, Option<String>)>,
-    pending: Vec<Writes>,
-    has_new_key: bool,
 }
 
 /// What one site lacks so far. It holds passwords, and so lacks `Debug`.
@@ -45,7 +43,7 @@ impl<'a> Store<'a> {
     pub(super) async fn open(client: &'a Client, app: &'a str, root: &'a Path) -> anyhow::Result<Self> {
         let query = SecretsQuery { app: Some(app.to_owned()), ..SecretsQuery::default() };
         let stored = client.call(secrets::LIST, []).query(&query).await?.into_iter().map(|it| (it.name, it.selector));
-        Ok(Self { client, app, root, stored: stored.collect(), pending: Vec::new(), has_new_key: false })
+        Ok(Self { client, app, root, stored: stored.collect() })
     }
 
     /// Compares a site with what exists, and checks that the rest can be written.
@@ -83,18 +81,9 @@ impl<'a> Store<'a> {
         Ok(writes)
     }
 
-    pub(super) fn add(&mut self, writes: Writes) {
-        self.pending.push(writes);
-    }
-
-    /// Whether the cluster has made its key for these secrets.
-    pub(super) const fn has_new_key(&self) -> bool {
-        self.has_new_key
-    }
-
-    /// Writes each thing before whatever refers to it. All files are staged first, so a full disk changes nothing.
-    pub(super) async fn write(&mut self, app_toml: &AppToml) -> anyhow::Result<()> {
-        let pending = std::mem::take(&mut self.pending);
+    /// Writes each thing before whatever refers to it. All files are staged first, so a full disk changes nothing. Returns
+    /// whether the cluster has made its key for these secrets.
+    pub(super) async fn write(mut self, pending: &[Writes], app_toml: &AppToml) -> anyhow::Result<bool> {
         let templates = app_toml.templates.iter().filter(|(path, _)| !self.root.join(path).exists());
         let mut files = Vec::from_iter(templates.map(|(path, text)| (self.root.join(path), text.as_bytes(), 0o644)));
         let text = app_toml.text();
@@ -112,10 +101,11 @@ impl<'a> Store<'a> {
             Ok((self.stage(content, mode).with_context(|| format!("cannot write {}", path.display()))?, path))
         });
         let staged: Vec<(_, PathBuf)> = staged.collect::<anyhow::Result<_>>()?;
-        for Writes { selector, secrets, .. } in &pending {
+        let mut has_new_key = false;
+        for Writes { selector, secrets, .. } in pending {
             for (name, value) in secrets {
                 if self.stored.insert((name.clone(), None)) {
-                    self.has_new_key |= self.put(name, &SecretScope::default(), UNUSED_VALUE).await?.new_key;
+                    has_new_key |= self.put(name, &SecretScope::default(), UNUSED_VALUE).await?.new_key;
                 }
                 self.put(name, &SecretScope { selector: Some(selector.clone()), ..SecretScope::default() }, value)
                     .await?;
@@ -125,7 +115,7 @@ impl<'a> Store<'a> {
             let moved = fs::create_dir_all(path.parent().unwrap_or(self.root)).and_then(|()| Ok(temp.persist(&path)?));
             moved.with_context(|| format!("cannot write {}", path.display()))?;
         }
-        Ok(())
+        Ok(has_new_key)
     }
 
     /// Writes a temporary file, which packing ignores.
