@@ -21,6 +21,7 @@ mod agenda;
 mod alerts;
 mod app;
 mod cluster;
+mod conditions;
 mod convergence;
 mod coverage;
 mod engine;

@@ -27,6 +27,7 @@ use crate::background::Background;
 use crate::budget::Kind;
 use crate::data_dir::{DataDir, is_valid_task_id};
 use crate::tasks::logs;
+use crate::tasks::machine::TaskMachine;
 use crate::tasks::process::blocking;
 use crate::tasks::process::clock::ClusterClock;
 use crate::tasks::runtimes::offer::Offer;
@@ -78,6 +79,13 @@ pub(crate) struct TaskSummary {
 }
 
 impl TaskSummary {
+    pub(super) fn new(machine: &TaskMachine, status: TaskStatus, missing_runtime: Option<String>) -> Self {
+        let spec = machine.own_spec();
+        let version = status.deployment.as_ref().map_or(spec.version, |reported| reported.version);
+        let startable = machine.startable_specs().cloned().collect();
+        Self { instance: spec.instance.clone(), app: spec.app.clone(), version, status, startable, missing_runtime }
+    }
+
     pub(crate) fn condition(&self, now_ms: u64) -> Condition {
         let (status, spec) = (&self.status, self.startable.first());
         let seen = Observation {

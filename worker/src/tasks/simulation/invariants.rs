@@ -69,6 +69,7 @@ pub(super) fn check(world: &mut World) {
     exclusive_task_runs_at_most_once(world);
     interruptions::check(world);
     alerts::check(world);
+    super::conditions::check(world);
     super::adoptions::check(world);
 }
 

@@ -324,11 +324,8 @@ impl Actor {
 }
 
 fn summarize(task: &Task, runtimes: &Runtimes) -> TaskSummary {
-    let (spec, status) = (task.machine.own_spec(), task.status(boot_ms()));
-    let version = status.deployment.as_ref().map_or(spec.version, |reported| reported.version);
-    let startable = task.machine.startable_specs().cloned().collect();
-    let missing_runtime = runtimes.wait_reason(&spec.runtime);
-    TaskSummary { instance: spec.instance.clone(), app: spec.app.clone(), version, status, startable, missing_runtime }
+    let missing_runtime = runtimes.wait_reason(&task.machine.own_spec().runtime);
+    TaskSummary::new(&task.machine, task.status(boot_ms()), missing_runtime)
 }
 
 /// Stores a value in a watch channel, and notifies the receivers only if it has changed.
