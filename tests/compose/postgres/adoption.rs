@@ -146,7 +146,7 @@ fn a_shop_moves_in_and_out_and_in_again_with_every_row_file_and_owner() {
         assert_stored(&fleet.engine, "ulm", &acknowledged(&fleet.engine, "ulm"));
         assert_eq!((count_databases(&fleet.engine), &facts(fleet)), (1, &by_hand));
     };
-    let app = "runtime = 'compose'\n[flows.main]\nadopt = 'stack'\nsecrets = ['key']\nenv.KEY = '{{ secrets.key }}'\n";
+    let app = "runtime = 'compose'\n[flows.main]\nadopt = 'stack'\nadopt_accept = ['till:image']\nsecrets = ['key']\nenv.KEY = '{{ secrets.key }}'\n";
     let adopt = |fleet: &Fleet| {
         put(&fleet.cli, &["stack/key"], "till-key");
         fleet.apply(&[("app.toml", app), ("compose.yaml", &project), dockerfile], &[])
@@ -211,7 +211,7 @@ fn after_a_power_cut_at_each_step_one_database_runs_with_every_row() {
     let project = shop(&fleet.engine);
     fleet.start_by_hand(&project);
     wait_sale(&fleet.engine, "ulm");
-    let app = ("app.toml", "runtime = 'compose'\n[flows.main]\nadopt = 'stack'\n");
+    let app = ("app.toml", "runtime = 'compose'\n[flows.main]\nadopt = 'stack'\nadopt_accept = ['till:command']\n");
     let check = |fleet: &Fleet| {
         wait_sale(&fleet.engine, "ulm");
         assert_eq!(count_databases(&fleet.engine), 1);
