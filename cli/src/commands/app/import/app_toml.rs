@@ -62,7 +62,7 @@ impl AppToml {
                 new.include(TEMPLATES_DIR)?;
                 value = format!("'{name}'");
             }
-            // The site's Compose file refuses an empty value, so a site never starts with the stand-in.
+            // The site's Compose file refuses an empty value, so a site never starts with the placeholder.
             let template = format!("{{{{ {value} if secrets.{name} != '{UNUSED_VALUE}' else '' }}}}");
             new.set(&["flows", flow, "env", &variable_of(name)], template.into())?;
         }

@@ -142,7 +142,7 @@ impl Project<'_> {
         merged.check_builds(self).and_then(|()| merged.check_samples()).map(drop)
     }
 
-    /// Checks one site in a temporary view of the app. `text` stands in for its Compose file.
+    /// Checks one site in a temporary view of the app. `text` replaces its Compose file.
     fn check_site(&self, dir: &str, images: Option<&PackImages>, text: Option<&str>) -> Result<Sites, String> {
         let unwritable = |error: io::Error| format!("cannot write a temporary file: {error}");
         let temp = tempfile::tempdir().map_err(unwritable)?;
