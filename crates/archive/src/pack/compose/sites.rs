@@ -170,8 +170,8 @@ impl Project<'_> {
         check().map_err(|error| error.replace(&root.display().to_string(), "."))
     }
 
-    /// Puts the place of a site's error before it. Compose names no line for most errors, so this searches for the
-    /// shortest start of the site's file that has the same error.
+    /// Prefixes a site's error with its file and line. Compose names no line for most errors, so this searches for the
+    /// shortest prefix of the site's file that has the same error.
     fn locate(&self, dir: &str, needs: Needs<'_>, error: &str) -> String {
         let text = match longshore_input::read_text(self.root.join(dir).join(SITE_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return format!("{dir}/{SITE_FILE}: {error}"),
