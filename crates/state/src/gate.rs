@@ -137,9 +137,10 @@ impl<'a> Gate<'a> {
         let flows = &self.state.flows;
         // A task keeps serving until its worker has received a new revision, so the last status counts.
         let state = task.status.as_ref().map(|status| status.state);
-        // A worker that restarts for new settings is back in a moment, and its tasks are as they were.
-        let is_connected = !node.is_disconnected() || self.state.queue().is_configuring(node.id);
         let verdict = flows.verdict(task);
+        // A worker that restarts for new settings is back in a moment, so a task that did not work still counts as such.
+        let is_still_down = || (verdict.is_failing() || !is_up(task)) && self.state.queue().is_configuring(node.id);
+        let is_connected = !node.is_disconnected() || is_still_down();
         let is_drained = node.desired_state == DesiredNodeState::Drained;
         let is_wanted = instance.desired_state == DesiredInstanceState::Running && !is_drained;
         let is_stopping = state == Some(TaskState::Stopping) || (is_drained && state == Some(TaskState::Running));
