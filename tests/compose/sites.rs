@@ -174,6 +174,6 @@ fn packing_many_sites_stays_quick() {
     for (count, limit_secs) in [(0, 10), (40, 10), (1000, 60)] {
         let (files, start) = (sites(count), Instant::now());
         assert_applied(pack(&files), true, &[]);
-        record_time(&format!("packing {count} sites"), start.elapsed(), Duration::from_secs(limit_secs));
+        record_time(format!("packing {count} sites"), start.elapsed(), Duration::from_secs(limit_secs));
     }
 }
